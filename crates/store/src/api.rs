@@ -154,10 +154,6 @@ pub struct Event {
     pub key: Arc<str>,
     /// What it holds now; `None` when it was removed.
     pub value: Option<Bytes>,
-    /// What it held before; `None` when it is new.
-    pub prev_value: Option<Bytes>,
-    /// The revision that wrote `prev_value`; 0 when the key is new.
-    pub prev_revision: Revision,
 }
 
 impl Event {

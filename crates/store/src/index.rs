@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::StoreError;
 use crate::api::{Batch, Event, Item, Op, Revision};
+use crate::versions::Versions;
 
 /// An empty store is at revision 1.
 pub(crate) const FIRST: Revision = 1;
@@ -17,29 +18,13 @@ pub(crate) const FIRST: Revision = 1;
 /// Memory that an event needs beside its key and value.
 const EVENT_OVERHEAD: u64 = 160;
 
+/// That a key changed; to what, its versions say.
 #[derive(Debug)]
-struct Version {
+struct Change {
     revision: Revision,
-    /// `None`: the key was removed.
-    value: Option<Bytes>,
-}
-
-/// The versions of one key. Most keys have one.
-#[derive(Debug)]
-struct Versions {
-    latest: Version,
-    /// Older ones, oldest first.
-    older: VecDeque<Version>,
-}
-
-impl Versions {
-    fn at(&self, revision: Revision) -> Option<&Version> {
-        if self.latest.revision <= revision {
-            return Some(&self.latest);
-        }
-        let newer = self.older.partition_point(|version| version.revision <= revision);
-        newer.checked_sub(1).and_then(|position| self.older.get(position))
-    }
+    key: Arc<str>,
+    /// The bytes that it may take.
+    weight: u64,
 }
 
 /// The multi-version state.
@@ -47,7 +32,7 @@ impl Versions {
 pub(crate) struct Index {
     keys: BTreeMap<Arc<str>, Versions>,
     /// In order of revision. Reaches back to `compacted`, or further while collection is held off.
-    history: VecDeque<Event>,
+    history: VecDeque<Change>,
     history_bytes: u64,
     revision: Revision,
     compacted: Revision,
@@ -78,8 +63,9 @@ impl Index {
     /// The state of a snapshot. Keys in order make a densely packed tree.
     pub(crate) fn restore(revision: Revision, items: Vec<Item>) -> Index {
         let keys = items.into_iter().map(|item| {
-            let latest = Version { revision: item.mod_revision, value: Some(item.value) };
-            (item.key, Versions { latest, older: VecDeque::new() })
+            let mut versions = Versions::default();
+            versions.push(item.mod_revision, Some(item.value));
+            (item.key, versions)
         });
         Index { keys: keys.collect(), ..Index::new(revision) }
     }
@@ -94,7 +80,7 @@ impl Index {
 
     pub(crate) fn get(&self, key: &str) -> Option<Item> {
         let (key, versions) = self.keys.get_key_value(key)?;
-        item(key, &versions.latest)
+        item(key, versions, self.revision)
     }
 
     /// Performs a transaction, which gets the next revision. Operations have an effect and distinct keys.
@@ -110,26 +96,12 @@ impl Index {
     }
 
     fn apply_one(&mut self, key: Arc<str>, value: Option<Bytes>) {
-        let version = Version { revision: self.revision, value: value.clone() };
+        let weight = EVENT_OVERHEAD + (key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        let entry = self.keys.entry(key);
         // One allocation of a key serves the index and all events.
-        let known = self.keys.get_key_value(&key).map(|(known, _)| Arc::clone(known));
-        let key = known.unwrap_or(key);
-        let (prev_value, prev_revision) = match self.keys.get_mut(&key) {
-            None => {
-                self.keys.insert(Arc::clone(&key), Versions { latest: version, older: VecDeque::new() });
-                (None, 0)
-            }
-            Some(versions) => {
-                let previous = std::mem::replace(&mut versions.latest, version);
-                let prev_value = previous.value.clone();
-                let prev_revision = if prev_value.is_some() { previous.revision } else { 0 };
-                versions.older.push_back(previous);
-                (prev_value, prev_revision)
-            }
-        };
-        let event = Event { revision: self.revision, key, value, prev_value, prev_revision };
-        self.history_bytes += weight(&event);
-        self.history.push_back(event);
+        self.history.push_back(Change { revision: self.revision, key: Arc::clone(entry.key()), weight });
+        self.history_bytes += weight;
+        entry.or_default().push(self.revision, value);
     }
 
     /// Whether the state at this revision can be read, and everything after it be watched.
@@ -167,7 +139,7 @@ impl Index {
                 return page;
             }
             page.visited += 1;
-            page.items.extend(versions.at(at).and_then(|version| item(key, version)));
+            page.items.extend(item(key, versions, at));
             last = Some(key);
         }
         page
@@ -191,7 +163,7 @@ impl Index {
             if visited == visits {
                 return (count, last);
             }
-            count += u64::from(versions.at(at).is_some_and(|version| version.value.is_some()));
+            count += u64::from(versions.exists(at));
             last = Some(Arc::clone(key));
         }
         (count, None)
@@ -207,7 +179,9 @@ impl Index {
             }
             batch.revision = event.revision;
             if event.key.starts_with(prefix) {
-                batch.events.push(event.clone());
+                let held = self.keys.get(&event.key).and_then(|versions| versions.at(event.revision));
+                let value = held.map(|(value, _)| value);
+                batch.events.push(Event { revision: event.revision, key: Arc::clone(&event.key), value });
             }
         }
         batch
@@ -223,7 +197,7 @@ impl Index {
                 break;
             }
             events -= 1;
-            bytes -= weight(event);
+            bytes -= event.weight;
             until = Some(event.revision);
         }
         until
@@ -239,7 +213,7 @@ impl Index {
     pub(crate) fn collect(&mut self) {
         while self.history.front().is_some_and(|event| event.revision <= self.compacted) {
             if let Some(event) = self.history.pop_front() {
-                self.history_bytes -= weight(&event);
+                self.history_bytes -= event.weight;
                 self.forget_before(&event);
             }
         }
@@ -249,31 +223,18 @@ impl Index {
     }
 
     /// Drops the versions that nobody can see any more since this event is compacted.
-    fn forget_before(&mut self, event: &Event) {
-        let removed = event.value.is_none();
+    fn forget_before(&mut self, event: &Change) {
         let Some(versions) = self.keys.get_mut(&event.key) else { return };
-        if removed && versions.latest.revision == event.revision {
+        versions.forget_before(event.revision);
+        if versions.count() == 0 {
             self.keys.remove(&event.key);
-            return;
-        }
-        let dead = |version: &Version| version.revision < event.revision + u64::from(removed);
-        while versions.older.front().is_some_and(dead) {
-            versions.older.pop_front();
-        }
-        if versions.older.is_empty() {
-            versions.older = VecDeque::new();
         }
     }
 }
 
-fn item(key: &Arc<str>, version: &Version) -> Option<Item> {
-    let value = version.value.clone()?;
-    Some(Item { key: Arc::clone(key), value, mod_revision: version.revision })
-}
-
-fn weight(event: &Event) -> u64 {
-    let value = event.value.as_ref().map_or(0, Bytes::len);
-    EVENT_OVERHEAD + (event.key.len() + value) as u64
+fn item(key: &Arc<str>, versions: &Versions, at: Revision) -> Option<Item> {
+    let (value, mod_revision) = versions.at(at)?;
+    Some(Item { key: Arc::clone(key), value, mod_revision })
 }
 
 #[cfg(test)]
@@ -328,22 +289,18 @@ mod tests {
         index.compact(7);
         index.collect();
         assert!(!index.keys.contains_key("/a/1"), "a removed key is gone");
-        assert!(index.keys.values().all(|versions| versions.older.is_empty()));
+        assert!(index.keys.values().all(|versions| versions.count() == 1));
         assert_eq!(index.history_bytes, 0);
     }
 
     #[test]
-    fn events_are_whole_transactions_with_what_was_before() {
+    fn events_are_whole_transactions() {
         let index = sample();
         let batch = index.events("/", 1, 2);
         assert_eq!((batch.events.len(), batch.revision), (3, 3), "a transaction is not split");
         let batch = index.events("/a/2", 3, usize::MAX);
-        let kinds: Vec<_> = batch
-            .events
-            .iter()
-            .map(|event| (event.revision, event.value.clone(), event.prev_value.clone(), event.prev_revision))
-            .collect();
-        assert_eq!(kinds, [(5, None, Some("two".into()), 3), (6, Some("due".into()), None, 0)]);
+        let kinds: Vec<_> = batch.events.iter().map(|event| (event.revision, event.value.clone())).collect();
+        assert_eq!(kinds, [(5, None), (6, Some("due".into()))]);
         assert_eq!(
             index.events("/b/", 3, 1),
             Batch { events: vec![], revision: 4 },

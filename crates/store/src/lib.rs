@@ -28,6 +28,7 @@ mod retention;
 pub mod simdisk;
 mod snapshot;
 mod thread;
+mod versions;
 mod writer;
 
 pub use api::*;

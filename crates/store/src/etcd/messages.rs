@@ -171,8 +171,6 @@ pub(crate) struct WatchCreateRequest {
     pub(crate) range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub(crate) start_revision: i64,
-    #[prost(bool, tag = "6")]
-    pub(crate) prev_kv: bool,
     /// Whether a large answer may come in several messages.
     #[prost(bool, tag = "8")]
     pub(crate) fragment: bool,
@@ -197,8 +195,6 @@ pub(crate) struct Event {
     pub(crate) r#type: i32,
     #[prost(message, optional, tag = "2")]
     pub(crate) kv: Option<KeyValue>,
-    #[prost(message, optional, tag = "3")]
-    pub(crate) prev_kv: Option<KeyValue>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]

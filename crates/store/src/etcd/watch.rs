@@ -136,7 +136,6 @@ fn everything_after(after: Revision) -> messages::WatchRequest {
             key: vec![0],
             range_end: vec![0],
             start_revision: signed(after + 1),
-            prev_kv: true,
             fragment: true,
         }),
     }
@@ -152,14 +151,7 @@ fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Result<Opti
     let at = revision(kv.mod_revision);
     let key = txn::text(kv.key)?;
     let value = if deleted { None } else { Some(txn::opened(&key, kv.value, &inner.form, at)?) };
-    let (prev_value, prev_revision) = match event.prev_kv {
-        None => (None, 0),
-        Some(before) => {
-            let then = revision(before.mod_revision);
-            (Some(txn::opened(&key, before.value, &inner.form, then)?), then)
-        }
-    };
-    Ok(Some(Event { revision: at, key, value, prev_value, prev_revision }))
+    Ok(Some(Event { revision: at, key, value }))
 }
 
 /// The revision after `base` at which the transaction of this name happened. The history of names is read up to `last`,

@@ -133,11 +133,10 @@ mod check {
             told.extend(batch.events);
         }
         assert_eq!(seen, begin + 3);
-        let in_short: Vec<_> =
-            told.iter().map(|event| (event.revision - begin, event.kind(), event.prev_revision)).collect();
-        let expected = [(1, EventKind::Put, 0), (3, EventKind::Delete, begin + 1), (3, EventKind::Put, 0)];
+        let in_short: Vec<_> = told.iter().map(|event| (event.revision - begin, event.kind())).collect();
+        let expected = [(1, EventKind::Put), (3, EventKind::Delete), (3, EventKind::Put)];
         assert_eq!(in_short, expected);
-        assert_eq!(told[1].prev_value.as_deref(), Some(&b"one"[..]));
+        assert_eq!(told[0].value.as_deref(), Some(&b"one"[..]));
         put(store, "/b/1", "again").await.expect("put");
         let progress = watch.next_batch().await.expect("a batch").expect("not compacted");
         assert_eq!(progress, Batch { events: vec![], revision: begin + 4 });

@@ -98,13 +98,7 @@ impl Model {
             };
             effective = true;
             let key = op.key().clone();
-            self.events.push(Event {
-                revision,
-                key: key.clone(),
-                value: value.clone(),
-                prev_value: before.map(|item| item.value.clone()),
-                prev_revision: before.map_or(0, |item| item.mod_revision),
-            });
+            self.events.push(Event { revision, key: key.clone(), value: value.clone() });
             match value {
                 Some(value) => next.insert(key.to_string(), Item { key, value, mod_revision: revision }),
                 None => next.remove(&*key),

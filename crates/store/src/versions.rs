@@ -1,0 +1,133 @@
+//! What one key has held. Old values are many, rarely read, and nearly the same as the next one: so they are kept compressed,
+//! with the next one as the dictionary.
+//!
+//! Only in memory: log and snapshots have whole values.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
+
+use crate::api::Revision;
+
+/// Differences in a row at most: reading the first takes all of them.
+const CHAIN: usize = 7;
+/// How far LZ4 looks back. A longer value would find nothing of itself in the next one.
+const WINDOW: usize = 64 << 10;
+
+#[derive(Debug)]
+enum Held {
+    /// The key was removed.
+    Nothing,
+    Whole(Bytes),
+    /// To the next version, which holds something.
+    Difference(Box<[u8]>),
+}
+
+/// The versions of one key, oldest first. Most keys have one; the last is never a difference.
+#[derive(Debug, Default)]
+pub(crate) struct Versions(VecDeque<(Revision, Held)>);
+
+impl Versions {
+    /// From this revision on the key holds this, or nothing.
+    pub(crate) fn push(&mut self, revision: Revision, value: Option<Bytes>) {
+        let earlier = self.0.iter().rev().skip(1);
+        let chain = earlier.take_while(|(_, held)| matches!(held, Held::Difference(_))).count();
+        if let (Some((_, last)), Some(next)) = (self.0.back_mut(), &value)
+            && let Held::Whole(whole) = last
+            && chain < CHAIN
+            && whole.len() < WINDOW
+        {
+            *last = Held::Difference(compress_prepend_size_with_dict(whole, next).as_slice().into());
+        }
+        if self.0.is_empty() {
+            self.0.reserve_exact(1);
+        }
+        self.0.push_back((revision, value.map_or(Held::Nothing, Held::Whole)));
+    }
+
+    /// Which version was the newest at a revision.
+    fn position(&self, at: Revision) -> Option<usize> {
+        self.0.partition_point(|(revision, _)| *revision <= at).checked_sub(1)
+    }
+
+    /// Whether the key held something at a revision.
+    pub(crate) fn exists(&self, at: Revision) -> bool {
+        self.position(at).is_some_and(|position| !matches!(self.0[position].1, Held::Nothing))
+    }
+
+    /// What the key held at a revision, and since which.
+    pub(crate) fn at(&self, at: Revision) -> Option<(Bytes, Revision)> {
+        let position = self.position(at)?;
+        Some((self.value(position)?, self.0[position].0))
+    }
+
+    fn value(&self, position: usize) -> Option<Bytes> {
+        match &self.0[position].1 {
+            Held::Nothing => None,
+            Held::Whole(value) => Some(value.clone()),
+            Held::Difference(difference) => {
+                let next = self.value(position + 1).expect("a difference is to a value");
+                let value = decompress_size_prepended_with_dict(difference, &next);
+                Some(value.expect("it was compressed with this dictionary").into())
+            }
+        }
+    }
+
+    /// Drops what cannot be seen at this revision or a later one.
+    pub(crate) fn forget_before(&mut self, at: Revision) {
+        let Some(position) = self.position(at) else { return };
+        self.0.drain(..position + usize::from(!self.exists(at)));
+        if self.0.len() == 1 {
+            self.0.shrink_to_fit();
+        }
+    }
+
+    /// How many versions are kept.
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn small_changes_take_little_room() {
+        let text: String = (0..300_u32).map(|number| number.wrapping_mul(0x9e37_79b9).to_string()).collect();
+        let mut versions = Versions::default();
+        for revision in 1..=80 {
+            versions.push(revision, Some(format!("{}{revision}{}", &text[..900], &text[900..]).into()));
+        }
+        let sizes = versions.0.iter().map(|(_, held)| match held {
+            Held::Nothing => 0,
+            Held::Whole(value) => value.len(),
+            Held::Difference(difference) => difference.len(),
+        });
+        assert_eq!(sizes.filter(|size| *size > text.len() / 10).count(), 80 / (CHAIN + 1));
+    }
+
+    proptest! {
+        #[test]
+        fn every_value_is_read_as_it_was_written(
+            values in prop::collection::vec(
+                prop::option::weighted(0.9, (prop::collection::vec(0..3_u8, 0..40), prop::sample::select(vec![1, 1, 30, 3000]))),
+                1..30,
+            ),
+            forgotten in 0..30_u64,
+        ) {
+            let values = values.iter().map(|value| value.as_ref().map(|(bytes, times)| Bytes::from(bytes.repeat(*times))));
+            let written: Vec<(Revision, Option<Bytes>)> = (1..).zip(values).collect();
+            let mut versions = Versions::default();
+            written.iter().for_each(|(revision, value)| versions.push(*revision, value.clone()));
+            versions.forget_before(forgotten);
+            for (revision, value) in written.into_iter().filter(|(revision, _)| *revision >= forgotten) {
+                prop_assert_eq!(versions.exists(revision), value.is_some());
+                prop_assert_eq!(versions.at(revision), value.map(|value| (value, revision)));
+            }
+        }
+    }
+}

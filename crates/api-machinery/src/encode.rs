@@ -7,7 +7,6 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
-use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 /// How stored bytes begin.
@@ -41,7 +40,7 @@ pub fn stored_with(object: &Value, managed_fields: &str) -> Result<Bytes, Encode
 fn write(object: &Value, managed_fields: Option<&str>) -> Result<Bytes, EncodeError> {
     let fields = object.as_object().ok_or(EncodeError::NoMetadata)?;
     let metadata = fields.get("metadata").and_then(Value::as_object).ok_or(EncodeError::NoMetadata)?;
-    let mut out = Vec::with_capacity(512 + managed_fields.map_or(0, str::len));
+    let mut out = Vec::with_capacity(2048 + managed_fields.map_or(0, str::len));
     out.extend_from_slice(b"{\"metadata\":{");
     let empty = out.len();
     let kept = |key: &str| key != "resourceVersion" && (managed_fields.is_none() || key != "managedFields");
@@ -65,7 +64,7 @@ fn write(object: &Value, managed_fields: Option<&str>) -> Result<Bytes, EncodeEr
     }
     out.push(b'}');
     // These bytes stay for as long as the object does, so there is no room left at their end.
-    Ok(out.into_boxed_slice().into())
+    Ok(Bytes::copy_from_slice(&out))
 }
 
 fn write_member(out: &mut Vec<u8>, key: &str, value: &Value) {
@@ -146,50 +145,6 @@ pub fn parse_unowned(stored: &[u8], revision: u64) -> Result<Value, EncodeError>
     let mut object = object.map_err(|error| EncodeError::NotJson(error.to_string()))?;
     crate::meta::set_resource_version(&mut object, revision);
     Ok(object)
-}
-
-/// Of an object only what is at or below these places, given as JSON pointers: much quicker than reading all of it.
-pub fn parse_places(stored: &[u8], pointers: &[&str]) -> Result<Value, EncodeError> {
-    let mut reader = serde_json::Deserializer::from_slice(stored);
-    let object = reader.deserialize_map(Places(pointers));
-    object.map_err(|error| EncodeError::NotJson(error.to_string()))
-}
-
-/// Reads what is at some places of an object.
-struct Places<'a>(&'a [&'a str]);
-
-impl<'de> Visitor<'de> for Places<'_> {
-    type Value = Value;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
-        let mut fields = Map::new();
-        while let Some(key) = entries.next_key::<String>()? {
-            let escaped = key.replace('~', "~0").replace('/', "~1");
-            let below =
-                self.0.iter().filter_map(|pointer| pointer.strip_prefix('/')?.strip_prefix(&*escaped));
-            let inner: Vec<&str> = below.filter(|rest| is_place(rest)).collect();
-            if inner.is_empty() {
-                entries.next_value::<IgnoredAny>()?;
-                continue;
-            }
-            let text = entries.next_value::<&RawValue>()?.get();
-            let value = match text.starts_with('{') && !inner.contains(&"") {
-                true => serde_json::Deserializer::from_str(text).deserialize_map(Places(&inner)),
-                false => serde_json::from_str(text),
-            };
-            fields.insert(key, value.map_err(serde::de::Error::custom)?);
-        }
-        Ok(Value::Object(fields))
-    }
-}
-
-/// Whether what is left of a pointer behind a key is one.
-fn is_place(rest: &str) -> bool {
-    rest.is_empty() || rest.starts_with('/')
 }
 
 /// Reads an object, or its metadata.
@@ -289,35 +244,6 @@ mod tests {
         let read: Value = serde_json::from_slice(&out).expect("JSON");
         assert_eq!(read, json!({"name": "}", "labels": {"a": "b"}, "resourceVersion": "7"}));
         assert_eq!(splice_metadata_into(&mut out, b"{\"metadata\":{", 7), Err(EncodeError::NotStored));
-    }
-
-    #[test]
-    fn places_are_read_without_the_rest() {
-        let object = json!({
-            "metadata": {"name": "a", "labels": {"x/y": "1", "x~y": "2"}},
-            "spec": {"node": "n", "nodeName": "m", "list": [{"a": 1}, 2], "deep": {"er": {"still": true}, "not": 0}},
-            "status": "odd",
-        });
-        let bytes = stored(&object).expect("has metadata");
-        let pointers = [
-            "/metadata/labels/x~1y",
-            "/spec/node",
-            "/spec/list/0/a",
-            "/spec/deep/er",
-            "/status/phase",
-            "/none",
-        ];
-        let read = parse_places(&bytes, &pointers).expect("is JSON");
-        let spec = json!({"node": "n", "list": [{"a": 1}, 2], "deep": {"er": {"still": true}}});
-        assert_eq!(read, json!({"metadata": {"labels": {"x/y": "1"}}, "spec": spec, "status": "odd"}));
-        for pointer in pointers {
-            assert_eq!(read.pointer(pointer), object.pointer(pointer), "{pointer}");
-        }
-        assert_eq!(
-            parse_places(&bytes, &["/metadata/labels/x~0y"]).expect("is JSON")["metadata"]["labels"],
-            json!({"x~y": "2"})
-        );
-        assert!(parse_places(b"{\"a\":", &["/a"]).is_err());
     }
 
     #[test]

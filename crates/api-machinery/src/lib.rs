@@ -5,6 +5,7 @@
 
 pub mod apply;
 pub mod clock;
+pub mod cork;
 pub mod correlate;
 pub mod cron;
 pub mod decode;
@@ -17,6 +18,7 @@ pub mod names;
 pub mod negotiate;
 pub mod openapi;
 pub mod patch;
+pub mod places;
 pub mod quantity;
 pub mod range;
 pub mod relay;

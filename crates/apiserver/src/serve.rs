@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api_machinery::cork::Corked;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -297,12 +298,11 @@ impl Connection {
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
         let handler = Handler { server: self.server.clone(), address, peer };
         let shutdown = self.shutdown.clone();
-        let stream = TokioIo::new(stream);
         if http2 {
-            let connection = self.http2().serve_connection(stream, handler);
+            let connection = self.http2().serve_connection(TokioIo::new(Corked::new(stream)), handler);
             drive(connection, http2::Connection::graceful_shutdown, shutdown, address).await;
         } else {
-            let connection = http1().serve_connection(stream, handler).with_upgrades();
+            let connection = http1().serve_connection(TokioIo::new(stream), handler).with_upgrades();
             drive(connection, http1::UpgradeableConnection::graceful_shutdown, shutdown, address).await;
         }
     }

@@ -150,6 +150,19 @@ pub trait Lookup: Send + Sync {
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<Value>>, ApiError>;
 
+    /// The pods of a namespace that are on a node.
+    async fn pods_on(&self, node: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {
+        let mut pods = self.list("", "pods", Some(namespace)).await?;
+        pods.retain(|pod| crate::references::node_name(pod) == node);
+        Ok(pods)
+    }
+
+    /// A label of a node, as [`Lookup::get`] would find it.
+    async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {
+        let node = self.get("", "nodes", "", node).await?;
+        Ok(node.and_then(|node| api_machinery::meta::label(&node, label).map(str::to_owned)))
+    }
+
     /// The revision of the newest change to this resource that the cache holds. Cheap and never waits: who keeps
     /// something compiled from `list` compares it to know whether that is still good.
     fn changed_at(&self, group: &str, plural: &str) -> u64;

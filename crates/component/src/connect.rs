@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api_machinery::cork::Corked;
 use http::Uri;
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
@@ -23,6 +24,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
 use tower::{Service, ServiceExt};
 
 use crate::busy;
@@ -403,21 +405,22 @@ impl Service<Uri> for Connector {
         Box::pin(async move {
             let stream = tcp.oneshot(server).await?.into_inner();
             let stream = tokio::time::timeout(CONNECT, tls.connect(name, stream)).await??;
-            Ok(TokioIo::new(Secured(stream)))
+            Ok(TokioIo::new(Secured(match stream.get_ref().1.alpn_protocol() {
+                Some(b"h2") => Either::Left(Corked::new(stream)),
+                _ => Either::Right(stream),
+            })))
         })
     }
 }
 
-/// A TLS connection that tells the client which protocol was agreed on.
-struct Secured(TlsStream<TcpStream>);
+/// A TLS connection that tells the client which protocol was agreed on: HTTP/2, or HTTP/1.
+struct Secured(Either<Corked<TlsStream<TcpStream>>, TlsStream<TcpStream>>);
 
 impl Connection for Secured {
     fn connected(&self) -> Connected {
-        let (tcp, session) = self.0.get_ref();
-        let connected = tcp.connected();
-        match session.alpn_protocol() {
-            Some(b"h2") => connected.negotiated_h2(),
-            _ => connected,
+        match self.0 {
+            Either::Left(_) => Connected::new().negotiated_h2(),
+            Either::Right(_) => Connected::new(),
         }
     }
 }

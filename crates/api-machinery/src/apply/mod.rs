@@ -92,14 +92,6 @@ pub struct Tracked {
     pub changed: bool,
 }
 
-impl Tracked {
-    /// The owners of an object as they are.
-    pub fn as_stored(object: &Value) -> Tracked {
-        let list = object.pointer("/metadata/managedFields").filter(|list| !list.is_null());
-        Tracked { json: list.map_or_else(String::new, Value::to_string), changed: false }
-    }
-}
-
 /// Why an object cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {

@@ -135,13 +135,16 @@ pub fn set_resource_version(object: &mut Value, revision: u64) {
 
 /// What a JSON pointer leads to, as `Value::pointer`, which copies every step of the way for the sake of escapes.
 pub fn at<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
-    let Some(steps) = pointer.strip_prefix('/').filter(|steps| !steps.contains('~')) else {
-        return value.pointer(pointer);
-    };
-    steps.split('/').try_fold(value, |value, step| match value {
-        Value::Object(fields) => fields.get(step),
-        other => other.pointer(&format!("/{step}")),
-    })
+    let (mut value, mut rest) = (value, pointer);
+    while let (Value::Object(fields), Some(steps)) = (value, rest.strip_prefix('/')) {
+        let end = steps.bytes().position(|byte| matches!(byte, b'/' | b'~')).unwrap_or(steps.len());
+        let (step, behind) = steps.split_at(end);
+        if behind.starts_with('~') {
+            break;
+        }
+        (value, rest) = (fields.get(step)?, behind);
+    }
+    value.pointer(rest)
 }
 
 /// The generation, or 0.

@@ -19,16 +19,15 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
         _ => return Ok(()),
     };
     let Some(object) = request.object.as_deref_mut() else { return Ok(()) };
-    let name = text(object, place);
+    let name = text(object, place).to_owned();
     if name.is_empty() {
         return Ok(());
     }
-    let Some(node) = lookup.get("", "nodes", "", name).await? else { return Ok(()) };
     for label in LABELS {
-        if let Some(value) = meta::label(&node, label)
+        if let Some(value) = lookup.node_label(&name, label).await?
             && meta::label(object, label).is_none()
         {
-            meta::set_label(object, label, value);
+            meta::set_label(object, label, &value);
         }
     }
     Ok(())

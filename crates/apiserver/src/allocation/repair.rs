@@ -131,8 +131,8 @@ impl Repair {
     ) -> Result<(), ApiError> {
         let (server, everything) = (&*self.server, Selection::all(""));
         // In this order: an address that is seen here was stored together with its Service, which is then seen, too.
-        let (objects, _) = server.cache().snapshot(objects, &everything).await?;
-        let (services, _) = server.cache().snapshot(services, &everything).await?;
+        let objects = server.cache().snapshot(objects, &everything, usize::MAX).await?.objects;
+        let services = server.cache().snapshot(services, &everything, usize::MAX).await?.objects;
         let sources = sources.list(&everything);
         let sources: Vec<_> = sources.iter().filter_map(|source| source.content()).collect();
         let ranges: Vec<Range> = sources.iter().flat_map(|source| addresses::ranges(source)).collect();
@@ -186,7 +186,7 @@ impl Repair {
         let claims = ports::claims(server).await?;
         // Whatever was claimed by then is known now.
         server.cache().catch_up().await?;
-        let (services, _) = server.cache().snapshot(services, &Selection::all("")).await?;
+        let services = server.cache().snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
         let mut holders = holders(&services, |held| held.ports);
         for claim in claims {
             let Some(port) = ports::number(&claim) else { continue };

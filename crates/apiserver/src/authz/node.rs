@@ -1,6 +1,6 @@
 //! The Node authorizer: a kubelet reads what the pods on its node refer to and writes what is its own.
 //!
-//! What is related to a node is found by looking at the pods of the object's namespace, at the moment of asking: there
+//! What is related to a node is found by looking at its pods in the object's namespace, at the moment of asking: there
 //! is no second copy of the cluster to keep. Secrets of persistent volumes are not followed, since no volume plugin here
 //! has any. Whether a write is about the node's own objects, where only the body tells, is admission's to say.
 
@@ -247,8 +247,7 @@ impl NodeAuthorizer {
         namespace: &str,
         what: impl Fn(&Value) -> bool + Send,
     ) -> Result<bool, ApiError> {
-        let pods = self.lookup.list("", "pods", Some(namespace)).await?;
-        Ok(pods.iter().any(|pod| references::node_name(pod) == node && what(pod)))
+        Ok(self.lookup.pods_on(node, namespace).await?.iter().any(|pod| what(pod)))
     }
 }
 

@@ -69,7 +69,7 @@ async fn to_existing(
         dry_run: options.dry_run,
         options: options.to_value("PatchOptions"),
         admit: true,
-        owner: Some(owner),
+        owner,
     };
     let wanted = |old: &Value| wanted(call, owner, Some(old), applied, options.forced());
     let changed = change.run(server, warnings, &wanted).await?;

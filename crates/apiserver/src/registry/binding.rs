@@ -1,22 +1,40 @@
 //! `pods/NAME/binding` and `bindings`: a pod gets its node, once.
+//!
+//! What is admitted is the binding. To the pod it is no update: no owner, default or rule of pods has a say, so only the few
+//! places that it is about are read and written.
 
 use api_machinery::clock::rfc3339;
 use api_machinery::field::{Errors, Path};
-use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::{meta, places};
+use bytes::Bytes;
 use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::lens::Lens;
-use super::update::{Change, Wanted};
+use super::update::ATTEMPTS;
+use super::{current, not_found};
 use crate::admission::topology_labels;
 use crate::request::admit::Admission;
+use crate::request::commit::{self, Committed};
 use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
 use crate::server::ApiServer;
+use crate::watch::Cached;
+
+/// All of a pod that [`assign`] looks at.
+const PLACES: [&str; 8] = [
+    "/metadata/annotations",
+    "/metadata/deletionTimestamp",
+    "/metadata/labels",
+    "/metadata/name",
+    "/metadata/uid",
+    "/spec/nodeName",
+    "/spec/schedulingGates",
+    "/status/conditions",
+];
 
 /// Binds a pod to the node that the body names.
 pub async fn bind(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
@@ -46,35 +64,56 @@ pub async fn bind(server: &ApiServer, call: &ResourceCall, body: &Body) -> Resul
     let mut warnings = Vec::new();
     admission.mutate(server, Some(&mut binding), &mut warnings).await?;
     admission.check(server, Some(&mut binding), &mut warnings).await?;
-    let now = server.clock().now();
     let mut pod = call.about(&call.namespace, &name);
-    pod.info_mut().verb = "patch".to_owned();
     // The pod's entry, also when the request came through `bindings`.
     pod.stored = server.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
     pod.resource = pod.stored.clone();
-    let change = Change {
-        call: &pod,
-        lens: &Lens::Bind,
-        dry_run: options.dry_run,
-        options: value,
-        admit: false,
-        owner: None,
-    };
-    let bound = |pod: &Value| assign(pod.clone(), &binding, now).map(Wanted::from);
-    change.run(server, &mut warnings, &bound).await?;
+    store(server, &pod, &binding, options.dry_run).await?;
     let status =
         json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     Ok(Answer::value(status).with_code(StatusCode::CREATED).with_warnings(warnings))
 }
 
+/// Writes a binding into its pod, again if somebody else was faster to change that.
+async fn store(
+    server: &ApiServer,
+    pod: &ResourceCall,
+    binding: &Value,
+    dry_run: bool,
+) -> Result<(), ApiError> {
+    for _ in 0..ATTEMPTS {
+        let stored = current(server, pod).await?.ok_or_else(|| not_found(pod))?;
+        let bytes = bound(&stored, binding, server.clock().now())?;
+        let txn = commit::replacement(&pod.store_key(), stored.revision, bytes);
+        if dry_run || commit::commit(server, txn).await? != Committed::Conflict {
+            return Ok(());
+        }
+    }
+    Err(ApiError::stale("", "pods", &pod.info.name))
+}
+
+/// What is stored of a pod with this binding.
+fn bound(stored: &Cached, binding: &Value, now: Timestamp) -> Result<Bytes, ApiError> {
+    let mut old = places::read(&stored.bytes, &PLACES).map_err(ApiError::internal)?;
+    meta::set_resource_version(&mut old, stored.revision);
+    let mut new = assign(old.clone(), binding, now)?;
+    let mut errors = Errors::new();
+    meta::validate_meta_update(&new, &old, &mut errors);
+    if !errors.is_empty() {
+        return Err(ApiError::invalid("", "Pod", stored.name(), errors));
+    }
+    meta::set_text(&mut new, "resourceVersion", "");
+    places::write(&stored.bytes, &new).map_err(ApiError::internal)
+}
+
 fn target(binding: &Value) -> &str {
-    binding.pointer("/target/name").and_then(Value::as_str).unwrap_or_default()
+    meta::at(binding, "/target/name").and_then(Value::as_str).unwrap_or_default()
 }
 
 fn validate(binding: &Value, name: &str) -> Result<(), ApiError> {
     let mut errors = Errors::new();
     let path = Path::new("target");
-    let kind = binding.pointer("/target/kind").and_then(Value::as_str).unwrap_or_default();
+    let kind = meta::at(binding, "/target/kind").and_then(Value::as_str).unwrap_or_default();
     if !matches!(kind, "" | "Node") {
         errors.not_supported(&path.child("kind"), kind, &["Node", "<empty>"]);
     }
@@ -101,11 +140,14 @@ fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiE
     if meta::is_deleting(&pod) {
         return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
     }
-    let node = pod.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
+    let node = meta::at(&pod, "/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
     if !node.is_empty() {
         return conflict(format!("pod {name} is already assigned to node {node:?}"));
     }
-    if pod.pointer("/spec/schedulingGates").and_then(Value::as_array).is_some_and(|gates| !gates.is_empty()) {
+    if meta::at(&pod, "/spec/schedulingGates")
+        .and_then(Value::as_array)
+        .is_some_and(|gates| !gates.is_empty())
+    {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
     pod["spec"]["nodeName"] = target(binding).into();
@@ -161,5 +203,27 @@ mod tests {
         );
         let other = json!({"metadata": {"name": "p", "uid": "v"}, "target": {"name": "n"}});
         assert_eq!(assign(pod, &other, now).expect_err("another pod").code(), 409);
+    }
+
+    #[test]
+    fn the_rest_of_a_pod_stays_and_what_a_binding_brings_is_validated() {
+        let mut pod = json!({
+            "metadata": {"name": "p", "labels": {"a": "b"}, "generation": 1, "managedFields": [{"manager": "m"}]},
+            "spec": {"containers": [{"name": "c"}]}, "status": {"phase": "Pending", "conditions": [{"type": "Other"}]},
+        });
+        let bind = |pod: &Value, binding: &Value| {
+            bound(&Cached::new("n/p", commit::encode(pod).expect("a pod"), 7), binding, Timestamp::UNIX_EPOCH)
+        };
+        let binding = json!({"metadata": {"labels": {"c": "d"}}, "target": {"name": "n"}});
+        let stored: Value = serde_json::from_slice(&bind(&pod, &binding).expect("bound")).expect("JSON");
+        assert_eq!(stored, assign(pod.clone(), &binding, Timestamp::UNIX_EPOCH).expect("bound"));
+        for (metadata, code) in
+            [(json!({"labels": {"no key": ""}}), 422), (json!({"resourceVersion": "6"}), 409)]
+        {
+            let binding = json!({"metadata": metadata, "target": {"name": "n"}});
+            assert_eq!(bind(&pod, &binding).expect_err("refused").code(), code);
+        }
+        pod["spec"]["schedulingGates"] = json!([{"name": "g"}]);
+        assert_eq!(bind(&pod, &binding).expect_err("gated").code(), 409);
     }
 }

@@ -1,5 +1,7 @@
 //! POST: a new object.
 
+use std::sync::Arc;
+
 use api_machinery::apply::Tracked;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
@@ -142,7 +144,7 @@ fn identify(server: &ApiServer, object: &mut Value) {
 /// What the rules of a kind say of the state of a new object holds from its creation on.
 fn date_conditions(object: &mut Value) {
     let now = object["metadata"]["creationTimestamp"].clone();
-    let conditions = object.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
+    let conditions = object.get_mut("status").and_then(|status| status.get_mut("conditions")?.as_array_mut());
     for condition in conditions.into_iter().flatten() {
         if condition.get("lastTransitionTime").is_none() {
             condition["lastTransitionTime"] = now.clone();
@@ -197,13 +199,12 @@ async fn create_named(
     let before = warnings.len();
     for _ in 0..ATTEMPTS {
         warnings.truncate(before);
-        if let Some(unclaimed) = &unclaimed {
-            attempt.clone_from(unclaimed);
-        }
         let claims = allocation::plan(server, call, None, Some(&mut attempt)).await?;
         admission.check(server, Some(&mut attempt), warnings).await?;
-        let charge = quota::charge(server, admission, &attempt).await?;
+        let charge = quota::charge(server, call, admission, &attempt).await?;
         let bytes = commit::encode_with(&*convert::storable(server, call, &attempt).await?, owners)?;
+        // A tree is ten times its text, and many writes wait for the disk together.
+        drop(attempt);
         if let Some(taken) = server.store().get(&store_key).await.map_err(commit::store_error)? {
             let taken = Cached::new(&key, taken.value, taken.mod_revision);
             let leaving = taken.value().is_some_and(|value| meta::is_deleting(&value));
@@ -217,6 +218,10 @@ async fn create_named(
             return Ok(Some(Cached::new(&key, bytes, revision)));
         }
         // Somebody took the name, or the address that was to be claimed; the next round tells which.
+        attempt = match &unclaimed {
+            Some(unclaimed) => unclaimed.clone(),
+            None => Arc::unwrap_or_clone(convert::value(server, call, &Cached::new(&key, bytes, 0)).await?),
+        };
     }
     let (group, plural) = call.names();
     Err(ApiError::server_timeout(group, plural, "create", 1))

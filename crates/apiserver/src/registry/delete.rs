@@ -22,7 +22,7 @@ use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
 use crate::server::ApiServer;
 use crate::types::Operation;
-use crate::watch::Cached;
+use crate::watch::{Cached, Found};
 
 /// Rounds of a deletion that others keep getting in the way of.
 const ATTEMPTS: usize = 16;
@@ -350,7 +350,7 @@ pub async fn delete_collection(
     let cache = server.cache().resource(&call.stored).ok_or_else(ApiError::no_such_path)?;
     let selection = super::list::selection(call)?;
     server.cache().catch_up().await?;
-    let (objects, revision) = server.cache().snapshot(&cache, &selection).await?;
+    let Found { objects, revision, .. } = server.cache().snapshot(&cache, &selection, usize::MAX).await?;
     let mut warnings = Vec::new();
     let mut deleted = Vec::new();
     for object in objects {

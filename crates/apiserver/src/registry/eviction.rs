@@ -147,7 +147,7 @@ async fn spend(
         dry_run: options.dry_run,
         options: json!({}),
         admit: false,
-        owner: Some(&owner),
+        owner: &owner,
     };
     let (pod, now) = (call.info.name.as_str(), server.clock().now());
     match change

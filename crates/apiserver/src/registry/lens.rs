@@ -17,8 +17,6 @@ pub enum Lens {
     Status,
     /// `/scale`.
     Scale(ScalePaths),
-    /// `/binding` of a pod: the server's own step, which may set what nobody else may.
-    Bind,
     /// `/finalize` of a namespace: `spec.finalizers` only.
     Finalize,
     /// A subresource by which a part of the object is changed, by its name.
@@ -76,7 +74,7 @@ impl Lens {
     /// The object after the client changed its view of it.
     pub fn put(&self, view: Value, old: &Value) -> Result<Value, ApiError> {
         match self {
-            Lens::Main | Lens::Status | Lens::Bind | Lens::Part(_) => Ok(view),
+            Lens::Main | Lens::Status | Lens::Part(_) => Ok(view),
             Lens::Finalize => Ok(with_finalizers(&view, old)),
             Lens::Scale(paths) => with_scale(&view, old, paths),
         }

@@ -173,13 +173,12 @@ impl List<'_> {
 
     async fn read_cache(&self) -> Result<Page, ApiError> {
         let all = self.server.cache();
-        let (mut objects, revision) = all.snapshot(&*cache(self.server, self.call)?, &self.selection).await?;
-        let total = objects.len();
-        let Some(limit) = self.limit.filter(|limit| *limit < total) else {
-            return Ok(Page::whole(objects, revision));
-        };
-        objects.truncate(limit);
-        Ok(self.page(objects, revision, (total - limit) as u64))
+        let limit = self.limit.unwrap_or(usize::MAX);
+        let found = all.snapshot(&*cache(self.server, self.call)?, &self.selection, limit).await?;
+        Ok(match found.remaining {
+            0 => Page::whole(found.objects, found.revision),
+            remaining => self.page(found.objects, found.revision, remaining as u64),
+        })
     }
 
     /// A page with more behind it.

@@ -55,7 +55,7 @@ pub async fn patch(server: &ApiServer, call: &ResourceCall, body: &Body) -> Resu
         dry_run: options.dry_run,
         options: options.to_value("PatchOptions"),
         admit: true,
-        owner: Some(&owner),
+        owner: &owner,
     };
     let unknown = std::sync::Mutex::new(Vec::new());
     let patched = |old: &Value| {

@@ -1,5 +1,7 @@
 //! PUT, and the loop that every change of an existing object goes through.
 
+use std::sync::Arc;
+
 use api_machinery::apply::Tracked;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
@@ -26,7 +28,7 @@ use crate::types::{Operation, RequestInfo};
 use crate::watch::Cached;
 
 /// Rounds of a change that does not insist on a revision.
-const ATTEMPTS: usize = 16;
+pub const ATTEMPTS: usize = 16;
 
 /// A change of an existing object, whoever asks for it.
 pub struct Change<'a> {
@@ -38,10 +40,10 @@ pub struct Change<'a> {
     pub dry_run: bool,
     /// The options as admission sees them.
     pub options: Value,
-    /// Whether the user's admission applies. The server's own steps (binding) have been admitted as what they are.
+    /// Whether the user's admission applies. The server's own steps (eviction) have been admitted as what they are.
     pub admit: bool,
-    /// Who owns what changes; without one, owners stay as they are.
-    pub owner: Option<&'a Owner<'a>>,
+    /// Who owns what changes.
+    pub owner: &'a Owner<'a>,
 }
 
 /// What a request makes of an object, in the form in which it is stored.
@@ -101,7 +103,7 @@ pub async fn replace(server: &ApiServer, call: &ResourceCall, body: &Body) -> Re
         dry_run: options.dry_run,
         options: options.to_value("UpdateOptions"),
         admit: true,
-        owner: Some(&owner),
+        owner: &owner,
     };
     let wanted = |old: &Value| lens.put(sent.clone(), old).map(Wanted::from);
     let object = change.run(server, &mut warnings, &wanted).await?.into_object();
@@ -189,11 +191,11 @@ impl Change<'_> {
             }
             self.check_revision(&new, &old)?;
             self.prepare(&mut new, &old)?;
-            let owners = owners.unwrap_or_else(|| self.owners(&new, &old));
+            let owners = owners.unwrap_or_else(|| self.owner.track(Some(&old), &new));
             meta::metadata_mut(&mut new).remove("managedFields");
             // What the change was based on may be something else than the object: a client that insists on a revision has its
             // answer when that is read again.
-            if let Some(changed) = self.finish(server, warnings, (&stored, &old), new, &owners).await? {
+            if let Some(changed) = self.finish(server, warnings, (&stored, old), new, &owners).await? {
                 return Ok(changed);
             }
         }
@@ -228,14 +230,6 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Who owns what after the change.
-    fn owners(&self, new: &Value, old: &Value) -> Tracked {
-        match self.owner {
-            Some(owner) => owner.track(Some(old), new),
-            None => Tracked::as_stored(old),
-        }
-    }
-
     /// Puts back what this request may not change.
     fn prepare(&self, new: &mut Value, old: &Value) -> Result<(), ApiError> {
         let resource = &*self.call.stored;
@@ -249,10 +243,10 @@ impl Change<'_> {
                     (part.prepare)(new, old);
                 }
             }
-            Lens::Bind | Lens::Finalize => {}
+            Lens::Finalize => {}
         }
         decode::default(resource, new);
-        let counted = resource.has_generation && !matches!(self.lens, Lens::Status | Lens::Bind);
+        let counted = resource.has_generation && *self.lens != Lens::Status;
         if counted && spec_changed(resource, new, old) {
             // The kind's own rules may have counted this change already.
             meta::set_generation(new, meta::generation(new).max(meta::generation(old) + 1));
@@ -265,11 +259,11 @@ impl Change<'_> {
         &self,
         server: &ApiServer,
         warnings: &mut Vec<String>,
-        (stored, old): (&Cached, &Value),
+        (stored, before): (&Cached, Arc<Value>),
         mut new: Value,
         owners: &Tracked,
     ) -> Result<Option<Changed>, ApiError> {
-        let call = self.call;
+        let (call, old) = (self.call, &*before);
         let admission = Admission {
             call,
             operation: Operation::Update,
@@ -291,7 +285,7 @@ impl Change<'_> {
         let mut charge = Charge::nothing();
         if self.admit {
             admission.check(server, Some(&mut new), warnings).await?;
-            charge = quota::charge(server, &admission, &new).await?;
+            charge = quota::charge(server, call, &admission, &new).await?;
         }
         let key = call.key();
         let store_key = call.store_key();
@@ -312,6 +306,8 @@ impl Change<'_> {
         } else {
             claims.join(commit::replacement(&store_key, stored.revision, bytes.clone()))
         };
+        // A tree is ten times its text, and many writes wait for the disk together.
+        drop((before, new));
         Ok(match charge.commit(server, txn).await? {
             Committed::Done(revision) if done => Some(Changed::Removed(Cached::new(&key, bytes, revision))),
             Committed::Done(revision) => Some(Changed::Stored(Cached::new(&key, bytes, revision))),

@@ -43,7 +43,7 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
                 (part.validate)(new, old, &mut errors);
             }
         }
-        Lens::Bind | Lens::Finalize => {}
+        Lens::Finalize => {}
     }
     if let Some(defined) = &call.resource.defined {
         defined.validate(new, Some(old), &mut errors);

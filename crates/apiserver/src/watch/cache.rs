@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::object::Cached;
-use super::resource::ResourceCache;
+use super::resource::{Found, ResourceCache};
 use super::selection::Selection;
 use crate::catalog::{Catalog, REGISTRY, key, places, prefix_of};
 use crate::custom::{Change, Custom, DEFINITIONS};
@@ -129,6 +129,19 @@ impl Cache {
             .collect()
     }
 
+    /// An object; that there is none is never a stale answer.
+    async fn find(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<Cached>>, ApiError> {
+        match cache.get(key) {
+            None => self.catch_up().await.map(|_| cache.get(key)),
+            found => Ok(found),
+        }
+    }
+
+    fn values(&self, group: &str, plural: &str, selection: &Selection) -> Vec<Arc<Value>> {
+        let objects = self.by_name(group, plural).map(|cache| cache.list(selection)).unwrap_or_default();
+        objects.iter().filter_map(|object| self.looked_up(object)).collect()
+    }
+
     /// The value of an object that was looked up. While it is among the last ones, it is not decoded again.
     fn looked_up(&self, object: &Cached) -> Option<Arc<Value>> {
         let value = object.content()?;
@@ -187,20 +200,21 @@ impl Cache {
         Err(store_error(error))
     }
 
-    /// The selected objects and the revision of which they are the exact state.
+    /// The first so many selected objects, and the newest revision of which they are the exact state.
     pub async fn snapshot(
         &self,
         resource: &ResourceCache,
         selection: &Selection,
-    ) -> Result<(Vec<Arc<Cached>>, u64), ApiError> {
+        limit: usize,
+    ) -> Result<Found, ApiError> {
         loop {
             let revision = self.revision();
-            let (objects, changed) = resource.list_at(selection);
+            let found = resource.first(selection, limit);
             // The feeder may be in the middle of a revision; then wait until it is through.
-            if changed <= revision {
-                return Ok((objects, revision));
+            if found.revision <= revision {
+                return Ok(Found { revision, ..found });
             }
-            self.reach(changed).await?;
+            self.reach(found.revision).await?;
         }
     }
 
@@ -398,12 +412,7 @@ impl Lookup for Cache {
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
         let Some(cache) = self.by_name(group, plural) else { return Ok(None) };
-        let key = key(namespace, name);
-        if let Some(found) = cache.get(&key) {
-            return Ok(self.looked_up(&found));
-        }
-        self.catch_up().await?;
-        Ok(cache.get(&key).and_then(|found| self.looked_up(&found)))
+        Ok(self.find(&cache, &key(namespace, name)).await?.and_then(|found| self.looked_up(&found)))
     }
 
     async fn list(
@@ -412,9 +421,17 @@ impl Lookup for Cache {
         plural: &str,
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<Value>>, ApiError> {
-        let Some(cache) = self.by_name(group, plural) else { return Ok(Vec::new()) };
-        let selection = Selection::all(namespace.unwrap_or_default());
-        Ok(cache.list(&selection).iter().filter_map(|object| self.looked_up(object)).collect())
+        Ok(self.values(group, plural, &Selection::all(namespace.unwrap_or_default())))
+    }
+
+    async fn pods_on(&self, node: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {
+        Ok(self.values("", "pods", &Selection::by(namespace, "spec.nodeName", node)))
+    }
+
+    async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {
+        let Some(nodes) = self.by_name("", "nodes") else { return Ok(None) };
+        let node = self.find(&nodes, node).await?;
+        Ok(node.and_then(|node| node.selected(nodes.resource()).label(label).map(str::to_owned)))
     }
 
     fn changed_at(&self, group: &str, plural: &str) -> u64 {

@@ -79,16 +79,16 @@ impl FieldIndices {
 
 impl FieldIndex {
     fn insert(&mut self, resource: &Resource, at: usize, object: &Arc<Cached>) {
-        let Some(value) = object.selected(resource).fields.get(at) else { return };
+        let Some(value) = object.selected(resource).field(at) else { return };
         let entry = Entry(object.clone());
         match self.by_value.get_mut(value) {
             Some(entries) => drop(entries.insert(entry)),
-            None => drop(self.by_value.insert(value.clone(), BTreeSet::from([entry]))),
+            None => drop(self.by_value.insert(value.into(), BTreeSet::from([entry]))),
         }
     }
 
     fn remove(&mut self, resource: &Resource, at: usize, object: &Cached) {
-        let Some(value) = object.selected(resource).fields.get(at) else { return };
+        let Some(value) = object.selected(resource).field(at) else { return };
         let Some(entries) = self.by_value.get_mut(value) else { return };
         entries.remove(&*object.key);
         if entries.is_empty() {

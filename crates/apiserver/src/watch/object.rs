@@ -2,43 +2,59 @@
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use api_machinery::encode;
-use api_machinery::meta;
 use api_machinery::resource::Resource;
+use api_machinery::{meta, places};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
 const LABELS: &str = "/metadata/labels";
 
-/// What selectors look at.
+/// What selectors look at. There is one for each of many revisions, so its short texts share one allocation.
 #[derive(Debug, Default)]
 pub struct Index {
-    /// Labels in key order.
-    pub labels: Box<[(Box<str>, Box<str>)]>,
+    text: Box<str>,
+    /// Keys and values, in key order.
+    labels: Box<[(Span, Span)]>,
     /// Values of the resource's selectable fields, in the order in which the resource declares them.
-    pub fields: Box<[Box<str>]>,
+    fields: Box<[Span]>,
 }
+
+/// A part of an index's text.
+type Span = Range<u32>;
 
 impl Index {
     /// Reads the index off an object.
     pub fn of(resource: &Resource, object: &Value) -> Index {
-        let mut labels: Vec<(Box<str>, Box<str>)> = meta::at(object, LABELS)
-            .and_then(Value::as_object)
-            .into_iter()
-            .flatten()
-            .filter_map(|(key, value)| Some((key.as_str().into(), value.as_str()?.into())))
-            .collect();
-        labels.sort();
-        let fields = resource.selectable.iter().map(|field| field.value(object).into()).collect();
-        Index { labels: labels.into(), fields }
+        let mut text = String::with_capacity(256);
+        let end = |text: &str| u32::try_from(text.len()).expect("objects have megabytes at most");
+        let mut add = |part: &str| {
+            let start = end(&text);
+            text.push_str(part);
+            start..end(&text)
+        };
+        let labels = meta::labels(object).into_iter().flatten();
+        let labels = labels.filter_map(|(key, value)| Some((add(key), add(value.as_str()?)))).collect();
+        let fields = resource.selectable.iter().map(|field| add(&field.value(object))).collect();
+        Index { text: text.as_str().into(), labels, fields }
+    }
+
+    fn part(&self, span: &Span) -> &str {
+        &self.text[span.start as usize..span.end as usize]
     }
 
     /// The value of a label.
     pub fn label(&self, key: &str) -> Option<&str> {
-        let at = self.labels.binary_search_by(|(name, _)| (**name).cmp(key)).ok()?;
-        Some(&self.labels[at].1)
+        let at = self.labels.binary_search_by(|(name, _)| self.part(name).cmp(key)).ok()?;
+        Some(self.part(&self.labels[at].1))
+    }
+
+    /// The value of the selectable field at this place.
+    pub fn field(&self, at: usize) -> Option<&str> {
+        self.fields.get(at).map(|span| self.part(span))
     }
 }
 
@@ -81,7 +97,7 @@ impl Cached {
         self.index.get_or_init(|| {
             let fields = resource.selectable.iter().flat_map(|field| &field.pointers);
             let places: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
-            let read = encode::parse_places(&self.bytes, &places);
+            let read = places::read(&self.bytes, &places);
             let read = read.inspect_err(|error| self.complain(error));
             Box::new(read.map(|value| Index::of(resource, &value)).unwrap_or_default())
         })

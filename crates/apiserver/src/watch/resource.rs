@@ -34,6 +34,17 @@ pub struct Event {
     pub deleted: bool,
 }
 
+/// The beginning of a list.
+#[derive(Debug)]
+pub struct Found {
+    /// In key order.
+    pub objects: Vec<Arc<Cached>>,
+    /// How many more are selected.
+    pub remaining: usize,
+    /// A revision of which this is the state.
+    pub revision: u64,
+}
+
 /// What a ring is about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Interest {
@@ -89,6 +100,18 @@ struct Channel {
     ring: Ring,
     wake: watch::Sender<u64>,
     watchers: usize,
+    /// Those of them who have not read to the end.
+    behind: usize,
+}
+
+impl Channel {
+    /// One who was behind is so no longer. What all have read goes: a ring for each node would keep every state of every pod.
+    fn caught_up(&mut self) {
+        self.behind -= 1;
+        if self.behind == 0 {
+            self.ring = Ring { first: self.ring.next(), ..Ring::default() };
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -145,16 +168,20 @@ impl ResourceCache {
 
     /// The selected objects in key order.
     pub fn list(&self, selection: &Selection) -> Vec<Arc<Cached>> {
-        self.list_at(selection).0
+        self.first(selection, usize::MAX).objects
     }
 
-    /// The selected objects in key order, and the newest change that they include.
-    pub fn list_at(&self, selection: &Selection) -> (Vec<Arc<Cached>>, u64) {
+    /// The first so many of them.
+    pub fn first(&self, selection: &Selection, limit: usize) -> Found {
         let mut inner = self.lock();
-        let changed = inner.changed;
-        let found = inner.candidates(&self.resource, selection);
+        let revision = inner.changed;
+        let most = if selection.is_filtered() { usize::MAX } else { limit };
+        let (found, more) = inner.candidates(&self.resource, selection, most);
         drop(inner);
-        (self.filter(selection, found), changed)
+        let mut objects = self.filter(selection, found);
+        let remaining = more + objects.len().saturating_sub(limit);
+        objects.truncate(limit);
+        Found { objects, remaining, revision }
     }
 
     fn filter(&self, selection: &Selection, mut objects: Vec<Arc<Cached>>) -> Vec<Arc<Cached>> {
@@ -243,7 +270,7 @@ impl ResourceCache {
     pub fn list_and_subscribe(self: &Arc<Self>, selection: &Selection) -> (Vec<Arc<Cached>>, Subscription) {
         let interest = selection.interest(&self.resource);
         let mut inner = self.lock();
-        let found = inner.candidates(&self.resource, selection);
+        let (found, _) = inner.candidates(&self.resource, selection, usize::MAX);
         let subscription = self.cursor(&mut inner, interest, VecDeque::new());
         drop(inner);
         (self.filter(selection, found), subscription)
@@ -259,6 +286,7 @@ impl ResourceCache {
             ring: Ring::default(),
             wake: watch::Sender::new(0),
             watchers: 0,
+            behind: 0,
         });
         channel.watchers += 1;
         let next = channel.ring.next();
@@ -268,11 +296,17 @@ impl ResourceCache {
 }
 
 impl Inner {
-    /// Everything that the selection may select, in key order: as little else as can be told without looking.
-    fn candidates(&mut self, resource: &Resource, selection: &Selection) -> Vec<Arc<Cached>> {
+    /// Everything that the selection may select, in key order: as little else as can be told without looking. Those
+    /// behind the first `most` are only counted.
+    fn candidates(
+        &mut self,
+        resource: &Resource,
+        selection: &Selection,
+        most: usize,
+    ) -> (Vec<Arc<Cached>>, usize) {
         let interest = selection.interest(resource);
         if let Interest::Object(key) = &interest {
-            return self.objects.get(key.as_str()).map(|entry| entry.0.clone()).into_iter().collect();
+            return (Vec::from_iter(self.objects.get(key.as_str()).map(|entry| entry.0.clone())), 0);
         }
         let among = match &interest {
             Interest::Field(at, value) => self.by_field.find(resource, &self.objects, *at, value),
@@ -282,8 +316,8 @@ impl Inner {
         let range = namespace.as_ref().map_or((Bound::Unbounded, Bound::Unbounded), |[from, to]| {
             (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()))
         });
-        let found = among.into_iter().flat_map(|entries| entries.range::<str, _>(range));
-        found.map(|entry| entry.0.clone()).collect()
+        let mut found = among.into_iter().flat_map(|entries| entries.range::<str, _>(range));
+        (found.by_ref().take(most).map(|entry| entry.0.clone()).collect(), found.count())
     }
 
     fn publish(&mut self, resource: &Resource, event: Event) {
@@ -315,7 +349,7 @@ impl Inner {
 
     /// An event concerns the value that a field has, and the one that it had.
     fn deliver_by_field(&mut self, resource: &Resource, at: usize, event: &Arc<Event>) {
-        let value = |object: &Cached| object.selected(resource).fields.get(at).map(|value| value.to_string());
+        let value = |object: &Cached| object.selected(resource).field(at).map(str::to_owned);
         let now = value(&event.object);
         let before = event.previous.as_deref().and_then(value);
         if before != now
@@ -331,6 +365,7 @@ impl Inner {
     fn deliver(&mut self, interest: &Interest, event: &Arc<Event>) {
         if let Some(channel) = self.channels.get_mut(interest) {
             channel.ring.push(event.clone());
+            channel.behind = channel.watchers;
             channel.wake.send_replace(channel.ring.next());
         }
     }
@@ -365,8 +400,8 @@ impl Subscription {
             let count = fitting(self.missed.iter(), most, bytes);
             return Next::Events(self.missed.drain(..count).collect());
         }
-        let inner = self.cache.lock();
-        let Some(channel) = inner.channels.get(&self.interest) else { return Next::Events(Vec::new()) };
+        let inner = &mut *self.cache.lock();
+        let Some(channel) = inner.channels.get_mut(&self.interest) else { return Next::Events(Vec::new()) };
         if inner.ended && self.next >= channel.ring.next() {
             return Next::Ended;
         }
@@ -381,6 +416,9 @@ impl Subscription {
         self.next += events.len() as u64;
         if let Some(last) = events.last() {
             self.changed = last.revision;
+            if self.next == channel.ring.next() {
+                channel.caught_up();
+            }
         }
         Next::Events(events)
     }
@@ -409,10 +447,44 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         let mut inner = self.cache.lock();
         if let Some(channel) = inner.channels.get_mut(&self.interest) {
+            if self.next < channel.ring.next() {
+                channel.caught_up();
+            }
             channel.watchers -= 1;
             if channel.watchers == 0 {
                 inner.channels.remove(&self.interest);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ring_keeps_an_event_until_all_have_read_it_or_gone() {
+        let pods = crate::catalog::Catalog::built_in().find("", "v1", "pods").expect("pods").clone();
+        let cache = Arc::new(ResourceCache::new(pods));
+        let watcher = || cache.subscribe(&Selection::all(""), None).expect("the present");
+        let put = |revision| cache.put(Cached::new("n/p", "{}".into(), revision));
+        let kept = || cache.lock().channels[&Interest::All].ring.events.len();
+        let read = |watcher: &mut Subscription, most| match watcher.take(most, usize::MAX) {
+            Next::Events(events) => events.iter().map(|event| event.revision).collect::<Vec<_>>(),
+            other => panic!("{other:?}"),
+        };
+        let (mut quick, mut slow) = (watcher(), watcher());
+        put(1);
+        put(2);
+        drop(watcher());
+        assert_eq!(
+            (read(&mut quick, 9), read(&mut quick, 9), read(&mut slow, 1), kept()),
+            (vec![1, 2], vec![], vec![1], 2)
+        );
+        assert_eq!((read(&mut slow, 9), kept()), (vec![2], 0));
+        put(3);
+        assert_eq!((read(&mut quick, 9), kept()), (vec![3], 1));
+        drop(slow);
+        assert_eq!(kept(), 0);
     }
 }

@@ -59,7 +59,12 @@ impl Selection {
 
     /// One object.
     pub fn one(namespace: &str, name: &str) -> Selection {
-        Selection { fields: FieldSelector::exactly("metadata.name", name), ..Selection::all(namespace) }
+        Selection::by(namespace, "metadata.name", name)
+    }
+
+    /// Those with this value in a selectable field.
+    pub fn by(namespace: &str, field: &str, value: &str) -> Selection {
+        Selection { fields: FieldSelector::exactly(field, value), ..Selection::all(namespace) }
     }
 
     /// Whether anything but the namespace is asked for.
@@ -119,7 +124,7 @@ impl Selection {
             "metadata.namespace" => Some(object.namespace()),
             other => {
                 let at = resource.selectable.iter().position(|field| field.field == other)?;
-                object.selected(resource).fields.get(at).map(|value| &**value)
+                object.selected(resource).field(at)
             }
         })
     }

@@ -7,34 +7,40 @@ use pod_rules::quota::{Kind, Quota, missing_requests};
 use serde_json::Value;
 
 /// What a write costs.
-pub(super) struct Cost<'a> {
-    pub(super) object: &'a Value,
+pub(super) struct Cost {
+    pub(super) object: Value,
     kind: Kind,
-    old: Option<&'a Value>,
+    old: Option<Value>,
     /// All that the object costs.
     whole: Amounts,
     /// What it costs more than before.
     more: Amounts,
 }
 
-impl<'a> Cost<'a> {
-    pub(super) fn of(kind: Kind, object: &'a Value, old: Option<&'a Value>, now: Timestamp) -> Cost<'a> {
+impl Cost {
+    pub(super) fn of(kind: Kind, object: &Value, old: Option<&Value>, now: Timestamp) -> Cost {
         let whole = kind.usage(object, now);
         let before = old.map(|old| kind.usage(old, now)).unwrap_or_default();
         let more = |(name, amount): (&String, &Quantity)| {
             let more = amount.minus(before.get(name).copied().unwrap_or(Quantity::ZERO));
             (name.clone(), if more.is_negative() { Quantity::ZERO } else { more })
         };
-        Cost { more: whole.iter().map(more).collect(), object, kind, old, whole }
+        Cost {
+            more: whole.iter().map(more).collect(),
+            object: object.clone(),
+            kind,
+            old: old.cloned(),
+            whole,
+        }
     }
 
     /// What the quota has used after the write; `None` if it is not about it.
     pub(super) fn used(&self, quota: &Quota) -> Result<Option<Amounts>, String> {
         let counted = || quota.hard.keys().map(String::as_str).filter(|name| self.kind.counts(name));
-        if counted().next().is_none() || !quota.has(&self.kind, self.object) {
+        if counted().next().is_none() || !quota.has(&self.kind, &self.object) {
             return Ok(None);
         }
-        if let Some(why) = missing_requests(self.object, counted()).filter(|_| self.kind == Kind::Pod) {
+        if let Some(why) = missing_requests(&self.object, counted()).filter(|_| self.kind == Kind::Pod) {
             return Err(format!("failed quota: {}: {why}", quota.name));
         }
         if !counted().all(|name| quota.used.contains_key(name)) {
@@ -50,7 +56,7 @@ impl<'a> Cost<'a> {
         if !negative.is_empty() {
             return Err(format!("quota usage is negative for resource(s): {}", negative.join(",")));
         }
-        let knows = self.old.is_some_and(|old| quota.has(&self.kind, old));
+        let knows = self.old.as_ref().is_some_and(|old| quota.has(&self.kind, old));
         let mut asked = if knows { self.more.clone() } else { self.whole.clone() };
         asked.retain(|name, amount| quota.hard.contains_key(name) && !amount.is_zero());
         if asked.is_empty() {

@@ -55,7 +55,7 @@ pub struct Charge<'a>(Option<Due<'a>>);
 struct Due<'a> {
     server: &'a ApiServer,
     call: &'a ResourceCall,
-    cost: Cost<'a>,
+    cost: Cost,
     /// The names of the namespace's quotas.
     quotas: Vec<Box<str>>,
     charged: Vec<Charged>,
@@ -89,12 +89,12 @@ fn kind(admission: &Admission<'_>) -> Option<Kind> {
 /// Charges a write that everything else has agreed to, or refuses it. Costs a look into the cache where there is no quota.
 pub async fn charge<'a>(
     server: &'a ApiServer,
-    admission: &'a Admission<'a>,
-    object: &'a Value,
+    call: &'a ResourceCall,
+    admission: &Admission<'_>,
+    object: &Value,
 ) -> Result<Charge<'a>, ApiError> {
     let nothing = Ok(Charge::nothing());
     let Some(kind) = kind(admission) else { return nothing };
-    let call = admission.call;
     let catalog = server.catalog();
     let resource = catalog.find("", "v1", "resourcequotas");
     let Some(cache) = resource.and_then(|resource| server.cache().resource(resource)) else { return nothing };
@@ -144,7 +144,7 @@ impl Charge<'_> {
 impl Due<'_> {
     fn forbidden(&self, why: String) -> ApiError {
         let (group, plural) = self.call.names();
-        ApiError::forbidden(group, plural, meta::name(self.cost.object), why)
+        ApiError::forbidden(group, plural, meta::name(&self.cost.object), why)
     }
 
     /// Judges the write by the quotas as the store has them now.

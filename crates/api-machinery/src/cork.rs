@@ -1,0 +1,164 @@
+//! Lets the frames of an HTTP/2 connection leave together.
+//!
+//! The library flushes behind every body, which is a TLS record, a system call and a peer woken for each answer. Here a flush
+//! only asks for another turn of the connection's task; what has gathered is sent when that begins, by reading. There is no
+//! timer: when nothing else is to be done, the next turn is at once.
+//!
+//! Deliberately absent: protocols that do not always listen, as HTTP/1. What they write would stay here.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Bytes that wait at most.
+const MOST: usize = 63 << 10;
+
+/// A connection whose one task reads it in every turn.
+#[derive(Debug)]
+pub struct Corked<S> {
+    stream: S,
+    waiting: BytesMut,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum State {
+    Sent,
+    Gathering,
+    /// The task will have another turn: it has asked for one, or the stream wakes it when there is room.
+    Due,
+}
+
+impl<S: AsyncWrite + Unpin> Corked<S> {
+    /// Gathers what is written to a stream.
+    pub fn new(stream: S) -> Self {
+        Self { stream, waiting: BytesMut::new(), state: State::Sent }
+    }
+
+    fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.state == State::Sent {
+            return Poll::Ready(Ok(()));
+        }
+        self.state = State::Due;
+        while !self.waiting.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.waiting))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.waiting.advance(written),
+            }
+        }
+        ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        self.state = State::Sent;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // A peer that takes nothing is listened to all the same: it may wait for that.
+        if self.poll_send(context)?.is_ready() {
+            // Most connections are quiet most of the time.
+            self.waiting = BytesMut::new();
+        }
+        Pin::new(&mut self.stream).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.waiting.len() == MOST {
+            ready!(self.poll_send(context))?;
+        }
+        let before = self.waiting.len();
+        for piece in pieces {
+            let fits = piece.len().min(MOST - self.waiting.len());
+            self.waiting.extend_from_slice(&piece[..fits]);
+        }
+        if self.state == State::Sent {
+            self.state = State::Gathering;
+        }
+        Poll::Ready(Ok(self.waiting.len() - before))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.state == State::Gathering {
+            self.state = State::Due;
+            context.waker().wake_by_ref();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send(context))?;
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex, split};
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const LONG: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_flushed_in_one_turn_leaves_in_the_next() {
+        let (ours, mut theirs) = duplex(64);
+        let (mut reading, mut writing) = split(Corked::new(ours));
+        let talking = async {
+            let (mut heard, began) = ([0; 4], tokio::time::Instant::now());
+            for frame in [b"ab", b"cd"] {
+                writing.write_all(frame).await.expect("written");
+                writing.flush().await.expect("flushed");
+            }
+            assert_eq!(theirs.read(&mut heard).await.expect("read"), 4);
+            assert_eq!((&heard, began.elapsed()), (b"abcd", Duration::ZERO));
+        };
+        tokio::select! {
+            biased;
+            heard = reading.read_u8() => panic!("{heard:?}"),
+            done = timeout(LONG, talking) => done.expect("there is a next turn"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_peer_holds_the_writer_up_is_heard_and_loses_nothing() {
+        let (ours, mut theirs) = duplex(64);
+        let mut ours = Corked::new(ours);
+        let all: Vec<u8> = (0..=250).cycle().take(3 * MOST).collect();
+        let mut left = &all[..];
+        assert!(timeout(LONG, ours.write_all_buf(&mut left)).await.is_err());
+        assert!(all.len() - left.len() <= MOST + 64);
+        theirs.write_u8(7).await.expect("written");
+        assert_eq!(ours.read_u8().await.expect("heard"), 7);
+        let mut heard = Vec::new();
+        let rest = async {
+            ours.write_all(left).await?;
+            ours.shutdown().await
+        };
+        tokio::try_join!(rest, theirs.read_to_end(&mut heard)).expect("carried");
+        assert!(heard == all);
+    }
+}

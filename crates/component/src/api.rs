@@ -6,12 +6,13 @@
 //! each object's text. Deliberately absent: kinds that are only known at run time (those stay with `kube::Api`), except
 //! by their metadata.
 
+use std::borrow::Cow;
 use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt};
+use futures::{AsyncBufReadExt, AsyncReadExt, StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, WatchParams};
@@ -19,10 +20,9 @@ use kube::core::{DynamicObject, NamespaceResourceScope, PartialObjectMeta, Reque
 use kube::{Client, Error, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tokio_util::codec::{FramedRead, LinesCodec, LinesCodecError};
-use tokio_util::compat::FuturesAsyncReadCompatExt;
 
-use crate::pool;
+use crate::shelf::Packing;
+use crate::{outline, pool};
 
 /// The longest event of a watch that is taken, in bytes: an object of the largest size that servers store, with its
 /// envelope, several times over.
@@ -47,7 +47,7 @@ macro_rules! decoded_here {
     ($($group:ident :: $version:ident { $($kind:ident),* $(,)? })*) => {$($(
         impl Decode for k8s_openapi::api::$group::$version::$kind {
             fn decode(json: &str) -> serde_json::Result<Self> {
-                let mut object: Self = serde_json::from_str(json)?;
+                let mut object: Self = serde_json::from_str(&unowned(json))?;
                 object.metadata.managed_fields = None;
                 Ok(object)
             }
@@ -55,30 +55,19 @@ macro_rules! decoded_here {
     )*)*};
 }
 
-impl Decode for Pod {
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        let mut pod: Self = serde_json::from_str(json)?;
-        pod.metadata.managed_fields = None;
-        // There are many pods, and what they list is large: room for more of it would take a third of their memory.
-        for volume in pod.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten()) {
-            fit(volume.projected.as_mut().and_then(|projected| projected.sources.as_mut()));
-        }
-        if let Some(spec) = &mut pod.spec {
-            spec.containers.iter_mut().for_each(|container| fit(container.volume_mounts.as_mut()));
-            fit(spec.tolerations.as_mut());
-        }
-        if let Some(status) = &mut pod.status {
-            fit(status.container_statuses.as_mut());
-            fit(status.conditions.as_mut());
-        }
-        Ok(pod)
+/// An object without the owners of its fields, if its metadata comes first: passing over them is much quicker than decoding.
+fn unowned(json: &str) -> Cow<'_, str> {
+    #[derive(Deserialize)]
+    struct Metadata<'a> {
+        #[serde(borrow, rename = "managedFields")]
+        owners: &'a RawValue,
     }
-}
-
-fn fit<T>(list: Option<&mut Vec<T>>) {
-    if let Some(list) = list {
-        list.shrink_to_fit();
-    }
+    let metadata = json.strip_prefix("{\"metadata\":").map(serde_json::Deserializer::from_str);
+    let Some(Ok(Metadata { owners })) = metadata.map(|mut text| Metadata::deserialize(&mut text)) else {
+        return json.into();
+    };
+    let start = owners.get().as_ptr().addr() - json.as_ptr().addr();
+    [&json[..start], "null", &json[start + owners.get().len()..]].concat().into()
 }
 
 decoded_here! {
@@ -91,7 +80,7 @@ decoded_here! {
     certificates::v1 { CertificateSigningRequest, ClusterTrustBundle, PodCertificateRequest }
     coordination::v1 { Lease }
     core::v1 {
-        ConfigMap, Endpoints, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim,
+        ConfigMap, Endpoints, Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
         ReplicationController, ResourceQuota, Secret, Service, ServiceAccount,
     }
     discovery::v1 { EndpointSlice }
@@ -116,20 +105,27 @@ impl Decode for Status {
 
 impl Decode for PartialObjectMeta<DynamicObject> {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        let mut object: Self = serde_json::from_str(json)?;
+        let mut object: Self = serde_json::from_str(&unowned(json))?;
         object.metadata.managed_fields = None;
         Ok(object)
     }
 }
 
-impl<K: Decode + Clone + Send + Sync + 'static> Decode for Arc<K> {
-    /// What is held for long: decoding leaves room for more in every list, which is a quarter of a pod; a copy has none.
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        pool::shared(json, |json| {
-            let roomy = K::decode(json)?;
-            Ok(roomy.clone())
-        })
+/// An answer that nobody reads.
+impl Decode for () {
+    fn decode(_: &str) -> serde_json::Result<Self> {
+        Ok(())
     }
+}
+
+type Decoder<K> = fn(&str) -> serde_json::Result<K>;
+
+/// Decodes what is held for long: decoding leaves room for more in every list, which is a quarter of a pod; a copy has none.
+fn shared<K: Object>(json: &str) -> serde_json::Result<Arc<K>> {
+    pool::shared(json, |json| {
+        let roomy = K::decode(json)?;
+        Ok(roomy.clone())
+    })
 }
 
 /// Decodes one object from the API's answer.
@@ -166,10 +162,14 @@ struct RawList<'a> {
 
 impl<K: Decode> Decode for List<K> {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        let RawList { metadata, items } = serde_json::from_str(json)?;
-        let items = items.unwrap_or_default().into_iter().map(|item| K::decode(item.get()));
-        Ok(Self { metadata, items: items.collect::<serde_json::Result<_>>()? })
+        list(json, K::decode)
     }
+}
+
+fn list<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<List<K>> {
+    let RawList { metadata, items } = serde_json::from_str(json)?;
+    let items = items.unwrap_or_default().into_iter().map(|item| decode(item.get()));
+    Ok(List { metadata, items: items.collect::<serde_json::Result<_>>()? })
 }
 
 #[derive(Deserialize)]
@@ -189,17 +189,25 @@ struct RawEvent<'a> {
     object: &'a RawValue,
 }
 
-impl<K: Decode> Decode for WatchEvent<K> {
-    fn decode(json: &str) -> serde_json::Result<Self> {
-        let RawEvent { r#type, object } = serde_json::from_str(json)?;
-        Ok(match r#type {
-            EventType::Added => Self::Added(K::decode(object.get())?),
-            EventType::Modified => Self::Modified(K::decode(object.get())?),
-            EventType::Deleted => Self::Deleted(K::decode(object.get())?),
-            EventType::Bookmark => Self::Bookmark(serde_json::from_str(object.get())?),
-            EventType::Error => Self::Error(serde_json::from_str(object.get())?),
+fn event<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<WatchEvent<K>> {
+    let of = |kind, object: &str| {
+        Ok(match kind {
+            EventType::Added => WatchEvent::Added(decode(object)?),
+            EventType::Modified => WatchEvent::Modified(decode(object)?),
+            EventType::Deleted => WatchEvent::Deleted(decode(object)?),
+            EventType::Bookmark => WatchEvent::Bookmark(serde_json::from_str(object)?),
+            EventType::Error => WatchEvent::Error(serde_json::from_str(object)?),
         })
+    };
+    // As every server writes events, the object need not be read to find its end.
+    if let Some((kind, rest)) = json.strip_prefix("{\"type\":").and_then(|rest| rest.split_once(','))
+        && let Some(object) = rest.strip_prefix("\"object\":").and_then(|rest| rest.strip_suffix('}'))
+        && let Ok(event) = serde_json::from_str(kind).and_then(|kind| of(kind, object))
+    {
+        return Ok(event);
     }
+    let RawEvent { r#type, object } = serde_json::from_str(json)?;
+    of(r#type, object.get())
 }
 
 /// Sends requests for the objects of one kind, of one namespace or of all. Cheaply cloned.
@@ -272,21 +280,15 @@ impl<K: Object> Api<K> {
         parameters: &WatchParams,
         from: &str,
     ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
-        events(&self.client, built(self.request.watch(parameters, from))?).await
+        events(&self.client, built(self.request.watch(parameters, from))?, K::decode).await
     }
 
-    /// As [`Api::list`], of objects that others in this process may hold as well.
-    pub(crate) async fn list_shared(&self, parameters: &ListParams) -> Result<List<Arc<K>>> {
-        self.send(built(self.request.list(parameters))?).await
-    }
-
-    /// As [`Api::watch`], of objects that others in this process may hold as well.
-    pub(crate) async fn watch_shared(
-        &self,
-        parameters: &WatchParams,
-        from: &str,
-    ) -> Result<BoxStream<'static, Result<WatchEvent<Arc<K>>>>> {
-        events(&self.client, built(self.request.watch(parameters, from))?).await
+    /// Creates an object, for those who do not ask how it is stored.
+    ///
+    /// # Errors
+    /// As [`Api::get`].
+    pub async fn post(&self, object: &impl Serialize) -> Result<()> {
+        self.send(built(self.request.create(&PostParams::default(), encode(object)?))?).await
     }
 
     /// Creates an object; returns it as it is stored.
@@ -390,41 +392,61 @@ impl<K: Object> Api<K> {
     }
 }
 
-/// Lists and follows objects of any kind, by their metadata alone.
-#[derive(Clone)]
-pub(crate) struct MetadataApi {
+/// Where an informer's objects come from, and how much of them. Others in this process may hold the same.
+pub(crate) struct Source<K> {
     client: Client,
     request: Request,
+    only_metadata: bool,
+    decode: Decoder<Arc<K>>,
+    /// How they are kept at rest, if not as they are.
+    pub(crate) packing: Option<Packing<K>>,
 }
 
-impl MetadataApi {
-    pub(crate) fn new(api: kube::Api<DynamicObject>) -> Self {
+impl Source<PartialObjectMeta<DynamicObject>> {
+    pub(crate) fn metadata(api: kube::Api<DynamicObject>) -> Self {
         let request = Request::new(api.resource_url());
-        Self { client: api.into_client(), request }
+        Self { client: api.into_client(), request, only_metadata: true, decode: shared, packing: None }
+    }
+}
+
+impl Source<Pod> {
+    pub(crate) fn outlines(api: Api<Pod>) -> Self {
+        Self {
+            decode: |json| pool::shared(json, outline::pod),
+            packing: Some(outline::PACKING),
+            ..Self::whole(api)
+        }
+    }
+}
+
+impl<K: Object> Source<K> {
+    pub(crate) fn whole(api: Api<K>) -> Self {
+        Self { client: api.client, request: api.request, only_metadata: false, decode: shared, packing: None }
     }
 
-    pub(crate) async fn list(
-        &self,
-        parameters: &ListParams,
-    ) -> Result<List<Arc<PartialObjectMeta<DynamicObject>>>> {
-        decode(&self.client.request_text(built(self.request.list_metadata(parameters))?).await?)
+    pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Arc<K>>> {
+        let request = if self.only_metadata { Request::list_metadata } else { Request::list };
+        let text = self.client.request_text(built(request(&self.request, parameters))?).await?;
+        list(&text, self.decode).map_err(Error::SerdeError)
     }
 
     pub(crate) async fn watch(
         &self,
         parameters: &WatchParams,
         from: &str,
-    ) -> Result<BoxStream<'static, Result<WatchEvent<Arc<PartialObjectMeta<DynamicObject>>>>>> {
-        events(&self.client, built(self.request.watch_metadata(parameters, from))?).await
+    ) -> Result<BoxStream<'static, Result<WatchEvent<Arc<K>>>>> {
+        let request = if self.only_metadata { Request::watch_metadata } else { Request::watch };
+        events(&self.client, built(request(&self.request, parameters, from))?, self.decode).await
     }
 }
 
-async fn events<K: Decode + Send + 'static>(
+async fn events<K: Send + 'static>(
     client: &Client,
     request: http::Request<Vec<u8>>,
+    decode: Decoder<K>,
 ) -> Result<BoxStream<'static, Result<WatchEvent<K>>>> {
     let lines = lines(client, request).await?;
-    Ok(lines.map(|line| line.and_then(|line| decode(&line))).boxed())
+    Ok(lines.map(move |line| event(line?.trim_end(), decode).map_err(Error::SerdeError)).boxed())
 }
 
 /// The lines of an answer, as they come.
@@ -433,12 +455,16 @@ async fn lines(
     request: http::Request<Vec<u8>>,
 ) -> Result<BoxStream<'static, Result<String>>> {
     let body = Box::pin(client.request_stream(request).await?);
-    let lines = FramedRead::new(body.compat(), LinesCodec::new_with_max_length(EVENT_LIMIT));
-    let failed = |error| match error {
-        LinesCodecError::Io(error) => Error::ReadEvents(error),
-        LinesCodecError::MaxLineLengthExceeded => Error::LinesCodecMaxLineLengthExceeded,
-    };
-    Ok(lines.map_err(failed).boxed())
+    let lines = stream::try_unfold(body, |mut body| async move {
+        let mut line = String::new();
+        (&mut body).take(EVENT_LIMIT as u64).read_line(&mut line).await.map_err(Error::ReadEvents)?;
+        match line.len() {
+            0 => Ok(None),
+            EVENT_LIMIT => Err(Error::LinesCodecMaxLineLengthExceeded),
+            _ => Ok(Some((line, body))),
+        }
+    });
+    Ok(lines.boxed())
 }
 
 #[cfg(test)]
@@ -471,7 +497,7 @@ mod tests {
     #[test]
     fn events_are_what_they_say() {
         let event = |kind: &str, object: &str| {
-            WatchEvent::<ConfigMap>::decode(&format!(r#"{{"type":"{kind}","object":{object}}}"#))
+            event(&format!(r#"{{"type":"{kind}","object":{object}}}"#), ConfigMap::decode)
         };
         assert!(matches!(event("ADDED", OBJECT), Ok(WatchEvent::Added(_))));
         assert!(matches!(event("MODIFIED", OBJECT), Ok(WatchEvent::Modified(_))));
@@ -485,7 +511,19 @@ mod tests {
             Ok(WatchEvent::Error(status)) => assert_eq!(status.code, 410),
             other => panic!("{other:?}"),
         }
+        assert!(matches!(event("ADDED", &format!(r#"{OBJECT},"more":{{}}"#)), Ok(WatchEvent::Added(_))));
         assert!(event("SOMETHING", OBJECT).is_err());
         assert!(event("ADDED", "7").is_err());
+    }
+
+    #[test]
+    fn only_the_objects_own_owners_are_passed_over() {
+        let text = |owners| {
+            format!(
+                r#"{{"metadata":{{"labels":{{"managedFields":"é"}},"managedFields":{owners}}},"managedFields":[]}}"#
+            )
+        };
+        assert_eq!(unowned(&text("[{}]")), text("null"));
+        assert_eq!(unowned(OBJECT), OBJECT);
     }
 }

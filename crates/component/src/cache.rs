@@ -4,74 +4,86 @@
 //! Deliberately absent: locks and delivery, which are the informer's.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::ObjectKey;
+use crate::shelf::{Held, Shelf};
 
+/// One allocation of a key serves the cache and all its indices.
+type Objects<K> = BTreeMap<Arc<ObjectKey>, Arc<Held<K>>>;
 type Values<K> = Box<dyn Fn(&K) -> Vec<String> + Send + Sync>;
 
 /// Objects by what they say of themselves.
 struct Entries<K> {
     values: Values<K>,
-    objects: BTreeMap<String, BTreeMap<ObjectKey, Arc<K>>>,
+    objects: BTreeMap<String, Objects<K>>,
 }
 
 impl<K> Entries<K> {
-    fn add(&mut self, key: &ObjectKey, object: &Arc<K>) {
-        for value in (self.values)(object) {
-            self.objects.entry(value).or_default().insert(key.clone(), object.clone());
-        }
-    }
-
-    fn remove(&mut self, key: &ObjectKey, object: &K) {
-        for value in (self.values)(object) {
-            let Some(objects) = self.objects.get_mut(&value) else { continue };
+    fn change(&mut self, key: &Arc<ObjectKey>, old: Option<&K>, new: Option<&Arc<Held<K>>>) {
+        let [before, mut now] = [old, new.map(|new| new.get()).as_deref()]
+            .map(|object| object.map(|object| (self.values)(object)).unwrap_or_default());
+        now.sort_unstable();
+        for value in before.iter().filter(|value| now.binary_search(value).is_err()) {
+            let Some(objects) = self.objects.get_mut(value) else { continue };
             objects.remove(key);
             if objects.is_empty() {
-                self.objects.remove(&value);
+                self.objects.remove(value);
             }
+        }
+        let Some(new) = new else { return };
+        for value in now {
+            self.objects.entry(value).or_default().insert(key.clone(), new.clone());
         }
     }
 }
 
 pub(crate) struct Cache<K> {
-    objects: BTreeMap<ObjectKey, Arc<K>>,
+    objects: Objects<K>,
     indices: Vec<Entries<K>>,
-}
-
-impl<K> Default for Cache<K> {
-    fn default() -> Self {
-        Self { objects: BTreeMap::new(), indices: Vec::new() }
-    }
+    shelf: Arc<Shelf<K>>,
 }
 
 impl<K> Cache<K> {
-    pub(crate) fn objects(&self) -> &BTreeMap<ObjectKey, Arc<K>> {
+    pub(crate) fn new(shelf: Arc<Shelf<K>>) -> Self {
+        Self { objects: BTreeMap::new(), indices: Vec::new(), shelf }
+    }
+
+    /// The objects from a key on, for as long as their keys are of interest.
+    pub(crate) fn range(&self, from: ObjectKey, within: impl Fn(&ObjectKey) -> bool) -> Vec<Arc<K>> {
+        let objects = self.objects.range::<ObjectKey, _>(from..).take_while(|(key, _)| within(key));
+        objects.map(|(_, held)| self.shelf.take_out(held)).collect()
+    }
+
+    pub(crate) fn objects(&self) -> &Objects<K> {
         &self.objects
     }
 
     /// Puts an object in or takes it out; returns what was there.
     pub(crate) fn store(&mut self, key: ObjectKey, new: Option<Arc<K>>) -> Option<Arc<K>> {
-        let old = self.objects.get(&key);
+        let new = new.map(|object| self.shelf.hold(object));
+        let entry = self.objects.entry(Arc::new(key));
+        let key = entry.key().clone();
+        let old = match (entry, new.clone()) {
+            (Entry::Occupied(mut known), Some(new)) => Some(known.insert(new).get()),
+            (Entry::Occupied(known), None) => Some(known.remove().get()),
+            (Entry::Vacant(place), new) => {
+                place.insert(new?);
+                None
+            }
+        };
         for index in &mut self.indices {
-            if let Some(old) = old {
-                index.remove(&key, old);
-            }
-            if let Some(new) = &new {
-                index.add(&key, new);
-            }
+            index.change(&key, old.as_deref(), new.as_ref());
         }
-        match new {
-            Some(object) => self.objects.insert(key, object),
-            None => self.objects.remove(&key),
-        }
+        old
     }
 
     /// Keeps one more index from now on; returns its number.
     pub(crate) fn index(&mut self, values: Values<K>) -> usize {
         let mut entries = Entries { values, objects: BTreeMap::new() };
         for (key, object) in &self.objects {
-            entries.add(key, object);
+            entries.change(key, None, Some(object));
         }
         self.indices.push(entries);
         self.indices.len() - 1
@@ -80,7 +92,7 @@ impl<K> Cache<K> {
     /// The objects that an index has under a value, in the order of their keys.
     pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<K>> {
         let objects = self.indices[index].objects.get(value);
-        objects.into_iter().flat_map(BTreeMap::values).cloned().collect()
+        objects.into_iter().flat_map(BTreeMap::values).map(|held| self.shelf.take_out(held)).collect()
     }
 
     /// How many objects an index has under a value.
@@ -99,7 +111,7 @@ mod tests {
 
     #[test]
     fn an_index_follows_what_comes_changes_and_goes() {
-        let mut cache: Cache<Vec<&'static str>> = Cache::default();
+        let mut cache: Cache<Vec<&'static str>> = Cache::new(Arc::new(Shelf::new(None)));
         let (a, b) = (ObjectKey::new("x", "a"), ObjectKey::new("x", "b"));
         cache.store(b.clone(), Some(Arc::new(vec!["n1"])));
         let index = cache.index(Box::new(|words| words.iter().map(|word| (*word).to_owned()).collect()));

@@ -4,15 +4,12 @@
 //! While the API server is away the last view stays. Handlers see every object that comes, changes or goes, but not every
 //! state in between: reconcile from the cache, not from the change.
 
-use std::collections::BTreeMap;
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, WatchParams};
 use kube::core::{DynamicObject, PartialObjectMeta, WatchEvent};
 use tokio::sync::watch;
@@ -21,8 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::ObjectKey;
-use crate::api::{Api, List, MetadataApi, Object};
+use crate::api::{Api, Object, Source};
 use crate::cache::Cache;
+use crate::shelf::Shelf;
 
 /// Which objects of the kind are followed. The default is all of them.
 #[derive(Clone, Debug, Default)]
@@ -35,14 +33,14 @@ pub struct Selection {
 
 /// One object's change. `old` is absent when it is new, `new` when it is gone.
 #[derive(Debug)]
-pub struct Change<'a, K> {
+pub struct Change<'a, K: ?Sized> {
     /// The state that was known before.
     pub old: Option<&'a Arc<K>>,
     /// The state that is known now.
     pub new: Option<&'a Arc<K>>,
 }
 
-impl<'a, K> Change<'a, K> {
+impl<'a, K: ?Sized> Change<'a, K> {
     /// The newest state there is: the new one, or the last one of an object that is gone.
     pub fn latest(&self) -> &'a Arc<K> {
         self.new.or(self.old).expect("a change has a state before it or after it")
@@ -50,7 +48,6 @@ impl<'a, K> Change<'a, K> {
 }
 
 type Handler<K> = Box<dyn Fn(Change<'_, K>) + Send + Sync>;
-type Pending<'a, T> = Pin<Box<dyn Future<Output = kube::Result<T>> + Send + 'a>>;
 
 /// Items in one page of a list.
 const PAGE: u32 = 500;
@@ -102,48 +99,15 @@ struct Shared<K> {
     revision: watch::Sender<u64>,
 }
 
-/// Where objects come from: the API as typed objects, or as metadata only.
-trait Source<K: Clone>: Send + Sync + 'static {
-    fn list<'a>(&'a self, parameters: &'a ListParams) -> Pending<'a, List<Arc<K>>>;
-    fn watch<'a>(
-        &'a self,
-        parameters: &'a WatchParams,
-        from: &'a str,
-    ) -> Pending<'a, BoxStream<'static, kube::Result<WatchEvent<Arc<K>>>>>;
-}
-
-struct Whole<K>(Api<K>);
-struct MetadataOnly(MetadataApi);
-
-impl<K: Object> Source<K> for Whole<K> {
-    fn list<'a>(&'a self, parameters: &'a ListParams) -> Pending<'a, List<Arc<K>>> {
-        Box::pin(self.0.list_shared(parameters))
-    }
-
-    fn watch<'a>(
-        &'a self,
-        parameters: &'a WatchParams,
-        from: &'a str,
-    ) -> Pending<'a, BoxStream<'static, kube::Result<WatchEvent<Arc<K>>>>> {
-        Box::pin(self.0.watch_shared(parameters, from))
-    }
-}
-
-impl Source<PartialObjectMeta<DynamicObject>> for MetadataOnly {
-    fn list<'a>(
-        &'a self,
-        parameters: &'a ListParams,
-    ) -> Pending<'a, List<Arc<PartialObjectMeta<DynamicObject>>>> {
-        Box::pin(self.0.list(parameters))
-    }
-
-    fn watch<'a>(
-        &'a self,
-        parameters: &'a WatchParams,
-        from: &'a str,
-    ) -> Pending<'a, BoxStream<'static, kube::Result<WatchEvent<Arc<PartialObjectMeta<DynamicObject>>>>>>
-    {
-        Box::pin(self.0.watch(parameters, from))
+impl Informer<Pod> {
+    /// Follows pods for the control plane: without what they run. `outline.rs` says which fields there are.
+    pub fn start_outlines(
+        tasks: &TaskTracker,
+        shutdown: CancellationToken,
+        api: Api<Pod>,
+        selection: Selection,
+    ) -> Self {
+        Self::spawn(tasks, shutdown, Source::outlines(api), selection)
     }
 }
 
@@ -155,7 +119,7 @@ impl Informer<PartialObjectMeta<DynamicObject>> {
         api: kube::Api<DynamicObject>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, MetadataOnly(MetadataApi::new(api)), selection)
+        Self::spawn(tasks, shutdown, Source::metadata(api), selection)
     }
 }
 
@@ -167,24 +131,27 @@ impl<K: Object> Informer<K> {
         api: Api<K>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, Whole(api), selection)
+        Self::spawn(tasks, shutdown, Source::whole(api), selection)
     }
 
     fn spawn(
         tasks: &TaskTracker,
         shutdown: CancellationToken,
-        source: impl Source<K>,
+        mut source: Source<K>,
         selection: Selection,
     ) -> Self {
+        let shelf = Arc::new(Shelf::new(source.packing.take()));
         let shared = Arc::new(Shared {
-            cache: RwLock::default(),
+            cache: RwLock::new(Cache::new(shelf.clone())),
             handlers: Mutex::default(),
             synced: watch::Sender::new(false),
             revision: watch::Sender::new(0),
         });
         let follower = Follower { shared: shared.clone(), source, selection };
         // Boxed, so that not every kind gets a copy of the machinery of tasks.
-        let work: BoxFuture<'static, ()> = Box::pin(follower.run());
+        let work: BoxFuture<'static, ()> = Box::pin(async move {
+            tokio::join!(Box::pin(follower.run()), shelf.tidy());
+        });
         tasks.spawn(shutdown.run_until_cancelled_owned(work));
         Self { shared }
     }
@@ -217,24 +184,17 @@ impl<K: Object> Informer<K> {
 
     /// One object.
     pub fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
-        self.shared.cache().objects().get(key).cloned()
+        self.shared.cache().objects().get(key).map(|held| held.get())
     }
 
     /// All objects, in the order of their keys.
     pub fn list(&self) -> Vec<Arc<K>> {
-        self.shared.cache().objects().values().cloned().collect()
+        self.shared.cache().range(ObjectKey::default(), |_| true)
     }
 
     /// The objects of a namespace, in the order of their names.
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
-        let cache = self.shared.cache();
-        let from = ObjectKey::new(namespace, "");
-        cache
-            .objects()
-            .range(from..)
-            .take_while(|(key, _)| key.namespace == namespace)
-            .map(|(_, object)| object.clone())
-            .collect()
+        self.shared.cache().range(ObjectKey::new(namespace, ""), |key| key.namespace == namespace)
     }
 
     /// How many objects there are.
@@ -291,11 +251,11 @@ impl<K: Object> Shared<K> {
     /// The cache becomes what a list said; what is gone, new or different is delivered.
     fn replace(&self, items: Vec<Arc<K>>, revision: u64) {
         let handlers = self.handlers();
-        let mut gone: BTreeMap<ObjectKey, Arc<K>> = self.cache().objects().clone();
+        let mut gone = self.cache().objects().clone();
         let mut changes = Vec::new();
         for object in items {
             let key = ObjectKey::of(&*object);
-            let known = gone.remove(&key);
+            let known = gone.remove(&key).map(|held| held.get());
             let same = known.as_ref().is_some_and(|known| {
                 known.meta().resource_version == object.meta().resource_version
                     && known.meta().uid == object.meta().uid
@@ -306,8 +266,8 @@ impl<K: Object> Shared<K> {
             }
         }
         for (key, object) in gone {
-            self.cache_mut().store(key, None);
-            changes.push((Some(object), None));
+            self.cache_mut().store(Arc::unwrap_or_clone(key), None);
+            changes.push((Some(object.get()), None));
         }
         self.see(revision);
         for (old, new) in &changes {
@@ -340,9 +300,9 @@ fn revision(version: Option<&str>) -> u64 {
     version.and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
-struct Follower<K, S> {
+struct Follower<K> {
     shared: Arc<Shared<K>>,
-    source: S,
+    source: Source<K>,
     selection: Selection,
 }
 
@@ -356,7 +316,7 @@ enum Gap {
     Ended,
 }
 
-impl<K: Object, S: Source<K>> Follower<K, S> {
+impl<K: Object> Follower<K> {
     async fn run(self) {
         let mut backoff = Backoff::default();
         loop {

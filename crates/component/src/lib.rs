@@ -17,10 +17,12 @@ pub mod informer;
 mod key;
 pub mod kubeconfig;
 pub mod lease;
+mod outline;
 mod pool;
 pub mod queue;
 pub mod reviews;
 pub mod service_account;
+mod shelf;
 mod token_file;
 pub mod tunnel;
 

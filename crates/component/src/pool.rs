@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use ring::digest::{SHA256, digest};
 
-/// A type, and the digest of a text.
+/// A way to decode, and the digest of a text.
 type Key = (TypeId, [u8; 32]);
 
 /// Entries whose objects are gone are looked for when there are more entries than this.
@@ -51,11 +51,11 @@ fn pool() -> MutexGuard<'static, Pool> {
 }
 
 /// What `decode` makes of a text, or what it made of it for somebody who still holds that.
-pub(crate) fn shared<K: Send + Sync + 'static, E>(
+pub(crate) fn shared<K: Send + Sync + 'static, E, D: FnOnce(&str) -> Result<K, E> + 'static>(
     text: &str,
-    decode: impl FnOnce(&str) -> Result<K, E>,
+    decode: D,
 ) -> Result<Arc<K>, E> {
-    let mut key = (TypeId::of::<K>(), [0; 32]);
+    let mut key = (TypeId::of::<D>(), [0; 32]);
     key.1.copy_from_slice(digest(&SHA256, text.as_bytes()).as_ref());
     if let Some(object) = pool().get(&key) {
         return Ok(object);
@@ -77,7 +77,7 @@ mod tests {
         let (first, second, other) = (word("a"), word("a"), word("b"));
         assert!(Arc::ptr_eq(&first, &second));
         assert_eq!(*other, "b");
-        assert_eq!(*shared("a", |text| Ok::<_, ()>(text.len())).expect("a number"), 1, "of another type");
+        assert_eq!(*shared("a", |text| Ok::<_, ()>(text.repeat(2))).expect("a word"), "aa", "in another way");
         assert_eq!(shared("bad", |_| Err::<u8, _>("no")), Err("no"));
     }
 

@@ -5,6 +5,7 @@ mod bad_inputs;
 mod concurrency;
 mod definitions;
 mod etcd;
+mod events;
 mod faults;
 mod fixture;
 mod gate;

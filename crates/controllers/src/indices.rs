@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use api_machinery::selector::LabelSelector;
 use component::api::Object;
 use component::informer::{Index, Informer};
 use k8s_openapi::api::core::v1::Pod;
@@ -19,7 +20,7 @@ pub(crate) fn by_node(pods: &Informer<Pod>) -> Index<Pod> {
     })
 }
 
-/// Objects by the uid of the owner that controls them, and those that nobody controls by their namespace.
+/// Objects by the uid of the owner that controls them, and those that nobody controls by their namespace and labels.
 pub struct ByOwner<K>(Index<K>);
 
 impl<K> Clone for ByOwner<K> {
@@ -38,8 +39,12 @@ impl<K: Object> ByOwner<K> {
     pub(crate) fn of(objects: &Informer<K>) -> Self {
         Self(objects.index(|object| {
             let meta = object.meta();
-            let owner = claim::controller_of(meta).map(|owner| owner.uid.clone());
-            vec![owner.unwrap_or_else(|| orphans_of(meta.namespace.as_deref().unwrap_or_default()))]
+            match claim::controller_of(meta) {
+                Some(owner) => vec![owner.uid.clone()],
+                None => labels_of(meta)
+                    .chain([orphans_of(meta.namespace.as_deref().unwrap_or_default())])
+                    .collect(),
+            }
         }))
     }
 
@@ -48,10 +53,14 @@ impl<K: Object> ByOwner<K> {
         self.0.get(uid)
     }
 
-    /// What an owner controls, and what nobody in its namespace does: all that is or might become its own.
-    pub(crate) fn claimable(&self, owner: &ObjectMeta) -> Vec<Arc<K>> {
+    /// What an owner controls, and what nobody does and its selector may select: all that is or might become its own.
+    pub(crate) fn claimable(&self, owner: &ObjectMeta, selector: &LabelSelector) -> Vec<Arc<K>> {
+        let namespace = owner.namespace.as_deref().unwrap_or_default();
+        let keys = selector.requirements().iter().map(|requirement| requirement.key());
+        let required = keys.filter_map(|key| Some(labelled(namespace, key, selector.exact(key)?)));
+        let rarest = required.min_by_key(|value| self.0.count(value));
         let mut all = self.controlled(owner.uid.as_deref().unwrap_or_default());
-        all.extend(self.0.get(&orphans_of(owner.namespace.as_deref().unwrap_or_default())));
+        all.extend(self.0.get(&rarest.unwrap_or_else(|| orphans_of(namespace))));
         all
     }
 }
@@ -66,18 +75,18 @@ impl<K> Clone for ByLabel<K> {
 }
 
 fn labelled(namespace: &str, key: &str, value: &str) -> String {
-    format!("{namespace}/{key}={value}")
+    [namespace, "/", key, "=", value].concat()
+}
+
+fn labels_of(meta: &ObjectMeta) -> impl Iterator<Item = String> {
+    let namespace = meta.namespace.as_deref().unwrap_or_default();
+    meta.labels.iter().flatten().map(move |(key, value)| labelled(namespace, key, value))
 }
 
 impl<K: Object> ByLabel<K> {
     /// Sorts what an informer holds.
     pub(crate) fn of(objects: &Informer<K>) -> Self {
-        Self(objects.index(|object| {
-            let meta = object.meta();
-            let namespace = meta.namespace.as_deref().unwrap_or_default();
-            let labels = meta.labels.iter().flatten();
-            labels.map(|(key, value)| labelled(namespace, key, value)).collect()
-        }))
+        Self(objects.index(|object| labels_of(object.meta()).collect()))
     }
 
     /// Objects among which are all of the namespace that have these labels: those with the rarest of them. `None` if there

@@ -2,6 +2,9 @@
 //!
 //! A kind that no controller reads is not followed, and of a kind only what they read: leases of nodes, not of leaders.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use component::Api;
 use component::Context;
 use component::api::Object;
@@ -22,6 +25,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment, VolumeAttributesClass};
 
+use crate::any_kind::AnyInformer;
 use crate::bootstrap_tokens;
 use crate::indices::{self, ByLabel, ByOwner};
 use crate::service_account_token;
@@ -38,6 +42,7 @@ pub(crate) const CLUSTER_INFO: &str = "cluster-info";
 #[derive(Clone)]
 #[expect(missing_docs, reason = "the names are the kinds' own")]
 pub struct Informers {
+    /// Their outlines: see [`Informer::start_outlines`].
     pub pods: Informer<Pod>,
     pub pods_by_node: Index<Pod>,
     pub pods_by_owner: ByOwner<Pod>,
@@ -96,7 +101,9 @@ impl Informers {
         let of_accounts = format!("type={}", service_account_token::TYPE);
         let account_tokens = Selection { fields: Some(of_accounts), labels: None };
         let secrets = Api::namespaced(context.client.clone(), bootstrap_tokens::NAMESPACE);
-        let pods = everywhere(context, Selection::default());
+        let all = Api::all(context.client.clone());
+        let pods =
+            Informer::start_outlines(&context.tasks, context.shutdown.clone(), all, Selection::default());
         let replica_sets = everywhere(context, Selection::default());
         let replication_controllers = everywhere(context, Selection::default());
         let jobs = everywhere(context, Selection::default());
@@ -148,6 +155,16 @@ impl Informers {
             account_tokens: everywhere(context, account_tokens),
             cluster_info: follow(context, Api::namespaced(context.client.clone(), "kube-public"), info),
         }
+    }
+
+    /// The caches that have every object of a kind of which there are many, by the kind's name in discovery.
+    pub(crate) fn numerous(&self) -> BTreeMap<&'static str, Arc<dyn AnyInformer>> {
+        let all: [(_, Arc<dyn AnyInformer>); _] = [
+            ("nodes", Arc::new(self.nodes.clone())),
+            ("pods", Arc::new(self.pods.clone())),
+            ("replicasets.apps", Arc::new(self.replica_sets.clone())),
+        ];
+        all.into()
     }
 }
 

@@ -36,6 +36,7 @@ pub mod ttl_after_finished;
 pub mod volume_protection;
 
 mod answers;
+pub mod any_kind;
 mod claim;
 mod expectations;
 mod finalizers;
@@ -189,7 +190,7 @@ fn start_for_all_kinds(context: &Context, informers: &Informers, config: &Config
     if wanted.is_empty() {
         return;
     }
-    let resources = Resources::start(context);
+    let resources = Resources::start(context, informers);
     for (context, start) in wanted {
         start(&context, informers, &resources, config);
     }

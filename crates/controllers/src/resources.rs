@@ -1,5 +1,5 @@
 //! Every kind of object that can be deleted, found by discovery, and followed by metadata alone where it can be watched.
-//! The garbage collector and the namespace controller read it; the objects' other fields are never fetched.
+//! The garbage collector and the namespace controller read it; the objects' other fields are not fetched for them.
 //!
 //! Definitions of custom resources and aggregated servers come and go; discovery is asked again whenever one has changed.
 
@@ -16,6 +16,9 @@ use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
 use kube::core::{ApiResource, DynamicObject, PartialObjectMeta};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+
+use crate::any_kind::AnyInformer;
+use crate::informers::Informers;
 
 /// Definitions come in bundles: so long after the first of them, all are looked at together.
 const GATHER: Duration = Duration::from_millis(500);
@@ -155,7 +158,7 @@ pub struct Followed {
     /// What discovery says of it.
     pub kind: Discovered,
     /// Its objects.
-    pub objects: Informer<Metadata>,
+    pub objects: Arc<dyn AnyInformer>,
     /// Ends following it.
     stop: CancellationToken,
 }
@@ -166,6 +169,8 @@ type Listener = Arc<dyn Fn(&Arc<Followed>) + Send + Sync>;
 #[derive(Clone)]
 pub struct Resources {
     context: Context,
+    /// What is followed anyway.
+    shared: Arc<BTreeMap<&'static str, Arc<dyn AnyInformer>>>,
     state: Arc<RwLock<State>>,
     discovered: Arc<watch::Sender<bool>>,
 }
@@ -178,9 +183,10 @@ struct State {
 
 impl Resources {
     /// Follows all kinds that there are, once the API server has told them, and those that come later.
-    pub fn start(context: &Context) -> Self {
+    pub fn start(context: &Context, informers: &Informers) -> Self {
+        let shared = Arc::new(informers.numerous());
         let discovered = Arc::new(watch::Sender::new(false));
-        let resources = Self { context: context.clone(), state: Arc::default(), discovered };
+        let resources = Self { context: context.clone(), shared, state: Arc::default(), discovered };
         let (found, shutdown) = (resources.clone(), context.shutdown.clone());
         context.tasks.spawn(async move {
             shutdown.run_until_cancelled(found.keep()).await;
@@ -194,12 +200,12 @@ impl Resources {
         let (bell, mut changes) = watch::channel(());
         for telling in [DEFINITIONS, SERVERS].into_iter().filter_map(|name| self.get(name)) {
             let bell = bell.clone();
-            telling.objects.on_change(move |change| {
-                let labels = change.latest().metadata.labels.as_ref();
+            telling.objects.on_change(Box::new(move |change| {
+                let labels = change.latest().metadata().labels.as_ref();
                 if !labels.is_some_and(|labels| labels.contains_key(OWN_SERVER)) {
                     bell.send_replace(());
                 }
-            });
+            }));
         }
         drop(bell);
         while changes.changed().await.is_ok() {
@@ -264,7 +270,10 @@ impl Resources {
     fn start_kind(&self, name: Arc<str>, kind: Discovered) -> Followed {
         let all = Api::all_with(self.context.client.clone(), &kind.api);
         let (tasks, stop) = (&self.context.tasks, self.context.shutdown.child_token());
-        let objects = Informer::start_metadata(tasks, stop.clone(), all, Selection::default());
+        let objects = match self.shared.get(&*name) {
+            Some(shared) => shared.clone(),
+            None => Arc::new(Informer::start_metadata(tasks, stop.clone(), all, Selection::default())),
+        };
         Followed { name, kind, objects, stop }
     }
 

@@ -160,7 +160,7 @@ impl Archive {
         O: Object + kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
     {
         let api: Api<ControllerRevision> = Api::namespaced(self.client.clone(), &key.namespace);
-        let known = self.by_owner.claimable(owner.meta());
+        let known = self.by_owner.claimable(owner.meta(), selector);
         let claims = claim::sort(owner.meta(), selector, &known);
         let wrote = |revision: &ControllerRevision| self.writes.wrote(key, revision);
         let owners = Api::namespaced(self.client.clone(), &key.namespace);

@@ -3,7 +3,6 @@
 //!
 //! A slot also exists for a node that is not (yet, or any more) there while pods are known to be on it.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -77,8 +76,8 @@ pub struct Columns {
     pub counted_memory: Vec<i64>,
     ports: Vec<Vec<HostPort>>,
     priorities: Vec<BTreeMap<i32, usize>>,
-    pods: BTreeMap<ObjectKey, Placed>,
-    pods_on: Vec<BTreeSet<ObjectKey>>,
+    pods: BTreeMap<Arc<ObjectKey>, Box<Placed>>,
+    pods_on: Vec<BTreeSet<Arc<ObjectKey>>>,
     images: Images,
     crowd: Crowd,
     volumes: Volumes,
@@ -165,15 +164,23 @@ impl Columns {
         node.and_then(|node| node.spec.as_ref()?.taints.as_deref()).unwrap_or_default()
     }
 
-    /// How a node that is there suits a pod, whatever runs on it.
-    pub fn suitability(&self, slot: usize, demand: &Demand) -> Option<Cow<'_, Suitability>> {
-        let node = self.node(slot)?;
-        Some(self.suitabilities.get(slot, demand, || Suitability::of(node, demand)))
+    /// For the slot of a node, a part of how that suits a pod, whatever runs on it.
+    pub fn suitability<R: Default>(
+        &self,
+        demand: &Demand,
+        part: impl Fn(&Suitability) -> R,
+    ) -> impl Fn(usize) -> R {
+        let known = self.suitabilities.about(demand);
+        move |slot| {
+            self.node(slot)
+                .map_or_else(R::default, |node| known.read(slot, || Suitability::of(node, demand), &part))
+        }
     }
 
-    /// How a pod would fit on a node that is there.
-    pub fn fit(&self, slot: usize, demand: &Demand) -> Cow<'_, Fit> {
-        self.fits.get(slot, demand, || Fit::of(self, slot, demand))
+    /// For the slot of a node, a part of how a pod would fit there.
+    pub fn fit<R>(&self, demand: &Demand, part: impl Fn(&Fit) -> R) -> impl Fn(usize) -> R {
+        let known = self.fits.about(demand);
+        move |slot| known.read(slot, || Fit::of(self, slot, demand), &part)
     }
 
     /// What was known about a node for some pod is not true any more.
@@ -194,7 +201,7 @@ impl Columns {
 
     /// The pods of a slot.
     pub fn pods_on(&self, slot: usize) -> impl Iterator<Item = (&ObjectKey, &Placed)> {
-        self.pods_on[slot].iter().filter_map(|key| Some((key, self.pods.get(key)?)))
+        self.pods_on[slot].iter().filter_map(|key| Some((&**key, &**self.pods.get(key)?)))
     }
 
     /// Where a pod is.
@@ -292,7 +299,7 @@ impl Columns {
         key: &ObjectKey,
         uid: &str,
         node: &str,
-        usage: Usage,
+        mut usage: Usage,
         assumed: bool,
     ) -> Option<usize> {
         if let Some(known) = self.pods.get_mut(key)
@@ -305,17 +312,19 @@ impl Columns {
         }
         let left = self.remove_pod(key);
         let slot = self.slot_for(node);
+        usage.identity = self.crowd.shared(usage.identity);
         self.count(slot, &usage, 1);
         self.ports[slot].extend(usage.ports.iter().cloned());
         *self.priorities[slot].entry(usage.priority).or_default() += 1;
+        let key = Arc::new(key.clone());
         self.pods_on[slot].insert(key.clone());
-        self.pods.insert(key.clone(), Placed { uid: uid.to_owned(), slot, assumed, usage });
+        self.pods.insert(key, Box::new(Placed { uid: uid.to_owned(), slot, assumed, usage }));
         left
     }
 
     /// A pod is gone, at its end, or was not bound. Returns the slot that has more room now.
     pub fn remove_pod(&mut self, key: &ObjectKey) -> Option<usize> {
-        let Placed { slot, usage, .. } = self.pods.remove(key)?;
+        let Placed { slot, usage, .. } = *self.pods.remove(key)?;
         self.pods_on[slot].remove(key);
         self.count(slot, &usage, -1);
         for port in &usage.ports {

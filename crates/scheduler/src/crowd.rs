@@ -9,8 +9,8 @@ use pod_rules::labels::Labels;
 
 use crate::relations::{Identity, Relations, Term};
 
-/// How many pods are in each slot; slots without are absent.
-pub type Slots = BTreeMap<usize, i64>;
+/// How many pods are in each slot, in the order of slots; those without are absent.
+pub type Slots = Vec<(usize, i64)>;
 
 /// Labels of nodes that are kept in columns beyond this many are dropped when others are asked about: names come from users.
 const TOPOLOGIES: usize = 64;
@@ -27,6 +27,11 @@ impl Topology {
     /// The number of a slot's value, if its node has the label.
     pub fn value(&self, slot: usize) -> Option<usize> {
         self.slots.get(slot).copied().filter(|value| *value > 0)
+    }
+
+    /// The same of all slots, with 0 for none. Slots behind the last node may be missing.
+    pub fn column(&self) -> &[usize] {
+        &self.slots
     }
 
     /// One more than the highest number.
@@ -59,10 +64,10 @@ pub struct Crowd {
 
 fn count<K: Ord + Clone>(all: &mut BTreeMap<K, Slots>, key: &K, slot: usize, sign: i64) {
     let slots = all.entry(key.clone()).or_default();
-    let pods = slots.entry(slot).or_default();
-    *pods += sign;
-    if *pods == 0 {
-        slots.remove(&slot);
+    match slots.binary_search_by_key(&slot, |(slot, _)| *slot) {
+        Ok(at) if slots[at].1 + sign == 0 => drop(slots.remove(at)),
+        Ok(at) => slots[at].1 += sign,
+        Err(at) => slots.insert(at, (slot, sign)),
     }
     if slots.is_empty() {
         all.remove(key);
@@ -89,6 +94,11 @@ impl Crowd {
         for like in &relations.likes {
             count(&mut self.likes, like, slot, sign);
         }
+    }
+
+    /// The same as this, as pods that look the same hold it already.
+    pub fn shared(&self, identity: Arc<Identity>) -> Arc<Identity> {
+        self.groups.get_key_value(&identity).map_or(identity, |(known, _)| known.clone())
     }
 
     /// Those of a namespace.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::columns::Columns;
 use crate::demand::Demand;
-use crate::filter::{Reject, first_reject};
+use crate::filter::{Reject, sift};
 use crate::neighbours::Neighbours;
 use crate::preempt::Attempt;
 use crate::score;
@@ -34,9 +34,9 @@ pub fn decide(columns: &Columns, demand: &Demand) -> Decision {
 /// As [`decide`], for a pod to which the node in a slot was promised: it goes there if it can.
 pub fn decide_with(columns: &Columns, demand: &Demand, promised: Option<usize>) -> Decision {
     let around = Neighbours::of(columns, demand);
-    let (feasible, nodes) = sort(columns, demand, &around);
+    let feasible = sift(columns, 0..columns.slots(), demand, &around, |_, _| {});
     if feasible.is_empty() {
-        return Decision::Refuse(Refusal { nodes });
+        return Decision::Refuse(Refusal { nodes: refusals(columns, demand) });
     }
     if let Some(promised) = promised.filter(|slot| feasible.contains(slot)) {
         return Decision::Assign(vec![promised]);
@@ -46,19 +46,11 @@ pub fn decide_with(columns: &Columns, demand: &Demand, promised: Option<usize>) 
 
 /// The nodes that cannot run a pod and why, also where others can.
 pub fn refusals(columns: &Columns, demand: &Demand) -> Vec<(usize, Reject)> {
-    sort(columns, demand, &Neighbours::of(columns, demand)).1
-}
-
-/// The slots that can run a pod, and those that cannot.
-fn sort(columns: &Columns, demand: &Demand, around: &Neighbours<'_>) -> (Vec<usize>, Vec<(usize, Reject)>) {
-    let (mut feasible, mut refused) = (Vec::new(), Vec::new());
-    for slot in (0..columns.slots()).filter(|slot| columns.node(*slot).is_some()) {
-        match first_reject(columns, slot, demand, around) {
-            None => feasible.push(slot),
-            Some(reject) => refused.push((slot, reject)),
-        }
-    }
-    (feasible, refused)
+    let around = Neighbours::of(columns, demand);
+    let mut refused = Vec::new();
+    sift(columns, 0..columns.slots(), demand, &around, |slot, reject| refused.push((slot, reject)));
+    refused.sort_by_key(|(slot, _)| *slot);
+    refused
 }
 
 impl Refusal {

@@ -107,32 +107,65 @@ pub fn first_reject(
     demand: &Demand,
     around: &Neighbours<'_>,
 ) -> Option<Reject> {
-    let node = columns.node(slot)?;
+    let mut first = None;
+    sift(columns, [slot], demand, around, |_, reject| first = Some(reject));
+    first
+}
+
+/// Those of some slots whose nodes can run the pod. Of the other nodes, `refused` is told the first filter that said no.
+///
+/// Filter by filter and not node by node: most filters have nothing to say about most pods, which is then asked once.
+pub fn sift(
+    columns: &Columns,
+    slots: impl IntoIterator<Item = usize>,
+    demand: &Demand,
+    around: &Neighbours<'_>,
+    refused: impl FnMut(usize, Reject),
+) -> Vec<usize> {
+    let mut sieve = Sieve { left: Vec::from_iter(slots), refused };
+    sieve.left.retain(|slot| columns.node(*slot).is_some());
     let asks = |filter| demand.profile.asks(filter);
     if let Some(why) = columns.volumes().refusal(demand) {
-        return Some(Reject::Claims(why));
+        sieve.pass(|_| Some(Reject::Claims(why.clone())));
     }
-    if let Some(reject) = &columns.suitability(slot, demand)?.reject {
-        return Some(reject.clone());
-    }
+    sieve.pass(columns.suitability(demand, |node| node.reject.clone()));
     let ports = &demand.usage.ports;
-    if !ports.is_empty() && asks(Plugin::NodePorts) && ports::conflict(ports, columns.ports(slot)) {
-        return Some(Reject::Ports);
+    if !ports.is_empty() && asks(Plugin::NodePorts) {
+        sieve.pass(|slot| ports::conflict(ports, columns.ports(slot)).then_some(Reject::Ports));
     }
-    let fit = columns.fit(slot, demand);
-    if fit.shortage.any() && asks(Plugin::NodeResourcesFit) {
-        return Some(Reject::Resources(fit.shortage.clone()));
+    if asks(Plugin::NodeResourcesFit) {
+        sieve.pass(
+            columns.fit(demand, |fit| fit.shortage.any().then(|| Reject::Resources(fit.shortage.clone()))),
+        );
     }
-    if !demand.usage.claims.is_empty()
-        && let Err(conflict) = columns.volumes().choose(demand, node)
-        && asks(conflict.filter())
-    {
-        return Some(Reject::Volumes(conflict));
+    if !demand.usage.claims.is_empty() {
+        sieve.pass(|slot| {
+            let conflict = columns.volumes().choose(demand, columns.node(slot)?).err()?;
+            asks(conflict.filter()).then_some(Reject::Volumes(conflict))
+        });
     }
-    let spread = || around.against_spread(slot).filter(|_| asks(Plugin::PodTopologySpread));
-    let affinity = || around.against_affinity(slot).filter(|_| asks(Plugin::InterPodAffinity));
-    let devices = || demand.claims_devices && asks(Plugin::DynamicResources);
-    spread().or_else(affinity).map(Reject::Pods).or_else(|| devices().then_some(Reject::Devices))
+    if around.has_spread() && asks(Plugin::PodTopologySpread) {
+        sieve.pass(|slot| around.against_spread(slot).map(Reject::Pods));
+    }
+    if around.has_affinity() && asks(Plugin::InterPodAffinity) {
+        sieve.pass(|slot| around.against_affinity(slot).map(Reject::Pods));
+    }
+    if demand.claims_devices && asks(Plugin::DynamicResources) {
+        sieve.pass(|_| Some(Reject::Devices));
+    }
+    sieve.left
+}
+
+/// The slots that no filter has refused so far.
+struct Sieve<F> {
+    left: Vec<usize>,
+    refused: F,
+}
+
+impl<F: FnMut(usize, Reject)> Sieve<F> {
+    fn pass(&mut self, filter: impl Fn(usize) -> Option<Reject>) {
+        self.left.retain(|slot| filter(*slot).map(|reject| (self.refused)(*slot, reject)).is_none());
+    }
 }
 
 /// The first of the filters that says no to a node whatever pods it has.

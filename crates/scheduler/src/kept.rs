@@ -1,7 +1,6 @@
 //! Answers about a pod, one for each node. Pods of one template come one after the other and ask the same, so what was found for
 //! one is kept for the next, and found anew only for nodes that have changed.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -22,7 +21,7 @@ impl<A, T> Default for Kept<A, T> {
     }
 }
 
-impl<A: PartialEq, T: Clone> Kept<A, T> {
+impl<A: PartialEq, T> Kept<A, T> {
     /// Prepares the answers about a pod that asks this, for so many slots; `answer` has none where there is no node.
     pub fn learn(
         &mut self,
@@ -39,7 +38,7 @@ impl<A: PartialEq, T: Clone> Kept<A, T> {
             self.slots.clear();
         }
         self.about = Some((demand.pod.clone(), demand.profile.clone(), asked));
-        self.slots.resize(slots, None);
+        self.slots.resize_with(slots, || None);
         for (slot, known) in self.slots.iter_mut().enumerate().filter(|(_, known)| known.is_none()) {
             *known = answer(slot);
         }
@@ -52,14 +51,30 @@ impl<A: PartialEq, T: Clone> Kept<A, T> {
         }
     }
 
-    /// The answer about a pod in a slot with a node: looked up if it is the one that was learned about.
-    pub fn get(&self, slot: usize, demand: &Demand, answer: impl FnOnce() -> T) -> Cow<'_, T> {
+    /// What is known about a pod: nothing, unless it is the one that was learned about.
+    pub fn about(&self, demand: &Demand) -> Known<'_, T> {
         let learned = self.about.as_ref().is_some_and(|(pod, profile, _)| {
             Arc::ptr_eq(pod, &demand.pod) && Arc::ptr_eq(profile, &demand.profile)
         });
-        match self.slots.get(slot) {
-            Some(Some(known)) if learned => Cow::Borrowed(known),
-            _ => Cow::Owned(answer()),
+        Known(if learned { &self.slots } else { &[] })
+    }
+}
+
+/// The answers about one pod.
+pub struct Known<'a, T>(&'a [Option<T>]);
+
+impl<T> Known<'_, T> {
+    /// A part of the answer for a slot, which is found out if it is not known.
+    #[inline]
+    pub fn read<R>(&self, slot: usize, answer: impl FnOnce() -> T, part: impl FnOnce(&T) -> R) -> R {
+        #[cold]
+        #[inline(never)]
+        fn anew<T, R>(answer: impl FnOnce() -> T, part: impl FnOnce(&T) -> R) -> R {
+            part(&answer())
+        }
+        match self.0.get(slot) {
+            Some(Some(known)) => part(known),
+            _ => anew(answer, part),
         }
     }
 }

@@ -124,6 +124,16 @@ impl<'a> Neighbours<'a> {
         self.first = nobody && !near.is_empty() && wanted(own);
     }
 
+    /// Whether there is a way in which the pod must be spread.
+    pub fn has_spread(&self) -> bool {
+        !self.spread.is_empty()
+    }
+
+    /// Whether there is anybody whom the pod must, or must not, be near to.
+    pub fn has_affinity(&self) -> bool {
+        !(self.near.is_empty() && self.apart.is_empty() && self.others.is_empty())
+    }
+
     /// What stands against a node by how pods are to be spread.
     pub fn against_spread(&self, slot: usize) -> Option<Against> {
         for domains in &self.spread {
@@ -185,22 +195,23 @@ impl<'a> Domains<'a> {
         let crowd = columns.crowd();
         let own = &*demand.usage.identity;
         let topology = crowd.topology(&spread.topology)?;
-        let labels: Vec<&Topology> = all.iter().filter_map(|one| crowd.topology(&one.topology)).collect();
-        let mut eligible = vec![false; columns.slots()];
-        let mut known = vec![false; topology.bound()];
-        for (slot, eligible) in eligible.iter_mut().enumerate() {
-            let Some(node) = columns.node(slot) else { continue };
-            let labelled = spread.lenient || labels.iter().all(|label| label.value(slot).is_some());
-            if let Some(value) = topology.value(slot).filter(|_| labelled && counts(spread, demand, node)) {
-                (*eligible, known[value]) = (true, true);
-            }
+        // Nodes that do not count are as those without the label: in domain 0.
+        let mut values = topology.column().to_vec();
+        let others = all.iter().filter(|other| !spread.lenient && other.topology != spread.topology);
+        for label in others.filter_map(|other| crowd.topology(&other.topology)) {
+            rule_out(&mut values, |slot| label.value(slot).is_none());
         }
+        if spread.honors_taints || demand.selective {
+            rule_out(&mut values, |slot| {
+                !columns.node(slot).is_some_and(|node| counts(spread, demand, node))
+            });
+        }
+        let mut known = vec![false; topology.bound()];
+        values.iter().for_each(|value| known[*value] = *value > 0);
         let mut pods = ByValue::new(topology);
         for (_, slots) in crowd.groups_in(&own.namespace).filter(|(pod, _)| spread.counts(pod, own)) {
-            for (slot, count) in slots.iter().filter(|(slot, _)| eligible[**slot]) {
-                if let Some(value) = topology.value(*slot) {
-                    pods.counts[value] += count;
-                }
+            for (slot, count) in slots {
+                pods.counts[values.get(*slot).copied().unwrap_or(0)] += count;
             }
         }
         let domains = known.iter().filter(|known| **known).count();
@@ -221,13 +232,17 @@ impl<'a> Domains<'a> {
     }
 }
 
+fn rule_out(values: &mut [usize], out: impl Fn(usize) -> bool) {
+    values.iter_mut().enumerate().filter(|(slot, _)| out(*slot)).for_each(|(_, value)| *value = 0);
+}
+
 /// Whether a node's pods count.
 fn counts(spread: &Spread, demand: &Demand, node: &Node) -> bool {
     let allowed =
         !spread.honors_affinity || !demand.selective || affinity::matches_required(&demand.pod, node);
-    let found = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    let found = || node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
-    allowed && (!spread.honors_taints || taints::untolerated(&demand.pod, found, &hard).is_none())
+    allowed && (!spread.honors_taints || taints::untolerated(&demand.pod, found(), &hard).is_none())
 }
 
 /// The natural logarithm in thousandths, by whole numbers: the same everywhere.

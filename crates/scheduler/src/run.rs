@@ -13,7 +13,6 @@ use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, Pod,
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use kube::core::Status;
 use pod_rules::{labels, status};
 use serde_json::json;
 use tokio::sync::Notify;
@@ -27,6 +26,8 @@ use crate::volumes::bind::{self as volumes, Changed, Storage};
 
 /// Requests that may be under way at once.
 const IN_FLIGHT: usize = 128;
+/// Decisions before requests and informers get their turn. A turn is long in a busy process, and the columns are cold after it.
+const IN_A_ROW: usize = 32;
 /// How long a request may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -139,7 +140,7 @@ impl Shell {
         let alive = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
         let selection = Selection { fields: Some(alive), labels: None };
         let pods: Informer<Pod> =
-            Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), selection);
+            Informer::start_outlines(&context.tasks, shutdown.clone(), Api::all(client.clone()), selection);
         let namespaces: Informer<Namespace> =
             Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
         let budgets: Informer<PodDisruptionBudget> =
@@ -184,18 +185,19 @@ impl Shell {
             }
             let now = Instant::now();
             self.scheduler.wake(now);
-            if self.requests.len() < IN_FLIGHT {
-                let entropy = self.context.entropy.clone();
-                let pick = |bound: usize| usize::try_from(entropy.below(bound as u64)).unwrap_or(0);
-                if let Some(action) = self.scheduler.next(now, pick) {
-                    self.act(action);
-                    // Requests and informers get their turn between any two decisions.
-                    tokio::task::yield_now().await;
-                    continue;
-                }
+            match (0..IN_A_ROW).take_while(|_| self.decide(now)).count() {
+                0 => self.wait().await,
+                _ => tokio::task::yield_now().await,
             }
-            self.wait().await;
         }
+    }
+
+    /// Decides about a pod and acts, if one waits and another request may be made.
+    fn decide(&mut self, now: Instant) -> bool {
+        let entropy = &self.context.entropy;
+        let pick = |bound: usize| usize::try_from(entropy.below(bound as u64)).unwrap_or(0);
+        let action = if self.requests.len() < IN_FLIGHT { self.scheduler.next(now, pick) } else { None };
+        action.map(|action| self.act(action)).is_some()
     }
 
     /// Takes in what changed, as it is now.
@@ -423,9 +425,9 @@ async fn bind(client: kube::Client, key: &ObjectKey, demand: &Demand, node: &str
         },
     };
     let parameters = PostParams::default();
-    let bound = api.create_subresource::<_, Status>("binding", &key.name, &parameters, &binding).await;
+    let bound = api.create_subresource::<_, ()>("binding", &key.name, &parameters, &binding).await;
     match bound {
-        Ok(_) => Ok(()),
+        Ok(()) => Ok(()),
         Err(error) if !is_unknown(&error) => Err(error),
         // It may have happened: the node's room is not given away before that is known.
         Err(error) => match api.get_opt(&key.name).await? {

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::columns::{Columns, Placement};
 use crate::decide::{Decision, Refusal, decide_with};
 use crate::demand::{Demand, Usage};
-use crate::filter::{Help, first_reject, help};
+use crate::filter::{Help, help, sift};
 use crate::neighbours::Neighbours;
 use crate::preempt::{self, Attempt, Budget, Budgets, Victim};
 use crate::profile::{Profile, Profiles};
@@ -264,8 +264,7 @@ impl Scheduler {
         let fits = |demand: &Demand| {
             columns.learn(demand);
             let around = Neighbours::of(columns, demand);
-            let fits = |slot| first_reject(columns, slot, demand, &around).is_none();
-            (0..columns.slots()).any(|slot| columns.node(slot).is_some() && fits(slot))
+            !sift(columns, 0..columns.slots(), demand, &around, |_, _| {}).is_empty()
         };
         self.queue.take_early(now, fits)
     }

@@ -40,7 +40,7 @@ pub fn best(columns: &Columns, demand: &Demand, around: &Neighbours<'_>, feasibl
     for (plugin, aspect) in ASPECTS {
         let weight = demand.profile.weight(plugin);
         let points = if weight == 0 { None } else { aspect(&question) };
-        for (total, points) in totals.iter_mut().zip(points.into_iter().flatten()) {
+        for (total, points) in totals.iter_mut().zip(points.unwrap_or_default()) {
             *total += weight * points;
         }
     }
@@ -57,7 +57,7 @@ impl Question<'_> {
 /// The fewer soft taints the pod does not tolerate, the better.
 fn taints(question: &Question<'_>) -> Option<Vec<i64>> {
     let Question { columns, demand, .. } = question;
-    let soft = question.each(|slot| columns.suitability(slot, demand).map_or(0, |node| node.soft_taints));
+    let soft = question.each(columns.suitability(demand, |node| node.soft_taints));
     let most = soft.iter().copied().max().filter(|most| *most > 0)?;
     Some(soft.into_iter().map(|soft| POINTS - soft * POINTS / most).collect())
 }
@@ -68,16 +68,16 @@ fn preference(question: &Question<'_>) -> Option<Vec<i64>> {
     if !demand.preferring && demand.profile.added_affinity.is_none() {
         return None;
     }
-    let preferred = question.each(|slot| columns.suitability(slot, demand).map_or(0, |node| node.preference));
+    let preferred = question.each(columns.suitability(demand, |node| node.preference));
     let most = preferred.iter().copied().max().filter(|most| *most > 0)?;
     Some(preferred.into_iter().map(|preferred| preferred * POINTS / most).collect())
 }
 
 /// All points for the least crowded, in proportion for more; none without the labels that the pod asks for.
 fn crowding(question: &Question<'_>) -> Option<Vec<i64>> {
-    let around = question.around;
+    let around = Some(question.around).filter(|around| around.has_even())?;
     let crowding: Vec<Option<i64>> = question.feasible.iter().map(|slot| around.crowding(*slot)).collect();
-    let most = crowding.iter().flatten().copied().max().filter(|_| around.has_even())?;
+    let most = crowding.iter().flatten().copied().max()?;
     let least = crowding.iter().flatten().copied().min()?;
     let points = |crowding: i64| if most > 0 { POINTS * (most + least - crowding) / most } else { POINTS };
     Some(crowding.into_iter().map(|crowding| crowding.map_or(0, points)).collect())
@@ -95,7 +95,7 @@ fn liking(question: &Question<'_>) -> Option<Vec<i64>> {
 /// How much is left, or used, as the profile wants it.
 fn room(question: &Question<'_>) -> Option<Vec<i64>> {
     let Question { columns, demand, .. } = question;
-    Some(question.each(|slot| columns.fit(slot, demand).room))
+    Some(question.each(columns.fit(demand, |fit| fit.room)))
 }
 
 /// The closer the used parts of resources are to each other, the better. A pod that asks for nothing does not matter.
@@ -103,7 +103,7 @@ fn balance(question: &Question<'_>) -> Option<Vec<i64>> {
     let Question { columns, demand, .. } = question;
     let requests = &demand.usage.requests;
     let asks = requests.milli_cpu != 0 || requests.memory != 0 || !requests.extended.is_empty();
-    asks.then(|| question.each(|slot| columns.fit(slot, demand).balance))
+    asks.then(|| question.each(columns.fit(demand, |fit| fit.balance)))
 }
 
 fn images(question: &Question<'_>) -> Option<Vec<i64>> {

@@ -131,7 +131,7 @@ impl Controller {
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
-        let pods = self.pods_by_owner.claimable(&set.metadata);
+        let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         if !self.is_fresh(key, seen, &pods) {
             return Ok(NOT_SEEN);
         }

@@ -151,7 +151,7 @@ impl Controller {
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
         self.set_writes.resolve(key, &api, &selector.to_string(), uid).await?;
         let seen = self.sets.revision();
-        let sets = self.sets_by_owner.claimable(&deployment.metadata);
+        let sets = self.sets_by_owner.claimable(&deployment.metadata, &selector);
         let alive = |uid: &str| {
             let is = |set: &Arc<ReplicaSet>| set.metadata.uid.as_deref() == Some(uid);
             sets.iter().any(|set| is(set) && set.metadata.deletion_timestamp.is_none())

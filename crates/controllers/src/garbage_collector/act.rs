@@ -4,7 +4,6 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use component::ObjectKey;
 use component::controller::Next;
 use component::events::EventType;
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -47,14 +46,14 @@ impl Collector {
     pub(super) async fn reconcile(&self, item: &Item) -> Result<Next, Error> {
         let Some(followed) = self.resources.get(&item.kind) else { return Ok(Next::Done) };
         let Some(cached) = followed.objects.get(&item.key) else { return Ok(Next::Done) };
-        if !self.needs_a_look(item, &cached.metadata) {
+        if !self.needs_a_look(item, cached.metadata()) {
             return Ok(Next::Done);
         }
         let api = followed.kind.access(&self.client, &item.key.namespace);
         let Some(live) = api.get_metadata_opt(&item.key.name).await? else { return Ok(Next::Done) };
         let object = live.metadata;
         // Another one under the same name is news that the informer has yet to bring.
-        if object.uid != cached.metadata.uid {
+        if object.uid != cached.metadata().uid {
             return Ok(Next::Done);
         }
         let mut found = Vec::new();
@@ -86,7 +85,7 @@ impl Collector {
     fn is_present(&self, owner: &Item, reference: &OwnerReference) -> bool {
         let cached = self.resources.get(&owner.kind).and_then(|followed| followed.objects.get(&owner.key));
         cached.is_some_and(|cached| {
-            cached.metadata.uid.as_deref() == Some(&reference.uid) && !plan::is_waiting(&cached.metadata)
+            cached.metadata().uid.as_deref() == Some(&reference.uid) && !plan::is_waiting(cached.metadata())
         })
     }
 
@@ -94,7 +93,7 @@ impl Collector {
         let items = self.graph().dependents(uid);
         let view = |item: Item| {
             let object = self.resources.get(&item.kind)?.objects.get(&item.key)?;
-            Some((item, plan::dependent(&object.metadata, uid)))
+            Some((item, plan::dependent(object.metadata(), uid)))
         };
         items.into_iter().filter_map(view).collect()
     }
@@ -295,6 +294,6 @@ async fn observed(kind: &Followed, owner: &Item, live: &Metadata) -> Result<Owne
 /// to be absent, and once for each.
 fn elsewhere(kind: &Followed, owner: &Item, uid: &str) -> bool {
     let objects = if kind.kind.namespaced { kind.objects.list() } else { Vec::new() };
-    let mut found = objects.iter().filter(|object| object.metadata.uid.as_deref() == Some(uid));
-    found.any(|object| ObjectKey::of(&**object) != owner.key)
+    let mut found = objects.iter().filter(|object| object.metadata().uid.as_deref() == Some(uid));
+    found.any(|object| object.key() != owner.key)
 }

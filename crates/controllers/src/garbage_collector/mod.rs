@@ -21,7 +21,8 @@ use component::informer::Change;
 use component::queue::Queue;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
-use crate::resources::{Followed, Item, Metadata, Resources};
+use crate::any_kind::AnyObject;
+use crate::resources::{Followed, Item, Resources};
 use crate::wiring;
 use graph::Graph;
 
@@ -69,14 +70,14 @@ impl Collector {
 
     fn listen(&self, followed: &Arc<Followed>) {
         let (collector, kind) = (self.clone(), followed.name.clone());
-        followed.objects.on_change(move |change| collector.changed(&kind, &change));
+        followed.objects.on_change(Box::new(move |change| collector.changed(&kind, &change)));
     }
 
     /// Keeps the graph and wakes whom a change concerns.
-    fn changed(&self, kind: &Arc<str>, change: &Change<'_, Metadata>) {
-        let item = Item { kind: kind.clone(), key: ObjectKey::of(&**change.latest()) };
-        let old = change.old.map(|object| &object.metadata);
-        let woken = self.graph().change(&item, old, change.new.map(|object| &object.metadata));
+    fn changed(&self, kind: &Arc<str>, change: &Change<'_, dyn AnyObject>) {
+        let item = Item { kind: kind.clone(), key: change.latest().key() };
+        let old = change.old.map(|object| object.metadata());
+        let woken = self.graph().change(&item, old, change.new.map(|object| object.metadata()));
         if woken.owners {
             for reference in old.into_iter().flat_map(plan::owners) {
                 if let Some(owner) = self.owner_item(reference, &item.key.namespace) {

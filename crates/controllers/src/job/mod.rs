@@ -130,7 +130,7 @@ impl Controller {
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
-        let pods = self.pods_by_owner.claimable(&job.metadata);
+        let pods = self.pods_by_owner.claimable(&job.metadata, &selector);
         let alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };

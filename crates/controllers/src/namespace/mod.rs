@@ -65,14 +65,14 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
     let (keys, namespaces) = (queue.clone(), informers.namespaces.clone());
     resources.on_kind(move |followed| {
         let (keys, namespaces) = (keys.clone(), namespaces.clone());
-        followed.objects.on_change(move |change| {
-            let namespace = change.latest().metadata.namespace.as_deref().unwrap_or("");
+        followed.objects.on_change(Box::new(move |change| {
+            let namespace = change.latest().metadata().namespace.as_deref().unwrap_or("");
             let ours =
                 || namespaces.get(&ObjectKey::new("", namespace)).is_some_and(|found| plan::is_ours(&found));
             if change.new.is_none() && !namespace.is_empty() && ours() {
                 keys.add_after(namespace.to_owned(), GATHER);
             }
-        });
+        }));
     });
     let controller = Controller {
         context: context.clone(),

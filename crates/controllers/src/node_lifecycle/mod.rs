@@ -83,11 +83,11 @@ fn follow_leases(informers: &Informers, monitor: &Monitor, nodes: &Queue<String>
 fn follow_pods(informers: &Informers, nodes: &Queue<String>, pods: &Queue<ObjectKey>) {
     let (nodes, pods) = (nodes.clone(), pods.clone());
     informers.pods.on_change(move |change: Change<'_, Pod>| {
-        let concerns = |pod: &Arc<Pod>| {
-            let (uid, node) = (pod.metadata.uid.clone(), node_name(pod).to_owned());
-            (uid, node, is_deleting(pod), tolerations(pod).to_vec())
-        };
-        if change.old.map(concerns) != change.new.map(concerns) {
+        fn concerns(pod: &Arc<Pod>) -> Option<impl PartialEq> {
+            let node = Some(node_name(pod)).filter(|node| !node.is_empty())?;
+            Some((&pod.metadata.uid, node, is_deleting(pod), tolerations(pod)))
+        }
+        if change.old.and_then(concerns) != change.new.and_then(concerns) {
             pods.add(ObjectKey::of(&**change.latest()));
         }
         // It may be one that says it is ready on a node that is not.

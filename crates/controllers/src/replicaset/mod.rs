@@ -117,7 +117,7 @@ impl<K: Set> Controller<K> {
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &pods_api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
-        let pods = self.pods_by_owner.claimable(&set.metadata);
+        let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         let alive = |uid: &str| {
             pods.iter()
                 .any(|pod| pod.metadata.uid.as_deref() == Some(uid) && pod_rules::status::is_active(pod))

@@ -102,12 +102,12 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers, resources: &Resources) 
     resources.on_kind(move |followed| {
         let Some(kind @ Kind::Other(..)) = kind_of(followed) else { return };
         let (keys, quotas) = (keys.clone(), quotas.clone());
-        followed.objects.on_change(move |change| {
+        followed.objects.on_change(Box::new(move |change| {
             if change.new.is_none() {
-                let namespace = change.latest().metadata.namespace.as_deref();
+                let namespace = change.latest().metadata().namespace.as_deref();
                 wake_all(&keys, &quotas, namespace, |name| kind.counts(name));
             }
-        });
+        }));
     });
 }
 
@@ -236,7 +236,7 @@ impl Controller {
     async fn number(&self, followed: &Arc<Followed>, namespace: &str, revision: u64) -> kube::Result<i64> {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         if tokio::time::timeout(PATIENCE, followed.objects.reached(revision)).await.is_ok() {
-            return Ok(count(followed.objects.in_namespace(namespace).len()));
+            return Ok(count(followed.objects.count(namespace)));
         }
         let api = followed.kind.access(&self.context.client, namespace);
         let page = api.list_metadata(&ListParams::default().limit(1)).await?;

@@ -21,7 +21,7 @@ use kube::api::PostParams;
 
 use crate::Informers;
 use crate::finalizers::{self, Step, written};
-use crate::resources::{Metadata, Resources};
+use crate::resources::Resources;
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 1;
@@ -53,11 +53,11 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
     resources.on_kind(move |followed| {
         if &*followed.name == ADDRESSES {
             let controller = listener.clone();
-            followed.objects.on_change(move |change| {
+            followed.objects.on_change(Box::new(move |change| {
                 if change.new.is_none() {
                     controller.wake_leaving();
                 }
-            });
+            }));
         }
     });
     let caches: [&dyn Cache; 2] = [&informers.service_cidrs, resources];
@@ -114,10 +114,7 @@ impl Controller {
     fn addresses(&self) -> Vec<IpAddr> {
         let objects =
             self.resources.get(ADDRESSES).map(|followed| followed.objects.list()).unwrap_or_default();
-        objects
-            .iter()
-            .filter_map(|object: &std::sync::Arc<Metadata>| plan::address(&object.metadata))
-            .collect()
+        objects.iter().filter_map(|object| plan::address(object.metadata())).collect()
     }
 
     async fn say(&self, range: &ServiceCIDR, state: plan::State) -> kube::Result<Next> {

@@ -8,9 +8,9 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
+use component::Context;
 use component::controller::Next;
 use component::queue::Queue;
-use component::{Context, ObjectKey};
 use kube::Api;
 use kube::api::{ApiResource, ListParams, Patch, PatchParams};
 use kube::core::DynamicObject;
@@ -41,7 +41,7 @@ pub fn start(context: &Context, resources: &Resources) {
     resources.on_kind(move |followed| {
         if &*followed.name == MIGRATIONS {
             let keys = keys.clone();
-            followed.objects.on_change(move |change| keys.add(ObjectKey::of(&**change.latest()).name));
+            followed.objects.on_change(Box::new(move |change| keys.add(change.latest().key().name)));
         }
     });
     let controller = Controller { context: context.clone() };

@@ -266,5 +266,8 @@ async fn a_thousand_pods_on_a_hundred_nodes() {
     println!("{each:?} a pod");
     assert!(each < Duration::from_millis(5), "{each:?} a pod, without optimization");
     let (_, spread) = world.0.columns().crowd().groups().next().expect("siblings look the same");
-    assert!(spread.len() == 100 && spread.values().all(|count| *count == 10), "{spread:?}");
+    assert!(
+        spread.len() == 100 && spread.iter().map(|(_, pods)| pods).all(|count| *count == 10),
+        "{spread:?}"
+    );
 }

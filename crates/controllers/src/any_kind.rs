@@ -1,0 +1,80 @@
+//! A cache of objects of which only the metadata is looked at, whatever else it holds. So a kind that some controller follows
+//! anyway is not followed and kept a second time for those that look at all kinds.
+
+use std::sync::Arc;
+
+use component::ObjectKey;
+use component::api::Object;
+use component::informer::{Change, Informer};
+use futures::future::BoxFuture;
+use kube::core::ObjectMeta;
+
+/// An object of any kind.
+pub trait AnyObject: Send + Sync {
+    /// Its metadata.
+    fn metadata(&self) -> &ObjectMeta;
+    /// Its namespace and name.
+    fn key(&self) -> ObjectKey;
+}
+
+impl<K: Object> AnyObject for K {
+    fn metadata(&self) -> &ObjectMeta {
+        self.meta()
+    }
+
+    fn key(&self) -> ObjectKey {
+        ObjectKey::of(self)
+    }
+}
+
+/// Is told of changes, as with [`Informer::on_change`].
+pub type Handler = Box<dyn Fn(Change<'_, dyn AnyObject>) + Send + Sync>;
+
+/// An informer of any kind.
+pub trait AnyInformer: Send + Sync {
+    /// As [`Informer::get`].
+    fn get(&self, key: &ObjectKey) -> Option<Arc<dyn AnyObject>>;
+    /// As [`Informer::list`].
+    fn list(&self) -> Vec<Arc<dyn AnyObject>>;
+    /// How many objects a namespace has.
+    fn count(&self, namespace: &str) -> usize;
+    /// As [`Informer::on_change`].
+    fn on_change(&self, handler: Handler);
+    /// As [`Informer::synced`].
+    fn synced(&self) -> BoxFuture<'_, ()>;
+    /// As [`Informer::reached`].
+    fn reached(&self, revision: u64) -> BoxFuture<'_, ()>;
+}
+
+fn any<K: Object>(object: Arc<K>) -> Arc<dyn AnyObject> {
+    object
+}
+
+impl<K: Object> AnyInformer for Informer<K> {
+    fn get(&self, key: &ObjectKey) -> Option<Arc<dyn AnyObject>> {
+        self.get(key).map(any)
+    }
+
+    fn list(&self) -> Vec<Arc<dyn AnyObject>> {
+        self.list().into_iter().map(any).collect()
+    }
+
+    fn count(&self, namespace: &str) -> usize {
+        self.in_namespace(namespace).len()
+    }
+
+    fn on_change(&self, handler: Handler) {
+        self.on_change(move |change| {
+            let (old, new) = (change.old.cloned().map(any), change.new.cloned().map(any));
+            handler(Change { old: old.as_ref(), new: new.as_ref() });
+        });
+    }
+
+    fn synced(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.synced())
+    }
+
+    fn reached(&self, revision: u64) -> BoxFuture<'_, ()> {
+        Box::pin(self.reached(revision))
+    }
+}

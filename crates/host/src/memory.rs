@@ -5,6 +5,7 @@
 //! largest. The same goes for the pages of the program's own file that only its start needed.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::ffi::c_void;
 use std::io;
 use std::ptr;
@@ -12,7 +13,6 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use rustix::mm::Advice;
-use tokio_util::sync::CancellationToken;
 
 /// For `#[global_allocator]` of the program.
 pub use mimalloc::MiMalloc as Allocator;
@@ -51,19 +51,21 @@ pub fn rest() {
     }
 }
 
-/// Begins a round every few seconds, and gives back, once, what only the start needed of the program's file.
-pub async fn give_back(shutdown: CancellationToken) {
+/// Begins a round every few seconds, and gives back, once, what only the start needed of the program's file. For the
+/// main thread: it has done most of the start, and no runtime tells it when to [`rest`].
+pub async fn give_back() -> Infallible {
     let rounds = async {
         loop {
             tokio::time::sleep(ROUND).await;
             ROUNDS.fetch_add(1, Ordering::Relaxed);
+            rest();
         }
     };
     let program = async {
         tokio::time::sleep(STARTED).await;
         give_back_program();
     };
-    shutdown.run_until_cancelled(async { tokio::join!(rounds, program) }).await;
+    tokio::join!(rounds, program).0
 }
 
 fn give_back_program() {

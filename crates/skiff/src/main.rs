@@ -51,6 +51,22 @@ fn log(level: &str) {
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(true).init();
 }
 
+fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
+    let mut runtime = match command {
+        // Threads that wake each other would take from the server that is measured.
+        Command::Bench(flags) if flags.is_client() => tokio::runtime::Builder::new_current_thread(),
+        _ => tokio::runtime::Builder::new_multi_thread(),
+    };
+    // A task that is woken waits its turn, and so finds more to do: a connection has several answers to send and not one.
+    #[cfg(tokio_unstable)]
+    runtime.disable_lifo_slot();
+    runtime
+        .worker_threads(std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)))
+        .on_thread_park(host::memory::rest)
+        .enable_all()
+        .build()
+}
+
 fn run(command: Command) -> Result<()> {
     // These change the namespaces that they are in, which must be done before there are threads.
     if let Command::Cluster(flags) = &command
@@ -61,18 +77,11 @@ fn run(command: Command) -> Result<()> {
     if let Command::Bench(flags) = &command {
         bench::isolate(flags)?;
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)))
-        .on_thread_park(host::memory::rest)
-        .enable_all()
-        .build()
-        .context("cannot start the async runtime")?;
+    let runtime = runtime(&command).context("cannot start the async runtime")?;
     // Boxed, since `block_on` exists once for each kind of runtime, and would hold a copy of everything each time.
     let work: Pin<Box<dyn Future<Output = Result<()>>>> = Box::pin(async {
         let shutdown = CancellationToken::new();
         let signals = end_on_signal(shutdown.clone())?;
-        let mut housekeeping = JoinSet::new();
-        housekeeping.spawn(host::memory::give_back(shutdown.clone()));
         let outcome = match command {
             Command::Server(flags) => server::run(flags, shutdown).await,
             Command::Agent(flags) => agent::run(flags, shutdown).await,
@@ -100,7 +109,12 @@ fn run(command: Command) -> Result<()> {
         signals.abort();
         outcome
     });
-    let outcome = runtime.block_on(work);
+    let outcome = runtime.block_on(async {
+        tokio::select! {
+            outcome = work => outcome,
+            never = host::memory::give_back() => match never {},
+        }
+    });
     // A thread that waits for the node process to end would wait here for as long as the node lives.
     runtime.shutdown_background();
     outcome

@@ -21,6 +21,13 @@ pub struct BenchFlags {
     load: Load,
 }
 
+impl BenchFlags {
+    /// Whether this process only makes load for another one.
+    pub fn is_client(&self) -> bool {
+        matches!(self.load, Load::Nodes(_) | Load::Requests(_))
+    }
+}
+
 /// What is measured.
 #[derive(Subcommand, Clone, Debug)]
 enum Load {

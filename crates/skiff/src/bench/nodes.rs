@@ -15,7 +15,6 @@ use component::{Api, Context, connect};
 use futures::{StreamExt, TryStreamExt, stream};
 use hollow_node::{HollowNode, MOST, NodeScript, Presence};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::PostParams;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -53,6 +52,9 @@ pub struct NodesFlags {
     /// The nodes leave alone what is placed on them, so that placing is all that is measured
     #[arg(long, requires = "pods")]
     only_place: bool,
+    /// The nodes stay when the pods are placed, until this is interrupted
+    #[arg(long, requires = "pods")]
+    stay: bool,
 }
 
 fn script(number: u16) -> NodeScript {
@@ -106,6 +108,8 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     let mut nodes = Vec::new();
     for some in (1..=flags.nodes).collect::<Vec<_>>().chunks(NODES_PER_CONNECTION) {
         let context = context()?;
+        // Until one connection is known to speak HTTP/2, every request makes its own.
+        context.client.apiserver_version().await.context("the server does not answer")?;
         let scripts = some.iter().map(|number| script(*number));
         if flags.only_place {
             scripts.for_each(|script| Presence::start(context.clone(), script));
@@ -114,13 +118,17 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
         }
     }
     let measuring = async {
-        let ready = Tally::of(&own, Selection::default(), is_ready);
+        let all = Api::all(own.client.clone());
+        let ready = Tally::of(&Informer::start(&tasks, stop.clone(), all, Selection::default()), takes_pods);
         ready.reaches(usize::from(flags.nodes)).await.context("the nodes did not become ready")?;
         figure("nodes-ready", seconds(began.elapsed()), "s");
-        match flags.pods {
-            Some(pods) => place(&own, &flags, pods).await,
-            None => std::future::pending().await,
+        if let Some(pods) = flags.pods {
+            place(&own, &flags, pods).await?;
+            if !flags.stay {
+                return Ok(());
+            }
         }
+        std::future::pending().await
     };
     let outcome = shutdown.run_until_cancelled(measuring).await.unwrap_or(Ok(()));
     stop.cancel();
@@ -132,19 +140,21 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
 
 /// Creates the pods, and waits until each has a node and runs there, if they run.
 async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
-    let ours = Selection { labels: Some(LABEL.to_owned()), fields: None };
-    let bound = Tally::of(context, ours.clone(), |pod: &Pod| {
-        pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some())
-    });
-    let runs = |pod: &Pod| pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running");
-    let running = (!flags.only_place).then(|| Tally::of(context, ours, runs));
-    let api: Api<Pod> = Api::namespaced(connect::from_kubeconfig(&flags.kubeconfig)?, NAMESPACE);
-    let (api, parameters) = (&api, &PostParams::default());
+    let those = |fields: &str| {
+        let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields.to_owned()) };
+        let all = Api::all(context.client.clone());
+        Tally::of(&Informer::start_outlines(&context.tasks, context.shutdown.clone(), all, selection), |_| {
+            true
+        })
+    };
+    let bound = those("spec.nodeName!=");
+    let running = (!flags.only_place).then(|| those("status.phase=Running"));
+    let api: Api<Pod> = Api::namespaced(context.client.clone(), NAMESPACE);
+    let api = &api;
     let began = Instant::now();
     let rate = |began: Instant| format!("{:.0}", f64::from(pods) / began.elapsed().as_secs_f64());
     let requests = stream::iter(0..pods).map(|number| async move {
-        let pod = serde_json::from_value(pod(number, flags.spread)).context("a pod")?;
-        api.create(parameters, &pod).await.map(drop).with_context(|| format!("pod {number} was not created"))
+        api.post(&pod(number, flags.spread)).await.with_context(|| format!("pod {number} was not created"))
     });
     let creating = async {
         requests.buffer_unordered(flags.clients.into()).try_collect::<()>().await?;
@@ -164,23 +174,23 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
     tokio::try_join!(creating, placing).map(drop)
 }
 
-fn is_ready(node: &Node) -> bool {
+/// Whether a node is ready, and the control plane has taken away the taint that says otherwise.
+fn takes_pods(node: &Node) -> bool {
+    let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    taints.is_empty()
+        && conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// Counts the objects that something is true of.
 struct Tally(watch::Receiver<usize>);
 
 impl Tally {
-    fn of<K: component::api::Object<DynamicType = ()>>(
-        context: &Context,
-        selection: Selection,
+    fn of<K: component::api::Object>(
+        objects: &Informer<K>,
         test: impl Fn(&K) -> bool + Send + Sync + 'static,
     ) -> Self {
         let (count, counted) = watch::channel(0);
-        let api = Api::all(context.client.clone());
-        let objects: Informer<K> = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
         objects.on_change(move |change: Change<'_, K>| {
             let is = |object: Option<&Arc<K>>| object.is_some_and(|object| test(object));
             match (is(change.old), is(change.new)) {

@@ -18,12 +18,12 @@ use crate::shelf::Packing;
 
 /// Outlines at rest. Informers of one process share the text, as they do the pod.
 pub(crate) const PACKING: Packing<Pod> = Packing {
-    pack: |pod| {
-        let text =
-            serde_json::to_string(pod).and_then(|text| pool::shared(&text, |text| Ok(text.to_owned())));
-        text.expect("a typed object is always JSON")
+    pack: |outline| {
+        // Not all that can be read is written so that it can be read again: a time before the year 0 is not.
+        let readable = |text: &str| pod(text).map(|_| text.to_owned());
+        pool::shared(&serde_json::to_string(outline).ok()?, readable).ok()
     },
-    unpack: |text| pod(text).expect("it was written from an outline"),
+    unpack: |text| pod(text).expect("it was read when it was written"),
 };
 
 /// Decodes the outline of a pod.
@@ -249,7 +249,13 @@ mod tests {
             [kept(), json!({}), json!({"spec": {"volumes": [{}]}, "status": {"containerStatuses": [{}]}})]
         {
             let outline = pod(&value.to_string()).expect("a pod");
-            assert_eq!((PACKING.unpack)(&(PACKING.pack)(&outline)), outline);
+            assert_eq!((PACKING.unpack)(&(PACKING.pack)(&outline).expect("a text")), outline);
         }
+    }
+
+    #[test]
+    fn what_could_not_be_read_again_is_not_put_away() {
+        let ancient = pod(r#"{"status":{"startTime":"0000-01-01T00:00:00+01:00"}}"#).expect("a pod");
+        assert_eq!((PACKING.pack)(&ancient), None);
     }
 }

@@ -17,7 +17,8 @@ const REST: Duration = Duration::from_secs(5);
 
 /// How objects of a kind become text and the same objects again.
 pub(crate) struct Packing<K> {
-    pub(crate) pack: fn(&K) -> Arc<String>,
+    /// An object without a text stays decoded.
+    pub(crate) pack: fn(&K) -> Option<Arc<String>>,
     pub(crate) unpack: fn(&str) -> K,
 }
 
@@ -98,9 +99,10 @@ impl<K> Shelf<K> {
         let (Some(packing), Some(held)) = (&self.packing, held.upgrade()) else { return };
         let mut form = lock(&held.0);
         let Form::Decoded { object, wanted } = &mut *form else { return };
-        match std::mem::take(wanted) {
-            true => self.look_again(&held),
-            false => *form = Form::Text((packing.pack)(object), packing.unpack),
+        if std::mem::take(wanted) {
+            self.look_again(&held);
+        } else if let Some(text) = (packing.pack)(object) {
+            *form = Form::Text(text, packing.unpack);
         }
     }
 
@@ -130,7 +132,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_what_is_recent_or_gone_through_stays_decoded() {
         let shelf = Shelf::new(Some(Packing {
-            pack: |number: &usize| Arc::new(number.to_string()),
+            pack: |number: &usize| Some(Arc::new(number.to_string())),
             unpack: |text| text.parse().expect("a number"),
         }));
         let all: Vec<_> = (0..2 * RECENT).map(|number| shelf.hold(Arc::new(number))).collect();

@@ -70,3 +70,12 @@ fn run(program: &str, arguments: &[&str], folder: &Path) -> Result<Vec<u8>> {
     }
     Ok(output.stdout)
 }
+
+/// Removes a directory that a chore created and filled itself.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "nothing is mounted in build output, and xtask does not link `host`"
+)]
+fn remove_build_output(directory: impl AsRef<Path>) -> std::io::Result<()> {
+    std::fs::remove_dir_all(directory)
+}

@@ -82,7 +82,7 @@ pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation
     link_visible(directory, files)?;
     drop_stale(directory, files)?;
     match old {
-        Some(old) if old != Path::new(&name) => remove_dir_if_there(&directory.join(old))?,
+        Some(old) if old != Path::new(&name) => crate::remove::remove_tree(&directory.join(old))?,
         _ => {}
     }
     Ok(true)
@@ -165,13 +165,6 @@ fn drop_stale(directory: &Path, files: &BTreeMap<String, Projected>) -> io::Resu
 
 fn remove_if_there(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
-fn remove_dir_if_there(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }

@@ -33,7 +33,8 @@ pub trait Mounts: Send + Sync {
     /// The system refuses.
     fn unmount(&self, at: &Path) -> io::Result<()>;
 
-    /// What is mounted at or under `directory`, innermost last.
+    /// What is mounted at or under `directory`, innermost last. The paths begin with `directory` as it was given, even
+    /// if its parents are symlinks.
     ///
     /// # Errors
     /// The mount table cannot be read.
@@ -76,9 +77,10 @@ impl Mounts for LinuxMounts {
     }
 
     fn under(&self, directory: &Path) -> io::Result<Vec<PathBuf>> {
-        let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-        let all = table.lines().filter_map(parse_line).map(|mount| mount.at);
-        Ok(all.filter(|at| at.starts_with(directory)).collect())
+        let resolved = crate::paths::resolve_parent(directory)?;
+        let as_given =
+            |mount: Mount| Some(directory.iter().chain(mount.at.strip_prefix(&resolved).ok()?).collect());
+        Ok(table()?.into_iter().filter_map(as_given).collect())
     }
 }
 
@@ -97,7 +99,7 @@ fn overlay(layers: &[PathBuf], at: &Path, flags: MountFlags) -> io::Result<()> {
     rustix::mount::mount("overlay", at, "overlay", flags, options.as_c_str()).map_err(io::Error::from)
 }
 
-/// Unmounts everything at and under `directory`, so that removing the directory removes nothing else.
+/// Unmounts everything at and under `directory`, so that it can be removed.
 ///
 /// # Errors
 /// The first refusal.
@@ -139,8 +141,9 @@ pub struct Mount {
 /// # Errors
 /// `/proc` cannot be read.
 pub fn table() -> io::Result<Vec<Mount>> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-    Ok(table.lines().filter_map(parse_line).collect())
+    // One mount point whose name is not UTF-8 must not hide all others.
+    let table = std::fs::read("/proc/self/mountinfo")?;
+    Ok(String::from_utf8_lossy(&table).lines().filter_map(parse_line).collect())
 }
 
 /// The type of the file system that holds `path`, from the mount table.

@@ -400,10 +400,7 @@ async fn remove_cgroups(shared: &Shared, uid: &str) -> std::io::Result<()> {
 /// Removes a directory of a pod's, but nothing that is mounted in it.
 pub(crate) fn remove_directory(shared: &Shared, directory: &std::path::Path) -> std::io::Result<()> {
     host::mount::unmount_under(shared.mounts.as_ref(), directory)?;
-    match std::fs::remove_dir_all(directory) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    host::remove::remove_tree(directory)
 }
 
 /// Deletes the API object, and only the one with our pod's uid.

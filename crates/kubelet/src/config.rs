@@ -51,8 +51,11 @@ pub struct Config {
     pub node_name: String,
     /// The node's addresses; when empty, the one of the default route.
     pub node_ips: Vec<IpAddr>,
-    /// Where everything is kept.
+    /// Where everything is kept. Its symlinks are resolved once, when the kubelet starts.
     pub data_dir: PathBuf,
+    /// The data directory with its symlinks unresolved. PersistentVolumes, containerd and CSI drivers record this name, so
+    /// it stays valid when the directory moves to another disk.
+    pub(crate) configured_data_dir: PathBuf,
     /// `podLogsDir`: where the logs of pods are for those who collect them, with links beside it. Without it they are below
     /// the data directory.
     pub pod_logs_dir: Option<PathBuf>,
@@ -114,10 +117,12 @@ pub struct Config {
 impl Config {
     /// The usual configuration of a node.
     pub fn new(node_name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
+        let data_dir = data_dir.into();
         Self {
             node_name: node_name.into(),
             node_ips: Vec::new(),
-            data_dir: data_dir.into(),
+            configured_data_dir: data_dir.clone(),
+            data_dir,
             pod_logs_dir: None,
             static_pod_path: None,
             allowed_unsafe_sysctls: Vec::new(),
@@ -146,6 +151,13 @@ impl Config {
             parallel_pulls: usize::MAX,
             credential_providers: Vec::new(),
         }
+    }
+
+    /// Resolves the data directory, so that paths below it match the mount table and keep their meaning while running.
+    pub(crate) fn resolve_data_dir(&mut self) -> std::io::Result<()> {
+        self.configured_data_dir = std::path::absolute(&self.data_dir)?;
+        self.data_dir = host::paths::resolve(&self.data_dir)?;
+        Ok(())
     }
 
     /// The pods' cgroups, as far as the configuration says.
@@ -226,7 +238,7 @@ impl Config {
 
     /// Folders that are volumes: what is in them outlives pods.
     pub(crate) fn storage_dir(&self) -> PathBuf {
-        self.data_dir.join("storage")
+        self.configured_data_dir.join("storage")
     }
 
     /// The file that says who may use which image.

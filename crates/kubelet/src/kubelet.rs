@@ -74,7 +74,8 @@ pub enum Error {
 ///
 /// # Errors
 /// See [`Error`]; all of them are told at the start.
-pub async fn run(context: Context, config: Config) -> Result<(), Error> {
+pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
+    config.resolve_data_dir().map_err(|source| Error::File { path: config.data_dir.clone(), source })?;
     let own = [config.pods_dir(), config.logs_dir(), config.images_dir()];
     for directory in own.into_iter().chain(config.static_pod_path.clone()) {
         let fail = |source| Error::File { path: directory.clone(), source };
@@ -88,7 +89,7 @@ pub async fn run(context: Context, config: Config) -> Result<(), Error> {
         Some(_) => None,
         None => {
             let (program, plugins) = (config.containerd.clone(), config.cni_plugins.clone());
-            let ours = Containerd::new(&config.data_dir, program, plugins)?;
+            let ours = Containerd::new(&config.configured_data_dir, program, plugins)?;
             Some(ours.with_cgroups_by(config.cgroup_driver))
         }
     };

@@ -57,25 +57,27 @@ async fn keep(context: &Context, node: &Node, folder: &Path) -> Result<(), Error
     }
     let wanted = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
     let volumes: Vec<String> = wanted.map(|(volume, _)| volume.to_owned()).collect();
-    if !volumes.is_empty() {
-        let (folder, gone) = (folder.to_owned(), volumes.clone());
-        let removed = tokio::task::spawn_blocking(move || remove(&folder, &gone)).await;
-        removed.map_err(io::Error::other)??;
+    // A volume that cannot be removed does not hold up the others.
+    let mut outcome = Ok(());
+    for volume in volumes {
+        let (folder, key) = (folder.to_owned(), removal_key(&volume));
+        match tokio::task::spawn_blocking(move || remove(&folder, &volume)).await.map_err(io::Error::other)? {
+            Ok(()) => drop(answers.insert(key, Removal::Done.as_str().to_owned())),
+            Err(error) => outcome = Err(error.into()),
+        }
     }
-    let done = Removal::Done.as_str().to_owned();
-    answers.extend(volumes.iter().map(|volume| (removal_key(volume), done.clone())));
     if answers.is_empty() {
-        return Ok(());
+        return outcome;
     }
     let name = node.metadata.name.as_deref().unwrap_or_default();
     let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": answers}});
     let api: Api<Node> = Api::all(context.client.clone());
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
-    Ok(())
+    outcome
 }
 
-/// Removes the folders of these volumes and nothing else.
-fn remove(folder: &Path, volumes: &[String]) -> io::Result<()> {
+/// Removes the directory of this volume and nothing else.
+fn remove(folder: &Path, volume: &str) -> io::Result<()> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
@@ -83,10 +85,8 @@ fn remove(folder: &Path, volumes: &[String]) -> io::Result<()> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
-        let is_of =
-            |volume: &String| name.to_str().is_some_and(|name| local_path::is_folder_of(name, volume));
-        if volumes.iter().any(is_of) {
-            std::fs::remove_dir_all(entry.path())?;
+        if name.to_str().is_some_and(|name| local_path::is_folder_of(name, volume)) {
+            host::remove::remove_tree(&entry.path())?;
             tracing::info!(folder = %entry.path().display(), "removed with its volume");
         }
     }
@@ -103,11 +103,13 @@ mod tests {
         for name in ["pvc-1_default_a", "pvc-11_default_b", "pvc-2_default_pvc-1", "pvc-1"] {
             std::fs::create_dir_all(folder.path().join(name).join("data")).expect("a folder");
         }
-        remove(folder.path(), &["pvc-1".to_owned(), "..".to_owned(), String::new()]).expect("removed");
+        for volume in ["pvc-1", "..", ""] {
+            remove(folder.path(), volume).expect("removed");
+        }
         let left = std::fs::read_dir(folder.path()).expect("still there");
         let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
         left.sort();
         assert_eq!(left, ["pvc-1", "pvc-11_default_b", "pvc-2_default_pvc-1"]);
-        remove(&folder.path().join("none"), &["pvc-1".to_owned()]).expect("nothing to do");
+        remove(&folder.path().join("none"), "pvc-1").expect("nothing to do");
     }
 }

@@ -131,6 +131,6 @@ mod tests {
             .map(|entry| entry.unwrap().path().unwrap().display().to_string())
             .collect();
         assert_eq!(names, ["a", "etc", "etc/b"]);
-        fs::remove_dir_all(folder).unwrap();
+        crate::remove_build_output(folder).unwrap();
     }
 }

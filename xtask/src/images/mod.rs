@@ -138,7 +138,7 @@ pub fn build(out: &Path) -> Result<()> {
         let root = out.join("root").join(image.archive);
         assemble(image, &root, &out.join("packages"))?;
         archive::write(&root, image.reference, (image.config)(), &archive)?;
-        fs::remove_dir_all(&root)?;
+        crate::remove_build_output(&root)?;
         println!("{} -> {}", image.reference, archive.display());
     }
     Ok(())
@@ -147,7 +147,7 @@ pub fn build(out: &Path) -> Result<()> {
 /// Unpacks the packages and adds the image's own files.
 fn assemble(image: &Image, root: &Path, packages: &Path) -> Result<()> {
     if root.exists() {
-        fs::remove_dir_all(root)?;
+        crate::remove_build_output(root)?;
     }
     fs::create_dir_all(root)?;
     fs::create_dir_all(packages)?;
@@ -163,7 +163,7 @@ fn assemble(image: &Image, root: &Path, packages: &Path) -> Result<()> {
     for documentation in ["usr/share/doc", "usr/share/man", "usr/share/lintian", "usr/share/info"] {
         let folder = root.join(documentation);
         if folder.exists() {
-            fs::remove_dir_all(folder)?;
+            crate::remove_build_output(folder)?;
         }
     }
     for folder in image.folders {

@@ -39,7 +39,7 @@ pub fn fetch(folder: &Path) -> Result<Kernel> {
         fs::create_dir_all(&part)?;
         crate::run("dpkg-deb", &["--extract", text(&file)?, text(&part)?], &packages)?;
         if let Err(error) = fs::rename(&part, &unpacked) {
-            fs::remove_dir_all(&part)?;
+            crate::remove_build_output(&part)?;
             if !unpacked.exists() {
                 return Err(error).with_context(|| format!("cannot name {}", unpacked.display()));
             }

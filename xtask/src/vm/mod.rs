@@ -180,7 +180,8 @@ impl Scratch {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let owner = name.strip_prefix("run-").and_then(|owner| owner.parse::<u32>().ok());
             if owner.is_some_and(|owner| !Path::new("/proc").join(owner.to_string()).exists()) {
-                fs::remove_dir_all(&path).with_context(|| format!("cannot remove {}", path.display()))?;
+                crate::remove_build_output(&path)
+                    .with_context(|| format!("cannot remove {}", path.display()))?;
             }
         }
         let own = folder.join(format!("run-{}", std::process::id()));
@@ -191,7 +192,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
+        if let Err(error) = crate::remove_build_output(&self.0) {
             eprintln!("xtask: cannot remove {}: {error}", self.0.display());
         }
     }

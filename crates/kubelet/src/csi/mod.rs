@@ -36,9 +36,14 @@ const SLOW: Duration = Duration::from_secs(120);
 pub(crate) fn own_place(data_dir: &Path, path: &Path) -> Option<PathBuf> {
     let below = path.strip_prefix(UPSTREAM).ok()?;
     // Some have all of it. Where it is our data directory as well, the folders are to be found in it.
-    let whole = below.as_os_str().is_empty() && data_dir != Path::new(UPSTREAM);
+    let whole = below.as_os_str().is_empty() && !is_upstream_root(data_dir);
     let known = KNOWN.iter().any(|folder| below.starts_with(folder));
     (whole || known).then(|| Config::agent_dir_in(data_dir).join(below))
+}
+
+/// Whether the resolved data directory is upstream's kubelet root.
+fn is_upstream_root(data_dir: &Path) -> bool {
+    host::paths::resolve(Path::new(UPSTREAM)).is_ok_and(|root| root == data_dir)
 }
 
 /// A driver on this node.
@@ -75,6 +80,8 @@ pub(crate) struct Csi {
     context: Context,
     node: String,
     data_dir: PathBuf,
+    /// The agent directory by the name that drivers are configured with.
+    configured_agent_dir: PathBuf,
     state: Mutex<State>,
     /// Raised when pods have other volumes than before.
     changed: watch::Sender<()>,
@@ -90,6 +97,7 @@ impl Csi {
             context,
             node,
             data_dir,
+            configured_agent_dir: Config::agent_dir_in(&config.configured_data_dir),
             state: Mutex::default(),
             changed: watch::Sender::default(),
             writer: tokio::sync::Mutex::default(),
@@ -142,8 +150,9 @@ impl Csi {
 
     /// A place of ours as the driver sees it.
     fn seen_by(&self, driver: &Driver, path: &Path) -> String {
-        let below = path.strip_prefix(self.agent_dir()).ok().filter(|_| driver.sees_upstream);
-        let seen = below.map_or_else(|| path.to_owned(), |below| Path::new(UPSTREAM).join(below));
+        let root = if driver.sees_upstream { Path::new(UPSTREAM) } else { &self.configured_agent_dir };
+        let seen =
+            path.strip_prefix(self.agent_dir()).map_or_else(|_| path.to_owned(), |below| root.join(below));
         seen.to_string_lossy().into_owned()
     }
 }

@@ -17,7 +17,7 @@ use serde_json::json;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::messages::*;
-use super::{Csi, Driver, KNOWN, QUICK, REGISTRY, UPSTREAM, own_place};
+use super::{Csi, Driver, KNOWN, QUICK, REGISTRY, is_upstream_root, own_place};
 
 /// Between attempts: to watch the folder, to reach somebody who just appeared, to write to the API.
 const AGAIN: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ async fn follow(
     for folder in KNOWN {
         host::files::make_dir(&csi.agent_dir().join(folder), 0o750)?;
         let there = csi.data_dir.join(folder);
-        if csi.data_dir == Path::new(UPSTREAM) && !there.exists() {
+        if is_upstream_root(&csi.data_dir) && !there.exists() {
             std::os::unix::fs::symlink(Path::new("agent").join(folder), there)?;
         }
     }

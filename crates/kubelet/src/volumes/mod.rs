@@ -362,10 +362,7 @@ pub(crate) async fn teardown(shared: &Shared, uid: &str) -> Result<(), String> {
     host::mount::unmount_under(shared.mounts.as_ref(), &directory).map_err(|error| error.to_string())?;
     images::release(shared, uid).await?;
     for part in ["volumes", "volume-subpaths"] {
-        match std::fs::remove_dir_all(directory.join(part)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.to_string()),
-            _ => {}
-        }
+        host::remove::remove_tree(&directory.join(part)).map_err(|error| error.to_string())?;
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 //! `SKIFF_REQUIRE_CONTAINERD=1` demands it.
 
 mod api;
+mod cleanup;
 mod containerd;
 mod csi;
 mod devices;

@@ -30,12 +30,8 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     }
     unmount_under(&LinuxMounts, &layout.folder)
         .context("cannot unmount what is below the cluster's folder")?;
-    match std::fs::remove_dir_all(&layout.folder) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", layout.folder.display()))
-        }
-        _ => Ok(()),
-    }
+    host::remove::remove_tree(&layout.folder)
+        .with_context(|| format!("cannot remove {}", layout.folder.display()))
 }
 
 async fn end(processes: &[Identity]) -> Result<()> {

@@ -4,6 +4,7 @@
 //! What belongs to us is known by the data directory (processes, mounts), by a name that begins with `skiff` (links,
 //! tables of the packet filter), and by the cgroup `kubepods` below the given root.
 
+mod data_dir;
 mod iptables;
 
 use std::path::{Path, PathBuf};
@@ -13,7 +14,6 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
 use host::cgroup::{Driver, Groups, Hierarchy};
-use host::mount::LinuxMounts;
 use host::process::Identity;
 use kubelet::collectors::{self, POD_LOGS};
 use kubelet::containerd::{Containerd, Layout};
@@ -55,6 +55,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         return files(root);
     }
     let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
+    let on_disk = data_dir::DataDir::resolve(&data_dir)?;
     if systemd_runs() {
         for role in ROLES.iter().filter(|role| Path::new("/").join(UNITS).join(unit_name(role)).exists()) {
             systemctl(&["disable", "--now", &unit_name(role)]).await?;
@@ -66,16 +67,16 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     }
     containers(&data_dir).await?;
     end(|process| mentions(process, &data_dir)).await?;
-    host::mount::unmount_under(&LinuxMounts, &data_dir).context("mounts below the data directory")?;
+    on_disk.unmount_own()?;
     cgroups(&flags.cgroup_root, Layout::under(&data_dir).cgroup_driver()).await?;
     network(&flags.cluster_cidr).await?;
     if let Some(folder) =
         Layout::under(&data_dir).socket.parent().filter(|folder| folder.starts_with("/run/skiff"))
     {
-        remove_folder(folder)?;
+        data_dir::remove_tree(folder)?;
     }
     if !flags.keep_data {
-        remove_folder(&data_dir)?;
+        on_disk.remove()?;
     }
     files(Path::new("/"))?;
     if systemd_runs() {
@@ -99,15 +100,6 @@ fn files(root: &Path) -> Result<()> {
     Ok(())
 }
 
-fn remove_folder(folder: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", folder.display()))
-        }
-        _ => Ok(()),
-    }
-}
-
 /// Whether it is a Skiff process of this data directory, in this role if one is named.
 pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     let arguments = process.arguments();
@@ -117,7 +109,9 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     }
     let named = data_dir_of(rest).unwrap_or_else(|| DATA_DIR.into());
     let in_role = if role.is_empty() { command != "uninstall" } else { command == role };
-    in_role && named == data_dir
+    let named = Path::new(&format!("/proc/{}/cwd", process.pid)).join(named);
+    let resolved = named.canonicalize().ok().zip(data_dir.canonicalize().ok());
+    in_role && (named == data_dir || resolved.is_some_and(|(named, ours)| named == ours))
 }
 
 /// The data directory that arguments name.
@@ -170,7 +164,7 @@ fn logs(uid: &str) -> Result<()> {
     for entry in std::fs::read_dir(folder).into_iter().flatten() {
         let entry = entry.with_context(|| format!("cannot read {POD_LOGS}"))?;
         if entry.file_name().to_string_lossy().rsplit_once('_').is_some_and(|(_, found)| found == uid) {
-            remove_folder(&entry.path())?;
+            data_dir::remove_tree(&entry.path())?;
         }
     }
     collectors::remove_dead_links(&collectors::links_beside(folder)).context("cannot remove links of logs")

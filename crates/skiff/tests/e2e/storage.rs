@@ -79,7 +79,9 @@ spec:
 
 #[test]
 fn data_outlives_its_pod_and_goes_with_its_claim() {
-    let Some(cluster) = Cluster::start("storage", Form::Server) else { return };
+    let Some(cluster) = Cluster::machine("storage", Form::Server) else { return };
+    cluster.inside(&format!("cd {} && mkdir disk && ln -s disk data", cluster.state().display()));
+    cluster.begin();
     let class = cluster.kubectl("get storageclass");
     assert!(class.contains("local-path (default)") && class.contains("rancher.io/local-path"), "{class}");
     cluster.apply(SET);
@@ -90,7 +92,10 @@ fn data_outlives_its_pod_and_goes_with_its_claim() {
     assert!(path.ends_with(&format!("/storage/{volume}_default_data-db-0")), "{path}");
     let starts = || cluster.inside(&format!("wc -l < {path}/starts"));
     until(30, "the pod writes", || starts() == "1");
-    cluster.inside(&format!("test -f {path}/below/here/file"));
+    until(30, "the pod writes to its subPath", || {
+        cluster.try_inside(&format!("test -f {path}/below/here/file")).is_ok()
+    });
+    cluster.inside(&format!("touch {path}/below/here/kept"));
 
     let first = cluster.kubectl("get pod db-0 -o jsonpath='{.metadata.uid}'");
     cluster.kubectl("delete pod db-0");
@@ -100,14 +105,23 @@ fn data_outlives_its_pod_and_goes_with_its_claim() {
     });
     cluster.kubectl("wait --for=condition=Ready pod/db-0 --timeout=60s");
     until(30, "what the first pod wrote is there", || cluster.kubectl("logs db-0").lines().count() == 2);
+    cluster.inside(&format!("test -f {path}/below/here/kept"));
 
     cluster.wait_for(60, "pod/scratch", ".status.phase", |phase| phase == "Succeeded");
     assert_eq!(cluster.kubectl("logs scratch"), "it works");
-    cluster.kubectl("delete pod scratch");
-    until(60, "its claim goes with it", || !cluster.kubectl("get pvc,pv").contains("scratch-v"));
 
+    // A volume with a mount in it waits until that is unmounted, and does not hold up another one.
+    let user = cluster.state().join("user").display().to_string();
+    cluster.inside(&format!(
+        "mkdir {user} {path}/mounted && touch {user}/kept && mount --bind {user} {path}/mounted"
+    ));
     cluster.kubectl("delete statefulset db");
     cluster.kubectl("delete pvc data-db-0 --timeout=60s");
+    let refused = format!("grep 'is a mount point' {}/agent/agent.log", cluster.data().display());
+    until(60, "the kubelet refuses the removal", || cluster.try_inside(&refused).is_ok());
+    cluster.kubectl("delete pod scratch");
+    until(60, "its claim goes with it", || !cluster.kubectl("get pvc,pv").contains("scratch-v"));
+    cluster.inside(&format!("test -f {user}/kept && umount {path}/mounted"));
     until(60, "nothing is left", || cluster.kubectl("get pv -o name").is_empty());
     cluster.inside(&format!("test ! -e {path}"));
     a_disk_is_attached_where_its_pod_is(&Arc::new(cluster));

@@ -232,3 +232,25 @@ fn an_uninstalled_skiff_leaves_nothing() {
     assert_eq!(machine(&cluster), before);
     assert!(!cluster.data().exists());
 }
+
+#[test]
+fn uninstall_keeps_files_that_are_not_skiffs() {
+    let Some(cluster) = Cluster::machine("uninstall-mounts", Form::Server) else { return };
+    folders_of_its_own(&cluster);
+    let shell = |line: &str| cluster.inside(&format!("set -e; cd {}; {line}", cluster.state().display()));
+    shell("mkdir disk user; ln -s disk link; echo rows >user/table; touch disk/photo");
+    // The data directory is below a symlink, then a symlink itself.
+    for data in ["link/data", "link"] {
+        let mounts = format!("{data}/storage/volume {data}/agent/pods/uid/volume");
+        shell(&format!("for at in {mounts}; do mkdir -p $at; mount --bind user $at; done"));
+        let uninstall = format!(
+            "{} uninstall --data-dir {data} --cgroup-root /skiff-{}",
+            binary().display(),
+            cluster.name()
+        );
+        shell(&format!("{uninstall} --keep-data"));
+        assert_eq!(shell(&format!("find {mounts} -type f")), format!("{data}/storage/volume/table"));
+        assert!(shell(&uninstall).contains("its files are kept"));
+        assert_eq!(shell("cat user/table; ls disk"), "rows\nphoto", "{data}");
+    }
+}

@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use super::{Stats, StatsError};
 use crate::lifecycle::uid;
 use crate::podspec::{log_folder, spec};
+use crate::volumes::volume_path;
 
 /// What is on disks.
 #[derive(Debug, Clone)]
@@ -77,11 +78,14 @@ impl Stats {
         let (pods_dir, logs_dir, data_dir) =
             (self.pods_dir.clone(), self.logs_dir.clone(), self.data_dir.clone());
         let at = self.context.clock.now();
+        let mut external = self.external.measure(&pods_dir, &pods).await;
         let work = move || {
             let mut found = BTreeMap::new();
             for pod in pods {
                 let layers = layers.remove(uid(&pod)).unwrap_or_default();
-                found.insert(uid(&pod).to_owned(), of_pod(&pods_dir, &logs_dir, &pod, layers)?);
+                let mut disks = of_pod(&pods_dir, &logs_dir, &pod, layers);
+                disks.volumes.extend(external.remove(uid(&pod)).unwrap_or_default());
+                found.insert(uid(&pod).to_owned(), disks);
             }
             io::Result::Ok(Disks {
                 at,
@@ -143,73 +147,87 @@ pub(crate) async fn layers(
     found
 }
 
-/// Counts what is a pod's.
-pub(crate) fn of_pod(pods_dir: &Path, logs_dir: &Path, pod: &Pod, layers: Layers) -> io::Result<PodDisks> {
+/// Measures a pod's ephemeral storage. A path that cannot be read is logged and left out.
+pub(crate) fn of_pod(pods_dir: &Path, logs_dir: &Path, pod: &Pod, layers: Layers) -> PodDisks {
     let directory = pods_dir.join(uid(pod));
     let mut found = PodDisks { layers, ..PodDisks::default() };
-    for volume in spec(pod).volumes.iter().flatten() {
-        found.volumes.extend(of_volume(&directory, volume)?);
-    }
-    for entry in entries(&directory)? {
+    let volumes = spec(pod).volumes.iter().flatten();
+    found.volumes.extend(volumes.filter_map(|volume| of_volume(&directory, volume)));
+    for entry in read_or_log(&directory, entries).unwrap_or_default() {
         let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if !name.starts_with("volume") {
-            found.own = found.own + of_path(&entry)?;
+            found.own = found.own + read_or_log(&entry, of_path).unwrap_or_default();
         }
     }
-    let logs = logs_dir.join(log_folder(pod));
-    for entry in entries(&logs)? {
+    for entry in read_or_log(&logs_dir.join(log_folder(pod)), entries).unwrap_or_default() {
         let container = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        found.logs.insert(container, taken(&entry)?);
+        found.logs.extend(read_or_log(&entry, of_path).map(|used| (container, used)));
     }
-    Ok(found)
+    found
 }
 
-/// Volumes are in folders by kind, below that by name.
-fn of_volume(directory: &Path, volume: &Volume) -> io::Result<Option<VolumeUse>> {
-    // Its files are counted where images are.
-    if volume.image.is_some() {
-        return Ok(None);
+/// Measures a volume that the kubelet itself creates in the pod directory.
+fn of_volume(directory: &Path, volume: &Volume) -> Option<VolumeUse> {
+    // Image volumes count towards the image file system.
+    if volume.image.is_some() || volume.host_path.is_some() || is_external(volume) {
+        return None;
     }
-    for kind in entries(&directory.join("volumes"))? {
-        let place = kind.join(&volume.name);
-        let path = if volume.csi.is_some() { place.join("mount") } else { place };
-        if !path.is_dir() {
-            continue;
+    let path = volume_path(directory, volume);
+    let medium = volume.empty_dir.as_ref().and_then(|source| source.medium.as_deref()).unwrap_or_default();
+    let on_disk = volume.empty_dir.is_some() || volume.config_map.is_some() || volume.downward_api.is_some();
+    Some(VolumeUse {
+        name: volume.name.clone(),
+        claim: None,
+        is_local: on_disk && medium.is_empty(),
+        disk: read_or_log(&path, host::system::disk)?,
+        used: read_or_log(&path, taken)?,
+    })
+}
+
+/// Whether a volume comes from a PVC or a CSI driver.
+pub(super) fn is_external(volume: &Volume) -> bool {
+    volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
+}
+
+/// Reads one path's statistics. Missing paths are normal while a pod starts or terminates.
+pub(super) fn read_or_log<T>(path: &Path, read: impl FnOnce(&Path) -> io::Result<T>) -> Option<T> {
+    let log = |error: &io::Error| {
+        if error.kind() != io::ErrorKind::NotFound {
+            tracing::warn!(%error, ?path, "failed to measure disk usage");
         }
-        let in_memory =
-            volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() == Some("Memory"));
-        let on_disk =
-            volume.empty_dir.is_some() || volume.config_map.is_some() || volume.downward_api.is_some();
-        let disk = match host::system::disk(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            other => other?,
-        };
-        return Ok(Some(VolumeUse {
-            name: volume.name.clone(),
-            claim: volume.persistent_volume_claim.as_ref().map(|claim| claim.claim_name.clone()),
-            is_local: on_disk && !in_memory,
-            used: taken(&path)?,
-            disk,
-        }));
-    }
-    Ok(None)
+    };
+    read(path).inspect_err(log).ok()
 }
 
 fn of_path(path: &Path) -> io::Result<Space> {
     use std::os::unix::fs::MetadataExt;
-    match std::fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => taken(path),
-        Ok(found) => Ok(Space { bytes: found.blocks() * 512, inodes: 1 }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Space::default()),
-        Err(error) => Err(error),
-    }
+    let found = std::fs::symlink_metadata(path)?;
+    if found.is_dir() { taken(path) } else { Ok(Space { bytes: found.blocks() * 512, inodes: 1 }) }
 }
 
-/// What is in a directory; nothing when it is not there.
 fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    match std::fs::read_dir(directory) {
-        Ok(entries) => entries.map(|entry| entry.map(|entry| entry.path())).collect(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
+    std::fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn unreadable_paths_do_not_hide_the_rest_of_a_pod() {
+        let volumes = json!([{"name": "broken", "emptyDir": {}}, {"name": "good", "emptyDir": {}}]);
+        let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [], "volumes": volumes}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let root = tempfile::tempdir().unwrap();
+        let volumes = root.path().join("u/volumes/kubernetes.io~empty-dir");
+        std::fs::create_dir_all(volumes.join("good")).unwrap();
+        std::fs::write(volumes.join("good/file"), vec![1; 100_000]).unwrap();
+        std::os::unix::fs::symlink("broken", volumes.join("broken")).unwrap();
+        std::fs::write(root.path().join(log_folder(&pod)), "not a directory").unwrap();
+        let disks = of_pod(root.path(), root.path(), &pod, Layers::new());
+        assert_eq!(disks.volumes.len(), 1);
+        assert!(disks.ephemeral().bytes >= 100_000, "{disks:?}");
     }
 }

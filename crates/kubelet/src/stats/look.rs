@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{Stats, StatsError};
-use crate::lifecycle::{RuntimePod, State, uid};
+use crate::lifecycle::{RuntimePod, State, full_name, uid};
 use crate::podspec::{PodGroups, name, namespace};
 
 /// What was used at one moment.
@@ -134,19 +134,12 @@ fn look(
     let mut lost = false;
     let mut pods = Vec::with_capacity(subjects.len());
     for subject in subjects {
-        // A pod that ends meanwhile is left out.
-        let Some(usage) = hierarchy.usage(&subject.group)? else { continue };
-        let containers = containers(hierarchy, groups, &subject, &mut lost)?;
-        pods.push(PodLook {
-            name: name(&subject.pod).to_owned(),
-            namespace: namespace(&subject.pod).to_owned(),
-            uid: uid(&subject.pod).to_owned(),
-            group: subject.group.clone(),
-            started: subject.seen.sandboxes.last().map(|first| first.created_at),
-            usage,
-            network: network(hierarchy, groups, &subject)?,
-            containers,
-        });
+        match pod_usage(hierarchy, groups, &subject, &mut lost) {
+            Ok(usage) => pods.extend(usage),
+            Err(error) => {
+                tracing::warn!(%error, pod = full_name(&subject.pod), "failed to read pod statistics")
+            }
+        }
     }
     let began = Timestamp::from_second(host::system::began()?).map_err(io::Error::other)?;
     let look = Look {
@@ -161,6 +154,26 @@ fn look(
         pods,
     };
     Ok((look, lost))
+}
+
+/// `None` for a pod that terminated meanwhile.
+fn pod_usage(
+    hierarchy: &Hierarchy,
+    groups: &PodGroups,
+    subject: &Subject,
+    lost: &mut bool,
+) -> io::Result<Option<PodLook>> {
+    let Some(usage) = hierarchy.usage(&subject.group)? else { return Ok(None) };
+    Ok(Some(PodLook {
+        name: name(&subject.pod).to_owned(),
+        namespace: namespace(&subject.pod).to_owned(),
+        uid: uid(&subject.pod).to_owned(),
+        group: subject.group.clone(),
+        started: subject.seen.sandboxes.last().map(|first| first.created_at),
+        usage,
+        network: network(hierarchy, groups, subject)?,
+        containers: containers(hierarchy, groups, subject, lost)?,
+    }))
 }
 
 fn containers(

@@ -5,6 +5,7 @@
 //! What becomes of a look is pure: `summary` and `prometheus`.
 
 mod disks;
+mod external;
 mod look;
 pub(crate) mod own;
 pub(crate) mod prometheus;
@@ -24,6 +25,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Mutex;
 
 use self::disks::layers;
+use self::external::ExternalVolumes;
 use crate::config::Config;
 use crate::lifecycle::{RuntimePod, uid};
 use crate::pods::Workers;
@@ -77,6 +79,7 @@ pub(crate) struct Stats {
     pub(super) runtime: Arc<dyn Runtime>,
     /// What the node had to end pods for.
     pub(super) evictions: Evictions,
+    external: ExternalVolumes,
     looks: Mutex<Option<Looks>>,
     disks: Mutex<Option<(tokio::time::Instant, Arc<Disks>)>>,
 }
@@ -103,6 +106,7 @@ impl Stats {
             workers,
             runtime,
             evictions: Evictions::default(),
+            external: ExternalVolumes::default(),
             looks: Mutex::default(),
             disks: Mutex::default(),
         }
@@ -151,7 +155,7 @@ impl Stats {
         let layers = layers(self.runtime.as_ref(), Some(uid(pod))).await.remove(uid(pod)).unwrap_or_default();
         let (pods_dir, logs_dir, pod) = (self.pods_dir.clone(), self.logs_dir.clone(), pod.clone());
         let work = move || disks::of_pod(&pods_dir, &logs_dir, &pod, layers);
-        Ok(tokio::task::spawn_blocking(work).await??)
+        Ok(tokio::task::spawn_blocking(work).await?)
     }
 
     /// What is used now, and what was a while ago.

@@ -37,10 +37,11 @@ pub(crate) async fn page(stats: &Stats) -> Result<String, StatsError> {
     );
     let mut pods = stats.pods.list().into_iter();
     // Counting disks is worth the work only for who has volumes of his own.
-    if pods
-        .any(|pod| spec(&pod).volumes.iter().flatten().any(|volume| volume.persistent_volume_claim.is_some()))
-    {
-        volumes(stats, &*stats.disks().await?, &mut page);
+    if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(super::disks::is_external)) {
+        match stats.disks().await {
+            Ok(disks) => volumes(stats, &disks, &mut page),
+            Err(error) => tracing::warn!(%error, "volume metrics are omitted"),
+        }
     }
     Ok(page.text())
 }
@@ -88,6 +89,8 @@ fn volumes(stats: &Stats, disks: &Disks, page: &mut Page) {
     let pods = stats.pods.list();
     for (name, help, value) in VOLUMES {
         let mut family = page.family(name, Kind::Gauge, help);
+        // Pods can share a PVC, and a series may appear only once.
+        let mut reported = std::collections::BTreeSet::new();
         for pod in &pods {
             let found = disks.pods.get(crate::lifecycle::uid(pod));
             for volume in found.iter().flat_map(|found| &found.volumes) {
@@ -96,7 +99,9 @@ fn volumes(stats: &Stats, disks: &Disks, page: &mut Page) {
                     ("namespace", crate::podspec::namespace(pod)),
                     ("persistentvolumeclaim", claim.as_str()),
                 ];
-                family.add(&labels, value(&volume.disk, volume.used.bytes), None);
+                if reported.insert(labels) {
+                    family.add(&labels, value(&volume.disk, volume.used.bytes), None);
+                }
             }
         }
     }

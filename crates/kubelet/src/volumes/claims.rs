@@ -21,7 +21,7 @@ use crate::shared::Shared;
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// The name of the claim that a volume of a pod is, if it is one.
-fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
+pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     match &volume.persistent_volume_claim {
         Some(source) => Some(source.claim_name.clone()),
         None => volume.ephemeral.is_some().then(|| volumes::ephemeral_name(name(pod), &volume.name)),

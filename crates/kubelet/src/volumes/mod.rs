@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{
     Pod, PodCertificateProjection, ProjectedVolumeSource, Volume, VolumeProjection,
 };
 
+pub(crate) use claims::claim_name;
 pub(crate) use images::{ByRuntime, provide as provide_images};
 pub(crate) use mounts::{MountParts, container_mounts, termination_file};
 

@@ -96,6 +96,12 @@ fn data_outlives_its_pod_and_goes_with_its_claim() {
         cluster.try_inside(&format!("test -f {path}/below/here/file")).is_ok()
     });
     cluster.inside(&format!("touch {path}/below/here/kept"));
+    for (page, expected) in
+        [("metrics", r#"persistentvolumeclaim="data-db-0""#), ("stats/summary", "data-db-0")]
+    {
+        let request = format!("get --raw /api/v1/nodes/skiff-node/proxy/{page}");
+        until(60, "the PVC has statistics", || cluster.kubectl(&request).contains(expected));
+    }
 
     let first = cluster.kubectl("get pod db-0 -o jsonpath='{.metadata.uid}'");
     cluster.kubectl("delete pod db-0");

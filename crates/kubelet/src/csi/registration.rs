@@ -152,6 +152,8 @@ async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
     driver.can = can.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect();
     let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, QUICK).await?;
     let _alone = csi.writer.lock().await;
+    let own = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await;
+    check_topology(&own.map_err(|error| error.to_string())?, &node)?;
     write(csi, name, Some(&node)).await.map_err(|error| error.to_string())?;
     let mut state = csi.lock();
     state.registrations += 1;
@@ -160,6 +162,19 @@ async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
     state.drivers.insert(name.clone(), driver);
     tracing::info!(driver = name, "a driver of volumes registered");
     Ok(number)
+}
+
+/// A driver may add topology labels to its node, but not change existing ones.
+fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> Result<(), String> {
+    for (key, value) in info.accessible_topology.iter().flat_map(|topology| &topology.segments) {
+        let existing = node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
+        if let Some(existing) = existing.filter(|existing| *existing != value) {
+            return Err(format!(
+                "detected topology value collision: driver reported {key:?}:{value:?} but existing label is {key:?}:{existing:?}"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Says in the API what the node is to a driver, or that the driver is gone. The caller is the only writer.
@@ -176,7 +191,9 @@ async fn write(csi: &Csi, name: &str, found: Option<&NodeGetInfoResponse>) -> ku
         None => drop(ids.remove(name)),
     }
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
-    let change = json!({"metadata": {"annotations": {NODE_IDS: ids}, "labels": segments}});
+    // In a merge patch, `labels: null` would delete every label.
+    let labels = segments.cloned().unwrap_or_default();
+    let change = json!({"metadata": {"annotations": {NODE_IDS: ids}, "labels": labels}});
     nodes.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await?;
 
     let api = Api::<CSINode>::all(client.clone());
@@ -212,4 +229,19 @@ async fn write(csi: &Csi, name: &str, found: Option<&NodeGetInfoResponse>) -> ku
     };
     let change = json!({"metadata": {"resourceVersion": known.metadata.resource_version}, "spec": {"drivers": drivers}});
     api.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_driver_cannot_overwrite_a_node_label() {
+        let node: Node = serde_json::from_value(json!({"metadata": {"labels": {"zone": "a"}}})).unwrap();
+        for (key, value, accepted) in [("zone", "a", true), ("rack", "b", true), ("zone", "b", false)] {
+            let topology = Topology { segments: [(key.to_owned(), value.to_owned())].into() };
+            let info = NodeGetInfoResponse { accessible_topology: Some(topology), ..Default::default() };
+            assert_eq!(check_topology(&node, &info).is_ok(), accepted, "{key}={value}");
+        }
+    }
 }

@@ -310,7 +310,10 @@ fn records(pod_dir: &Path) -> io::Result<Vec<(PathBuf, Record)>> {
 
 fn folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     match std::fs::read_dir(parent) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        // A stray file among the pod directories has no volumes.
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(Vec::new())
+        }
         entries => entries?.map(|entry| entry.map(|entry| entry.path())).collect(),
     }
 }

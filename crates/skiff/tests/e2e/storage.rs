@@ -143,6 +143,9 @@ fn a_disk_is_attached_where_its_pod_is(cluster: &Arc<Cluster>) {
     let words = "driver name disks.example.com not found in the list of registered CSI drivers";
     until(30, "the kubelet says what is missing", || cluster.kubectl("get events").contains(words));
 
+    let labels = || cluster.get("node skiff-node")["metadata"]["labels"].clone();
+    let mut expected = labels();
+    expected["topology.disks.example.com/rack"] = "r1".into();
     let _driver = Driver::start(cluster, "disks.example.com");
     cluster.wait_for(30, "csinode/skiff-node", ".spec.drivers[*].nodeID", |id| id == "machine-1");
     let attachment = cluster.kubectl("get volumeattachments -o name");
@@ -156,4 +159,9 @@ fn a_disk_is_attached_where_its_pod_is(cluster: &Arc<Cluster>) {
     cluster.kubectl("delete pod reader --timeout=30s");
     until(30, "it is detached", || attachments().trim().is_empty());
     cluster.kubectl("delete pvc/disk pv/disk csidriver/disks.example.com --timeout=30s");
+
+    assert_eq!(labels(), expected);
+    cluster.inside(&format!("rm {}/agent/plugins_registry/*", cluster.data().display()));
+    cluster.wait_for(30, "csinode/skiff-node", ".spec.drivers[*].nodeID", str::is_empty);
+    assert_eq!(labels(), expected, "a driver that goes away changes no label");
 }

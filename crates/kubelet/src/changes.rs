@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use component::Context;
+use retry::Backoff;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -16,9 +17,11 @@ const RELIST: Duration = Duration::from_secs(1);
 /// Between lists beside events, as a net under them.
 const RELIST_SELDOM: Duration = Duration::from_secs(60);
 /// Between attempts to reach a runtime that does not answer.
-const RECONNECT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+const RECONNECT: Backoff = Backoff::from_millis(50, 2000);
+/// Between subscriptions to an event stream that keeps ending, as CRI-O's does by default. Relisting continues meanwhile.
+const RESUBSCRIBE: Backoff = Backoff::from_millis(1000, 60_000);
 /// An end is looked for in the lists first after this, then half as often each time.
-const SETTLE: Duration = Duration::from_millis(10);
+const SETTLE: Backoff = Backoff::new(Duration::from_millis(10), SETTLE_LIMIT);
 /// An end that the lists do not show after this time is no news any more.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
@@ -42,18 +45,14 @@ pub(crate) struct Listener {
 
 /// Follows the runtime until shutdown.
 pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, listener: Listener) {
-    let mut pause = RECONNECT.0;
+    let mut backoff = RECONNECT;
     let mut known = BTreeMap::new();
     loop {
         match runtime.version().await {
             Ok(_) => {
-                pause = RECONNECT.0;
-                if *listener.health.borrow() != Health::Up {
-                    listener.health.send_replace(Health::Up);
-                    (listener.back)();
-                }
                 let error = connected(&context, runtime.as_ref(), &listener, &mut known).await;
-                tracing::debug!(error, "the runtime's events ended");
+                tracing::warn!(%error, "failed to list containers");
+                listener.health.send_replace(Health::Down(error.to_string()));
             }
             Err(error) => {
                 let text = error.to_string();
@@ -61,10 +60,9 @@ pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, listener
                     tracing::warn!(error = text, "the container runtime does not answer");
                 }
                 listener.health.send_replace(Health::Down(text));
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(RECONNECT.1);
             }
         }
+        backoff.wait().await;
     }
 }
 
@@ -77,20 +75,30 @@ async fn connected(
     runtime: &dyn Runtime,
     listener: &Listener,
     known: &mut Known,
-) -> String {
+) -> cri::Error {
     let stop = context.shutdown.child_token();
     let _ends_with_us = stop.clone().drop_guard();
-    let mut events = match runtime.changes(&context.tasks, stop).await {
-        Ok(events) => Some(events),
-        Err(error) if error.is_unimplemented() => None,
-        Err(error) => return error.to_string(),
-    };
-    let mut ending = Ending::default();
-    // What ended just before the events began is told by none of them, and the lists may not show it yet.
-    let settled = Instant::now() + SETTLE_LIMIT;
+    let (mut events, mut ending) = (None, Ending::default());
+    let (mut resubscribe, mut subscribe_at) = (RESUBSCRIBE, Instant::now());
+    let mut settled = Instant::now();
     loop {
+        if events.is_none() && Instant::now() >= subscribe_at {
+            match runtime.changes(&context.tasks, stop.clone()).await {
+                Ok(stream) => events = Some(stream),
+                Err(error) => {
+                    tracing::debug!(%error, "no container events; relisting periodically");
+                    subscribe_at = Instant::now() + resubscribe.next_delay();
+                }
+            }
+            // A container that exited just before the subscription has no event, and the lists may not show it yet.
+            settled = Instant::now() + SETTLE_LIMIT;
+        }
         if let Err(error) = relist(runtime, listener, known).await {
-            return error.to_string();
+            return error;
+        }
+        if *listener.health.borrow() != Health::Up {
+            listener.health.send_replace(Health::Up);
+            (listener.back)();
         }
         ending.settle(known);
         let usual = if events.is_some() && Instant::now() > settled { RELIST_SELDOM } else { RELIST };
@@ -99,7 +107,7 @@ async fn connected(
             changed = receive(&mut events) => match changed {
                 Some(Changed::Ended(id)) => ending.add(id),
                 Some(Changed::Other) => {}
-                None => return "the stream ended".to_owned(),
+                None => (events, subscribe_at) = (None, Instant::now() + resubscribe.next_delay()),
             },
             () = tokio::time::sleep(next) => {}
         }
@@ -117,23 +125,24 @@ async fn receive(events: &mut Option<mpsc::Receiver<Changed>>) -> Option<Changed
 #[derive(Default)]
 struct Ending {
     ids: BTreeMap<String, Instant>,
-    delay: Duration,
+    /// Relists since the last exit event.
+    relists: u32,
 }
 
 impl Ending {
     fn add(&mut self, id: String) {
         self.ids.insert(id, Instant::now() + SETTLE_LIMIT);
-        self.delay = SETTLE;
+        self.relists = 0;
     }
 
     fn settle(&mut self, known: &Known) {
         let now = Instant::now();
         self.ids.retain(|id, limit| *limit > now && known.get(id).is_some_and(|(_, state)| !is_over(*state)));
-        self.delay *= 2;
+        self.relists = self.relists.saturating_add(1);
     }
 
     fn next(&self) -> Option<Duration> {
-        (!self.ids.is_empty()).then_some(self.delay)
+        (!self.ids.is_empty()).then(|| SETTLE.delay(self.relists))
     }
 }
 
@@ -185,7 +194,10 @@ mod tests {
             ending.settle(&listed(state));
             assert!(ending.next().is_some(), "{state:?}");
         }
-        ending.settle(&listed(ContainerExited));
+        // The delay must not overflow, however many relists follow an exit.
+        for _ in 0..1000 {
+            ending.settle(&listed(ContainerExited));
+        }
         assert_eq!(ending.next(), None);
     }
 }

@@ -42,9 +42,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("skiff", &["*"]),
     ("fuzz", &["*"]),
+    ("retry", &[]),
     ("unified", &[]),
     ("xtask", &[]),
 ];
+
+/// The one crate that all may depend on.
+const SHARED: &str = "retry";
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {
@@ -68,7 +72,7 @@ pub fn check(packages: &[Value]) -> Result<Vec<String>> {
             continue;
         };
         for arrow in arrows(package, &names) {
-            if !allowed.contains(&"*") && !allowed.contains(&arrow) {
+            if arrow != SHARED && !allowed.contains(&"*") && !allowed.contains(&arrow) {
                 findings.push(format!("{name} -> {arrow}: not an arrow of the dependency table"));
             }
         }

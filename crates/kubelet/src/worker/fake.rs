@@ -41,6 +41,9 @@ struct State {
     exec_code: i32,
     memory: u64,
     away: bool,
+    /// Event streams end as soon as they are opened.
+    ends_streams: bool,
+    relists: usize,
     /// Whether it says what images consist of.
     layers: bool,
     made: u32,
@@ -96,6 +99,16 @@ impl FakeRuntime {
         if away && self.changes.send(Changed::Ended(String::new())).is_err() {
             tracing::debug!("nobody follows");
         }
+    }
+
+    /// Ends every event stream at once, as CRI-O does by default.
+    pub fn end_streams(&self) {
+        self.lock().ends_streams = true;
+    }
+
+    /// How often all sandboxes were listed.
+    pub fn relists(&self) -> usize {
+        self.lock().relists
     }
 
     /// Calls whose text begins so, as `SECONDS TEXT`, seconds since the test began.
@@ -209,7 +222,8 @@ impl Runtime for FakeRuntime {
     }
 
     async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error> {
-        let state = self.look()?;
+        let mut state = self.look()?;
+        state.relists += usize::from(uid.is_none());
         let all = state.sandboxes.values().map(|(sandbox, _)| sandbox);
         Ok(all.filter(|sandbox| is_of(&sandbox.labels, uid)).cloned().collect())
     }
@@ -365,6 +379,9 @@ impl Runtime for FakeRuntime {
     ) -> Result<mpsc::Receiver<Changed>, Error> {
         drop(self.look()?);
         let (sender, receiver) = mpsc::channel(64);
+        if self.lock().ends_streams {
+            return Ok(receiver);
+        }
         let mut changes = self.changes.subscribe();
         let state = self.state.clone();
         tasks.spawn(async move {

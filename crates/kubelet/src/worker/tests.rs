@@ -32,6 +32,7 @@ use crate::pressure::{Condition, Conditions};
 use crate::tokens::Tokens;
 
 mod evictions;
+mod pleg;
 mod shutdown;
 mod volumes;
 

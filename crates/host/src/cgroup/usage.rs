@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn the_machine_itself_has_worked() {
-        let Ok(found) = Hierarchy::detect() else { return eprintln!("SKIPPED: no hierarchy is mounted") };
+        let found = Hierarchy::detect().expect("a cgroup hierarchy");
         assert!(found.usage("/").expect("readable").is_some_and(|usage| usage.cpu.total > 0));
     }
 }

@@ -1,16 +1,13 @@
 //! What others have written for Kubernetes: an operator on the official Python client, the official JavaScript client, and
 //! Helm with a chart that has hooks. Their programs are in `clients/`, they themselves in `out/` (`scripts/setup --tests`).
 
-use crate::machine::{Cluster, repository};
+use crate::machine::{Cluster, installed};
 
 const FOLDER: &str = "crates/skiff/tests/e2e/clients";
 
 /// All of them, in a cluster that is there.
 pub fn official_clients_do_their_work(cluster: &Cluster) {
-    if !repository().join("out/clients/node_modules").exists() {
-        let required = std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_some_and(|value| value == "1");
-        assert!(!required, "out/clients is not there (scripts/setup --tests)");
-        eprintln!("SKIPPED: out/clients is not there (scripts/setup --tests)");
+    if !installed(&["out/clients/node_modules"]) {
         return;
     }
     let kubeconfig = cluster.kubeconfig();

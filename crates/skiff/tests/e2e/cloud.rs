@@ -3,7 +3,7 @@
 //! `crates/cloud`, behind a proxy that breaks requests.
 
 use crate::components::{self, ELECTION, Node};
-use crate::machine::{Cluster, Form, NODE, repository, until};
+use crate::machine::{Cluster, Form, NODE, installed, repository, until};
 use crate::neighbour::Neighbour;
 
 /// The private names that the cloud gives to machines with these addresses: the first node is found by it.
@@ -32,10 +32,7 @@ impl<'a> Moto<'a> {
     /// A cloud with a network of the cluster's addresses in two zones; `None`, loudly, where there is no moto.
     fn start(cluster: &'a Cluster) -> Option<Moto<'a>> {
         let program = repository().join("out/moto/bin/moto_server");
-        if !program.exists() {
-            let required = std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_some_and(|value| value == "1");
-            assert!(!required, "{} is not there (scripts/setup --tests)", program.display());
-            eprintln!("SKIPPED: {} is not there (scripts/setup --tests)", program.display());
+        if !installed(&["out/moto/bin/moto_server"]) {
             return None;
         }
         let log = cluster.state().join("moto.log");

@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-use crate::machine::{binary, missing, repository, until};
+use crate::machine::{binary, can_run_clusters, repository, until};
 use crate::outages;
 
 const WEB: &str = r#"
@@ -76,9 +76,7 @@ pub struct Cluster {
 impl Cluster {
     /// A place for one; `None`, loudly, where that is impossible and nobody insists on it.
     pub fn place(name: &str) -> Option<Cluster> {
-        if let Some(missing) = missing() {
-            assert!(std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(), "cannot run: {missing}");
-            eprintln!("SKIPPED {name}: {missing}");
+        if !can_run_clusters() {
             return None;
         }
         let cluster = Cluster { root: repository().join("out/clusters").join(name) };

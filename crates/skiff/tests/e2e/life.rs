@@ -1,7 +1,7 @@
 //! What happens to pods that run: somebody looks into them, they are resized, their logs grow long; and pods that the node has
 //! from a folder, whoever else is there.
 
-use crate::machine::{Cluster, Form, repository, until};
+use crate::machine::{Cluster, Form, installed, repository, until};
 
 const MAIN: &str = r#"
 apiVersion: v1
@@ -27,11 +27,8 @@ fn pods_are_debugged_and_resized_and_static_ones_stay() {
 #[test]
 fn pods_live_the_same_way_on_containerd_2() {
     let programs = repository().join("out/containerd-2/usr/bin");
-    if !programs.join("containerd").exists() {
-        return eprintln!(
-            "SKIPPED containerd 2: {} is not there (scripts/setup --tests)",
-            programs.display()
-        );
+    if !installed(&["out/containerd-2/usr/bin/containerd"]) {
+        return;
     }
     let Some(mut cluster) = Cluster::machine("containerd-2", Form::Server) else { return };
     cluster.prefer(&programs);

@@ -67,16 +67,27 @@ pub fn times<T>(usually: T, in_a_soak: T) -> T {
     if std::env::var_os("SKIFF_SOAK").is_some() { in_a_soak } else { usually }
 }
 
-/// Why end-to-end tests cannot run here, if so.
-pub fn missing() -> Option<String> {
-    let repository = repository();
-    let needed = ["out/bin/kubectl", "out/images/busybox.tar", "out/images/nginx.tar"];
-    if let Some(file) = needed.iter().find(|file| !repository.join(file).exists()) {
-        return Some(format!("{file} is not there (make images)"));
-    }
-    let tools = "[ $(id -u) = 0 ] && command -v containerd runc nft unshare >/dev/null";
+/// Whether these files of `out/` exist. A missing one fails the test under `make test`, and skips it loudly elsewhere.
+pub fn installed(files: &[&str]) -> bool {
+    let exists =
+        |file: &&str| require(repository().join(file).exists(), &format!("{file} (make setup-tests images)"));
+    files.iter().all(exists)
+}
+
+/// Whether clusters can run on this machine; see [`installed`].
+pub fn can_run_clusters() -> bool {
+    let tools = "[ $(id -u) = 0 ] && hash containerd runc nft unshare";
     let found = Command::new("sh").args(["-c", tools]).status().is_ok_and(|status| status.success());
-    (!found).then(|| "root, containerd, runc and nft are needed (scripts/setup)".to_owned())
+    require(found, "root, containerd, runc and nft (make setup)")
+        && installed(&["out/bin/kubectl", "out/images/busybox.tar", "out/images/nginx.tar"])
+}
+
+fn require(present: bool, what: &str) -> bool {
+    if !present {
+        assert!(std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(), "this test needs {what}");
+        eprintln!("SKIPPED: this test needs {what}");
+    }
+    present
 }
 
 impl Cluster {
@@ -89,9 +100,7 @@ impl Cluster {
 
     /// A new machine where nothing runs yet.
     pub fn machine(name: &str, form: Form) -> Option<Cluster> {
-        if let Some(missing) = missing() {
-            assert!(std::env::var_os("SKIFF_REQUIRE_CONTAINERD").is_none(), "cannot run: {missing}");
-            eprintln!("SKIPPED {name}: {missing}");
+        if !can_run_clusters() {
             return None;
         }
         let name = format!("e2e-{name}{}", if form == Form::Components { "-components" } else { "" });

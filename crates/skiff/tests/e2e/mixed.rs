@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use crate::components::{self, Node};
-use crate::machine::{Cluster, Form, NODE, repository, until};
+use crate::machine::{Cluster, Form, NODE, installed, until};
 
 /// Where `scripts/setup --tests` puts the programs of stock Kubernetes.
 pub const STOCK: &str = "out/upstream/bin";
@@ -84,10 +84,9 @@ fn cgroup(cluster: &Cluster) -> String {
     name
 }
 
-/// A machine where nothing is yet; `None`, loudly, without stock Kubernetes, which not every machine can install.
+/// A machine where nothing is yet; `None` unless stock Kubernetes is [`installed`].
 pub fn empty_machine(name: &str) -> Option<Cluster> {
-    if !repository().join(STOCK).join("kubelet").exists() {
-        eprintln!("SKIPPED {name}: {STOCK} is not there (scripts/setup --tests, with micromamba)");
+    if !installed(&[&format!("{STOCK}/kubelet")]) {
         return None;
     }
     Cluster::machine(name, Form::Components)

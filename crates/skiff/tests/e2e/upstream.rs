@@ -4,22 +4,16 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::machine::{Cluster, Form, NODE, repository, until};
+use crate::machine::{Cluster, Form, NODE, installed, until};
 
 const FOLDER: &str = "crates/skiff/tests/e2e";
 const STOCK: &str = "out/upstream/bin/kube-apiserver";
 /// The port of ours; the stock server has the usual one.
 const PORT: u16 = 7443;
 
-/// Whether there is a stock server, which not every machine can install; says so loudly if not.
+/// Whether there is a stock server; see [`installed`].
 pub fn is_there() -> bool {
-    let there = ["out/clients/bin/python", STOCK].iter().all(|file| repository().join(file).exists());
-    if !there {
-        eprintln!(
-            "SKIPPED upstream: {STOCK} or out/clients is not there (scripts/setup --tests, with micromamba)"
-        );
-    }
-    there
+    installed(&["out/clients/bin/python", STOCK])
 }
 
 /// What both are told: the same certificates and ranges. Neither has controllers.

@@ -15,13 +15,16 @@ setup: ## Install what is missing on a fresh Debian 12 machine with Rust
 setup-tests: setup ## Install what only the tests need as well
 	scripts/setup --tests
 
-release: setup ## Build the one binary, static
+release: setup ## Build the static release binary, with LTO; fails above 50 MB
 	scripts/release
+
+build: setup ## Build a moderately optimised static binary, much faster
+	SKIFF_PROFILE=quick scripts/release
 
 images: setup ## Build the container images of the demo and the tests
 	cargo xtask images
 
-quickstart: release images ## Start a cluster of one node and show a real application on it
+quickstart: build images ## Start a cluster of one node and show a real application on it
 	scripts/quickstart
 
 check: ## The loop of a developer: format, lints, tidy, quick tests
@@ -33,10 +36,10 @@ check: ## The loop of a developer: format, lints, tidy, quick tests
 test: setup-tests ## Everything that CI runs
 	scripts/test
 
-vm-test: setup-tests ## The tests that need a kernel, on Debian's, in a virtual machine
-	cargo xtask vm
+vm-test: setup-tests build ## The tests that need a kernel, on Debian's, in a virtual machine
+	cargo xtask vm --skiff $(BIN)/skiff
 
-bench: release ## Measure; prints ratios and CPU-seconds per operation
+bench: release images ## Measure; prints ratios and CPU-seconds per operation
 	scripts/bench
 
 bench-stock: setup-tests release ## The same load on Skiff and on the stock Go control plane, beside each other
@@ -45,4 +48,4 @@ bench-stock: setup-tests release ## The same load on Skiff and on the stock Go c
 soak: setup-tests release images ## The same tests with larger counts; results belong into docs/soak.md
 	SKIFF_SOAK=20 SKIFF_REQUIRE_CONTAINERD=1 cargo nextest run --workspace --profile soak --cargo-profile soak
 
-.PHONY: help setup setup-tests release images quickstart check test vm-test bench bench-stock soak
+.PHONY: help setup setup-tests release build images quickstart check test vm-test bench bench-stock soak

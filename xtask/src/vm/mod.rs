@@ -22,7 +22,7 @@ use root::Root;
 /// Packages whose kernel tests run when none is named.
 const PACKAGES: [&str; 2] = ["host", "kube-proxy"];
 
-/// Tests of figures, which mean nothing in emulation. A filter that names one still does not run it.
+/// Tests that are too large for emulation. A filter that names one still does not run it.
 const SKIPPED: [&str; 1] = ["scale::"];
 
 /// What the tests call by name.

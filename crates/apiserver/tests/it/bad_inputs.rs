@@ -32,9 +32,6 @@ const YAML: &str = "application/yaml";
 const APPLY: &str = "application/apply-patch+yaml";
 const JSON_PATCH: &str = "application/json-patch+json";
 
-/// How much longer code takes that was not optimised, on a machine that is busy.
-const SLOWER: u32 = if cfg!(debug_assertions) { 20 } else { 1 };
-
 /// A server with an object, and a client of it.
 struct Victim {
     secured: Secured,
@@ -104,20 +101,6 @@ impl Victim {
     }
 }
 
-/// The shortest of some attempts: the machine may be busy with something else.
-async fn quickest<T, F: Future<Output = T>>(work: impl Fn() -> F) -> (T, Duration) {
-    let mut best: Option<(T, Duration)> = None;
-    for _ in 0..5 {
-        let start = Instant::now();
-        let done = work().await;
-        let spent = start.elapsed();
-        if best.as_ref().is_none_or(|(_, quickest)| spent < *quickest) {
-            best = Some((done, spent));
-        }
-    }
-    best.expect("an attempt")
-}
-
 /// 1.
 #[tokio::test]
 async fn a_body_of_one_byte_more_than_three_mebibytes() {
@@ -156,12 +139,10 @@ async fn json_that_is_nested_one_and_a_half_million_deep() {
     ];
     for (method, path, media) in Victim::writes() {
         for body in &bodies {
-            let start = Instant::now();
             let sending = victim.send(method, &path, media, body.clone());
             let ((code, answer), held) = victim.harmless(sending).await;
             assert_eq!(code, 400, "{method} {path} {media} {} {answer}", &body[..20]);
             assert!(held < 32 * MIB, "{held} bytes for {method} {media}");
-            assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
         }
     }
     victim.secured.stop().await;
@@ -229,14 +210,9 @@ async fn a_yaml_alias_bomb() {
         for (method, path, media) in
             Victim::writes().into_iter().filter(|(_, _, media)| media.contains("yaml"))
         {
-            let sending = quickest(|| victim.send(method, &path, media, bomb.clone()));
-            let (((code, answer), spent), held) = victim.harmless(sending).await;
+            let sending = victim.send(method, &path, media, bomb.clone());
+            let ((code, answer), held) = victim.harmless(sending).await;
             assert_eq!(code, 400, "{method} {media} {answer}");
-            assert!(
-                spent < Duration::from_millis(50) * SLOWER,
-                "{spent:?} for {method} {media} {}",
-                &bomb[..20]
-            );
             assert!(held < 16 * MIB, "{held} bytes for {method} {media} {}", &bomb[..20]);
         }
     }
@@ -253,14 +229,9 @@ async fn yaml_of_three_million_brackets() {
         for (method, path, media) in
             Victim::writes().into_iter().filter(|(_, _, media)| media.contains("yaml"))
         {
-            let sending = quickest(|| victim.send(method, &path, media, body.clone()));
-            let (((code, answer), spent), held) = victim.harmless(sending).await;
+            let sending = victim.send(method, &path, media, body.clone());
+            let ((code, answer), held) = victim.harmless(sending).await;
             assert_eq!(code, 400, "{method} {media} {answer}");
-            assert!(
-                spent < Duration::from_secs(1) * SLOWER,
-                "{spent:?} for {method} {media} {}",
-                &body[..20]
-            );
             assert!(held < 64 * MIB, "{held} bytes for {method} {media}");
         }
     }

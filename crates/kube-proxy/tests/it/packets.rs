@@ -48,7 +48,7 @@ pub fn at(last: u8) -> SocketAddr {
 }
 
 /// The table holds what the plan says, and nothing else.
-async fn holds(world: &World, plan: &Plan) -> rules::Transaction {
+pub async fn holds(world: &World, plan: &Plan) -> rules::Transaction {
     let listing = world.nft.list(TABLE).await.unwrap().expect("the table is there");
     rules::difference(read(&listing).as_ref(), &rules::build(plan, &ranges()))
 }

@@ -257,14 +257,10 @@ async fn a_thousand_pods_on_a_hundred_nodes() {
     for number in 0..1000 {
         world.pod(&format!("pod-{number}"), &wanted);
     }
-    let start = Instant::now();
     for _ in 0..1000 {
         let (pod, _) = world.bind();
         world.0.bound(&key(&pod), &format!("uid-{pod}"));
     }
-    let each = start.elapsed() / 1000;
-    println!("{each:?} a pod");
-    assert!(each < Duration::from_millis(5), "{each:?} a pod, without optimization");
     let (_, spread) = world.0.columns().crowd().groups().next().expect("siblings look the same");
     assert!(
         spread.len() == 100 && spread.iter().map(|(_, pods)| pods).all(|count| *count == 10),

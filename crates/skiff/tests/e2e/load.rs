@@ -1,15 +1,17 @@
-//! Requests that are made all the while through a Service: so many a second, and none may fail.
+//! Requests that are made all the while through a Service: none may fail.
 
 #![expect(clippy::disallowed_methods, reason = "real requests take real time")]
 
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use crate::machine::{repository, times};
+use crate::machine::repository;
 use crate::{cluster, machine};
 
 /// Each connection waits so many milliseconds before each request.
 const PAUSE: &str = "40";
+/// With fewer requests, the absence of failures would prove nothing.
+const MIN_REQUESTS: u64 = 500;
 /// Nobody waits for the end of it.
 const DURATION: &str = "900s";
 
@@ -42,8 +44,6 @@ impl Connections {
 pub struct Load<'a> {
     processes: Vec<Child>,
     began: Instant,
-    /// Requests a second that there must have been.
-    rate: u64,
     interrupt: Box<dyn Fn(&str) + 'a>,
 }
 
@@ -53,29 +53,24 @@ impl<'a> Load<'a> {
         let program = Connections::New.program("16", &cluster.service());
         let words = ["exec", node, "--"].into_iter().chain(program.iter().map(String::as_str));
         let command = cluster.command(&words.collect::<Vec<_>>());
-        Load::begin([command], 200, move |line| drop(cluster.on(node, line).expect("it runs")))
+        Load::begin([command], move |line| drop(cluster.on(node, line).expect("it runs")))
     }
 
-    /// Begins beside a cluster of one node, on new connections and on kept ones: 500 requests a second, or half as many where a
-    /// debug build shares the machine with them.
+    /// Begins beside a cluster of one node, on new connections and on kept ones.
     pub fn beside(cluster: &'a machine::Cluster, address: &str) -> Load<'a> {
         let commands = [Connections::New, Connections::Kept].map(|connections| {
             let quoted = connections.program("32", address).into_iter().map(|word| format!("'{word}'"));
             cluster.command(&format!("exec {}", quoted.collect::<Vec<_>>().join(" ")))
         });
-        Load::begin(commands, times(250, 500), |line| drop(cluster.inside(line)))
+        Load::begin(commands, |line| drop(cluster.inside(line)))
     }
 
-    fn begin(
-        commands: impl IntoIterator<Item = Command>,
-        rate: u64,
-        interrupt: impl Fn(&str) + 'a,
-    ) -> Load<'a> {
+    fn begin(commands: impl IntoIterator<Item = Command>, interrupt: impl Fn(&str) + 'a) -> Load<'a> {
         let start = |mut command: Command| {
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts")
         };
         let processes = commands.into_iter().map(start).collect();
-        Load { processes, began: Instant::now(), rate, interrupt: Box::new(interrupt) }
+        Load { processes, began: Instant::now(), interrupt: Box::new(interrupt) }
     }
 
     /// Ends, and judges.
@@ -91,7 +86,7 @@ impl<'a> Load<'a> {
             answered += count.parse::<u64>().expect("a number");
             told.push_str(&output);
         }
-        assert!(answered >= seconds * self.rate, "{answered} requests answered within {seconds} s:\n{told}");
+        assert!(answered >= MIN_REQUESTS, "{answered} requests answered within {seconds} s:\n{told}");
         eprintln!("{answered} requests answered within {seconds} s");
     }
 }

@@ -309,6 +309,8 @@ impl Cluster {
     pub fn command(&self, line: &str) -> Command {
         let mut command = Command::new("nsenter");
         command.env("PATH", &self.programs);
+        // Clusters run side by side under the same address, which is the key of kubectl's cache.
+        command.env("KUBECACHEDIR", self.state.join("kubectl-cache"));
         command.args(["--target", &self.holder, "--net", "--mount", "--uts", "--pid"]);
         command.arg(format!("--wd={}", repository().display())).args(["--", "sh", "-c", line]);
         command

@@ -2,11 +2,14 @@
 
 use crate::machine::{Cluster, Form, in_each_form, until};
 
-in_each_form!(
-    a_pod_gets_its_environment_volumes_and_limits,
-    probes_restarts_and_what_is_said_of_pods_that_cannot_run,
-    a_pod_ends_gracefully_in_order
-);
+in_each_form!(pods_start_are_probed_and_terminate);
+
+fn pods_start_are_probed_and_terminate(form: Form) {
+    let Some(cluster) = Cluster::start("pods", form) else { return };
+    a_pod_gets_its_environment_volumes_and_limits(&cluster);
+    probes_restarts_and_what_is_said_of_pods_that_cannot_run(&cluster);
+    a_pod_ends_gracefully_in_order(&cluster);
+}
 
 const CONFIGURED: &str = r#"
 apiVersion: v1
@@ -51,8 +54,7 @@ spec:
     - {name: host, hostPath: {path: /proc, type: Directory}}
 "#;
 
-fn a_pod_gets_its_environment_volumes_and_limits(form: Form) {
-    let Some(cluster) = Cluster::start("pods", form) else { return };
+fn a_pod_gets_its_environment_volumes_and_limits(cluster: &Cluster) {
     cluster.apply(CONFIGURED);
     cluster.kubectl("wait --for=condition=Ready pod/configured --timeout=60s");
     let address = cluster.kubectl("get pod configured -o jsonpath='{.status.podIP}'");
@@ -83,7 +85,7 @@ fn a_pod_gets_its_environment_volumes_and_limits(form: Form) {
     let token = format!("{root}/var/run/secrets/kubernetes.io/serviceaccount");
     assert!(cluster.inside(&format!("cat {token}/ca.crt")).contains("BEGIN CERTIFICATE"));
     assert_eq!(cluster.inside(&format!("cat {token}/namespace")), "default");
-    the_token_works(&cluster, &token);
+    the_token_works(cluster, &token);
 
     cluster.kubectl(r#"patch configmap settings --type=merge -p '{"data":{"file.txt":"second"}}'"#);
     until(120, "the change of a ConfigMap arrives in the volume", || {
@@ -164,8 +166,7 @@ spec:
     - {name: main, image: "skiff.local/not-here:1", imagePullPolicy: Never}
 "#;
 
-fn probes_restarts_and_what_is_said_of_pods_that_cannot_run(form: Form) {
-    let Some(cluster) = Cluster::start("probes", form) else { return };
+fn probes_restarts_and_what_is_said_of_pods_that_cannot_run(cluster: &Cluster) {
     cluster.apply(PROBED);
     let waiting = ".status.containerStatuses[0].state.waiting.reason";
     cluster.kubectl("wait --for=condition=Ready pod/tcp --timeout=60s");
@@ -209,10 +210,10 @@ fn probes_restarts_and_what_is_said_of_pods_that_cannot_run(form: Form) {
     cluster.kubectl("delete pod --all --grace-period=1 --timeout=60s");
 }
 
-fn a_pod_ends_gracefully_in_order(form: Form) {
-    let Some(cluster) = Cluster::start("grace", form) else { return };
+fn a_pod_ends_gracefully_in_order(cluster: &Cluster) {
+    let state = cluster.state().join("polite").display().to_string();
     cluster.apply(
-        r#"
+        &r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: polite}
@@ -224,11 +225,12 @@ spec:
       command: [sh, -c, "trap 'echo term >> /state/log; exit 0' TERM; echo started >> /state/log; while :; do sleep 0.1; done"]
       lifecycle: {preStop: {exec: {command: [sh, -c, "echo hook >> /state/log"]}}}
       volumeMounts: [{name: state, mountPath: /state}]
-  volumes: [{name: state, hostPath: {path: /tmp/skiff-polite, type: DirectoryOrCreate}}]
-"#,
+  volumes: [{name: state, hostPath: {path: STATE, type: DirectoryOrCreate}}]
+"#.replace("STATE", &state),
     );
     cluster.kubectl("wait --for=condition=Ready pod/polite --timeout=60s");
-    cluster.inside("rm -f /tmp/skiff-polite/log && touch /tmp/skiff-polite/log");
+    let log = || cluster.try_inside(&format!("cat {state}/log")).unwrap_or_default();
+    until(30, "the container has started", || log() == "started");
     cluster.kubectl("delete pod polite --timeout=30s");
-    assert_eq!(cluster.inside("cat /tmp/skiff-polite/log && rm -r /tmp/skiff-polite"), "hook\nterm");
+    assert_eq!(log(), "started\nhook\nterm");
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use api_machinery::VERSION;
 
-use crate::machine::{Cluster, binary};
+use crate::machine::Cluster;
 
 /// The version so many minor versions from the one under test.
 pub fn version(minors: i32) -> String {
@@ -20,7 +20,8 @@ pub fn version(minors: i32) -> String {
 pub fn other_binary(cluster: &Cluster, to: &Path, minors: i32) -> String {
     let other = version(minors);
     assert_eq!(other.len(), VERSION.len(), "nothing in the file may move");
-    let (from, to) = (binary().display().to_string(), to.display());
+    // The unoptimised build: an optimiser inlines parts of the version string into instructions.
+    let (from, to) = (env!("CARGO_BIN_EXE_skiff"), to.display());
     cluster.inside(&format!(
         "LC_ALL=C sed 's/{}/{other}/g' {from} >{to} && chmod 755 {to} && [ \"$({to} --version)\" = 'skiff {other}' ] && \
          [ $(stat -c %s {from}) = $(stat -c %s {to}) ]",

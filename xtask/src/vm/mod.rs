@@ -92,6 +92,9 @@ pub struct Options {
     /// Seconds after which the machine is stopped
     #[arg(long, default_value_t = 2700)]
     seconds: u32,
+    /// Further flags for `cargo test`, such as a profile
+    #[arg(last = true)]
+    cargo_flags: Vec<String>,
 }
 
 /// Builds the machine, runs it to its end and judges what it reported.
@@ -107,7 +110,7 @@ pub fn run(repository: &Path, options: &Options) -> Result<()> {
     }
     let mut binaries = match packages.as_slice() {
         [] => BTreeMap::new(),
-        packages => binaries::build(repository, packages, options.workspace)?,
+        packages => binaries::build(repository, packages, options.workspace, &options.cargo_flags)?,
     };
     if let Some(skiff) = options.skiff.as_ref().filter(|_| pod) {
         binaries.insert(binaries::SKIFF.to_owned(), skiff.clone());
@@ -222,7 +225,7 @@ mod tests {
             jobs: 2,
             test_seconds: 9,
             pod_seconds: 60,
-            seconds: 99,
+            seconds: 99, cargo_flags: Vec::new(),
         };
         assert_eq!(
             settings(&options),

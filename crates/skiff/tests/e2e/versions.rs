@@ -6,7 +6,7 @@ use std::path::Path;
 
 use api_machinery::VERSION;
 
-use crate::machine::Cluster;
+use crate::machine::{Cluster, binary};
 
 /// The version so many minor versions from the one under test.
 pub fn version(minors: i32) -> String {
@@ -20,12 +20,13 @@ pub fn version(minors: i32) -> String {
 pub fn other_binary(cluster: &Cluster, to: &Path, minors: i32) -> String {
     let other = version(minors);
     assert_eq!(other.len(), VERSION.len(), "nothing in the file may move");
-    // The unoptimised build: an optimiser inlines parts of the version string into instructions.
-    let (from, to) = (env!("CARGO_BIN_EXE_skiff"), to.display());
+    let (from, to) = (binary().display().to_string(), to.display());
+    // Only the first eight bytes: an optimiser splits the string into constants of that size.
+    let (old_prefix, new_prefix) = (&VERSION[..8], &other[..8]);
     cluster.inside(&format!(
-        "LC_ALL=C sed 's/{}/{other}/g' {from} >{to} && chmod 755 {to} && [ \"$({to} --version)\" = 'skiff {other}' ] && \
+        "LC_ALL=C sed 's/{}/{new_prefix}/g' {from} >{to} && chmod 755 {to} && [ \"$({to} --version)\" = 'skiff {other}' ] && \
          [ $(stat -c %s {from}) = $(stat -c %s {to}) ]",
-        VERSION.replace('.', "\\.")
+        old_prefix.replace('.', "\\.")
     ));
     other
 }

@@ -8,6 +8,7 @@ mod bootstrap;
 mod clients;
 mod cloud;
 mod cluster;
+mod compatibility;
 mod components;
 mod custom;
 mod driver;

@@ -61,8 +61,17 @@ pub async fn secure(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> Result<Stream, ExchangeError> {
+    Ok(Box::new(handshake(stream, config, name).await?))
+}
+
+/// Like [`secure`], for callers that inspect the peer's certificate.
+pub(crate) async fn handshake(
+    stream: Stream,
+    config: Arc<ClientConfig>,
+    name: ServerName<'static>,
+) -> Result<tokio_rustls::client::TlsStream<Stream>, ExchangeError> {
     match tokio::time::timeout(HANDSHAKE, TlsConnector::from(config).connect(name, stream)).await {
-        Ok(Ok(stream)) => Ok(Box::new(stream)),
+        Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(ExchangeError::Tls(error)),
         Err(_) => Err(ExchangeError::TlsTimeout),
     }

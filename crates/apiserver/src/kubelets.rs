@@ -11,11 +11,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use http::Request;
+use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::egress::{Destination, Egress};
-use crate::exchange::{Exchanged, exchange, secure};
+use crate::exchange::{Exchanged, exchange, handshake};
 use crate::proxy::{KubeletAddress, KubeletError, Kubelets};
 use crate::serve::TlsError;
 use crate::types::RequestBody;
@@ -27,6 +29,7 @@ const ANSWER: Duration = Duration::from_secs(30);
 pub struct TlsKubelets {
     tls: Arc<ClientConfig>,
     pods: Arc<ClientConfig>,
+    verifies: bool,
 }
 
 impl TlsKubelets {
@@ -52,8 +55,25 @@ impl TlsKubelets {
             config.client_auth_cert_resolver = own;
         }
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(TlsKubelets { tls: Arc::new(config), pods: Arc::new(pods) })
+        Ok(TlsKubelets { tls: Arc::new(config), pods: Arc::new(pods), verifies: authorities.is_some() })
     }
+
+    /// Takes the client certificate from `resolver` for every connection.
+    #[must_use]
+    pub fn with_certificate_resolver(mut self, resolver: Arc<dyn ResolvesClientCert>) -> TlsKubelets {
+        let config = Arc::make_mut(&mut self.tls);
+        config.client_auth_cert_resolver = resolver;
+        // A resumed session keeps the certificates of its first handshake.
+        config.resumption = Resumption::disabled();
+        self
+    }
+}
+
+/// The node that a certificate was issued to, if its subject names one.
+fn subject_node(certificate: &CertificateDer<'_>) -> Option<String> {
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let name = parsed.subject().iter_common_name().next()?.as_str().ok()?;
+    name.strip_prefix("system:node:").map(str::to_owned)
 }
 
 #[async_trait]
@@ -68,8 +88,13 @@ impl Kubelets for TlsKubelets {
         let name = ServerName::try_from(kubelet.node.clone()).map_err(|error| failed(&error))?;
         let to = Destination::Kubelet { node: kubelet.node.clone(), address: kubelet.socket() };
         let stream = egress.dial(&to).await.map_err(|error| failed(&error))?;
-        let stream = secure(stream, self.tls.clone(), name).await.map_err(|error| failed(&error))?;
-        exchange(stream, request, ANSWER).await.map_err(|error| failed(&error))
+        let stream = handshake(stream, self.tls.clone(), name).await.map_err(|error| failed(&error))?;
+        // A node may have obtained this DNS name before the node of that name joined.
+        let subject = stream.get_ref().1.peer_certificates().and_then(|chain| subject_node(chain.first()?));
+        if let Some(other) = subject.filter(|subject| self.verifies && *subject != kubelet.node) {
+            return Err(KubeletError(format!("the serving certificate was issued to node {other:?}")));
+        }
+        exchange(Box::new(stream), request, ANSWER).await.map_err(|error| failed(&error))
     }
 
     fn tls_with_pods(&self) -> Option<Arc<ClientConfig>> {

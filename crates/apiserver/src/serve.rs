@@ -221,6 +221,16 @@ enum Client {
 /// Serves connections until `shutdown`; then takes no more, ends watches, lets other requests finish for a while, and
 /// returns.
 pub async fn listen(server: Arc<ApiServer>, listener: TcpListener, tls: Tls, shutdown: CancellationToken) {
+    listen_reloading(server, listener, move || tls.clone(), shutdown).await;
+}
+
+/// Like [`listen`], but calls `tls` for every connection, so that certificates can be replaced while it runs.
+pub async fn listen_reloading(
+    server: Arc<ApiServer>,
+    listener: TcpListener,
+    tls: impl Fn() -> Tls,
+    shutdown: CancellationToken,
+) {
     let places = Arc::new(Semaphore::new(server.config().max_connections));
     let mut connections = JoinSet::new();
     // A connection is accepted when there is a place for it; until then it waits in the kernel's queue.
@@ -229,7 +239,7 @@ pub async fn listen(server: Arc<ApiServer>, listener: TcpListener, tls: Tls, shu
     {
         let connection = Connection {
             server: server.clone(),
-            tls: tls.clone(),
+            tls: tls(),
             address,
             streams: server.tasks().clone(),
             shutdown: shutdown.clone(),

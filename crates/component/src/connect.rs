@@ -30,6 +30,7 @@ use tower::{Service, ServiceExt};
 use crate::busy;
 use crate::identity::Identity;
 use crate::kubeconfig::{self, Kubeconfig};
+use crate::reload::Reloading;
 use crate::service_account::Account;
 use crate::token_file::TokenFile;
 
@@ -81,22 +82,76 @@ pub enum ConnectError {
 }
 
 /// A client for the cluster and the user of a kubeconfig file's current context.
+///
+/// When the kubeconfig or a file that it names changes, later requests use new connections with the new credentials.
+/// Running requests, watches included, finish on the old ones.
 pub fn from_kubeconfig(path: &Path) -> Result<kube::Client, ConnectError> {
-    let config = Kubeconfig::read(path)?;
-    if let Some(token) = config.token() {
-        return with_token(&config.server, &config.authority, token);
+    let transport = if path.is_file() {
+        let file = path.to_owned();
+        Reloading::new(
+            path.display().to_string(),
+            move || ClientSettings::read(&file),
+            ClientSettings::transport,
+        )?
+    } else {
+        Reloading::fixed(ClientSettings::read(path)?.transport()?)
+    };
+    Ok(service(move || transport.get()))
+}
+
+/// The connections, the server and the token for a request.
+type Transport = (Http, Option<Authority>, Token);
+
+/// A kubeconfig with the contents of the certificate files that it names.
+#[derive(PartialEq)]
+struct ClientSettings {
+    path: PathBuf,
+    server: String,
+    authority: Vec<u8>,
+    credentials: UserCredentials,
+}
+
+#[derive(PartialEq)]
+enum UserCredentials {
+    Token(String),
+    TokenFile(PathBuf),
+    Certificate((Vec<u8>, Vec<u8>)),
+}
+
+impl ClientSettings {
+    fn read(path: &Path) -> Result<Self, ConnectError> {
+        let config = Kubeconfig::read(path)?;
+        let credentials = match (config.token(), config.token_file()) {
+            (Some(token), _) => UserCredentials::Token(token.to_owned()),
+            (None, Some(file)) => UserCredentials::TokenFile(file),
+            (None, None) => UserCredentials::Certificate(config.certificate()?),
+        };
+        Ok(Self { path: path.to_owned(), server: config.server, authority: config.authority, credentials })
     }
-    if let Some(file) = config.token_file() {
-        return by_token(&config.server, &config.authority, Token::Read(Arc::new(TokenFile::new(file))));
+
+    fn transport(&self) -> Result<Transport, ConnectError> {
+        let token = match &self.credentials {
+            UserCredentials::Token(token) => Token::bearer(token)?,
+            UserCredentials::TokenFile(file) => Token::Read(Arc::new(TokenFile::new(file.clone()))),
+            UserCredentials::Certificate((certificate, key)) => {
+                return self.with_certificate(certificate, key);
+            }
+        };
+        let Way { http, authority } = Way::to(&self.server, &self.authority)?;
+        Ok((http, authority, token))
     }
-    let (certificate, key) = config.certificate()?;
-    let wrong = |what: String| kubeconfig::wrong(path, what);
-    let server: Uri = config.server.parse().map_err(|error| wrong(format!("server: {error}")))?;
-    let tls = tls(&config.authority, &certificate, &key).map_err(|error| match error {
-        TlsError::Pem(what) => wrong(what),
-        TlsError::Rustls(error) => ConnectError::Tls(error),
-    })?;
-    client(server, tls).ok_or_else(|| wrong("server: must be https://HOST:PORT".to_owned()))
+
+    fn with_certificate(&self, certificate: &[u8], key: &[u8]) -> Result<Transport, ConnectError> {
+        let wrong = |what: String| kubeconfig::wrong(&self.path, what);
+        let server: Uri = self.server.parse().map_err(|error| wrong(format!("server: {error}")))?;
+        let tls = tls(&self.authority, certificate, key).map_err(|error| match error {
+            TlsError::Pem(what) => wrong(what),
+            TlsError::Rustls(error) => ConnectError::Tls(error),
+        })?;
+        let http =
+            http_client(&server, tls).ok_or_else(|| wrong("server: must be https://HOST:PORT".to_owned()))?;
+        Ok((http, server.authority().cloned(), Token::None))
+    }
 }
 
 /// A client that shows a certificate which may be replaced while it is in use.
@@ -128,9 +183,9 @@ pub fn with_identity(
         {
             *current = (version, http);
         }
-        (current.1.clone(), uri.authority().cloned())
+        (current.1.clone(), uri.authority().cloned(), Token::None)
     };
-    Ok(service(choose, Token::None))
+    Ok(service(choose))
 }
 
 /// The way to a server for clients that prove themselves by tokens, and share their connections.
@@ -152,7 +207,7 @@ impl Way {
     /// A client that acts as a service account.
     pub(crate) fn client(&self, account: Arc<Account>) -> kube::Client {
         let Self { http, authority } = self.clone();
-        service(move || (http.clone(), authority.clone()), Token::Renewed(account))
+        service(move || (http.clone(), authority.clone(), Token::Renewed(account.clone())))
     }
 }
 
@@ -166,6 +221,13 @@ enum Token {
 }
 
 impl Token {
+    fn bearer(token: &str) -> Result<Token, ConnectError> {
+        let header = HeaderValue::try_from(format!("Bearer {token}"));
+        let mut header = header.map_err(|_| ConnectError::Authority("the token is not text".to_owned()))?;
+        header.set_sensitive(true);
+        Ok(Token::Given(header))
+    }
+
     async fn header(&self) -> kube::Result<Option<HeaderValue>> {
         match self {
             Token::None => Ok(None),
@@ -178,13 +240,7 @@ impl Token {
 
 /// A client that shows a bearer token.
 pub fn with_token(server: &str, authority: &[u8], token: &str) -> Result<kube::Client, ConnectError> {
-    let header = HeaderValue::try_from(format!("Bearer {token}"));
-    let mut header = header.map_err(|_| ConnectError::Authority("the token is not text".to_owned()))?;
-    header.set_sensitive(true);
-    by_token(server, authority, Token::Given(header))
-}
-
-fn by_token(server: &str, authority: &[u8], token: Token) -> Result<kube::Client, ConnectError> {
+    let token = Token::bearer(token)?;
     let mut config = versions()?.with_root_certificates(roots(authority)?).with_no_client_auth();
     config.alpn_protocols = protocols();
     plain(server, config, token)
@@ -234,7 +290,7 @@ pub async fn dedicated(
 fn plain(server: &str, config: ClientConfig, token: Token) -> Result<kube::Client, ConnectError> {
     let uri = address(server)?;
     let http = http_client(&uri, config).ok_or_else(|| ConnectError::Server(server.to_owned()))?;
-    Ok(service(move || (http.clone(), uri.authority().cloned()), token))
+    Ok(service(move || (http.clone(), uri.authority().cloned(), token.clone())))
 }
 
 fn address(server: &str) -> Result<Uri, ConnectError> {
@@ -331,13 +387,6 @@ fn tls(authorities: &[u8], certificate: &[u8], key: &[u8]) -> Result<ClientConfi
 
 type Http = HttpClient<Connector, Body>;
 
-/// A client whose every request goes to `server`; `None` if that is no https address.
-fn client(server: Uri, tls: ClientConfig) -> Option<kube::Client> {
-    let authority = server.authority()?.clone();
-    let http = http_client(&server, tls)?;
-    Some(service(move || (http.clone(), Some(authority.clone())), Token::None))
-}
-
 fn http_client(server: &Uri, tls: ClientConfig) -> Option<Http> {
     if server.scheme() != Some(&Scheme::HTTPS) {
         return None;
@@ -360,14 +409,10 @@ fn http_client(server: &Uri, tls: ClientConfig) -> Option<Http> {
 }
 
 /// Sends every request by the connections that `choose` names, with a token if there is one.
-fn service(
-    choose: impl Fn() -> (Http, Option<Authority>) + Send + Sync + 'static,
-    token: Token,
-) -> kube::Client {
+fn service(choose: impl Fn() -> Transport + Send + Sync + 'static) -> kube::Client {
     let choose = Arc::new(choose);
     let service = tower::service_fn(move |mut request: http::Request<Body>| {
-        let (http, authority) = choose();
-        let token = token.clone();
+        let (http, authority, token) = choose();
         async move {
             let mut parts = request.uri().clone().into_parts();
             parts.scheme = Some(Scheme::HTTPS);

@@ -27,6 +27,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::Context;
 use crate::clients::{Client, Clients};
+use crate::reload::Reloading;
 use crate::reviews::{self, Wanted};
 
 /// Connections at a time; more wait.
@@ -65,8 +66,19 @@ pub struct Tls<'a> {
     pub clients: &'a Clients,
 }
 
+impl Tls<'_> {
+    /// Parses and validates the certificate and the key.
+    ///
+    /// # Errors
+    /// They are invalid or do not belong together.
+    pub fn build(self) -> Result<Secured, HealthError> {
+        secured(self).map_err(HealthError::Tls)
+    }
+}
+
+/// A validated TLS configuration.
 #[derive(Clone)]
-struct Secured {
+pub struct Secured {
     acceptor: TlsAcceptor,
     clients: Clients,
 }
@@ -74,7 +86,7 @@ struct Secured {
 /// A server that listens already.
 pub struct Server {
     listener: TcpListener,
-    tls: Option<Secured>,
+    tls: Option<Reloading<Secured>>,
 }
 
 /// What `/metrics` says; without it there is no such path.
@@ -86,9 +98,8 @@ impl Server {
     /// Listens at `address`.
     ///
     /// # Errors
-    /// The address is taken, or certificate and key are no good.
-    pub async fn bind(address: SocketAddr, tls: Option<Tls<'_>>) -> Result<Server, HealthError> {
-        let tls = tls.map(secured).transpose().map_err(HealthError::Tls)?;
+    /// The address is taken.
+    pub async fn bind(address: SocketAddr, tls: Option<Reloading<Secured>>) -> Result<Server, HealthError> {
         let listener =
             TcpListener::bind(address).await.map_err(|source| HealthError::Listen { address, source })?;
         Ok(Server { listener, tls })
@@ -117,7 +128,7 @@ impl Server {
             let Ok(place) = room.clone().acquire_owned().await else { return };
             match self.listener.accept().await {
                 Ok((stream, _)) => {
-                    let (tls, metrics) = (self.tls.clone(), metrics.clone());
+                    let (tls, metrics) = (self.tls.as_ref().map(Reloading::get), metrics.clone());
                     let own = context.clone();
                     context.tasks.spawn(async move {
                         let shutdown = own.shutdown.clone();

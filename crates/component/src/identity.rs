@@ -1,17 +1,24 @@
 //! A certificate with its key that may be replaced while it is in use: by servers for the next handshake, by clients for the
 //! next connection. Who gets a new one, and when, is for others to say.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::sync::watch;
+
+use crate::reload::Reloading;
 
 /// Why a certificate and a key are no identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
+    /// A file cannot be read.
+    #[error("cannot read {0}: {1}")]
+    Read(PathBuf, std::io::Error),
     /// They cannot be read.
     #[error("not a certificate and a key in PEM: {0}")]
     Pem(#[from] rustls_pki_types::pem::Error),
@@ -26,7 +33,8 @@ pub enum IdentityError {
 /// The certificate of the moment; none before there is one.
 #[derive(Default)]
 pub struct Identity {
-    current: RwLock<(u64, Option<Arc<CertifiedKey>>)>,
+    current: watch::Sender<(u64, Option<Arc<CertifiedKey>>)>,
+    files: Option<Reloading<Arc<CertifiedKey>>>,
 }
 
 impl std::fmt::Debug for Identity {
@@ -43,28 +51,60 @@ impl Identity {
         Ok(Arc::new(identity))
     }
 
+    /// An identity that reloads its PEM files when they change. Both paths may name the same file.
+    pub fn from_files(certificate: &Path, key: &Path) -> Result<Arc<Identity>, IdentityError> {
+        let paths = [certificate.to_owned(), key.to_owned()];
+        let files = Reloading::from_files(paths.clone(), move || {
+            let read = |path: &Path| {
+                std::fs::read(path).map_err(|error| IdentityError::Read(path.to_owned(), error))
+            };
+            certified_key(&read(&paths[0])?, &read(&paths[1])?)
+        })?;
+        Ok(Arc::new(Identity { current: watch::Sender::new((1, Some(files.get()))), files: Some(files) }))
+    }
+
     /// Takes another certificate and key, in PEM, for what begins from now on.
     pub fn replace(&self, certificate: &[u8], key: &[u8]) -> Result<(), IdentityError> {
-        let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>()?;
-        if chain.is_empty() {
-            return Err(IdentityError::Empty);
-        }
-        let key = PrivateKeyDer::from_pem_slice(key)?;
-        let provider = rustls::crypto::ring::default_provider();
-        let certified = CertifiedKey::from_der(chain, key, &provider)?;
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
-        *current = (current.0 + 1, Some(Arc::new(certified)));
+        self.set(certified_key(certificate, key)?);
         Ok(())
     }
 
     /// How often the certificate was replaced.
     pub fn version(&self) -> u64 {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).0
+        self.reload();
+        self.current.borrow().0
+    }
+
+    /// Waits until the certificate of this version has been replaced.
+    pub(crate) async fn replaced(&self, version: u64) {
+        let mut changes = self.current.subscribe();
+        changes.wait_for(|current| current.0 != version).await.expect("self holds the sender");
     }
 
     fn current(&self) -> Option<Arc<CertifiedKey>> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+        self.reload();
+        self.current.borrow().1.clone()
     }
+
+    fn reload(&self) {
+        if let Some(key) = self.files.as_ref().and_then(Reloading::poll) {
+            self.set(key);
+        }
+    }
+
+    fn set(&self, key: Arc<CertifiedKey>) {
+        self.current.send_modify(|current| *current = (current.0 + 1, Some(key)));
+    }
+}
+
+/// Parses a certificate chain and checks that the key belongs to it.
+fn certified_key(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, IdentityError> {
+    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>()?;
+    if chain.is_empty() {
+        return Err(IdentityError::Empty);
+    }
+    let key = PrivateKeyDer::from_pem_slice(key)?;
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())?))
 }
 
 impl ResolvesServerCert for Identity {

@@ -20,6 +20,7 @@ pub mod lease;
 mod outline;
 mod pool;
 pub mod queue;
+pub mod reload;
 pub mod reviews;
 pub mod service_account;
 mod shelf;

@@ -66,7 +66,9 @@ pub struct Config {
     /// The pod ranges that nodes get a part of; without them, somebody else gives nodes theirs.
     pub node_ranges: Option<node_ipam::Allocations>,
     /// What signs approved certificates; without it, somebody else does.
-    pub signer: Option<std::sync::Arc<certificates::Authority>>,
+    pub signer: Option<component::reload::Reloading<std::sync::Arc<certificates::Authority>>>,
+    /// The API servers, whose names are never approved for a node.
+    pub api_servers: certificates::ApiServers,
     /// What signs the tokens that Secrets hold; without it the API server does.
     pub token_signer: Option<std::sync::Arc<service_account_token::Signer>>,
     /// The server's address as nodes that join see it, such as `https://192.0.2.1:6443`; without it, `cluster-info` is
@@ -100,7 +102,7 @@ pub async fn run(context: Context, config: Config) {
     let informers = Informers::start(&context);
     let on = |name: &str| config.of(&context, name);
     type Start = fn(&Context, &Informers);
-    let simple: [(&str, Start); 25] = [
+    let simple: [(&str, Start); 24] = [
         ("replicaset-controller", replicaset::start),
         ("replicationcontroller-controller", replicaset::start_replication),
         ("daemonset-controller", daemon_set::start),
@@ -116,7 +118,6 @@ pub async fn run(context: Context, config: Config) {
         ("pod-garbage-collector-controller", pod_gc::start),
         ("clusterrole-aggregation-controller", cluster_role_aggregation::start),
         ("serviceaccount-controller", service_account::start),
-        ("certificatesigningrequest-approving-controller", certificates::approver::start),
         ("certificatesigningrequest-cleaner-controller", certificates::cleaner::start),
         ("podcertificaterequest-cleaner-controller", certificates::cleaner::start_for_pods),
         ("token-cleaner-controller", bootstrap_tokens::cleaner::start),
@@ -150,6 +151,10 @@ pub async fn run(context: Context, config: Config) {
         service_account_token::start(&context, &informers, &config.root_ca, config.token_signer.clone());
     }
     let signs = on("certificatesigningrequest-signing-controller");
+    if let Some(context) = on("certificatesigningrequest-approving-controller") {
+        let own_signer = config.signer.is_some() && signs.is_some();
+        certificates::approver::start(&context, &informers, config.api_servers.clone(), own_signer);
+    }
     if let (Some(authority), Some(context)) = (&config.signer, signs) {
         certificates::signer::start(&context, &informers, authority.clone());
     }

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::str::FromStr;
@@ -16,6 +17,9 @@ use async_trait::async_trait;
 use rustix::process::{Pid, PidfdFlags, Signal};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+
+/// Holds a secret that containerd, CNI plugins and other children must not inherit.
+const JOIN_TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
 
 /// Why a program could not be run to its end.
 #[derive(Debug, thiserror::Error)]
@@ -170,6 +174,7 @@ pub async fn run(program: &str, args: &[&str]) -> Result<Output, ProcessError> {
 async fn run_to_end(command: &Command) -> io::Result<Output> {
     let mut child = tokio::process::Command::new(&command.program)
         .args(&command.args)
+        .env_remove(JOIN_TOKEN_VARIABLE)
         .envs(&command.env)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -258,7 +263,7 @@ impl Daemon {
     /// Its log cannot be opened, or the program cannot be started.
     pub fn spawn(&self) -> Result<Identity, ProcessError> {
         let fail = |source| ProcessError::Io { program: self.program.display().to_string(), source };
-        let log = OpenOptions::new().create(true).append(true).open(&self.log).map_err(fail)?;
+        let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log).map_err(fail)?;
         let pid = self.start(&log).map_err(fail)?;
         Identity::of(pid).ok_or_else(|| fail(io::Error::other("ended at once")))
     }
@@ -271,7 +276,7 @@ impl Daemon {
             Some(file) => Stdio::from(file.try_clone()?),
             None => Stdio::null(),
         };
-        command.args(&self.args).envs(&self.env).stdin(stdin);
+        command.args(&self.args).env_remove(JOIN_TOKEN_VARIABLE).envs(&self.env).stdin(stdin);
         command.stdout(log.try_clone()?).stderr(log.try_clone()?).current_dir("/");
         // SAFETY: setsid is async-signal-safe and touches no memory of ours.
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };

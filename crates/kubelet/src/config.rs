@@ -23,6 +23,8 @@ pub struct ServerTls {
     pub identity: Arc<Identity>,
     /// Who signs the certificates of its clients, PEM.
     pub client_ca: Vec<u8>,
+    /// The file that `client_ca` is reloaded from when it changes.
+    pub client_ca_file: Option<PathBuf>,
     /// Names (CN) of clients that may ask anything. Everybody else is refused.
     pub clients: Vec<String>,
 }

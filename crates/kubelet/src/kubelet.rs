@@ -106,7 +106,8 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
 }
 
 /// A server that listens already, and who may ask it.
-type Bound = ((tokio::net::TcpListener, tokio_rustls::TlsAcceptor), Vec<String>);
+type Bound =
+    ((tokio::net::TcpListener, component::reload::Reloading<tokio_rustls::TlsAcceptor>), Vec<String>);
 
 struct Parts {
     context: Context,

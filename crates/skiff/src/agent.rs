@@ -36,6 +36,8 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let kubelet = SocketAddr::new(flags.node.address(), KUBELET_PORT);
     // The kubelet listens once the node has joined. That it cannot is said before, while nothing has been asked for.
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
+    let mut lock = crate::data_dir::RoleLock::acquire(&flags.node.data_dir, "agent")?;
+    check_kubelet_flags(&flags.node)?;
     let tasks = TaskTracker::new();
     let base = Base {
         clock: Clock::system(),
@@ -52,6 +54,7 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     host::network::hold(&held).await.context("cannot hold the pod and service ranges")?;
 
     let Some(credentials) = credentials(&flags, &base).await? else { return Ok(()) };
+    lock.create()?;
     let mut parts: JoinSet<Result<()>> = JoinSet::new();
     let network = network_config(&flags.node).await?;
     let mtu = pod_network::pod_mtu(network.mode, &network.underlay);
@@ -100,7 +103,12 @@ async fn credentials(flags: &AgentFlags, base: &Base) -> Result<Option<Credentia
         let (mode, name, context) =
             (flags.join.egress_selector_mode, node.name()?, base.context(joined.client.clone()));
         tunnel::start(&context, &joined, mode, &name, kubelet, &flags.service_cidr)?;
-        let tls = ServerTls { identity: joined.serving, client_ca: joined.authority.into_bytes(), clients };
+        let tls = ServerTls {
+            identity: joined.serving,
+            client_ca: joined.authority.into_bytes(),
+            client_ca_file: None,
+            clients,
+        };
         return Ok(Some(Credentials { kubelet: joined.client, proxy: joined.network, tls }));
     }
     let files = AgentFiles::below(&flags.node.data_dir);
@@ -109,12 +117,13 @@ async fn credentials(flags: &AgentFlags, base: &Base) -> Result<Option<Credentia
             format!("cannot read {}; to join a cluster, give --server and --token", path.display())
         })
     };
-    let (certificate, key) = (read(&files.serving_certificate)?, read(&files.serving_key)?);
-    let identity = Identity::from_pem(&certificate, &key).context("the serving certificate")?;
+    let client_ca = read(&files.client_ca)?;
+    let identity = Identity::from_files(&files.serving_certificate, &files.serving_key)
+        .context("the serving certificate")?;
     Ok(Some(Credentials {
         kubelet: component::connect::from_kubeconfig(&files.kubelet_kubeconfig)?,
         proxy: component::connect::from_kubeconfig(&files.proxy_kubeconfig)?,
-        tls: ServerTls { identity, client_ca: read(&files.client_ca)?, clients },
+        tls: ServerTls { identity, client_ca, client_ca_file: Some(files.client_ca), clients },
     }))
 }
 
@@ -123,6 +132,17 @@ async fn network_config(node: &NodeFlags) -> Result<pod_network::Config> {
     let address = node.address();
     let underlay = host::links::underlay(address).await.context("--node-ip")?;
     Ok(pod_network::Config { node_name: node.name()?, mode: node.pod_network.mode(), underlay })
+}
+
+/// Refuses an invalid kubelet configuration before the node joins and writes its certificates.
+fn check_kubelet_flags(node: &NodeFlags) -> Result<()> {
+    let tls = ServerTls {
+        identity: Arc::default(),
+        client_ca: Vec::new(),
+        client_ca_file: None,
+        clients: Vec::new(),
+    };
+    kubelet_config(node, tls, 0).map(drop)
 }
 
 fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kubelet::config::Config> {

@@ -9,17 +9,19 @@ use anyhow::{Context as _, Result, bail};
 use apiserver::Foreign;
 use apiserver::catalog::Catalog;
 use clap::Args;
+use component::identity::Identity;
 use component::{Context, lease};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use store::{EmbeddedStore, Encryption, EtcdOptions, EtcdStore, EtcdTls, Store, StoreError};
 
 use crate::components::election;
+use crate::data_dir::{self, StoreKind};
+use crate::install_secrets::refuse_url_credentials;
 use crate::join::token::sha256;
 
 /// What all servers of a cluster have in common, below the data directory; the first one makes it.
-pub const SHARED: [&str; 4] =
-    ["server/tls/ca.pem", "server/tls/service-account.key", KEYS, "server/node-token"];
+pub const SHARED: [&str; 4] = [data_dir::CA, data_dir::SERVICE_ACCOUNT_KEY, KEYS, "server/node-token"];
 
 /// What is encrypted at rest.
 pub const ENCRYPTED: &str = "/registry/secrets/";
@@ -33,7 +35,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Args, Clone, Debug, Default)]
 pub struct DatastoreFlags {
     /// Addresses of an etcd's members, such as https://10.0.0.1:2379, separated by commas; a store of our own by default
-    #[arg(long, env = "SKIFF_DATASTORE_ENDPOINT", value_delimiter = ',')]
+    #[arg(long, env = "SKIFF_DATASTORE_ENDPOINT", hide_env_values = true, value_delimiter = ',')]
     pub datastore_endpoint: Vec<String>,
     /// Who signed the certificates of etcd's members
     #[arg(long, env = "SKIFF_DATASTORE_CAFILE")]
@@ -83,15 +85,78 @@ impl Datastore {
     }
 }
 
+/// A store that has passed [`DatastoreFlags::check`].
+pub struct CheckedDatastore<'a> {
+    flags: &'a DatastoreFlags,
+    data_dir: Option<&'a Path>,
+    kind: StoreKind,
+    tls: Option<EtcdTls>,
+}
+
+impl CheckedDatastore<'_> {
+    /// Opens the store of the cluster that this CA belongs to, creating it at a first start.
+    pub async fn open(self, ca: &str) -> Result<Datastore> {
+        let datastore = self.flags.connect(self.data_dir, ca, self.tls).await?;
+        if let Some(directory) = self.data_dir {
+            data_dir::record_store(directory, self.kind);
+        }
+        Ok(datastore)
+    }
+}
+
 impl DatastoreFlags {
     /// Opens the store of the cluster that this CA belongs to. Without a folder for keys nothing is encrypted in etcd.
     pub async fn open(&self, data_dir: Option<&Path>, ca: &str) -> Result<Datastore> {
-        if self.datastore_endpoint.is_empty() {
-            if self.datastore_cafile.is_some() || self.datastore_certfile.is_some() {
-                bail!(
-                    "--datastore-cafile and --datastore-certfile say how to reach the etcd of --datastore-endpoint, which is missing"
-                );
+        self.check(data_dir, &[]).await?.open(ca).await
+    }
+
+    /// Checks that the store and the data directory belong together, and writes nothing. `keys` are the files that existing
+    /// data depends on, besides the encryption keys.
+    pub async fn check<'a>(
+        &'a self,
+        data_dir: Option<&'a Path>,
+        keys: &[&str],
+    ) -> Result<CheckedDatastore<'a>> {
+        refuse_url_credentials(&self.datastore_endpoint).context("--datastore-endpoint")?;
+        let kind = if self.datastore_endpoint.is_empty() { StoreKind::Embedded } else { StoreKind::Etcd };
+        if kind == StoreKind::Embedded
+            && (self.datastore_cafile.is_some() || self.datastore_certfile.is_some())
+        {
+            bail!(
+                "--datastore-cafile and --datastore-certfile say how to reach the etcd of --datastore-endpoint, which is missing"
+            );
+        }
+        let checked = CheckedDatastore { flags: self, data_dir, kind, tls: self.tls()? };
+        let Some(directory) = data_dir else { return Ok(checked) };
+        let keys = [keys, &[KEYS]].concat();
+        let mut exists = data_dir::has_embedded_store(directory)?;
+        if exists {
+            data_dir::require_keys(directory, &keys, "the embedded store holds data")?;
+        }
+        if kind == StoreKind::Etcd {
+            let options = EtcdOptions {
+                tls: checked.tls.clone(),
+                patience: PATIENCE,
+                ..EtcdOptions::new(self.datastore_endpoint.clone(), "")
+            };
+            let owner =
+                EtcdStore::owner(&options).await.context("cannot use the etcd of --datastore-endpoint")?;
+            exists = owner.is_some();
+            if let Some(owner) = owner {
+                data_dir::require_keys(directory, &keys, &format!("this etcd belongs to cluster {owner:?}"))?;
             }
+        }
+        if !exists {
+            data_dir::allow_new_store(directory, kind)?;
+        }
+        if directory.join(KEYS).exists() {
+            encryption(directory)?;
+        }
+        Ok(checked)
+    }
+
+    async fn connect(&self, data_dir: Option<&Path>, ca: &str, tls: Option<EtcdTls>) -> Result<Datastore> {
+        if self.datastore_endpoint.is_empty() {
             let data_dir = data_dir.context("--data-dir is needed for a store of our own")?;
             return match crate::server::embedded_store(data_dir) {
                 Err(error) => Err(explained(error, data_dir)),
@@ -114,7 +179,7 @@ impl DatastoreFlags {
         };
         let others = Foreign::new(Catalog::built_in());
         let options = EtcdOptions {
-            tls: self.tls()?,
+            tls,
             adopt: self.adopt,
             translate: Some(Arc::new(move |key, value| others.read(key, value))),
             encryption,
@@ -138,14 +203,13 @@ impl DatastoreFlags {
             return Ok(None);
         };
         let ca = read("--datastore-cafile", ca)?;
-        let own = match (&self.datastore_certfile, &self.datastore_keyfile) {
-            (Some(certificate), Some(key)) => {
-                Some((read("--datastore-certfile", certificate)?, read("--datastore-keyfile", key)?))
-            }
-            _ => None,
+        let tls = EtcdTls::from_pem(&ca, None).context("the way to etcd")?;
+        let (Some(certificate), Some(key)) = (&self.datastore_certfile, &self.datastore_keyfile) else {
+            return Ok(Some(tls));
         };
-        let own = own.as_ref().map(|(certificate, key)| (certificate.as_slice(), key.as_slice()));
-        Ok(Some(EtcdTls::from_pem(&ca, own).context("the way to etcd")?))
+        let identity =
+            Identity::from_files(certificate, key).context("--datastore-certfile, --datastore-keyfile")?;
+        Ok(Some(tls.with_certificate_resolver(identity)))
     }
 }
 

@@ -128,6 +128,9 @@ pub struct ServerFlags {
     /// How long the certificates are good that nodes ask for
     #[arg(long, default_value = "8760h", value_parser = components::duration)]
     pub cluster_signing_duration: Duration,
+    /// Lifetime of the server's own certificates and kubeconfigs, which are renewed while it runs
+    #[arg(long, default_value = "8760h", value_parser = crate::server_certificates::parse_lifetime)]
+    pub certificate_lifetime: Duration,
     /// What comes with a cluster and shall not come with this one
     #[arg(long, value_enum, value_delimiter = ',')]
     pub disable: Vec<Packaged>,

@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Args, Parser};
 
 use crate::flags::{Command, Flags};
+use crate::install_secrets::{self, refuse_url_credentials};
 
 /// Where the binary goes.
 pub const BINARY: &str = "usr/local/bin/skiff";
@@ -40,7 +41,8 @@ pub const ROLES: [&str; 2] = ["server", "agent"];
 
 /// Writes the files, and starts the unit where systemd runs.
 pub async fn run(flags: InstallFlags) -> Result<()> {
-    let role = checked(&flags.command)?;
+    refuse_url_credentials(&flags.command)?;
+    let (role, token) = checked(&flags.command)?;
     let binary = flags.root.join(BINARY);
     let own = std::env::current_exe().context("cannot find this program's own file")?;
     if binary.canonicalize().ok().as_ref() != Some(&own) {
@@ -48,12 +50,18 @@ pub async fn run(flags: InstallFlags) -> Result<()> {
     }
     let name = unit_name(role);
     let path = flags.root.join(UNITS).join(&name);
-    let text = unit(role, &Path::new("/").join(BINARY), &flags.command);
+    install_secrets::migrate_unit(&flags.root).await?;
+    let command = match token {
+        Some(token) => install_secrets::move_token(&flags.root, &flags.command, &token)?,
+        None => flags.command,
+    };
+    let text = unit(role, &Path::new("/").join(BINARY), &command);
     let folder = path.parent().context("a unit is in a folder")?;
     std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
     host::files::write_atomic(&path, text.as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", path.display()))?;
     println!("wrote {} and {}", binary.display(), path.display());
+    warn_of_unused_environment(&name);
     if flags.root == Path::new("/") && systemd_runs() {
         systemctl(&["daemon-reload"]).await?;
         systemctl(&["enable", &name]).await?;
@@ -67,13 +75,23 @@ pub async fn run(flags: InstallFlags) -> Result<()> {
     Ok(())
 }
 
-/// The role, if the command line is one that can be run.
-fn checked(command: &[String]) -> Result<&str> {
+/// Names the variables that affect Skiff in this shell and that the service does not get. Their values may be secret.
+fn warn_of_unused_environment(unit: &str) {
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let is_proxy = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].contains(&name.to_uppercase().as_str());
+        if is_proxy || (name.starts_with("SKIFF_") && name != "SKIFF_TOKEN") {
+            eprintln!("warning: {name} is not passed to the service; use a flag, or `systemctl edit {unit}`");
+        }
+    }
+}
+
+/// The role and the join token, if the command line is one that can be run.
+fn checked(command: &[String]) -> Result<(&'static str, Option<String>)> {
     let parsed = Flags::try_parse_from(std::iter::once("skiff").chain(command.iter().map(String::as_str)))
         .map_err(|error| anyhow::anyhow!("{}", error.to_string().trim_end()))?;
     match parsed.command {
-        Command::Server(_) => Ok("server"),
-        Command::Agent(_) => Ok("agent"),
+        Command::Server(_) => Ok(("server", None)),
+        Command::Agent(flags) => Ok(("agent", flags.join.token)),
         _ => bail!("only `server` and `agent` can be installed"),
     }
 }
@@ -171,10 +189,23 @@ mod tests {
 
     #[test]
     fn a_command_that_could_not_run_is_not_installed() {
-        assert_eq!(checked(&words("server --data-dir /d")).expect("a server"), "server");
+        assert_eq!(checked(&words("server --data-dir /d")).expect("a server"), ("server", None));
         let unknown = checked(&words("server --unknown")).expect_err("no such flag").to_string();
         assert!(unknown.contains("--unknown"), "{unknown}");
         assert!(checked(&words("uninstall")).expect_err("no service").to_string().contains("only `server`"));
+    }
+
+    #[tokio::test]
+    async fn the_unit_holds_no_secret() {
+        let root = tempfile::tempdir().expect("a directory");
+        let install = |line: &str| run(InstallFlags { root: root.path().to_owned(), command: words(line) });
+        install("agent --token id.secret --server https://a").await.expect("installed");
+        let error = install("agent --server https://user:secret@a").await.expect_err("a password");
+        assert!(!error.to_string().contains("secret"), "{error}");
+        let read = |path: &str| std::fs::read_to_string(root.path().join(path)).expect("a file");
+        let unit = read("etc/systemd/system/skiff-agent.service");
+        assert!(!unit.contains("secret") && unit.contains("--token-file"), "{unit}");
+        assert_eq!(read(install_secrets::TOKEN_FILE), "id.secret\n");
     }
 
     #[test]

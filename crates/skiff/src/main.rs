@@ -1,18 +1,22 @@
 //! The one binary: flags and wiring, nothing else. What a component does is in its crate.
 
+mod admin_kubeconfig;
 mod agent;
 mod bench;
 mod cluster;
 mod components;
+mod data_dir;
 mod datastore;
 mod files;
 mod flags;
 mod install;
+mod install_secrets;
 mod join;
 mod load_balancers;
 mod local_storage;
 mod node_process;
 mod server;
+mod server_certificates;
 mod token;
 mod tunnel;
 mod uninstall;

@@ -12,12 +12,13 @@ use apiserver::catalog::Catalog;
 use apiserver::config::Authentication;
 use apiserver::gate::{self, GateConfig, cluster_gate};
 use apiserver::limits::Limits;
-use apiserver::pki::{self, Client, Names, Pki};
+use apiserver::pki::{Names, Pki};
 use apiserver::types::UserInfo;
-use apiserver::{ApiServer, Dependencies};
+use apiserver::{ApiServer, Dependencies, ProxyClient};
 use cloud::bare_metal::BareMetal;
 use component::Context;
-use controllers::certificates::Authority;
+use component::reload::Reloading;
+use controllers::certificates::{ApiServers, Authority};
 use controllers::node_ipam::{Allocations, NODE_PREFIXES};
 use jiff::SignedDuration;
 use store::{EmbeddedStore, FileDisk, Options};
@@ -27,10 +28,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::components::config_file::{ConfigFile as _, KubeSchedulerConfiguration};
+use crate::data_dir::{self, RoleLock};
 use crate::datastore::{self, Datastore, run_while_leading};
-use crate::files::AgentFiles;
 use crate::flags::{AgentFlags, Packaged, ServerFlags};
+use crate::install_secrets::refuse_url_credentials;
 use crate::join::JoinFlags;
+use crate::server_certificates::ServerCertificates;
 use crate::why::Explainer;
 use crate::{load_balancers, local_storage, node_process, token};
 
@@ -43,20 +46,21 @@ pub async fn run(flags: ServerFlags, shutdown: CancellationToken) -> Result<()> 
     // Bound before anything is slow, so that a port that is taken is said at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
-    let pki = plan.certificates(&flags)?;
-    let datastore = flags.datastore.open(Some(&plan.folder), pki.ca_certificate()).await?;
-    let server = plan.start(&pki, &datastore).await?;
-    let tls = pki.server_config().context("the API server's certificate")?;
+    let mut lock = RoleLock::acquire(&plan.folder, "server")?;
+    let (server, datastore, certificates) = plan.open(&flags, &mut lock).await?;
+    let (pki, tls) = (&certificates.pki, certificates.serving.subscribe());
     let mut parts: JoinSet<Result<()>> = JoinSet::new();
-    let serving = apiserver::serve::listen(server.clone(), listener, tls, shutdown.clone());
+    let tls = move || tls.borrow().clone();
+    let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
     parts.spawn(async move {
         serving.await;
         Ok(())
     });
     tracing::info!(address = %plan.listen, "the API server is ready");
-    plan.start_clients(&server, &pki, datastore.is_shared(), &shutdown, &mut parts)?;
+    plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut parts)?;
     let own = server.client(apiserver::bootstrap::identity());
     token::first(&own, &plan.folder, pki.ca_certificate(), &plan.entropy).await?;
+    parts.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
     if plan.local_storage {
         local_storage::ensure_class(&own).await?;
     }
@@ -77,15 +81,13 @@ pub async fn run(flags: ServerFlags, shutdown: CancellationToken) -> Result<()> 
 /// An API server on its store, and nothing around it: no port, no controllers, no node.
 pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
     let plan = Plan::of(flags)?;
-    let pki = plan.certificates(flags)?;
-    let datastore = flags.datastore.open(Some(&plan.folder), pki.ca_certificate()).await?;
-    Ok((plan.start(&pki, &datastore).await?, datastore))
+    let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.folder, "server")?).await?;
+    Ok((server, datastore))
 }
 
 /// What follows from the flags.
 struct Plan {
     folder: PathBuf,
-    kubeconfig: Option<PathBuf>,
     /// Where nodes reach the servers as one.
     endpoint: Option<String>,
     listen: SocketAddr,
@@ -110,6 +112,8 @@ impl Plan {
             bail!("--service-cidr: {service_cidr}: nodes reach Services by IPv4 only");
         }
         flags.node.check_ranges(&flags.service_cidr)?;
+        refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
+            .context("--control-plane-endpoint")?;
         let address = flags.node.address();
         let elects = !flags.datastore.datastore_endpoint.is_empty();
         let config = apiserver::Config {
@@ -133,7 +137,6 @@ impl Plan {
         };
         Ok(Plan {
             folder: flags.node.data_dir.clone(),
-            kubeconfig: flags.write_kubeconfig.clone(),
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
             listen: SocketAddr::new(flags.bind_address, flags.https_listen_port),
             names,
@@ -148,39 +151,44 @@ impl Plan {
         })
     }
 
-    /// All certificates, and the files with which the administrator and the node process begin.
-    fn certificates(&self, flags: &ServerFlags) -> Result<Pki> {
-        let pki = Pki::load_or_create(&self.folder, &self.names, &self.clock, &self.entropy)?;
-        let url = format!("https://127.0.0.1:{}", self.config.port);
-        pki.write_kubeconfigs(&url)?;
-        if let Some(path) = &self.kubeconfig {
-            pki::write_if_changed(path, &pki.kubeconfig(Client::Admin, &url))?;
-        }
-        if !flags.disable_agent {
-            let files = AgentFiles::below(&self.folder);
-            // The node outlives this server with the help of others, if there are any.
-            let url = self.endpoint.as_ref().unwrap_or(&url);
-            pki::write_if_changed(&files.kubelet_kubeconfig, &pki.kubeconfig(Client::Node, url))?;
-            pki::write_if_changed(&files.proxy_kubeconfig, &pki.kubeconfig(Client::KubeProxy, url))?;
-            pki::write_if_changed(&files.serving_certificate, pki.kubelet_serving().certificate_pem())?;
-            pki::write_if_changed(&files.serving_key, &pki.kubelet_serving().key_pem())?;
-            pki::write_if_changed(&files.client_ca, pki.ca_certificate())?;
-        }
-        Ok(pki)
+    /// Starts the API server on its store. Existing files change only after everything that can refuse the start has passed.
+    async fn open(
+        &self,
+        flags: &ServerFlags,
+        lock: &mut RoleLock,
+    ) -> Result<(Arc<ApiServer>, Datastore, ServerCertificates)> {
+        let store =
+            flags.datastore.check(Some(&self.folder), &[data_dir::CA, data_dir::SERVICE_ACCOUNT_KEY]).await?;
+        data_dir::require_issuers(&self.folder)?;
+        let pki =
+            Pki::load(&self.folder, &self.names, flags.certificate_lifetime, &self.clock, &self.entropy)?;
+        let mut certificates = ServerCertificates::new(pki, flags)?;
+        lock.create()?;
+        certificates.pki.save_cluster_keys()?;
+        let datastore = store.open(certificates.pki.ca_certificate()).await?;
+        let server = self.start(&certificates, &datastore).await?;
+        certificates.write_files()?;
+        Ok((server, datastore, certificates))
     }
 
-    async fn start(&self, pki: &Pki, datastore: &Datastore) -> Result<Arc<ApiServer>> {
+    async fn start(
+        &self,
+        certificates: &ServerCertificates,
+        datastore: &Datastore,
+    ) -> Result<Arc<ApiServer>> {
+        let pki = &certificates.pki;
         let pods = component::connect::any_certificate().context("TLS with pods")?;
+        let kubelets = pki.kubelets(pods).context("the way to kubelets")?;
         let dependencies = Dependencies {
             store: datastore.store(),
             catalog: Catalog::built_in(),
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
-            kubelets: Arc::new(pki.kubelets(pods).context("the way to kubelets")?),
+            kubelets: Arc::new(kubelets.with_certificate_resolver(certificates.kubelet_client.clone())),
         };
         let mut config = self.config.clone();
         config.explain = Some(Arc::new(Explainer));
-        config.proxy_client = Some(pki.proxy_client().context("the front proxy's certificate")?);
+        config.proxy_client = Some(ProxyClient::from_resolver(certificates.front_proxy.clone()));
         config.authentication = Authentication {
             client_ca: pki.ca_certificate().to_owned(),
             request_header: Some(pki.request_header()),
@@ -230,9 +238,15 @@ impl Plan {
         let config = controllers::Config {
             root_ca: pki.ca_certificate().to_owned(),
             node_ranges: Some(self.node_ranges.clone()),
-            signer: Some(Arc::new(
+            signer: Some(Reloading::fixed(Arc::new(
                 authority.context("the CA that signs for nodes")?.with_longest(self.signing),
-            )),
+            ))),
+            api_servers: ApiServers {
+                names: self.names.of_server(),
+                node_name: Some(self.names.node_name.clone()),
+                url: None,
+                ca: elect.then(|| pki.ca_certificate().into()),
+            },
             server: Some(self.endpoint.clone().unwrap_or_else(|| format!("https://{own}"))),
             local_path: self.local_storage,
             accounts: None,

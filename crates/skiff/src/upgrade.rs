@@ -55,6 +55,7 @@ pub async fn run(flags: UpgradeFlags) -> Result<()> {
     skew::upgrade(&from, &to).map_err(anyhow::Error::msg)?;
     let machine = Installed::find(role, Duration::from_secs(flags.timeout))?;
     machine.check(&to).await?;
+    crate::install_secrets::migrate_unit(Path::new("/")).await?;
     replace(&machine, &installed, &new, &from, &to).await?;
     println!("{} is of version {to} now, before of {from}", unit_name(role));
     Ok(())

@@ -6,7 +6,10 @@ use std::fmt::Display;
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
 use super::{forbidden, token_audience};
 use crate::authz::Authorizer;
@@ -62,6 +65,7 @@ pub async fn admit(
             named(node, request, "can only access CSINode with the same name as the requesting node")
         }
         ("resource.k8s.io", "resourceslices", _) => slice(node, request),
+        ("certificates.k8s.io", "certificatesigningrequests", "") => signing_request(node, request),
         ("certificates.k8s.io", "podcertificaterequests", _) => {
             certificate(lookup, authorizer, node, request).await
         }
@@ -71,6 +75,26 @@ pub async fn admit(
 
 fn refuse(request: &AdmissionRequest<'_>, why: impl Display) -> Result<(), ApiError> {
     Err(forbidden(request, why))
+}
+
+/// A node requests kubelet certificates in its own name only.
+fn signing_request(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
+    let Some(object) = request.object.as_deref() else { return Ok(()) };
+    let signers = ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
+    if request.operation != Operation::Create || !signers.contains(&text(object, "/spec/signerName")) {
+        return Ok(());
+    }
+    let block = STANDARD.decode(text(object, "/spec/request")).ok().and_then(|bytes| pem::parse(bytes).ok());
+    let parsed = block.as_ref().and_then(|block| X509CertificationRequest::from_der(block.contents()).ok());
+    let Some((_, parsed)) = parsed else {
+        return refuse(request, "unable to parse csr: PEM block type must be CERTIFICATE REQUEST");
+    };
+    let own = format!("system:node:{node}");
+    let names = parsed.certification_request_info.subject.iter_common_name();
+    if !names.map(|name| name.as_str().ok()).eq([Some(own.as_str())]) {
+        return refuse(request, format_args!("can only create a node CSR with CN={own}"));
+    }
+    Ok(())
 }
 
 async fn pod(lookup: &dyn Lookup, node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {

@@ -261,3 +261,23 @@ async fn a_node_and_certificates_of_pods() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_node_requests_certificates_in_its_own_name_only() {
+    for (name, allowed) in [("system:node:a", true), ("system:node:b", false)] {
+        let mut params = rcgen::CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
+        let request = params.serialize_request(&rcgen::KeyPair::generate().expect("a key")).expect("a CSR");
+        let request = STANDARD.encode(request.pem().expect("PEM"));
+        let spec = json!({"signerName": "kubernetes.io/kubelet-serving", "request": request});
+        let kind = resource(
+            "certificates.k8s.io",
+            "CertificateSigningRequest",
+            "certificatesigningrequests",
+            Scope::Cluster,
+        );
+        let object = json!({"metadata": {"name": "r"}, "spec": spec});
+        let write = Write::new(Operation::Create, kind, "", Some(object), None).by(node_user());
+        assert_eq!(refusal(&Objects::of(&[]), write).await.is_none(), allowed, "{name}");
+    }
+}

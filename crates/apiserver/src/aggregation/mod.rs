@@ -43,6 +43,11 @@ impl std::fmt::Debug for ProxyClient {
 }
 
 impl ProxyClient {
+    /// Takes the client certificate from `resolver` for every connection.
+    pub fn from_resolver(resolver: Arc<dyn ResolvesClientCert>) -> ProxyClient {
+        ProxyClient(resolver)
+    }
+
     /// The owner of a certificate that the front proxies' authority has signed.
     ///
     /// # Errors

@@ -172,6 +172,8 @@ fn tls(server: &ApiServer, place: &Place) -> Result<Arc<ClientConfig>, String> {
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     if let Some(client) = &server.config().proxy_client {
         config.client_auth_cert_resolver = client.0.clone();
+        // A resumed session would keep the old certificate after a renewal.
+        config.resumption = rustls::client::Resumption::disabled();
     }
     Ok(Arc::new(config))
 }

@@ -83,7 +83,7 @@ async fn serve(
 ) {
     let end = server.shutdown().child_token();
     let _guard = end.clone().drop_guard();
-    let beginning = async { Tunnel::begin(upgrade.await?, server.tasks(), end.clone()).await };
+    let beginning = async { Tunnel::begin(upgrade.await?, server.tasks(), end.clone(), ends).await };
     let (tunnel, connection) = match tokio::time::timeout(BEGIN, beginning).await {
         Ok(Ok(begun)) => begun,
         Ok(Err(error)) => return tracing::warn!(node, %error, "a tunnel did not begin"),
@@ -92,6 +92,14 @@ async fn serve(
     let tunnel = Arc::new(tunnel);
     server.routes().tunnels.add(&node, tunnel.clone());
     tracing::info!(node, "a node has opened a tunnel");
+    let retired = async {
+        expired(&server, ends).await;
+        server.routes().tunnels.remove(&node, &tunnel);
+        // If the node has presented a renewed certificate, exec sessions and log streams may finish.
+        if server.routes().tunnels.of(&node).iter().any(|other| other.expires > ends) {
+            tunnel.drained().await;
+        }
+    };
     let why = tokio::select! {
         ended = connection => match ended {
             Ok(()) => "the node ended it".to_owned(),
@@ -99,7 +107,7 @@ async fn serve(
         },
         () = end.cancelled() => "the server ends, or the node has opened others".to_owned(),
         () = deleted(&mut changes) => "the node was deleted".to_owned(),
-        () = expired(&server, ends) => "the node's certificate has expired".to_owned(),
+        () = retired => "the node's certificate has expired".to_owned(),
     };
     server.routes().tunnels.remove(&node, &tunnel);
     tracing::info!(node, why, "a tunnel has ended");

@@ -41,6 +41,8 @@ pub struct Tunnel {
     places: Arc<Semaphore>,
     /// Ends it.
     pub end: CancellationToken,
+    /// When the certificate expires that the node opened it with.
+    pub expires: jiff::Timestamp,
 }
 
 impl Tunnel {
@@ -49,6 +51,7 @@ impl Tunnel {
         upgraded: Upgraded,
         tasks: &TaskTracker,
         end: CancellationToken,
+        expires: jiff::Timestamp,
     ) -> hyper::Result<(Tunnel, impl Future<Output = hyper::Result<()>>)> {
         let (sender, connection) = Builder::new(Until { tasks: tasks.clone(), end: end.clone() })
             .timer(TokioTimer::new())
@@ -61,7 +64,12 @@ impl Tunnel {
             .handshake(upgraded)
             .await?;
         let places = Arc::new(Semaphore::new(STREAMS as usize));
-        Ok((Tunnel { sender, places, end }, connection))
+        Ok((Tunnel { sender, places, end, expires }, connection))
+    }
+
+    /// Waits until no stream is open. No new one can be opened meanwhile.
+    pub async fn drained(&self) {
+        drop(self.places.acquire_many(STREAMS).await);
     }
 
     /// A stream to an address that the node can reach.

@@ -9,7 +9,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 
 use super::PkiError;
-use super::issue::{Authority, Credential, Maker, Usage, Wanted};
+use super::issue::{Authority, DEFAULT_LIFETIME, Maker, UnsavedFiles, Usage, Wanted};
 
 /// An etcd's CA.
 #[derive(Debug)]
@@ -26,7 +26,10 @@ impl EtcdPki {
     /// # Errors
     /// A file is damaged, or cannot be read or written.
     pub fn load_or_create(folder: &Path, clock: &Clock, entropy: &Entropy) -> Result<EtcdPki, PkiError> {
-        let authority = Maker { folder, now: clock.now(), entropy }.authority("ca", "skiff-ca")?;
+        let unsaved = &mut UnsavedFiles::default();
+        let mut maker = Maker { folder, now: clock.now(), entropy, lifetime: DEFAULT_LIFETIME, unsaved };
+        let authority = maker.authority("ca", "skiff-ca")?;
+        maker.unsaved.save_all()?;
         let (clock, entropy) = (clock.clone(), entropy.clone());
         Ok(EtcdPki { folder: folder.to_owned(), authority, clock, entropy })
     }
@@ -54,8 +57,16 @@ impl EtcdPki {
     }
 
     fn issue(&self, name: &str, usage: Usage, alternatives: BTreeSet<String>) -> Result<String, PkiError> {
-        let maker = Maker { folder: &self.folder, now: self.clock.now(), entropy: &self.entropy };
+        let mut maker = Maker {
+            folder: &self.folder,
+            now: self.clock.now(),
+            entropy: &self.entropy,
+            lifetime: DEFAULT_LIFETIME,
+            unsaved: &mut UnsavedFiles::default(),
+        };
         let wanted = Wanted { name: name.to_owned(), groups: Vec::new(), usage, alternatives };
-        maker.credential(name, &wanted, &self.authority).map(|credential| Credential::to_file(&credential))
+        let credential = maker.credential(name, &wanted, &self.authority)?;
+        maker.unsaved.save_all()?;
+        Ok(credential.to_file())
     }
 }

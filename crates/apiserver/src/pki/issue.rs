@@ -1,7 +1,7 @@
 //! Certificates: what is wanted, whether a file holds it, and issuing it anew. One file holds certificate and key, so that a
 //! crash cannot leave one without the other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,9 +23,9 @@ use super::{PkiError, files};
 const DAY: i64 = 24 * 3600;
 /// How long the CA is good.
 const CA_DAYS: i64 = 3650;
-/// How long everything else is.
-const DAYS: i64 = 365;
-/// What ends sooner than this is issued anew.
+/// The default lifetime of leaf certificates.
+pub const DEFAULT_LIFETIME: Duration = Duration::from_hours(365 * 24);
+/// A certificate is renewed this many days before it expires, or after half of its lifetime if that is later.
 const RENEW_DAYS: i64 = 90;
 /// Clocks of nodes are not all the same.
 const BACKDATE: i64 = 3600;
@@ -142,6 +142,42 @@ pub struct Maker<'a> {
     pub now: Timestamp,
     /// Serial numbers.
     pub entropy: &'a Entropy,
+    /// How long new leaf certificates are valid.
+    pub lifetime: Duration,
+    /// Receives the files of what is issued.
+    pub unsaved: &'a mut UnsavedFiles,
+}
+
+/// Certificates and keys that exist only in memory so far.
+#[derive(Default)]
+pub struct UnsavedFiles(BTreeMap<PathBuf, String>);
+
+impl std::fmt::Debug for UnsavedFiles {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_list().entries(self.0.keys()).finish()
+    }
+}
+
+impl UnsavedFiles {
+    /// Records a file to write.
+    pub fn insert(&mut self, path: PathBuf, text: String) {
+        self.0.insert(path, text);
+    }
+
+    /// Writes one file, if it is unsaved.
+    pub fn save(&mut self, path: &Path) -> Result<(), PkiError> {
+        if let Some(text) = self.0.get(path) {
+            files::write(path, text.as_bytes())?;
+            self.0.remove(path);
+        }
+        Ok(())
+    }
+
+    /// Writes all files. After an error the rest stays unsaved.
+    pub fn save_all(&mut self) -> Result<(), PkiError> {
+        let paths: Vec<PathBuf> = self.0.keys().cloned().collect();
+        paths.iter().try_for_each(|path| self.save(path))
+    }
 }
 
 impl Maker<'_> {
@@ -150,14 +186,14 @@ impl Maker<'_> {
         self.folder.join(format!("{file}.pem"))
     }
 
-    fn params(&self, days: i64) -> CertificateParams {
+    fn params(&self, seconds: i64) -> CertificateParams {
         let epoch = date_time_ymd(1970, 1, 1);
         let at = |second: i64| epoch + Duration::from_secs(u64::try_from(second).unwrap_or(0));
         let now = self.now.as_second();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.not_before = at(now - BACKDATE);
-        params.not_after = at(now + days * DAY);
+        params.not_after = at(now + seconds);
         let mut serial = [0; 16];
         self.entropy.fill(&mut serial);
         // Positive, and of full length.
@@ -167,7 +203,7 @@ impl Maker<'_> {
     }
 
     /// A CA, made if there is none. One that has ended or is damaged is an error: everything hangs on it.
-    pub fn authority(&self, file: &str, name: &str) -> Result<Authority, PkiError> {
+    pub fn authority(&mut self, file: &str, name: &str) -> Result<Authority, PkiError> {
         let path = self.path(file);
         if let Some(credential) = Credential::read(&path)? {
             let why = match seconds_left(&credential.certificate, self.now) {
@@ -175,9 +211,9 @@ impl Maker<'_> {
                 Some(_) => "the CA certificate has expired",
                 None => "the CA certificate is from the future, or the clock is wrong",
             };
-            return Err(PkiError::Damaged { path, why: why.to_owned() });
+            return Err(PkiError::Validity { path, why });
         }
-        let mut params = self.params(CA_DAYS);
+        let mut params = self.params(CA_DAYS * DAY);
         params.distinguished_name.push(DnType::CommonName, format!("{name}@{}", self.now.as_second()));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages =
@@ -185,25 +221,50 @@ impl Maker<'_> {
         let key = KeyPair::generate()?;
         let certificate = params.self_signed(&key)?;
         let credential = Credential::of(&certificate, key);
-        files::write(&path, credential.to_file().as_bytes())?;
+        self.unsaved.insert(path, credential.to_file());
         Ok(Authority { credential })
     }
 
-    /// A credential from its file, or a new one if there is none, it is not what is wanted, or it ends soon.
+    /// A credential from its file, or a new one if that is missing, damaged, not the wanted one or due for renewal.
     pub fn credential(
-        &self,
+        &mut self,
         file: &str,
         wanted: &Wanted,
         authority: &Authority,
     ) -> Result<Credential, PkiError> {
-        let path = self.path(file);
-        if let Some(existing) = Credential::read(&path)?
-            && wanted.is(&existing.certificate, authority)
-            && seconds_left(&existing.certificate, self.now).is_some_and(|left| left > RENEW_DAYS * DAY)
-        {
-            return Ok(existing);
+        match Credential::read(&self.path(file)) {
+            Ok(Some(found)) if wanted.is(&found.certificate, authority) && !self.is_due(&found) => {
+                return Ok(found);
+            }
+            Ok(_) => {}
+            Err(PkiError::Damaged { path, why }) => {
+                tracing::warn!(path = %path.display(), why, "replacing a damaged certificate");
+            }
+            Err(error) => return Err(error),
         }
-        let mut params = self.params(DAYS);
+        self.issue(file, wanted, authority)
+    }
+
+    /// Whether a certificate expires soon, is not valid yet, or outlasts the configured lifetime.
+    pub fn is_due(&self, credential: &Credential) -> bool {
+        let lifetime = self.lifetime_seconds();
+        let margin = (lifetime / 2).min(RENEW_DAYS * DAY);
+        seconds_left(&credential.certificate, self.now)
+            .is_none_or(|left| left <= margin || left > lifetime + BACKDATE)
+    }
+
+    fn lifetime_seconds(&self) -> i64 {
+        i64::try_from(self.lifetime.as_secs()).unwrap_or(i64::MAX).min(CA_DAYS * DAY)
+    }
+
+    /// Issues a certificate with a new key.
+    pub fn issue(
+        &mut self,
+        file: &str,
+        wanted: &Wanted,
+        authority: &Authority,
+    ) -> Result<Credential, PkiError> {
+        let mut params = self.params(self.lifetime_seconds());
         params.distinguished_name.push(DnType::CommonName, wanted.name.as_str());
         for group in &wanted.groups {
             params.distinguished_name.push(DnType::CustomDnType(ORGANIZATION.to_vec()), group.as_str());
@@ -221,7 +282,7 @@ impl Maker<'_> {
         let issuer = Issuer::from_ca_cert_der(&authority.credential.certificate, &authority.credential.key)?;
         let certificate = params.signed_by(&key, &issuer)?;
         let credential = Credential::of(&certificate, key);
-        files::write(&path, credential.to_file().as_bytes())?;
+        self.unsaved.insert(self.path(file), credential.to_file());
         Ok(credential)
     }
 }
@@ -237,6 +298,11 @@ fn alternative(name: &str) -> Result<SanType, rcgen::Error> {
 }
 
 impl Authority {
+    /// Whole days until the CA expires; `None` if it is not valid yet.
+    pub fn days_left(&self, now: Timestamp) -> Option<i64> {
+        seconds_left(self.certificate(), now).map(|seconds| seconds / DAY)
+    }
+
     /// The CA's key as PEM.
     pub fn key_pem(&self) -> String {
         self.credential.key_pem()

@@ -2,17 +2,18 @@
 //! tokens of service accounts are signed with.
 //!
 //! All of it is made at the first start and kept in `DIR/server/tls`. A certificate is issued anew when it ends soon or its
-//! names have changed; the CA and the signing key never are. A damaged file is an error that names it: making another
-//! would lock out whoever trusts the old one.
+//! names have changed; the CA and the signing key never are. A damaged CA or key is an error that names it: making another
+//! would lock out whoever trusts the old one. Loading and saving are separate steps, so that a refused start writes nothing.
 
 mod etcd;
 mod files;
 mod issue;
 mod kubeconfig;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
@@ -23,8 +24,8 @@ use rustls_pki_types::CertificateDer;
 
 pub use self::etcd::EtcdPki;
 pub use self::files::write as write_private;
-pub use self::issue::Credential;
-use self::issue::{Authority, Maker, Usage, Wanted};
+use self::issue::{Authority, Maker, UnsavedFiles, Usage, Wanted};
+pub use self::issue::{Credential, DEFAULT_LIFETIME};
 use crate::aggregation::ProxyClient;
 use crate::authn::front_proxy::RequestHeader;
 use crate::kubelets::TlsKubelets;
@@ -36,6 +37,11 @@ pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
 /// The name under which the API server says to aggregated ones who asks.
 pub const FRONT_PROXY: &str = "front-proxy-client";
 const SIGNING_KEY: &str = "service-account.key";
+/// File names of the leaf certificates that are not a [`Client`]'s.
+const SERVER_FILE: &str = "server";
+const KUBELET_SERVING_FILE: &str = "kubelet-serving";
+const KUBELET_CLIENT_FILE: &str = "kubelet-client";
+const FRONT_PROXY_FILE: &str = "front-proxy-client";
 const CLUSTER: &str = "skiff";
 
 /// Why there are no certificates.
@@ -50,12 +56,20 @@ pub enum PkiError {
         source: std::io::Error,
     },
     /// A file holds something else than it should.
-    #[error("{path} is damaged: {why}")]
+    #[error("{path} is damaged: {why}; restore it from a backup or from another server of the cluster")]
     Damaged {
         /// The file.
         path: PathBuf,
         /// What is wrong with it.
         why: String,
+    },
+    /// A CA is not valid at this time.
+    #[error("{path}: {why}")]
+    Validity {
+        /// The file.
+        path: PathBuf,
+        /// Which end of its validity is exceeded.
+        why: &'static str,
     },
     /// A certificate cannot be made.
     #[error("a certificate cannot be made: {0}")]
@@ -135,7 +149,7 @@ impl Client {
 
 impl Names {
     /// What the API server is called.
-    fn of_server(&self) -> BTreeSet<String> {
+    pub fn of_server(&self) -> BTreeSet<String> {
         let domain = &self.cluster_domain;
         let mut names: BTreeSet<String> =
             ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost", "127.0.0.1", "::1"]
@@ -160,24 +174,47 @@ impl Names {
 
     /// What the kubelet is called. It answers to its node's name, whatever that looks like.
     fn of_kubelet(&self) -> BTreeSet<String> {
-        let own = [self.node_name.clone(), "127.0.0.1".to_owned()];
+        let own = [self.node_name.clone()];
         self.of_machine().into_iter().chain(own).filter(|name| !name.is_empty()).collect()
+    }
+
+    /// Every leaf certificate with its file name.
+    fn leaves(&self) -> Vec<(&'static str, Wanted)> {
+        let client = |name: &str| Wanted {
+            name: name.to_owned(),
+            groups: Vec::new(),
+            usage: Usage::Client,
+            alternatives: BTreeSet::new(),
+        };
+        let server = |subject: Wanted, alternatives| Wanted { usage: Usage::Server, alternatives, ..subject };
+        let mut leaves = vec![
+            (SERVER_FILE, server(client("kube-apiserver"), self.of_server())),
+            (KUBELET_SERVING_FILE, server(Client::Node.wanted(&self.node_name), self.of_kubelet())),
+            (KUBELET_CLIENT_FILE, client(KUBELET_CLIENT)),
+            (FRONT_PROXY_FILE, client(FRONT_PROXY)),
+        ];
+        leaves.extend(Client::ALL.map(|client| (client.file(), client.wanted(&self.node_name))));
+        leaves
     }
 }
 
 /// All certificates and keys.
-#[derive(Debug)]
 pub struct Pki {
     folder: PathBuf,
     authority: Authority,
     /// Signs front proxies and nothing else: whoever has such a certificate may be anybody.
     front_authority: Authority,
-    server: Credential,
-    kubelet_client: Credential,
-    proxy_client: Credential,
-    kubelet_serving: Credential,
-    clients: Vec<(Client, Credential)>,
+    /// By file name.
+    leaves: BTreeMap<&'static str, (Wanted, Credential)>,
     signing: Vec<u8>,
+    lifetime: Duration,
+    unsaved: UnsavedFiles,
+}
+
+impl std::fmt::Debug for Pki {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Pki").field("folder", &self.folder).finish_non_exhaustive()
+    }
 }
 
 impl Pki {
@@ -188,47 +225,77 @@ impl Pki {
         clock: &Clock,
         entropy: &Entropy,
     ) -> Result<Pki, PkiError> {
+        let mut pki = Pki::load(dir, names, DEFAULT_LIFETIME, clock, entropy)?;
+        pki.save()?;
+        Ok(pki)
+    }
+
+    /// Reads `DIR/server/tls` and creates in memory what is missing or due. Writes nothing.
+    pub fn load(
+        dir: &Path,
+        names: &Names,
+        lifetime: Duration,
+        clock: &Clock,
+        entropy: &Entropy,
+    ) -> Result<Pki, PkiError> {
         let folder = dir.join("server");
         let tls = folder.join("tls");
-        let maker = Maker { folder: &tls, now: clock.now(), entropy };
+        let mut unsaved = UnsavedFiles::default();
+        let signing = signing_key(&tls, &mut unsaved)?;
+        let mut maker = Maker { folder: &tls, now: clock.now(), entropy, lifetime, unsaved: &mut unsaved };
         let authority = maker.authority("ca", "skiff-ca")?;
         let front_authority = maker.authority("front-proxy-ca", "skiff-front-proxy-ca")?;
-        let serves = |name: &str, groups: &[&str], alternatives| Wanted {
-            name: name.to_owned(),
-            groups: groups.iter().map(|group| (*group).to_owned()).collect(),
-            usage: Usage::Server,
-            alternatives,
-        };
-        let server =
-            maker.credential("server", &serves("kube-apiserver", &[], names.of_server()), &authority)?;
-        let kubelet =
-            serves(&format!("system:node:{}", names.node_name), &["system:nodes"], names.of_kubelet());
-        let kubelet_serving = maker.credential("kubelet-serving", &kubelet, &authority)?;
-        let asks = |name: &str| Wanted {
-            name: name.to_owned(),
-            groups: Vec::new(),
-            usage: Usage::Client,
-            alternatives: BTreeSet::new(),
-        };
-        let kubelet_client = maker.credential("kubelet-client", &asks(KUBELET_CLIENT), &authority)?;
-        let proxy_client = maker.credential("front-proxy-client", &asks(FRONT_PROXY), &front_authority)?;
-        let mut clients = Vec::new();
-        for client in Client::ALL {
-            let credential = maker.credential(client.file(), &client.wanted(&names.node_name), &authority)?;
-            clients.push((client, credential));
+        let mut leaves = BTreeMap::new();
+        for (file, wanted) in names.leaves() {
+            let issuer = if file == FRONT_PROXY_FILE { &front_authority } else { &authority };
+            let credential = maker.credential(file, &wanted, issuer)?;
+            leaves.insert(file, (wanted, credential));
         }
-        let signing = signing_key(&tls)?;
-        Ok(Pki {
-            folder,
-            authority,
-            front_authority,
-            server,
-            kubelet_client,
-            proxy_client,
-            kubelet_serving,
-            clients,
-            signing,
-        })
+        Ok(Pki { folder, authority, front_authority, leaves, signing, lifetime, unsaved })
+    }
+
+    /// Writes the CA and the service account key if they are new. They must be durable before any data is stored.
+    pub fn save_cluster_keys(&mut self) -> Result<(), PkiError> {
+        let tls = self.folder.join("tls");
+        ["ca.pem", SIGNING_KEY].iter().try_for_each(|file| self.unsaved.save(&tls.join(file)))
+    }
+
+    /// Writes everything that is new or renewed, each CA before what it signed.
+    pub fn save(&mut self) -> Result<(), PkiError> {
+        self.save_cluster_keys()?;
+        self.unsaved.save(&self.folder.join("tls/front-proxy-ca.pem"))?;
+        self.unsaved.save_all()
+    }
+
+    /// Renews in memory the certificates that are due, and returns whether there were any.
+    pub fn renew(&mut self, clock: &Clock, entropy: &Entropy) -> Result<bool, PkiError> {
+        let (tls, lifetime) = (self.folder.join("tls"), self.lifetime);
+        let mut maker =
+            Maker { folder: &tls, now: clock.now(), entropy, lifetime, unsaved: &mut self.unsaved };
+        let mut renewed = false;
+        for (file, (wanted, credential)) in &mut self.leaves {
+            if maker.is_due(credential) {
+                let issuer = if *file == FRONT_PROXY_FILE { &self.front_authority } else { &self.authority };
+                *credential = maker.issue(file, wanted, issuer)?;
+                renewed = true;
+            }
+        }
+        Ok(renewed)
+    }
+
+    /// Whole days until the first of the two CAs expires.
+    pub fn ca_days_left(&self, clock: &Clock) -> Option<i64> {
+        self.authority.days_left(clock.now()).min(self.front_authority.days_left(clock.now()))
+    }
+
+    /// The certificate that the API server presents to kubelets.
+    pub fn kubelet_client(&self) -> &Credential {
+        &self.leaves[KUBELET_CLIENT_FILE].1
+    }
+
+    /// The certificate that the API server presents to aggregated API servers.
+    pub fn front_proxy_client(&self) -> &Credential {
+        &self.leaves[FRONT_PROXY_FILE].1
     }
 
     /// The CA's certificate as PEM: what every client trusts.
@@ -248,23 +315,23 @@ impl Pki {
 
     /// The API server's certificate.
     pub fn server(&self) -> &Credential {
-        &self.server
+        &self.leaves[SERVER_FILE].1
     }
 
     /// The certificate of the kubelet's own server.
     pub fn kubelet_serving(&self) -> &Credential {
-        &self.kubelet_serving
+        &self.leaves[KUBELET_SERVING_FILE].1
     }
 
     /// The certificate of one client.
     pub fn client(&self, client: Client) -> &Credential {
-        let found = self.clients.iter().find(|(known, _)| *known == client);
-        found.map(|(_, credential)| credential).expect("there is one for every client")
+        &self.leaves[client.file()].1
     }
 
     /// TLS for the API server's listener; client certificates are optional and count if the CA signed them.
     pub fn server_config(&self) -> Result<Tls, TlsError> {
-        let tls = Tls::new(vec![self.server.certificate().clone()], self.server.key(), &self.authorities())?;
+        let tls =
+            Tls::new(vec![self.server().certificate().clone()], self.server().key(), &self.authorities())?;
         tls.with_front_proxies(self.request_header().into())
     }
 
@@ -275,13 +342,16 @@ impl Pki {
 
     /// As whom the API server tells aggregated ones who asks.
     pub fn proxy_client(&self) -> Result<ProxyClient, TlsError> {
-        ProxyClient::new(vec![self.proxy_client.certificate().clone()], self.proxy_client.key())
+        ProxyClient::new(
+            vec![self.front_proxy_client().certificate().clone()],
+            self.front_proxy_client().key(),
+        )
     }
 
     /// The way to kubelets as the API server, and to pods with TLS as `pods` says.
     pub fn kubelets(&self, pods: ClientConfig) -> Result<TlsKubelets, TlsError> {
-        let chain = vec![self.kubelet_client.certificate().clone()];
-        TlsKubelets::new(Some(&self.authorities()), chain, self.kubelet_client.key(), pods)
+        let chain = vec![self.kubelet_client().certificate().clone()];
+        TlsKubelets::new(Some(&self.authorities()), chain, self.kubelet_client().key(), pods)
     }
 
     /// What signs and checks tokens of service accounts.
@@ -317,13 +387,13 @@ pub fn write_if_changed(path: &Path, text: &str) -> Result<(), PkiError> {
 }
 
 /// The signing key in PKCS #8, made if there is none.
-fn signing_key(tls: &Path) -> Result<Vec<u8>, PkiError> {
+fn signing_key(tls: &Path, unsaved: &mut UnsavedFiles) -> Result<Vec<u8>, PkiError> {
     let path = tls.join(SIGNING_KEY);
     let key = match files::read(&path)? {
         Some(text) => issue::key_of(&text).map_err(|why| PkiError::Damaged { path, why })?,
         None => {
             let key = KeyPair::generate()?;
-            write_private(&path, key.serialize_pem().as_bytes())?;
+            unsaved.insert(path, key.serialize_pem());
             key
         }
     };

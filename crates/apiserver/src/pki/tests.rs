@@ -109,7 +109,7 @@ async fn renewed_when_names_change_or_the_end_is_near() {
     let fourth = load(dir.path(), &renamed, 301).expect("read");
     assert_ne!(third.client(Client::Node).certificate(), fourth.client(Client::Node).certificate());
     let error = load(dir.path(), &renamed, 4000).expect_err("the CA has ended");
-    assert!(error.to_string().contains("ca.pem is damaged: the CA certificate has expired"), "{error}");
+    assert!(error.to_string().contains("ca.pem: the CA certificate has expired"), "{error}");
     let error = load(dir.path(), &names(), -4000).expect_err("the clock is wrong");
     assert!(error.to_string().contains("or the clock is wrong"), "{error}");
 }
@@ -130,7 +130,7 @@ async fn damage_is_named() {
         ("ca.pem", ca.as_bytes()[..ca.len() / 2].to_vec()),
         ("ca.pem", mixed.into_bytes()),
         ("ca.pem", Vec::new()),
-        ("server.pem", vec![0xff, 0xfe, 0x00]),
+        ("front-proxy-ca.pem", vec![0xff, 0xfe, 0x00]),
         ("service-account.key", b"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n".to_vec()),
     ];
     for (file, bytes) in damages {

@@ -227,6 +227,11 @@ async fn only_the_node_itself_is_asked() {
     let (code, status) = fixture.send("GET", &format!("{LOG}?container=plain"), None).await;
     assert_eq!(code, 500, "{status}");
     assert!(status["message"].as_str().is_some_and(|text| text.contains("certificate")), "{status}");
+    // Node b has obtained the name of node a.
+    let impostor = Kubelet::start(&authority, "system:node:node-b/node-a").await;
+    let fixture = cluster(&authority, local(), ("127.0.0.1", impostor.address.port()), "node-a").await;
+    let (_, status) = fixture.send("GET", &format!("{LOG}?container=plain"), None).await;
+    assert!(status["message"].as_str().is_some_and(|text| text.contains("issued to node")), "{status}");
     // Another's CA.
     let other = Kubelet::start(&Authority::new(), "node-a").await;
     let fixture = cluster(&authority, local(), ("127.0.0.1", other.address.port()), "node-a").await;

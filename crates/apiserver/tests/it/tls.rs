@@ -41,10 +41,14 @@ impl Authority {
         Authority { issuer: Issuer::new(params, key), certificate }
     }
 
-    /// A certificate for a name, and its key.
+    /// A certificate for `NAME` or `COMMON_NAME/NAME`, and its key.
     pub fn sign(&self, name: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
         let key = KeyPair::generate().expect("a key");
-        let params = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
+        let (subject, name) = name.split_once('/').unwrap_or(("", name));
+        let mut params = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
+        if !subject.is_empty() {
+            params.distinguished_name.push(rcgen::DnType::CommonName, subject);
+        }
         let certificate = params.signed_by(&key, &self.issuer).expect("a certificate");
         (vec![certificate.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into()))
     }

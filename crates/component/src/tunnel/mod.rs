@@ -72,11 +72,22 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
     let mut told = String::new();
     loop {
         let begun = Instant::now();
+        let version = config.identity.version();
         let why = match connection::open(&config, &server).await {
             Ok(upgraded) => {
                 tracing::info!(server, "a tunnel is open");
                 told.clear();
-                connection::serve(upgraded, &config.targets, &context.tasks, &end).await
+                let (targets, tasks, stop) = (config.targets.clone(), context.tasks.clone(), end.clone());
+                let mut serving =
+                    Box::pin(async move { connection::serve(upgraded, &targets, &tasks, &stop).await });
+                tokio::select! {
+                    why = &mut serving => why,
+                    // The successor opens before the old certificate expires; the server drains this one then.
+                    () = config.identity.replaced(version) => {
+                        drop(context.tasks.spawn(end.clone().run_until_cancelled_owned(serving)));
+                        continue;
+                    }
+                }
             }
             Err(error) => error.to_string(),
         };

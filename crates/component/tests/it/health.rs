@@ -74,7 +74,7 @@ async fn health_is_open_and_metrics_are_not() {
 async fn what_is_wrong_is_told_at_the_start() {
     let any = "127.0.0.1:0".parse().expect("an address");
     assert!(matches!(
-        Server::bind(any, Some(Tls { chain: b"", key: b"", clients: &Clients::default() })).await,
+        Tls { chain: b"", key: b"", clients: &Clients::default() }.build(),
         Err(HealthError::Tls(_))
     ));
     let first = Server::bind(any, None).await.expect("it listens");

@@ -3,9 +3,11 @@
 //!
 //! Deliberately absent: `kubernetes.io/legacy-unknown`, and approval for anybody but nodes.
 
+mod api_servers;
 pub mod approver;
 pub mod cleaner;
 pub mod der;
+mod names;
 mod request;
 pub mod signer;
 #[cfg(test)]
@@ -13,6 +15,7 @@ mod tests;
 
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 
+pub use api_servers::ApiServers;
 pub use signer::{Authority, AuthorityError};
 
 /// Who signs clients of the API server.
@@ -23,6 +26,8 @@ pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 /// The group of nodes' service proxies and pod networks; their names are this, a colon and the node's name.
 pub const NODE_NETWORK: &str = "skiff:node-network";
+/// The reason of the conditions that the approver writes.
+const AUTO_APPROVED: &str = "AutoApproved";
 
 /// The condition of a type.
 fn condition<'a>(

@@ -9,7 +9,7 @@ use x509_parser::cri_attributes::ParsedCriAttribute;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
 
-use super::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING};
+use super::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING, der};
 
 /// The group of nodes.
 pub const NODES: &str = "system:nodes";
@@ -21,6 +21,8 @@ pub const NODE_USER: &str = "system:node:";
 pub struct Asked {
     /// The user's name.
     pub common_name: String,
+    /// The subject has further common names. Go reads the last one as the user, and Skiff the first.
+    pub has_several_common_names: bool,
     /// The user's groups.
     pub organizations: Vec<String>,
     /// Host names of a server.
@@ -56,6 +58,7 @@ pub fn parse(pem_bytes: &[u8]) -> Result<Asked, String> {
         subject: info.subject.as_raw().to_vec(),
         public_key: info.subject_pki.raw.to_vec(),
         organizations: info.subject.iter_organization().map(text).collect::<Result<_, _>>()?,
+        has_several_common_names: info.subject.iter_common_name().count() > 1,
         ..Asked::default()
     };
     if let Some(name) = info.subject.iter_common_name().next() {
@@ -74,7 +77,20 @@ pub fn parse(pem_bytes: &[u8]) -> Result<Asked, String> {
 }
 
 impl Asked {
-    fn add(&mut self, name: &GeneralName<'_>) {
+    /// Encodes the alternative names again from the parsed ones, without loopback addresses.
+    pub fn omit_loopback(&mut self) {
+        self.addresses.retain(|address| !address.to_canonical().is_loopback());
+        let names = self.dns_names.iter().map(|name| der::element(0x82, name.as_bytes()));
+        let addresses = self.addresses.iter().map(|address| match address {
+            IpAddr::V4(address) => der::element(0x87, &address.octets()),
+            IpAddr::V6(address) => der::element(0x87, &address.octets()),
+        });
+        let encoded: Vec<u8> = names.chain(addresses).flatten().collect();
+        self.alternatives = Some((der::element(0x30, &encoded), false));
+    }
+
+    /// Records an alternative name.
+    pub fn add(&mut self, name: &GeneralName<'_>) {
         let address = |bytes: &[u8]| match bytes.len() {
             4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
             _ => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),

@@ -11,6 +11,7 @@ use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::queue::Queue;
+use component::reload::Reloading;
 use component::{Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
@@ -20,7 +21,9 @@ use rcgen::SigningKey;
 use x509_parser::extensions::ParsedExtension;
 
 use super::request::{self, Asked};
-use super::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING, condition, der, is_issued, with_condition};
+use super::{
+    API_CLIENT, AUTO_APPROVED, KUBELET_CLIENT, KUBELET_SERVING, condition, der, is_issued, with_condition,
+};
 use crate::Informers;
 use crate::answers::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
@@ -188,11 +191,11 @@ impl Authority {
 struct Signer {
     context: Context,
     requests: Informer<CertificateSigningRequest>,
-    authority: Arc<Authority>,
+    authority: Reloading<Arc<Authority>>,
 }
 
 /// Starts the signer.
-pub fn start(context: &Context, informers: &Informers, authority: Arc<Authority>) {
+pub fn start(context: &Context, informers: &Informers, authority: Reloading<Arc<Authority>>) {
     let queue: Queue<String> = Queue::new();
     let keys = queue.clone();
     informers.certificate_requests.on_change(move |change| {
@@ -227,9 +230,13 @@ impl Signer {
         let asked = asked.and_then(|asked| asked.fits(&found.spec.signer_name, &usages).map(|()| asked));
         let changed = match asked {
             Err(why) => with_condition(&found, "Failed", "SignerValidationFailure", why),
-            Ok(asked) => {
+            Ok(mut asked) => {
+                let reason = condition(&found, "Approved").and_then(|approved| approved.reason.as_deref());
+                if found.spec.signer_name == KUBELET_SERVING && reason == Some(AUTO_APPROVED) {
+                    asked.omit_loopback();
+                }
                 let now = self.context.clock.now();
-                match self.authority.sign(&asked, &usages, found.spec.expiration_seconds, now) {
+                match self.authority.get().sign(&asked, &usages, found.spec.expiration_seconds, now) {
                     Ok(certificate) => {
                         let mut changed = (*found).clone();
                         changed.status.get_or_insert_default().certificate =

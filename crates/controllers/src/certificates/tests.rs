@@ -9,8 +9,9 @@ use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use serde_json::{Value, json};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::approver::{Verdict, decide};
+use super::approver::{self, Verdict};
 use super::cleaner::deadline;
+use super::names::NamesInUse;
 use super::request::{Asked, parse};
 use super::signer::is_due;
 use super::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
@@ -43,6 +44,10 @@ fn request(signer: &str, usages: &[&str], user: &str, rest: Value) -> Certificat
     });
     object["status"] = rest;
     serde_json::from_value(object).unwrap()
+}
+
+fn decide(request: &CertificateSigningRequest, asked: &Asked, node: Option<&Node>) -> Verdict {
+    approver::decide(request, asked, node, &NamesInUse::default())
 }
 
 const CLIENT: [&str; 2] = ["digital signature", "client auth"];
@@ -94,7 +99,7 @@ fn a_request_that_another_key_signed_is_none() {
 fn what_is_approved() {
     let node: Node = serde_json::from_value(json!({
         "metadata": {"name": "a"}, "status": {"addresses": [
-            {"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "host-a"},
+            {"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a.example.com"},
         ]},
     }))
     .unwrap();
@@ -111,7 +116,7 @@ fn what_is_approved() {
         let request = request(KUBELET_SERVING, &SERVER, user, json!({}));
         matches!(decide(&request, &asked(name, nodes, names), node), Verdict::Approve(_))
     };
-    assert!(serving(name, &["a", "host-a", "192.0.2.1", "127.0.0.1"], Some(&node)));
+    assert!(serving(name, &["a", "a.example.com", "192.0.2.1"], Some(&node)));
     assert!(!serving(name, &["a", "192.0.2.2"], Some(&node)), "not its address");
     assert!(!serving(name, &["kubernetes.default.svc"], Some(&node)), "not its name");
     assert!(!serving(name, &["a"], None), "no such node yet");
@@ -236,4 +241,84 @@ fn requests_go_when_they_are_of_no_use() {
     let mut issued = decided("Approved");
     issued.status.as_mut().unwrap().certificate = Some(ByteString(certificate.into_bytes()));
     assert_eq!(deadline(&issued), now + SignedDuration::from_mins(10));
+}
+
+fn node_listing(name: &str, addresses: &[&str]) -> Node {
+    let addresses: Vec<Value> =
+        addresses.iter().map(|address| json!({"type": "InternalIP", "address": address})).collect();
+    serde_json::from_value(json!({"metadata": {"name": name}, "status": {"addresses": addresses}})).unwrap()
+}
+
+#[test]
+fn names_of_others_are_not_approved_although_the_node_lists_them() {
+    let service: k8s_openapi::api::core::v1::Service = serde_json::from_value(json!({
+        "metadata": {"name": "web", "namespace": "shop"},
+        "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.200"}]}},
+    }))
+    .unwrap();
+    let other = node_listing("b", &["192.0.2.2", "2001:DB8:0::2", "a", "A.taken.example."]);
+    let in_use = NamesInUse {
+        api_servers: ["api.example.com", "192.0.2.100"].map(str::to_owned).into(),
+        nodes: vec![other.into(), node_listing("a.b", &[]).into()],
+        services: vec![service.into()],
+        service_ranges: vec!["10.43.0.0/16".parse().unwrap()],
+        signer_omits_loopback: true,
+        ..NamesInUse::default()
+    };
+    let verdict = |node: &str, names: &[&str]| {
+        let user = format!("system:node:{node}");
+        let request = request(KUBELET_SERVING, &SERVER, &user, json!({}));
+        approver::decide(
+            &request,
+            &asked(&user, "system:nodes", names),
+            Some(&node_listing(node, names)),
+            &in_use,
+        )
+    };
+    let listed = "kubernetes.default.svc KUBERNETES *.default.svc * a.*.com a. A b future-node a.b a.taken.example \
+                  a.shop.svc 192.0.2.2 2001:db8::2 ::ffff:192.0.2.2 192.0.2.100 192.0.2.200 10.43.0.1 10.43.9.9 \
+                  127.0.0.1 ::1 ::ffff:127.0.0.1 0.0.0.0";
+    for name in listed.split(' ') {
+        assert!(matches!(verdict("a", &["a", name]), Verdict::Conflict(_)), "{name}");
+    }
+    let node_names = "kubernetes kubernetes.default kubernetes.default.svc.other.domain localhost api.example.com \
+                      web.shop hook.team.svc 10.43.0.1";
+    for name in node_names.split(' ') {
+        assert!(matches!(verdict(name, &[name]), Verdict::Conflict(_)), "{name}");
+    }
+    for names in [&["a"][..], &["a", "a.example.com", "192.0.2.1"], &["a", "192.0.2.1", "127.0.0.1"]] {
+        assert!(matches!(verdict("a", names), Verdict::Approve(_)), "{names:?}");
+    }
+}
+
+#[test]
+fn a_token_does_not_obtain_the_identity_of_a_running_node() {
+    let request = request(KUBELET_CLIENT, &CLIENT, "system:bootstrap:abcdef", json!({}));
+    let asked = asked("system:node:a", "system:nodes", &[]);
+    for (ready, conflict) in [("True", true), ("False", true), ("Unknown", false)] {
+        let node = json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+        let verdict = decide(&request, &asked, Some(&serde_json::from_value(node).unwrap()));
+        assert_eq!(matches!(verdict, Verdict::Conflict(_)), conflict, "{ready}");
+    }
+    let in_use = NamesInUse { server_node: Some("a".to_owned()), ..NamesInUse::default() };
+    assert!(matches!(approver::decide(&request, &asked, None, &in_use), Verdict::Conflict(_)));
+}
+
+#[test]
+fn a_second_common_name_is_not_approved() {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, "skiff:node-network:a");
+    params.distinguished_name.push(DnType::OrganizationName, "skiff:node-network");
+    params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "system:kube-controller-manager");
+    let text = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+    let request = request(API_CLIENT, &CLIENT, "system:node:a", json!({}));
+    assert!(matches!(decide(&request, &parse(text.as_bytes()).unwrap(), None), Verdict::Conflict(_)));
+}
+
+#[test]
+fn loopback_is_omitted_from_the_encoded_names() {
+    let mut older = asked("system:node:a", "system:nodes", &["a", "127.0.0.1", "192.0.2.1", "2001:db8::1"]);
+    older.omit_loopback();
+    let expected = asked("system:node:a", "system:nodes", &["a", "192.0.2.1", "2001:db8::1"]);
+    assert_eq!(older.alternatives, expected.alternatives);
 }

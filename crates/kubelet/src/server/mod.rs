@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use component::Context;
 use component::informer::Informer;
+use component::reload::Reloading;
 use futures::stream;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -89,11 +90,21 @@ pub(crate) struct Source {
 pub(crate) async fn bind(
     address: SocketAddr,
     tls: &ServerTls,
-) -> Result<(TcpListener, TlsAcceptor), ServerError> {
-    let acceptor = acceptor(tls).map_err(ServerError::Tls)?;
+) -> Result<(TcpListener, Reloading<TlsAcceptor>), ServerError> {
+    let acceptor = reloading_acceptor(tls.clone()).map_err(ServerError::Tls)?;
     let listener =
         TcpListener::bind(address).await.map_err(|source| ServerError::Listen { address, source })?;
     Ok((listener, acceptor))
+}
+
+fn reloading_acceptor(tls: ServerTls) -> Result<Reloading<TlsAcceptor>, String> {
+    let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_file()) else {
+        return acceptor(&tls).map(Reloading::fixed);
+    };
+    Reloading::from_files([path.clone()], move || {
+        let client_ca = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        acceptor(&ServerTls { client_ca, ..tls.clone() })
+    })
 }
 
 fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
@@ -121,13 +132,13 @@ fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
 }
 
 /// Serves until shutdown.
-pub(crate) async fn serve(listener: TcpListener, acceptor: TlsAcceptor, source: Source) {
+pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: Source) {
     let room = Arc::new(Semaphore::new(CONNECTIONS));
     loop {
         let Ok(place) = room.clone().acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, _)) => {
-                let (acceptor, source) = (acceptor.clone(), source.clone());
+                let (acceptor, source) = (acceptor.get(), source.clone());
                 let shutdown = source.context.shutdown.clone();
                 source.context.tasks.clone().spawn(async move {
                     shutdown.run_until_cancelled(connection(stream, acceptor, source)).await;

@@ -35,6 +35,7 @@ impl Authority {
     pub fn server(&self) -> ServerTls {
         let (certificate, key) = self.issue("system:node:node-1");
         ServerTls {
+            client_ca_file: None,
             identity: Identity::from_pem(certificate.as_bytes(), key.as_bytes()).expect("an identity"),
             client_ca: self.pem.clone().into_bytes(),
             clients: vec!["kube-apiserver".to_owned()],

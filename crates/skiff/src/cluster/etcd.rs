@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::pki::{EtcdPki, write_if_changed};
@@ -41,10 +41,26 @@ pub async fn start(layout: &Layout, first: Identity, known: &[String], node: &st
     nodes::run_daemon(first, &log, words).await.with_context(|| format!("cannot start etcd on {node}"))
 }
 
+/// Renews the certificates that are due. etcd and the servers read the files for every new connection.
+pub fn renew(layout: &Layout, servers: &[String]) -> Result<()> {
+    let mut members = servers.iter().enumerate().filter(|(_, node)| has_certificates(layout, node));
+    members.try_for_each(|(number, node)| certificates(layout, number, node))
+}
+
+fn has_certificates(layout: &Layout, node: &str) -> bool {
+    layout.data_dir(node).join(FOLDER).join(CLIENT).exists()
+}
+
 /// What a node's member and server show, made anew when it ends soon.
 fn certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
     let (clock, entropy) = (Clock::system(), Entropy::from_os());
     let folder = layout.folder.join("etcd-ca");
+    if has_certificates(layout, node) && !folder.join("ca.pem").exists() {
+        bail!("{}/ca.pem is missing; restore it from a backup, or delete the cluster", folder.display());
+    }
+    // The switch and `skiff cluster start` both write these files.
+    let lock = std::fs::File::open(&layout.folder).context("cannot open the cluster's directory")?;
+    lock.lock().context("cannot lock the cluster's directory")?;
     let pki = EtcdPki::load_or_create(&folder, &clock, &entropy).context("the CA of etcd")?;
     let address = IpAddr::V4(layout::address(number));
     let member = pki.member(node, address).context("a certificate for etcd")?;

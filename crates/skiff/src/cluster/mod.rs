@@ -15,6 +15,7 @@ mod layout;
 mod load;
 mod nodes;
 mod remove;
+mod renewal;
 mod switch;
 
 use std::path::PathBuf;

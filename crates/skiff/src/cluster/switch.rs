@@ -28,7 +28,8 @@ const PORT: &str = "port";
 
 /// Runs until it is killed.
 pub fn run(folder: &Path) -> Result<()> {
-    let description = Layout::at(folder)?.description()?;
+    let layout = Layout::at(folder)?;
+    let description = layout.description()?;
     // Bound on this machine, before this thread, and with it all that the process does, moves elsewhere.
     let remembered =
         std::fs::read_to_string(folder.join(PORT)).ok().and_then(|text| text.trim().parse().ok());
@@ -55,7 +56,11 @@ pub fn run(folder: &Path) -> Result<()> {
         let said = host::files::write_atomic(&folder.join(PORT), port.to_string().as_bytes(), 0o600);
         said.context("cannot say that the switch is ready")?;
         let servers = (0..description.servers).map(|number| IpAddr::V4(layout::address(number)));
-        Balancer::new(servers, SERVER_PORT).run(vec![listener, inside]).await
+        let balancer = Balancer::new(servers, SERVER_PORT);
+        tokio::select! {
+            outcome = balancer.run(vec![listener, inside]) => outcome,
+            never = super::renewal::run(&layout, &description.nodes[..description.servers]) => match never {},
+        }
     })
 }
 

@@ -41,14 +41,14 @@ fn kubeconfig(way: &Kubeconfig, pair: &Path) -> String {
 
 /// What the node was before: by the certificate that was renewed last, or else by that of the kubeconfig, where whoever made
 /// the cluster may have put it.
-fn before(written: &Path, path: &Path, node: &str, base: &Base) -> Result<Option<(Kubeconfig, Pair)>> {
+fn before(written: &Path, path: &Path, node: &str, base: &Base) -> Result<Option<Kubeconfig>> {
     if !written.exists() {
         return Ok(None);
     }
     let way = Kubeconfig::read(written).context("--kubeconfig")?;
     let is_good = |pair: &Pair| unusable(pair, node, base).is_none();
-    if let Some(pair) = Pair::read(path)?.filter(is_good) {
-        return Ok(Some((way, pair)));
+    if Pair::read(path)?.as_ref().is_some_and(is_good) {
+        return Ok(Some(way));
     }
     let Ok((certificate, key)) = way.certificate() else { return Ok(None) };
     let text = |bytes| String::from_utf8(bytes).context("--kubeconfig: a certificate or key is not PEM");
@@ -57,7 +57,7 @@ fn before(written: &Path, path: &Path, node: &str, base: &Base) -> Result<Option
         return Ok(None);
     }
     pair.write(path)?;
-    Ok(Some((way, pair)))
+    Ok(Some(way))
 }
 
 /// Becomes the node, or goes on as the node that it became before; `None` when told to end first.
@@ -69,7 +69,7 @@ pub async fn bootstrap(
     base: &Base,
 ) -> Result<Option<Bootstrapped>> {
     let path = folder.join(CLIENT);
-    let (way, pair) = match before(written, &path, node, base)? {
+    let way = match before(written, &path, node, base)? {
         Some(before) => before,
         None => {
             let way = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?;
@@ -82,10 +82,10 @@ pub async fn bootstrap(
             pair.write(&path)?;
             apiserver::pki::write_if_changed(written, &kubeconfig(&way, &path))?;
             tracing::info!(node, server = way.server, "the kubelet has its certificate");
-            (way, pair)
+            way
         }
     };
-    let client_identity = pair.identity()?;
+    let client_identity = Identity::from_files(&path, &path).context("the client certificate")?;
     let client = component::connect::with_identity(&way.server, &way.authority, client_identity.clone())
         .context("--kubeconfig")?;
     let (folder, node) = (folder.to_owned(), node.to_owned());
@@ -110,7 +110,13 @@ impl Bootstrapped {
     }
 
     fn keep(&self, purpose: Purpose, file: &str, identity: Arc<Identity>, base: &Base) {
-        let kept = Kept { node: self.node.clone(), purpose, path: self.folder.join(file), identity };
+        let kept = Kept {
+            node: self.node.clone(),
+            purpose,
+            path: self.folder.join(file),
+            identity,
+            bootstrap: None,
+        };
         base.tasks.spawn(kept.keep(base.context(self.client.clone())));
     }
 }

@@ -20,6 +20,8 @@ use apiserver::tokens::Tokens;
 use apiserver::{ADMISSION_PLUGINS, ApiServer, Dependencies, ProxyClient, RequestHeader};
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args};
+use component::identity::Identity;
+use component::reload::Reloading;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
@@ -231,6 +233,13 @@ impl KubeApiserverFlags {
         }
     }
 
+    fn reloading_tls(&self) -> Result<Reloading<Tls>> {
+        let files = [&self.tls_cert_file, &self.tls_private_key_file, &self.client_ca_file];
+        let files = files.into_iter().chain(&self.requestheader_client_ca_file).cloned();
+        let flags = self.clone();
+        Reloading::from_files(files, move || flags.tls())
+    }
+
     fn tls(&self) -> Result<Tls> {
         let chain = certificates("--tls-cert-file", &self.tls_cert_file)?;
         let key = key("--tls-private-key-file", &self.tls_private_key_file)?;
@@ -262,8 +271,7 @@ impl KubeApiserverFlags {
         let (Some(chain), Some(own)) = (&self.proxy_client_cert_file, &self.proxy_client_key_file) else {
             return Ok(None);
         };
-        let chain = certificates("--proxy-client-cert-file", chain)?;
-        let client = ProxyClient::new(chain, key("--proxy-client-key-file", own)?);
+        let client = Identity::from_files(chain, own).map(|identity| ProxyClient::from_resolver(identity));
         client.map(Some).context("--proxy-client-cert-file, --proxy-client-key-file")
     }
 
@@ -274,7 +282,10 @@ impl KubeApiserverFlags {
         let chain = certificates("--kubelet-client-certificate", &self.kubelet_client_certificate)?;
         let key = key("--kubelet-client-key", &self.kubelet_client_key)?;
         let pods = component::connect::any_certificate().context("TLS with pods")?;
-        TlsKubelets::new(authorities.as_deref(), chain, key, pods).context("the way to kubelets")
+        let kubelets =
+            TlsKubelets::new(authorities.as_deref(), chain, key, pods).context("the way to kubelets")?;
+        let identity = Identity::from_files(&self.kubelet_client_certificate, &self.kubelet_client_key);
+        Ok(kubelets.with_certificate_resolver(identity.context("--kubelet-client-certificate")?))
     }
 
     fn tokens(&self, entropy: &Entropy) -> Result<Tokens> {
@@ -306,7 +317,7 @@ impl KubeApiserverFlags {
 /// Runs until shutdown.
 pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Result<()> {
     let (clock, entropy) = (Clock::system(), Entropy::from_os());
-    let tls = flags.tls()?;
+    let tls = flags.reloading_tls()?;
     let mut config = flags.config()?;
     config.explain = Some(Arc::new(Explainer));
     let kubelets = Arc::new(flags.kubelets()?);
@@ -325,7 +336,7 @@ pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Resu
     let gate = gate::gate(GateConfig { clock, entropy, tokens, limits: flags.limits() }, flags.methods());
     let server = ApiServer::start(config, dependencies, gate).await?;
     tracing::info!(%address, "the API server is ready");
-    apiserver::serve::listen(server.clone(), listener, tls, shutdown).await;
+    apiserver::serve::listen_reloading(server.clone(), listener, move || tls.get(), shutdown).await;
     server.stop().await;
     datastore.close().await
 }

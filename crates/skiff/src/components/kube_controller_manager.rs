@@ -9,8 +9,10 @@ use anyhow::{Context as _, Result};
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
+use component::kubeconfig::Kubeconfig;
+use component::reload::Reloading;
 use component::service_account::Accounts;
-use controllers::certificates::Authority;
+use controllers::certificates::{ApiServers, Authority};
 use controllers::node_ipam::{Allocations, NODE_PREFIXES, check_apart};
 use controllers::service_account_token::Signer;
 use tokio_util::sync::CancellationToken;
@@ -173,6 +175,7 @@ impl KubeControllerManagerFlags {
             root_ca,
             node_ranges: self.node_ranges()?,
             signer: self.signer()?,
+            api_servers: ApiServers::default(),
             token_signer: self.token_signer()?,
             server: None,
             controllers: controllers::Selection::new(&self.controllers).context("--controllers")?,
@@ -184,7 +187,7 @@ impl KubeControllerManagerFlags {
         })
     }
 
-    fn signer(&self) -> Result<Option<Arc<Authority>>> {
+    fn signer(&self) -> Result<Option<Reloading<Arc<Authority>>>> {
         let (Some(certificate), Some(key)) =
             (&self.cluster_signing_cert_file, &self.cluster_signing_key_file)
         else {
@@ -194,12 +197,15 @@ impl KubeControllerManagerFlags {
         if certificate.as_os_str().is_empty() && key.as_os_str().is_empty() {
             return Ok(None);
         }
-        let certificate = super::read_text("--cluster-signing-cert-file", certificate)?;
-        let key = private_keys::read("--cluster-signing-key-file", key)?;
-        let authority = Authority::from_pem(&certificate, &key, Entropy::from_os());
-        let authority = authority.context("--cluster-signing-cert-file")?;
         let longest = self.cluster_signing_duration.try_into().context("--cluster-signing-duration")?;
-        Ok(Some(Arc::new(authority.with_longest(longest))))
+        let files = [certificate.clone(), key.clone()];
+        let signer = Reloading::from_files(files.clone(), move || {
+            let certificate = super::read_text("--cluster-signing-cert-file", &files[0])?;
+            let key = private_keys::read("--cluster-signing-key-file", &files[1])?;
+            let authority = Authority::from_pem(&certificate, &key, Entropy::from_os());
+            anyhow::Ok(Arc::new(authority.context("--cluster-signing-cert-file")?.with_longest(longest)))
+        });
+        signer.map(Some)
     }
 
     fn token_signer(&self) -> Result<Option<Arc<Signer>>> {
@@ -228,6 +234,9 @@ impl KubeControllerManagerFlags {
 pub async fn run(flags: KubeControllerManagerFlags, shutdown: CancellationToken) -> Result<()> {
     let context = super::context(&flags.kubeconfig, &shutdown)?;
     let mut config = flags.config()?;
+    let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?;
+    config.api_servers.url = Some(kubeconfig.server);
+    config.api_servers.ca = Some(kubeconfig.authority);
     if flags.use_service_account_credentials {
         let accounts = Accounts::new(context.client.clone(), &flags.kubeconfig).context("--kubeconfig")?;
         config.accounts = Some(accounts);

@@ -178,6 +178,7 @@ impl KubeletFlags {
         let certificate = self.tls_cert_file.as_ref().or(file.tls_cert_file.as_ref());
         let key = self.tls_private_key_file.as_ref().or(file.tls_private_key_file.as_ref());
         let client_ca = self.client_ca_file.as_ref().or(file.authentication.x509.client_ca_file.as_ref());
+        let client_ca_file = client_ca.cloned();
         let client_ca = client_ca.map(|path| super::read("--client-ca-file", path)).transpose()?;
         let (identity, client_ca) = match (serving, certificate, key, client_ca) {
             (Some(identity), None, None, Some(client_ca)) => (identity, client_ca),
@@ -187,11 +188,10 @@ impl KubeletFlags {
                 );
                 return Ok(None);
             }
-            (None, Some(certificate), Some(key), Some(client_ca)) => {
-                let certificate = super::read("--tls-cert-file", certificate)?;
-                let key = super::read("--tls-private-key-file", key)?;
-                (Identity::from_pem(&certificate, &key).context("--tls-cert-file")?, client_ca)
-            }
+            (None, Some(certificate), Some(key), Some(client_ca)) => (
+                Identity::from_files(certificate, key).context("--tls-cert-file, --tls-private-key-file")?,
+                client_ca,
+            ),
             (None, None, None, Some(client_ca)) => {
                 let node = super::node_name(self.hostname_override.as_deref())?;
                 (own_certificate::keep(&self.cert_dir, &node, &self.addresses())?, client_ca)
@@ -206,6 +206,7 @@ impl KubeletFlags {
         let tls = kubelet::config::ServerTls {
             identity,
             client_ca,
+            client_ca_file,
             clients: vec![apiserver::pki::KUBELET_CLIENT.to_owned()],
         };
         let address = self.address.or(file.address).unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));

@@ -15,11 +15,7 @@ use crate::join::certificates::Pair;
 pub fn keep(folder: &Path, node: &str, addresses: &[IpAddr]) -> Result<Arc<Identity>> {
     let (certificate, key) = (folder.join("kubelet.crt"), folder.join("kubelet.key"));
     if certificate.exists() && key.exists() {
-        let read = |path: &Path| {
-            std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
-        };
-        let pair = Pair { certificate: read(&certificate)?, key: read(&key)? };
-        match pair.identity() {
+        match Identity::from_files(&certificate, &key) {
             Ok(identity) => return Ok(identity),
             Err(error) => tracing::warn!(%error, path = %certificate.display(), "making another certificate"),
         }
@@ -27,7 +23,7 @@ pub fn keep(folder: &Path, node: &str, addresses: &[IpAddr]) -> Result<Arc<Ident
     let pair = make(node, addresses)?;
     apiserver::pki::write_private(&key, pair.key.as_bytes())?;
     apiserver::pki::write_private(&certificate, pair.certificate.as_bytes())?;
-    pair.identity()
+    Ok(Identity::from_files(&certificate, &key)?)
 }
 
 fn make(node: &str, addresses: &[IpAddr]) -> Result<Pair> {

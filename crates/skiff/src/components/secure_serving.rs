@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use component::Context;
 use component::clients::Clients;
-use component::health::{Metrics, Server, Tls};
+use component::health::{Metrics, Secured, Server, Tls};
+use component::reload::Reloading;
 use tokio_util::sync::CancellationToken;
 
 /// Flags with upstream's names; the port's default is each component's own.
@@ -49,13 +50,14 @@ impl SecureServing {
         if port == 0 {
             return Ok(());
         }
-        let (chain, key) = match (&self.tls_cert_file, &self.tls_private_key_file) {
-            (Some(chain), Some(key)) => {
-                (super::read("--tls-cert-file", chain)?, super::read("--tls-private-key-file", key)?)
-            }
-            _ => own_certificate(name)?,
-        };
-        let tls = Tls { chain: &chain, key: &key, clients: &self.clients()? };
+        let files = [
+            &self.tls_cert_file,
+            &self.tls_private_key_file,
+            &self.client_ca_file,
+            &self.requestheader_client_ca_file,
+        ];
+        let flags = self.clone();
+        let tls = Reloading::from_files(files.into_iter().flatten().cloned(), move || flags.tls(name))?;
         let server = Server::bind(SocketAddr::new(self.bind_address, port), Some(tls)).await?;
         let leading = leading.clone();
         let metrics: Metrics = Arc::new(move || {
@@ -69,6 +71,16 @@ impl SecureServing {
         });
         server.start(&self.reviewer(context)?, Some(metrics));
         Ok(())
+    }
+
+    fn tls(&self, name: &str) -> Result<Secured> {
+        let (chain, key) = match (&self.tls_cert_file, &self.tls_private_key_file) {
+            (Some(chain), Some(key)) => {
+                (super::read("--tls-cert-file", chain)?, super::read("--tls-private-key-file", key)?)
+            }
+            _ => own_certificate(name)?,
+        };
+        Ok(Tls { chain: &chain, key: &key, clients: &self.clients()? }.build()?)
     }
 
     fn clients(&self) -> Result<Clients> {

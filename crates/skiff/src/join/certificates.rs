@@ -16,15 +16,20 @@ use futures::TryStreamExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
+use k8s_openapi::api::core::v1::Node;
 use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 
 /// Between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 /// A deadline is looked at again after this time at the latest: machines are suspended and clocks are set.
-const NAP: Duration = Duration::from_secs(3600);
-/// How long a server lets a watch go on.
-const WATCH_SECONDS: u32 = 290;
+const NAP: Duration = Duration::from_secs(60);
+/// How long a server lets a watch go on. A pending request is logged this often.
+const WATCH_SECONDS: u32 = 30;
+/// Renewal starts at least this long before expiry, or at half of a shorter lifetime.
+const MIN_RENEWAL_MARGIN: SignedDuration = SignedDuration::from_mins(1);
+/// A registered node's request that is pending for this long is taken to need manual approval.
+const AUTO_APPROVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a node has certificates for.
 #[derive(Clone, Debug)]
@@ -91,7 +96,8 @@ impl Pair {
 pub fn renewal((begins, ends): (Timestamp, Timestamp), chance: f64) -> Timestamp {
     let life = ends.duration_since(begins).as_secs_f64();
     let seconds = life * (0.7 + 0.2 * chance.clamp(0.0, 1.0));
-    begins + SignedDuration::from_secs(seconds as i64)
+    let latest = ends - MIN_RENEWAL_MARGIN.min(ends.duration_since(begins) / 2);
+    latest.min(begins + SignedDuration::from_secs(seconds as i64))
 }
 
 /// Asks for a certificate and waits for it, however long it takes somebody to approve it.
@@ -158,7 +164,7 @@ async fn wait(api: &Api<CertificateSigningRequest>, mut known: CertificateSignin
         }
         tracing::info!(
             request = name,
-            "still waiting for a certificate; `kubectl certificate approve` approves it"
+            "still waiting for a certificate; `kubectl describe csr` says why, `kubectl certificate approve` approves it"
         );
         known = api.get(&name).await?;
     }
@@ -190,6 +196,8 @@ pub struct Kept {
     pub path: PathBuf,
     /// Who uses it.
     pub identity: Arc<Identity>,
+    /// A client with the join token, to replace a client certificate that expired during an outage.
+    pub bootstrap: Option<kube::Client>,
 }
 
 impl Kept {
@@ -246,7 +254,47 @@ impl Kept {
     }
 
     async fn renew(&self, context: &Context) -> Result<()> {
-        let pair = request(&context.client, &self.node, &self.purpose).await?;
+        let client = match (&self.purpose, &self.bootstrap) {
+            (Purpose::Client, Some(bootstrap)) if self.has_expired(context) => bootstrap,
+            (Purpose::Client, None) if self.has_expired(context) => {
+                bail!("the client certificate has expired; restart the node with a bootstrap token")
+            }
+            _ => &context.client,
+        };
+        tokio::select! {
+            pair = request(client, &self.node, &self.purpose) => self.install(&pair?),
+            due = self.serve_by_name(context) => due,
+        }
+    }
+
+    fn has_expired(&self, context: &Context) -> bool {
+        let validity = Pair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
+        validity.is_some_and(|(_, ends)| ends < context.clock.now())
+    }
+
+    /// While the request for its addresses awaits approval, the kubelet serves with a certificate for its name alone, which
+    /// is all that the API server verifies. Returns when that one is due; never for a client certificate.
+    async fn serve_by_name(&self, context: &Context) -> Result<()> {
+        let Purpose::Serving(names, _) = &self.purpose else { return std::future::pending().await };
+        let nodes: Api<Node> = Api::all(context.client.clone());
+        let mut registered = false;
+        while !registered {
+            registered = nodes.get_opt(&self.node).await?.is_some();
+            tokio::time::sleep(AUTO_APPROVAL_TIMEOUT).await;
+        }
+        tracing::warn!(
+            "the serving CSR is pending (see `kubectl describe csr`); requesting one without addresses"
+        );
+        self.install(
+            &request(&context.client, &self.node, &Purpose::Serving(names.clone(), Vec::new())).await?,
+        )?;
+        while let Ok(left) = Duration::try_from(self.due(context).duration_since(context.clock.now())) {
+            tokio::time::sleep(left.min(NAP)).await;
+        }
+        Ok(())
+    }
+
+    fn install(&self, pair: &Pair) -> Result<()> {
         pair.write(&self.path)?;
         self.identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes())?;
         tracing::info!(purpose = self.word(), "a new certificate is in use");

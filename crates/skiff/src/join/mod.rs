@@ -10,7 +10,6 @@ mod discover;
 pub mod skew;
 pub mod token;
 
-use std::net::IpAddr;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,6 +25,7 @@ use self::certificates::{Kept, Pair, Purpose};
 use self::skew::Skew;
 use self::token::JoinToken;
 use crate::flags::{EgressSelectorMode, NodeFlags};
+use crate::install_secrets;
 
 /// Where a node that has joined keeps its certificates, below its data directory.
 const FOLDER: &str = "agent/pki";
@@ -38,7 +38,7 @@ const AUTHORITY: &str = "ca.crt";
 #[derive(Args, Clone, Debug, Default)]
 pub struct JoinFlags {
     /// Server to join, such as https://192.0.2.1:6443
-    #[arg(long, short = 's', env = "SKIFF_URL")]
+    #[arg(long, short = 's', env = "SKIFF_URL", hide_env_values = true)]
     pub server: Option<String>,
     /// Token to join with, from DATA_DIR/server/node-token or `skiff token create`; not needed once the node has joined
     #[arg(long, short = 't', env = "SKIFF_TOKEN", hide_env_values = true)]
@@ -55,6 +55,20 @@ pub struct JoinFlags {
 }
 
 impl JoinFlags {
+    /// A client with the join token, if there still is one. A node that has joined runs without it.
+    fn bootstrap_client(&self, server: &str, authority: &str) -> Option<kube::Client> {
+        let connect =
+            |token: JoinToken| component::connect::with_token(server, authority.as_bytes(), &token.bearer());
+        let client = self.token().and_then(|token| Ok(token.map(connect).transpose()?));
+        client.unwrap_or_else(|error| {
+            tracing::info!(
+                error = format!("{error:#}"),
+                "no usable join token to replace an expired certificate"
+            );
+            None
+        })
+    }
+
     fn token(&self) -> Result<Option<JoinToken>> {
         let text = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
@@ -85,6 +99,7 @@ pub struct Joined {
 
 /// Joins, or goes on as the node that joined before; `None` when told to end first. `context` is without a client.
 pub async fn join(server: &str, flags: &JoinFlags, node: &NodeFlags, base: &Base) -> Result<Option<Joined>> {
+    install_secrets::refuse_url_credentials([server]).context("--server")?;
     let name = node.name()?;
     let folder = node.data_dir.join(FOLDER);
     let (path, authority_path) = (folder.join(CLIENT), folder.join(AUTHORITY));
@@ -128,14 +143,18 @@ pub async fn join(server: &str, flags: &JoinFlags, node: &NodeFlags, base: &Base
     }
     let context = base.context(client.clone());
     let address = node.address();
-    let names = Purpose::Serving(vec![name.clone()], vec![address, IpAddr::from([127, 0, 0, 1])]);
+    let names = Purpose::Serving(vec![name.clone()], vec![address]);
+    let bootstrap = flags.bootstrap_client(server, &authority);
     for (purpose, path, identity) in [
         (Purpose::Client, path, identity.clone()),
         (Purpose::Network, network_path, network_identity),
         (names, serving_path, serving.clone()),
     ] {
-        let kept = Kept { node: name.clone(), purpose, path, identity };
+        let kept = Kept { node: name.clone(), purpose, path, identity, bootstrap: bootstrap.clone() };
         context.tasks.spawn(kept.keep(context.clone()));
+    }
+    if flags.token.is_some() {
+        install_secrets::migrate_own_unit().await;
     }
     Ok(Some(Joined { server: server.to_owned(), identity, client, network, serving, authority }))
 }

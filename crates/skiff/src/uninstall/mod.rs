@@ -90,7 +90,8 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
 fn files(root: &Path) -> Result<()> {
     let units = ROLES.iter().map(|role| root.join(UNITS).join(unit_name(role)));
     let binary = root.join(BINARY);
-    for path in units.chain([binary.with_file_name(PREVIOUS), binary]) {
+    let token = root.join(crate::install_secrets::TOKEN_FILE);
+    for path in units.chain([token, binary.with_file_name(PREVIOUS), binary]) {
         match std::fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}

@@ -32,6 +32,7 @@ mod outages;
 mod pods;
 mod pressure;
 mod refusals;
+mod renewal;
 mod rollouts;
 mod servers;
 mod services;

@@ -58,21 +58,20 @@ impl std::fmt::Debug for Inner {
 }
 
 impl EtcdStore {
+    /// The identity of the cluster that uses this etcd, or `None` if it is unused. Writes nothing.
+    ///
+    /// # Errors
+    /// No member responds, or etcd is too old, damaged, or holds objects that may not be adopted.
+    pub async fn owner(options: &EtcdOptions) -> Result<Option<String>, StoreError> {
+        open::owner(&Inner::new(options)?, options).await
+    }
+
     /// Finds the cluster and makes sure that it is ours and that we can read it.
     ///
     /// # Errors
     /// Nobody answers, or what answers is too old, damaged, another cluster's, or encrypted with other keys.
     pub async fn open(options: EtcdOptions) -> Result<EtcdStore, StoreError> {
-        let inner = Inner {
-            cluster: Cluster::new(&options)?,
-            form: Form {
-                cipher: Cipher::new(&options.encryption, options.random.clone())?,
-                translate: options.translate.clone(),
-            },
-            random: options.random.clone(),
-            newest: Newest::default(),
-            compaction: Compaction::default(),
-        };
+        let inner = Inner::new(&options)?;
         open::check(&inner, &options).await?;
         tracing::info!(
             revision = inner.cluster.revision(),
@@ -92,6 +91,19 @@ enum Answered {
 }
 
 impl Inner {
+    fn new(options: &EtcdOptions) -> Result<Inner, StoreError> {
+        Ok(Inner {
+            cluster: Cluster::new(options)?,
+            form: Form {
+                cipher: Cipher::new(&options.encryption, options.random.clone())?,
+                translate: options.translate.clone(),
+            },
+            random: options.random.clone(),
+            newest: Newest::default(),
+            compaction: Compaction::default(),
+        })
+    }
+
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
         let large = request.limit != 1 && !request.range_end.is_empty();
         self.cluster.read(self.cluster.patience(), RANGE, request, large).await

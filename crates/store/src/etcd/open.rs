@@ -32,10 +32,29 @@ const QUICK: Duration = Duration::from_secs(2);
 
 /// Everything, in the order in which it makes sense. Waits for an etcd that starts, or elects a leader, at the same time.
 pub(crate) async fn check(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
+    when_available(options, || once(inner, options)).await
+}
+
+/// The identity of the cluster that uses this etcd.
+pub(crate) async fn owner(inner: &Inner, options: &EtcdOptions) -> Result<Option<String>, StoreError> {
+    when_available(options, || async {
+        members(inner).await?;
+        match value(inner, CLUSTER).await? {
+            Some(owner) => Ok(Some(String::from_utf8_lossy(&owner).into_owned())),
+            None => refuse_foreign_objects(inner, options).await.map(|()| None),
+        }
+    })
+    .await
+}
+
+async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
+    options: &EtcdOptions,
+    attempt: impl Fn() -> F,
+) -> Result<T, StoreError> {
     let deadline = Instant::now() + options.patience;
     let mut told = false;
     loop {
-        let outcome = once(inner, options).await;
+        let outcome = attempt().await;
         let (Err(StoreError::Unavailable(why) | StoreError::OutcomeUnknown(why)), true) =
             (&outcome, Instant::now() < deadline)
         else {
@@ -109,6 +128,14 @@ async fn identity(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError
     if let Some(theirs) = value(inner, CLUSTER).await? {
         return same(ours, &theirs);
     }
+    refuse_foreign_objects(inner, options).await?;
+    if commit(inner, &mine).await? {
+        return Ok(());
+    }
+    same(ours, &value(inner, CLUSTER).await?.unwrap_or_default())
+}
+
+async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     let registry = RangeRequest {
         range_end: messages::prefix_end(REGISTRY.as_bytes()),
         count_only: true,
@@ -124,10 +151,7 @@ async fn identity(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError
              its own"
         )));
     }
-    if commit(inner, &mine).await? {
-        return Ok(());
-    }
-    same(ours, &value(inner, CLUSTER).await?.unwrap_or_default())
+    Ok(())
 }
 
 fn same(ours: &str, theirs: &[u8]) -> Result<(), StoreError> {

@@ -103,6 +103,19 @@ impl EtcdTls {
         config.alpn_protocols = vec![b"h2".to_vec()];
         Ok(EtcdTls { config: Arc::new(config) })
     }
+
+    /// Takes the client certificate from `resolver` for every connection.
+    #[must_use]
+    pub fn with_certificate_resolver(
+        mut self,
+        resolver: Arc<dyn rustls::client::ResolvesClientCert>,
+    ) -> EtcdTls {
+        let config = Arc::make_mut(&mut self.config);
+        config.client_auth_cert_resolver = resolver;
+        // A resumed session keeps the certificates of its first handshake.
+        config.resumption = rustls::client::Resumption::disabled();
+        self
+    }
 }
 
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, rustls::pki_types::pem::Error> {

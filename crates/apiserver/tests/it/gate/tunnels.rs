@@ -334,6 +334,25 @@ async fn a_tunnel_lives_no_longer_than_its_certificate() {
 }
 
 #[tokio::test]
+async fn a_stream_outlives_the_certificate_of_a_node_that_has_renewed() {
+    let machine = Machine::start(local()).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    let identity = machine.identity("system:node:a", "system:nodes", SignedDuration::from_secs(5));
+    machine.agent(identity.clone(), vec![address]);
+    machine.tunnels(1).await;
+    let kubelet = Destination::Kubelet { node: "a".to_owned(), address };
+    let mut stream = machine.cluster.server.routes().dial(&kubelet).await.expect("a stream");
+    let (mut accepted, _) = listener.accept().await.expect("a connection");
+    machine.renew(&identity, "system:node:a", "system:nodes", SignedDuration::from_hours(1));
+    machine.tunnels(2).await;
+    machine.tunnels(1).await;
+    accepted.write_u8(7).await.expect("written");
+    assert_eq!(stream.read_u8().await.expect("the stream is still open"), 7);
+    machine.stop().await;
+}
+
+#[tokio::test]
 async fn a_dead_tunnel_is_noticed_within_30_seconds_and_old_ones_make_room() {
     let machine = Machine::start(local()).await;
     let node = machine.node();

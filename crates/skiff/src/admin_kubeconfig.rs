@@ -1,0 +1,99 @@
+//! Copies of the admin kubeconfig that belong to the user: `--write-kubeconfig`, and that of `skiff cluster`.
+//!
+//! Users edit these files and change their owner, so a renewal replaces the certificate and the key and nothing else.
+
+use std::fs;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+use serde_json::Value;
+
+/// Fails unless a kubeconfig with these contents is at `path` or can be written there. Leaves no file behind.
+pub fn check_writable(path: &Path, text: &str) -> Result<()> {
+    if path.is_dir() {
+        bail!("{} is a directory", path.display());
+    }
+    if path.is_file() && fs::read_to_string(path).is_ok_and(|found| found == text) {
+        return Ok(());
+    }
+    let directory = path.ancestors().skip(1).find(|parent| parent.exists()).unwrap_or(Path::new("."));
+    let probe = directory.join(format!(".skiff-{}", std::process::id()));
+    let probed = fs::File::create_new(&probe).and_then(|_| fs::remove_file(&probe));
+    probed.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Puts the credentials of the kubeconfig `current` into the file. Returns false if the file is gone, or no longer has this
+/// cluster's user.
+pub fn refresh(path: &Path, current: &str) -> Result<bool> {
+    let old = match fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    let Some(new) = with_credentials(&old, current) else { return Ok(false) };
+    if new != old {
+        replace(path, &new).with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(true)
+}
+
+/// Replaces a file atomically with one of the same owner and mode. Never writes through a symlink: the directory may be a
+/// user's.
+fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+    let metadata = fs::metadata(path)?;
+    let temporary = path.with_added_extension("renewed");
+    match fs::remove_file(&temporary) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let mut file = fs::File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    fchown(&file, Some(metadata.uid()), Some(metadata.gid()))?;
+    file.set_permissions(metadata.permissions())?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)
+}
+
+fn with_credentials(text: &str, current: &str) -> Option<String> {
+    let parse =
+        |text: &str| api_machinery::decode::yaml(text.as_bytes(), None).ok().map(|decoded| decoded.value);
+    let (old, new) = (parse(text)?, parse(current)?);
+    let field = |config: &Value, kind: &str, field: &str| {
+        let entries = config[format!("{kind}s")].as_array()?;
+        let entry = entries.iter().find(|entry| entry["name"] == new["current-context"])?;
+        entry[kind][field].as_str().filter(|data| !data.is_empty()).map(str::to_owned)
+    };
+    let ca = |config| field(config, "cluster", "certificate-authority-data");
+    if ca(&old)? != ca(&new)? {
+        return None;
+    }
+    let mut text = text.to_owned();
+    for name in ["client-certificate-data", "client-key-data"] {
+        text = text.replace(&field(&old, "user", name)?, &field(&new, "user", name)?);
+    }
+    Some(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refresh_keeps_edits_and_leaves_other_clusters_alone() {
+        let config = |ca: &str, server: &str, version: u8| {
+            format!(
+                "current-context: skiff\n\
+                 clusters: [{{name: skiff, cluster: {{server: {server}, certificate-authority-data: {ca}}}}}]\n\
+                 users: [{{name: skiff, user: {{client-certificate-data: C{version}, client-key-data: K{version}}}}}]\n"
+            )
+        };
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("config");
+        host::files::write_atomic(&path, config("ours", "edited", 1).as_bytes(), 0o640).expect("written");
+        assert!(refresh(&path, &config("ours", "local", 2)).expect("refreshed"));
+        assert!(!refresh(&path, &config("other", "local", 3)).expect("skipped"));
+        assert_eq!(fs::read_to_string(&path).expect("read"), config("ours", "edited", 2));
+        assert_eq!(fs::metadata(&path).expect("metadata").mode() & 0o777, 0o640);
+    }
+}

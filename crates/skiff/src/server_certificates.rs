@@ -1,0 +1,146 @@
+//! Renews the certificates of `skiff server` while it runs, and hands them to the API server, the kubeconfigs and the node
+//! process, which reloads its files.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
+use apiserver::pki::{Client, Pki, write_if_changed};
+use apiserver::serve::Tls;
+use component::identity::Identity;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::admin_kubeconfig;
+use crate::files::AgentFiles;
+use crate::flags::ServerFlags;
+
+/// Expiry is polled because clocks are set and machines are suspended.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// A daily warning starts this many days before a CA expires.
+const CA_WARNING_DAYS: i64 = 365;
+
+/// Parses `--certificate-lifetime`.
+pub fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = crate::components::duration(text)?;
+    let allowed = Duration::from_secs(10)..=Duration::from_hours(87_600);
+    if allowed.contains(&lifetime) { Ok(lifetime) } else { Err("must be between 10s and 87600h".to_owned()) }
+}
+
+/// The server's certificates and everything that uses them.
+pub struct ServerCertificates {
+    /// The current certificates.
+    pub pki: Pki,
+    /// The listener's TLS configuration.
+    pub serving: watch::Sender<Tls>,
+    /// Presented to kubelets.
+    pub kubelet_client: Arc<Identity>,
+    /// Presented to aggregated API servers.
+    pub front_proxy: Arc<Identity>,
+    url: String,
+    user_kubeconfig: Option<PathBuf>,
+    /// The files of the server's own node, and the URL that it connects to.
+    agent: Option<(AgentFiles, String)>,
+    interval: Duration,
+    /// Whether a renewal has yet to reach the disk.
+    unsaved: bool,
+}
+
+impl ServerCertificates {
+    /// Validates the certificates and their destinations. Writes nothing.
+    pub fn new(pki: Pki, flags: &ServerFlags) -> Result<Self> {
+        let url = format!("https://127.0.0.1:{}", flags.https_listen_port);
+        if let Some(path) = &flags.write_kubeconfig {
+            admin_kubeconfig::check_writable(path, &pki.kubeconfig(Client::Admin, &url))
+                .context("--write-kubeconfig")?;
+        }
+        // The node outlives this server with the help of others, if there are any.
+        let agent_url = flags.control_plane_endpoint.as_ref().map_or(&url, |endpoint| &endpoint.url).clone();
+        let certificates = Self {
+            serving: watch::Sender::new(pki.server_config().context("the API server's certificate")?),
+            pki,
+            kubelet_client: Arc::default(),
+            front_proxy: Arc::default(),
+            url,
+            user_kubeconfig: flags.write_kubeconfig.clone(),
+            agent: (!flags.disable_agent).then(|| (AgentFiles::below(&flags.node.data_dir), agent_url)),
+            interval: CHECK_INTERVAL.min(flags.certificate_lifetime / 20),
+            unsaved: false,
+        };
+        certificates.update_clients()?;
+        Ok(certificates)
+    }
+
+    /// Writes all certificates and kubeconfigs, once the start can no longer be refused.
+    pub fn write_files(&mut self) -> Result<()> {
+        self.write_data_dir()?;
+        if let Some(path) = &self.user_kubeconfig {
+            write_if_changed(path, &self.pki.kubeconfig(Client::Admin, &self.url))?;
+        }
+        Ok(())
+    }
+
+    /// Renews certificates when they are due, until shutdown. What fails is repeated at the next check.
+    pub async fn run(mut self, clock: Clock, entropy: Entropy, shutdown: CancellationToken) -> Result<()> {
+        let mut warned_at = CA_WARNING_DAYS;
+        while shutdown.run_until_cancelled(tokio::time::sleep(self.interval)).await.is_some() {
+            if let Some(days) = self.pki.ca_days_left(&clock).filter(|days| *days < warned_at) {
+                tracing::warn!(
+                    days,
+                    "a CA in server/tls is about to expire and is not renewed automatically"
+                );
+                warned_at = days;
+            }
+            if let Err(error) = self.renew(&clock, &entropy) {
+                tracing::error!(error = format!("{error:#}"), "failed to renew certificates");
+            }
+        }
+        Ok(())
+    }
+
+    /// New certificates are used before they are saved, so that a full disk does not let the serving certificate expire.
+    fn renew(&mut self, clock: &Clock, entropy: &Entropy) -> Result<()> {
+        self.unsaved |= self.pki.renew(clock, entropy)?;
+        if !self.unsaved {
+            return Ok(());
+        }
+        self.serving.send_replace(self.pki.server_config()?);
+        self.update_clients()?;
+        self.write_data_dir()?;
+        if let Some(path) = &self.user_kubeconfig
+            && !admin_kubeconfig::refresh(path, &self.pki.kubeconfig(Client::Admin, &self.url))?
+        {
+            tracing::warn!(path = %path.display(), "kubeconfig not renewed: it no longer has this cluster's user");
+        }
+        self.unsaved = false;
+        tracing::info!("renewed certificates");
+        Ok(())
+    }
+
+    fn update_clients(&self) -> Result<()> {
+        for (identity, credential) in [
+            (&self.kubelet_client, self.pki.kubelet_client()),
+            (&self.front_proxy, self.pki.front_proxy_client()),
+        ] {
+            identity.replace(credential.certificate_pem().as_bytes(), credential.key_pem().as_bytes())?;
+        }
+        Ok(())
+    }
+
+    fn write_data_dir(&mut self) -> Result<()> {
+        self.pki.save()?;
+        let pki = &self.pki;
+        pki.write_kubeconfigs(&self.url)?;
+        if let Some((files, url)) = &self.agent {
+            write_if_changed(&files.kubelet_kubeconfig, &pki.kubeconfig(Client::Node, url))?;
+            write_if_changed(&files.proxy_kubeconfig, &pki.kubeconfig(Client::KubeProxy, url))?;
+            write_if_changed(&files.serving_certificate, pki.kubelet_serving().certificate_pem())?;
+            write_if_changed(&files.serving_key, &pki.kubelet_serving().key_pem())?;
+            write_if_changed(&files.client_ca, pki.ca_certificate())?;
+        }
+        Ok(())
+    }
+}

@@ -32,3 +32,6 @@ pub mod tunnel;
 
 /// The Kubernetes release whose API this is, and whose it is: what `/version` and nodes say.
 pub const VERSION: &str = concat!("v1.37.1+skiff-", env!("CARGO_PKG_VERSION"));
+
+/// Key in the user's `extra` of a CSR that a bootstrap token submitted from the API server's own machine.
+pub const LOCAL_CONNECTION_EXTRA: &str = "authentication.skiff.dev/local-connection";

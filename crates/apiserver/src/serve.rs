@@ -36,7 +36,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::authn::front_proxy::{FrontProxy, RequestHeader};
 use crate::server::ApiServer;
-use crate::types::{Body, BoxError, ClientCertificate, PeerAddress, PeerCertificate, UntrustedCertificate};
+use crate::types::{
+    Body, BoxError, ClientCertificate, LocalConnection, PeerAddress, PeerCertificate, UntrustedCertificate,
+};
 
 /// How long a TLS handshake may take.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -295,6 +297,7 @@ impl Connection {
         if let Err(error) = stream.set_nodelay(true) {
             tracing::debug!(%error, %address, "a connection answers later than it could");
         }
+        let local = stream.local_addr().is_ok_and(|own| own.ip() == address.ip() || own.ip().is_loopback());
         let acceptor = TlsAcceptor::from(self.tls.config.clone());
         let handshake = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream));
         let stream = match self.shutdown.run_until_cancelled(handshake).await {
@@ -306,7 +309,7 @@ impl Connection {
         let seconds = u64::try_from(self.server.clock().now().as_second()).unwrap_or(0);
         let peer = self.tls.peer(&stream, UnixTime::since_unix_epoch(Duration::from_secs(seconds)));
         let http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        let handler = Handler { server: self.server.clone(), address, peer };
+        let handler = Handler { server: self.server.clone(), address, local, peer };
         let shutdown = self.shutdown.clone();
         if http2 {
             let connection = self.http2().serve_connection(TokioIo::new(Corked::new(stream)), handler);
@@ -348,6 +351,7 @@ fn http1() -> http1::Builder {
 struct Handler {
     server: Arc<ApiServer>,
     address: SocketAddr,
+    local: bool,
     peer: Peer,
 }
 
@@ -359,6 +363,9 @@ impl Service<Request<Incoming>> for Handler {
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(PeerAddress(self.address));
+        if self.local {
+            parts.extensions.insert(LocalConnection);
+        }
         if let Some(front) = &self.peer.front {
             parts.extensions.insert(front.clone());
         }

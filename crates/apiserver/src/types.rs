@@ -180,6 +180,10 @@ pub struct PeerCertificate(pub Arc<ClientCertificate>);
 #[derive(Clone, Copy, Debug)]
 pub struct PeerAddress(pub std::net::SocketAddr);
 
+/// The connection comes from this machine. Set by the listener only.
+#[derive(Clone, Copy, Debug)]
+pub struct LocalConnection;
+
 /// The client proved possession of a certificate that does not chain to the client CA. Set by the listener only. Without
 /// other credentials such a request is refused and not anonymous.
 #[derive(Clone, Copy, Debug)]

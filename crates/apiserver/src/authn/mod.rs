@@ -10,6 +10,7 @@ mod impersonate;
 
 use std::sync::Arc;
 
+use api_machinery::LOCAL_CONNECTION_EXTRA;
 use api_machinery::clock::Clock;
 use api_machinery::status::ApiError;
 use http::header::AUTHORIZATION;
@@ -21,7 +22,7 @@ use self::front_proxy::FrontProxy;
 use self::held_token::Used;
 use crate::authz::Authorizer;
 use crate::tokens::Tokens;
-use crate::types::{ANONYMOUS, Lookup, PeerCertificate, UserInfo};
+use crate::types::{ANONYMOUS, LocalConnection, Lookup, PeerCertificate, UserInfo};
 
 /// Everybody who is somebody.
 pub const AUTHENTICATED: &str = "system:authenticated";
@@ -83,7 +84,12 @@ impl Authenticator {
         match bearer::token(request.headers.get(AUTHORIZATION)) {
             Some(token) => match bootstrap_token::parse(token) {
                 Some((id, secret)) if self.methods.bootstrap_tokens => {
-                    bootstrap_token::user(self, id, secret).await
+                    let mut user = bootstrap_token::user(self, id, secret).await?;
+                    let is_csr = request.uri.path().ends_with("/certificatesigningrequests");
+                    if is_csr && request.extensions.get::<LocalConnection>().is_some() {
+                        user.extra.insert(LOCAL_CONNECTION_EXTRA.to_owned(), vec!["true".to_owned()]);
+                    }
+                    Ok(user)
                 }
                 _ => bearer::user(self, token).await,
             },

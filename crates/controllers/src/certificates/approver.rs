@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::LOCAL_CONNECTION_EXTRA;
 use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
@@ -141,10 +142,12 @@ pub(super) fn decide(
     let user = request.spec.username.as_deref().unwrap_or_default();
     let itself = user == asked.common_name;
     if signer == KUBELET_CLIENT {
+        let local =
+            request.spec.extra.as_ref().is_some_and(|extra| extra.contains_key(LOCAL_CONNECTION_EXTRA));
         let mut ways = Vec::new();
         if itself {
             ways.push(("selfnodeclient", SELF_CLIENT));
-        } else if in_use.server_node.as_deref() == Some(name) {
+        } else if in_use.server_node.as_deref() == Some(name) && !local {
             return Verdict::Conflict(format!("{name:?} is the name of the API server's machine"));
         } else if node.is_some_and(|node| !is_unreachable(node)) {
             return Verdict::Conflict(format!("node {name:?} exists and is not known to be down"));

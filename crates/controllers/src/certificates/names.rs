@@ -18,7 +18,7 @@ use super::request::Asked;
 pub(super) struct NamesInUse {
     /// Names and addresses of API servers, in the form of [`normalize`].
     pub api_servers: BTreeSet<String>,
-    /// The node name of the API server's own machine. No bootstrap token obtains that identity unattended.
+    /// The node name of the API server's own machine. A bootstrap token obtains it only from that machine.
     pub server_node: Option<String>,
     pub nodes: Vec<Arc<Node>>,
     pub services: Vec<Arc<Service>>,

@@ -200,3 +200,20 @@ fn versions_too_far_apart_are_refused(cluster: &Cluster, full: &str) {
     assert_eq!(cluster.kubectl("get nodes -o name"), "node/skiff-node", "nobody joined");
     assert_eq!(cluster.kubectl("get csr -o name"), "", "nobody asked for a certificate");
 }
+
+#[test]
+fn an_agent_joins_on_its_servers_machine_under_the_host_name() {
+    let Some(cluster) = Cluster::machine("join-local", Form::Server) else { return };
+    let server = cluster.server_arguments();
+    cluster.start_skiff("server.log", &format!("{server} --disable-agent"));
+    let token = cluster.data().join("server/node-token");
+    until(60, "the join token", || token.exists());
+    let agent = server.replacen("server", "agent", 1);
+    cluster.start_skiff(
+        "agent.log",
+        &format!("{agent} --server https://{NODE}:6443 --token-file {}", token.display()),
+    );
+    until(60, "the API server reaches the kubelet", || {
+        cluster.try_kubectl("get --raw /api/v1/nodes/skiff-node/proxy/healthz").is_ok()
+    });
+}

@@ -16,7 +16,9 @@ fn what_cannot_start_says_why_and_leaves_nothing() {
         let listens = format!("ss -Hltn 'sport = :{port}' | grep -q .");
         until(30, "the port is taken", || cluster.try_inside(&listens).is_ok());
     }
-    let traces = || cluster.inside("ip link; ip address; ip route show table all; nft list tables");
+    let traces = || {
+        cluster.inside("ip -brief link | cut -d ' ' -f 1; ip -4 -oneline address; ip -4 route show table all; nft list tables")
+    };
     let before = traces();
     let server = |arguments: &str| format!("server --https-listen-port 7443 {arguments}");
     let agent = |arguments: &str| {

@@ -23,7 +23,7 @@ pub type Revision = u64;
 pub struct Item {
     /// The key.
     pub key: Arc<str>,
-    /// The stored bytes.
+    /// The stored bytes, or an [`unreadable`](crate::unreadable) marker.
     pub value: Bytes,
     /// The revision that wrote them.
     pub mod_revision: Revision,

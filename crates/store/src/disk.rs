@@ -6,7 +6,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// One directory of files.
@@ -61,7 +61,15 @@ pub trait DiskFile: Send {
 }
 
 /// Held while the directory is taken.
-pub trait DiskLock: Send + Sync {}
+pub trait DiskLock: Send + Sync {
+    /// Whether the lock shows that a store was opened in this directory before.
+    fn was_used(&self) -> bool {
+        false
+    }
+
+    /// Records that the store was opened. A lock that is dropped without this leaves the directory unchanged.
+    fn mark_used(&mut self) {}
+}
 
 /// Why the directory could not be taken.
 #[derive(Debug)]
@@ -116,6 +124,7 @@ impl Disk for FileDisk {
     }
 
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError> {
+        let created = Some(self.path(LOCK)).filter(|path| !path.exists());
         let mut options = private();
         let mut file =
             options.read(true).write(true).create(true).open(self.path(LOCK)).map_err(LockError::Io)?;
@@ -124,12 +133,12 @@ impl Disk for FileDisk {
             Err(TryLockError::WouldBlock) => return Err(LockError::Held(holder(&mut file))),
             Err(TryLockError::Error(error)) => return Err(LockError::Io(error)),
         }
-        // The process id only helps whoever reads the refusal: a full disk must not keep the store from opening.
-        let noted = file.set_len(0).and_then(|()| write!(file, "{}", std::process::id()));
-        if let Err(error) = noted {
-            tracing::debug!(%error, "cannot note the process id in the lock file");
+        let metadata = file.metadata().map_err(LockError::Io)?;
+        if metadata.nlink() == 0 {
+            // The previous holder removed the file after we opened it, so this lock excludes no other process.
+            return Err(LockError::Held(String::new()));
         }
-        Ok(Box::new(FileLock { _file: file }))
+        Ok(Box::new(FileLock { file, was_used: metadata.len() > 0, created }))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -184,10 +193,34 @@ fn holder(file: &mut File) -> String {
 
 /// The kernel releases the lock when the file is closed, however the process ends.
 struct FileLock {
-    _file: File,
+    file: File,
+    was_used: bool,
+    /// The lock file, if it was created for an open that has not succeeded yet.
+    created: Option<PathBuf>,
 }
 
-impl DiskLock for FileLock {}
+impl DiskLock for FileLock {
+    fn was_used(&self) -> bool {
+        self.was_used
+    }
+
+    fn mark_used(&mut self) {
+        self.created = None;
+        // A full disk must not keep the store from opening.
+        let noted = self.file.set_len(0).and_then(|()| write!(self.file, "{}", std::process::id()));
+        if let Err(error) = noted {
+            tracing::debug!(%error, "cannot note the process id in the lock file");
+        }
+    }
+}
+
+impl Drop for FileLock {
+    fn drop(&mut self) {
+        if let Some(Err(error)) = self.created.take().map(fs::remove_file) {
+            tracing::warn!(%error, "failed to remove the lock file");
+        }
+    }
+}
 
 struct RealFile(File);
 
@@ -222,7 +255,8 @@ mod tests {
     fn a_directory_has_one_holder_and_is_free_after_it() {
         let folder = tempfile::tempdir().expect("a folder");
         let disk = FileDisk::new(folder.path().join("a/b")).expect("made");
-        let lock = disk.lock().expect("free");
+        let mut lock = disk.lock().expect("free");
+        lock.mark_used();
         match disk.lock() {
             Err(LockError::Held(holder)) => assert_eq!(holder, format!(" (process {})", std::process::id())),
             _ => panic!("taken twice"),

@@ -37,11 +37,13 @@ impl EmbeddedStore {
     /// thread that may block.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<EmbeddedStore, StoreError> {
         let cipher = Arc::new(Cipher::new(&options.encryption, options.random.clone())?);
-        let lock = disk.lock().map_err(|error| match error {
+        let mut lock = disk.lock().map_err(|error| match error {
             LockError::Held(holder) => StoreError::InUse(format!("{}{holder}", disk.describe(""))),
             LockError::Io(error) => StoreError::io(format!("locking {}", disk.describe("")), error),
         })?;
-        let Recovered { index, log, report, snapshot_bytes } = recovery::recover(&disk, &cipher, &options)?;
+        let Recovered { index, log, report, snapshot_bytes } =
+            recovery::recover(&disk, &cipher, &options, lock.was_used())?;
+        lock.mark_used();
         tracing::info!(
             revision = report.revision,
             replayed = report.replayed,

@@ -31,7 +31,9 @@ pub enum StoreError {
     #[error("the store has stopped: {0}")]
     Stopped(String),
     /// A file does not hold what was written to it.
-    #[error("{file} is corrupt at byte {offset}: {what}")]
+    #[error(
+        "{file} is corrupt at byte {offset}: {what}. Nothing was changed; restore the store's directory from a backup"
+    )]
     Corrupt {
         /// Name of the file.
         file: String,
@@ -40,6 +42,27 @@ pub enum StoreError {
         /// What was found.
         what: String,
     },
+    /// The log ends before a revision that was acknowledged.
+    #[error(
+        "the store in {directory} has lost acknowledged writes: its log ends at revision {found} but had reached \
+         {expected}, so the last log segment is truncated, damaged or missing. Nothing was changed; restore the \
+         directory from a backup. To accept the loss instead, delete the file WATERMARK in it, start the server, and \
+         restart all agents and controllers"
+    )]
+    Shortened {
+        /// The store's directory.
+        directory: String,
+        /// The last revision in the log.
+        found: Revision,
+        /// The revision that the watermark records.
+        expected: Revision,
+    },
+    /// The directory has held a store, but has neither log nor snapshot.
+    #[error(
+        "the store in {0} was used before, but its log and snapshot files are missing. Nothing was changed; restore \
+         the directory from a backup, or use an empty data directory to create a new cluster"
+    )]
+    Emptied(String),
     /// Another process has the store open.
     #[error("{0} is in use by another process; only one server can use a data directory")]
     InUse(String),

@@ -166,6 +166,7 @@ pub(crate) struct FileHeader {
 pub(crate) enum FileKind {
     Log = 1,
     Snapshot = 2,
+    Watermark = 3,
 }
 
 const FORMAT: u32 = 1;

@@ -6,7 +6,7 @@
 //!
 //! How the embedded one is made: `embedded` answers, `writer` (alone, on its `thread`) decides a `group` of
 //! transactions, appends it to the `log` as one `frame` of `record`s and applies it to the `index`; `snapshot` lets the
-//! log be forgotten; `recovery` reads everything back.
+//! log be forgotten; `recovery` reads everything back and checks it against the `watermark`.
 
 mod api;
 mod cipher;
@@ -28,7 +28,9 @@ mod retention;
 pub mod simdisk;
 mod snapshot;
 mod thread;
+pub mod unreadable;
 mod versions;
+mod watermark;
 mod writer;
 
 pub use api::*;

@@ -9,6 +9,7 @@ use crate::cipher::Random;
 use crate::disk::{Disk, DiskFile};
 use crate::error::is_full;
 use crate::frame::{FileHeader, FileKind, FrameBuffer, SECTOR};
+use crate::watermark::Watermark;
 use crate::{Revision, StoreError, layout};
 
 /// A segment that takes no more frames.
@@ -62,6 +63,7 @@ pub(crate) struct Log {
     segment_bytes: u64,
     preallocate_bytes: u64,
     rotate_at: u64,
+    watermark: Watermark,
 }
 
 impl Log {
@@ -74,7 +76,21 @@ impl Log {
         preallocate_bytes: u64,
     ) -> Log {
         let rotate_at = segment_bytes;
-        Log { disk, random, closed, active, segment_bytes, preallocate_bytes, rotate_at }
+        Log {
+            disk,
+            random,
+            closed,
+            active,
+            segment_bytes,
+            preallocate_bytes,
+            rotate_at,
+            watermark: Watermark::default(),
+        }
+    }
+
+    /// Durably records that the log reaches this revision, which must be synced.
+    pub(crate) fn checkpoint(&mut self, revision: Revision) {
+        self.watermark.checkpoint(&*self.disk, revision);
     }
 
     /// Writes and syncs one frame. After `DiskFull` nothing has happened; after any other error nothing is known,
@@ -102,7 +118,13 @@ impl Log {
             }
         }
         layout::sync(&**disk, &mut *active.file, &active.name)?;
+        let begins_segment = active.end == SECTOR as u64;
         active.end += bytes.len() as u64;
+        let last = first + u64::from(count) - 1;
+        if begins_segment {
+            self.checkpoint(last);
+        }
+        self.watermark.advance(last);
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use crate::log::{Active, Closed, Log};
 use crate::options::Options;
 use crate::record::Reader;
 use crate::snapshot::{self, decode_failed};
-use crate::{Revision, StoreError, layout};
+use crate::{Revision, StoreError, layout, watermark};
 
 /// What opening a store found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,10 +49,12 @@ pub(crate) struct Recovered {
 }
 
 /// Reads everything, makes sure that all of it is durable, and leaves the log ready for the next revision.
+/// Writes nothing before all checks have passed. `used_before` says that the directory is known to have held a store.
 pub(crate) fn recover(
     disk: &Arc<dyn Disk>,
     cipher: &Cipher,
     options: &Options,
+    used_before: bool,
 ) -> Result<Recovered, StoreError> {
     let names =
         disk.list().map_err(|error| StoreError::io(format!("listing {}", disk.describe("")), error))?;
@@ -65,6 +67,10 @@ pub(crate) fn recover(
     let obsolete = split_obsolete(&mut listing.segments, index.revision());
     let segments = listing.segments;
     check_beginning(&**disk, &segments, snapshot, index.revision())?;
+    let watermark = watermark::read(&**disk)?;
+    if segments.is_empty() && (used_before || watermark.is_some()) {
+        return Err(StoreError::Emptied(disk.describe("")));
+    }
 
     let mut replay = Replay { disk: &**disk, cipher, index: &mut index, next: 0, replayed: 0, torn: None };
     let mut closed = VecDeque::new();
@@ -77,7 +83,13 @@ pub(crate) fn recover(
             last = Some((*first, segment));
         }
     }
+    if let Some((first, segment)) = &last {
+        replay.check_end(*first, segment, watermark)?;
+    }
     let Replay { replayed, torn, .. } = replay;
+    if let Some(TornTail { file, offset, what }) = &torn {
+        tracing::warn!(file, offset, what, "cutting off an unfinished write at the end of the log");
+    }
 
     let active = match last {
         Some((first, segment)) => settle(&**disk, layout::segment(first), first, segment)?,
@@ -103,10 +115,11 @@ pub(crate) fn mark(log: &mut Log, revision: Revision) -> Result<(), StoreError> 
     match log.append(&mut FrameBuffer::new(), revision + 1, 0) {
         Err(error @ StoreError::DiskFull(_)) => {
             tracing::warn!(%error, "no space to mark the end of the log");
-            Ok(())
         }
-        done => done,
+        done => done?,
     }
+    log.checkpoint(revision);
+    Ok(())
 }
 
 /// Takes out the segments that hold nothing newer than the snapshot: a crash came before their removal.
@@ -124,7 +137,9 @@ fn check_beginning(
 ) -> Result<(), StoreError> {
     match (segments.first(), snapshot) {
         (Some(first), _) if *first > state + 1 => {
-            let what = format!("the log begins with revision {first}, what comes after {state} is missing");
+            let what = format!(
+                "the log begins with revision {first}, what comes after {state} is missing: a snapshot or an earlier segment"
+            );
             Err(StoreError::corrupt(disk.describe(&layout::segment(*first)), 0, what))
         }
         (None, Some(revision)) => {
@@ -216,7 +231,12 @@ impl Replay<'_> {
                     at = frame.next;
                 }
                 Read::End => {
-                    self.complete(successor, &path, at, "records are missing")?;
+                    self.complete(
+                        successor,
+                        &path,
+                        at,
+                        "records are missing, here or in a segment that followed",
+                    )?;
                     break;
                 }
                 Read::Bad(what) if successor.is_some() => {
@@ -233,6 +253,41 @@ impl Replay<'_> {
         }
         bytes.truncate(end);
         Ok(Segment { file, salt: header.salt, bytes, doubtful })
+    }
+
+    /// The log, whose last segment this is, must reach the snapshot and the watermark.
+    fn check_end(
+        &self,
+        first: Revision,
+        last: &Segment,
+        watermark: Option<Revision>,
+    ) -> Result<(), StoreError> {
+        let (found, file) = (self.next.saturating_sub(1), self.disk.describe(&layout::segment(first)));
+        if found < self.index.revision() {
+            let what = format!("the log ends at revision {found}, before its snapshot");
+            return Err(StoreError::corrupt(file, last.bytes.len() as u64, what));
+        }
+        if let Some(expected) = watermark.filter(|expected| found < *expected) {
+            return Err(match &self.torn {
+                Some(TornTail { offset, what, .. }) => {
+                    let what = format!(
+                        "{what}, so acknowledged writes after revision {found} up to {expected} are lost (to accept \
+                         that, delete the file WATERMARK)"
+                    );
+                    StoreError::corrupt(file, *offset, what)
+                }
+                None => StoreError::Shortened { directory: self.disk.describe(""), found, expected },
+            });
+        }
+        if watermark.is_none() && last.doubtful {
+            tracing::warn!(
+                file,
+                revision = found,
+                "the store has no watermark and its log does not end with a clean shutdown; unless the server \
+                 crashed, later writes are lost"
+            );
+        }
+        Ok(())
     }
 
     fn complete(
@@ -257,12 +312,6 @@ impl Replay<'_> {
             let what = format!("{what}, and a valid record follows at offset {valid}");
             return Err(StoreError::corrupt(path, at as u64, what));
         }
-        tracing::warn!(
-            file = path,
-            offset = at,
-            what,
-            "cutting off an unfinished write at the end of the log"
-        );
         self.torn = Some(TornTail { file: path.to_owned(), offset: at as u64, what: what.to_owned() });
         Ok(())
     }

@@ -186,9 +186,7 @@ impl Inner {
 impl Store for EtcdStore {
     async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
         match self.0.range(txn::get(key)).await {
-            Ok(answer) => {
-                answer.kvs.into_iter().next().map(|found| txn::item(found, &self.0.form)).transpose()
-            }
+            Ok(answer) => Ok(answer.kvs.into_iter().next().and_then(|found| txn::item(found, &self.0.form))),
             Err(failure) => Err(self.0.failed(failure, 0).await),
         }
     }
@@ -199,26 +197,30 @@ impl Store for EtcdStore {
             _ if prefix.is_empty() => vec![0],
             _ => prefix.into(),
         };
-        let request = RangeRequest {
+        let mut request = RangeRequest {
             key: begin,
             range_end: messages::prefix_end(prefix.as_bytes()),
             limit: i64::try_from(options.limit).unwrap_or(0),
             revision: signed(options.at.unwrap_or(0)),
             ..RangeRequest::default()
         };
-        let answer = match self.0.range(request).await {
-            Ok(answer) => answer,
-            Err(failure) => return Err(self.0.failed(failure, options.at.unwrap_or(0)).await),
-        };
-        let newest = answer.header.map_or(0, |header| revision(header.revision));
-        let found = u64::try_from(answer.kvs.len()).unwrap_or(u64::MAX);
-        let items: Result<_, _> = answer.kvs.into_iter().map(|kv| txn::item(kv, &self.0.form)).collect();
-        Ok(Listing {
-            revision: options.at.unwrap_or(newest),
-            items: items?,
-            more: answer.more,
-            remaining: revision(answer.count).saturating_sub(found),
-        })
+        let mut at = options.at;
+        loop {
+            let answer = match self.0.range(request.clone()).await {
+                Ok(answer) => answer,
+                Err(failure) => return Err(self.0.failed(failure, at.unwrap_or(0)).await),
+            };
+            let listed_at = *at.get_or_insert(answer.header.map_or(0, |header| revision(header.revision)));
+            let found = u64::try_from(answer.kvs.len()).unwrap_or(u64::MAX);
+            let next = answer.kvs.last().map(|last| [&last.key[..], &[0]].concat());
+            let items: Vec<_> = answer.kvs.into_iter().filter_map(|kv| txn::item(kv, &self.0.form)).collect();
+            // Callers continue after the last item, so a page of ignored keys is skipped here.
+            let Some(next) = next.filter(|_| items.is_empty() && answer.more) else {
+                let remaining = revision(answer.count).saturating_sub(found);
+                return Ok(Listing { revision: listed_at, items, more: answer.more, remaining });
+            };
+            (request.key, request.revision) = (next, signed(listed_at));
+        }
     }
 
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {

@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 use super::messages::{self, CompareResult, CompareTarget, KeyValue, Request, Target, revision, signed};
 use super::options::Translate;
-use crate::StoreError;
-use crate::api::{Compare, Item, Op, Outcome, Revision, Txn};
+use crate::api::{Compare, Item, Op, Outcome, Txn};
 use crate::cipher::{Cipher, OpenError};
+use crate::{StoreError, unreadable};
 
 /// How values are kept.
 pub(crate) struct Form {
@@ -89,7 +89,7 @@ pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, form: &Form) -> R
             (Compare::ModRevision(_), None) => false,
         };
         if !holds {
-            let current = found.map(|found| item(found, form)).transpose()?;
+            let current = found.and_then(|found| item(found, form));
             return Ok(Outcome::Conflict { key: key.clone(), current });
         }
     }
@@ -106,41 +106,36 @@ fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError
     Ok(out.into())
 }
 
-/// What etcd kept.
-pub(crate) fn opened(key: &str, value: Bytes, form: &Form, at: Revision) -> Result<Bytes, StoreError> {
-    if !form.cipher.covers(key) {
-        let Some(translate) = &form.translate else { return Ok(value) };
-        return translate(key, value)
-            .map_err(|why| StoreError::Unsuitable(format!("etcd's value of {key} cannot be read: {why}")));
-    }
-    match form.cipher.open(key, &value) {
-        Ok(value) => Ok(value.into()),
-        Err(OpenError::UnknownKey(key_id)) => {
-            Err(StoreError::UnknownEncryptionKey { key: key.to_owned(), key_id })
+/// What etcd kept, or an [`unreadable`] marker.
+pub(crate) fn opened(key: &str, value: Bytes, form: &Form) -> Bytes {
+    let opened = match &form.translate {
+        _ if form.cipher.covers(key) => {
+            form.cipher.open(key, &value).map(Bytes::from).map_err(|error| match error {
+                // The id is not shown: if the value is plain text, it is the first bytes of a secret.
+                OpenError::UnknownKey(_) => "it is not encrypted with any of this server's keys".to_owned(),
+                OpenError::Damaged => "it does not decrypt".to_owned(),
+            })
         }
-        Err(OpenError::Damaged) => {
-            Err(StoreError::corrupt(format!("etcd's value of {key}"), at, "it does not decrypt"))
-        }
-    }
+        Some(translate) => translate(key, value),
+        None => Ok(value),
+    };
+    opened.unwrap_or_else(|reason| unreadable::marker(&reason))
 }
 
-/// A key and its value.
-pub(crate) fn item(found: KeyValue, form: &Form) -> Result<Item, StoreError> {
+/// A key and its value; `None` if the key is not text.
+pub(crate) fn item(found: KeyValue, form: &Form) -> Option<Item> {
     let mod_revision = revision(found.mod_revision);
     let key = text(found.key)?;
-    let value = opened(&key, found.value, form, mod_revision)?;
-    Ok(Item { key, value, mod_revision })
+    let value = opened(&key, found.value, form);
+    Some(Item { key, value, mod_revision })
 }
 
-/// A key as text: ours always are.
-pub(crate) fn text(key: Vec<u8>) -> Result<Arc<str>, StoreError> {
-    match String::from_utf8(key) {
-        Ok(key) => Ok(key.into()),
-        Err(error) => Err(StoreError::Unsuitable(format!(
-            "etcd holds a key that is not text ({}): somebody else writes there too",
-            String::from_utf8_lossy(error.as_bytes())
-        ))),
-    }
+/// A key as text: ours always are. Any other key names no object and is logged.
+pub(crate) fn text(key: Vec<u8>) -> Option<Arc<str>> {
+    let key = String::from_utf8(key).inspect_err(|error| {
+        tracing::error!(key = %error.as_bytes().escape_ascii(), "ignoring an etcd key that is not UTF-8");
+    });
+    key.ok().map(Arc::from)
 }
 
 #[cfg(test)]
@@ -182,7 +177,8 @@ mod tests {
         let kept = KeyValue { key: "/s/a".into(), value: values[0].clone(), mod_revision: 7, version: 1 };
         assert_eq!(item(kept.clone(), &form).expect("opened").value, "hunter2");
         let moved = KeyValue { key: "/s/b".into(), ..kept };
-        assert!(matches!(item(moved, &form), Err(StoreError::Corrupt { .. })), "values cannot be swapped");
+        let moved = item(moved, &form).expect("a text key").value;
+        assert_eq!(unreadable::reason(&moved), Some("it does not decrypt"), "values cannot be swapped");
     }
 
     #[test]

@@ -74,7 +74,7 @@ impl Follower {
                 self.lost(&answer.cancel_reason);
                 continue;
             }
-            if let Some(batch) = self.take(answer.events, answer.fragment)? {
+            if let Some(batch) = self.take(answer.events, answer.fragment) {
                 return Ok(batch);
             }
         }
@@ -111,22 +111,22 @@ impl Follower {
     }
 
     /// Whole transactions. In the middle of an answer the last one may have more to it.
-    fn take(&mut self, events: Vec<messages::Event>, fragment: bool) -> Result<Option<Batch>, StoreError> {
+    fn take(&mut self, events: Vec<messages::Event>, fragment: bool) -> Option<Batch> {
         self.held.extend(events);
         let at = |event: &messages::Event| event.kv.as_ref().map_or(0, |kv| revision(kv.mod_revision));
-        let Some(last) = self.held.last().map(at) else { return Ok(None) };
+        let last = self.held.last().map(at)?;
         let whole = if fragment {
             self.held.iter().position(|event| at(event) == last).unwrap_or(0)
         } else {
             self.held.len()
         };
-        let Some(reached) = whole.checked_sub(1).map(|index| at(&self.held[index])) else { return Ok(None) };
+        let reached = at(&self.held[whole.checked_sub(1)?]);
         let mut told = Vec::new();
         for event in self.held.drain(..whole) {
-            told.extend(translate(event, &self.prefix, &self.inner)?);
+            told.extend(translate(event, &self.prefix, &self.inner));
         }
         self.after = reached;
-        Ok(Some(Batch { events: told, revision: reached }))
+        Some(Batch { events: told, revision: reached })
     }
 }
 
@@ -142,16 +142,16 @@ fn everything_after(after: Revision) -> messages::WatchRequest {
 }
 
 /// An event in our words; `None` when it is of another prefix.
-fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Result<Option<Event>, StoreError> {
+fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Option<Event> {
     let deleted = event.r#type == i32::from(EventType::Delete);
-    let Some(kv) = event.kv else { return Ok(None) };
+    let kv = event.kv?;
     if !kv.key.starts_with(prefix.as_bytes()) || kv.key == txn::OUTCOME.as_bytes() {
-        return Ok(None);
+        return None;
     }
     let at = revision(kv.mod_revision);
     let key = txn::text(kv.key)?;
-    let value = if deleted { None } else { Some(txn::opened(&key, kv.value, &inner.form, at)?) };
-    Ok(Some(Event { revision: at, key, value }))
+    let value = if deleted { None } else { Some(txn::opened(&key, kv.value, &inner.form)) };
+    Some(Event { revision: at, key, value })
 }
 
 /// The revision after `base` at which the transaction of this name happened. The history of names is read up to `last`,

@@ -91,7 +91,7 @@ fn zeroed_sectors_cut_files_and_missing_segments_are_named_or_harmless() {
     let (files, before) = stored();
     let check = |damaged: BTreeMap<String, Vec<u8>>, what: String| match serve(&damaged) {
         Ok(served) => assert_eq!(served, before, "{what}"),
-        Err(StoreError::Corrupt { .. }) => {}
+        Err(StoreError::Corrupt { .. } | StoreError::Shortened { .. }) => {}
         Err(other) => panic!("{what}: {other}"),
     };
     for (name, bytes) in &files {
@@ -101,9 +101,7 @@ fn zeroed_sectors_cut_files_and_missing_segments_are_named_or_harmless() {
             check(damaged, format!("{name}: sector {sector} zeroed"));
         }
     }
-    // What ends the newest segment looks like a write that never finished; everything before is known to be complete.
-    let newest = files.keys().rfind(|name| name.ends_with(".log")).expect("a segment");
-    for name in files.keys().filter(|name| *name != newest) {
+    for name in files.keys() {
         for length in (0..files[name].len()).step_by(100) {
             let mut damaged = files.clone();
             damaged.get_mut(name).expect("there").truncate(length);
@@ -139,10 +137,13 @@ fn a_bad_record_in_the_middle_is_no_torn_tail() {
         }
         other => panic!("{other:?}"),
     }
-    // The very last record of a store that was killed may be a write that was never finished.
+    // The very last record of a store that was killed may be an unfinished write, unless the watermark covers it.
     let bytes = files.get_mut(&name).expect("there");
     bytes[middle] ^= 1;
     bytes[last] ^= 1;
+    let refused = open(&SimDisk::holding(3, files.clone()), manual.clone());
+    assert!(matches!(refused, Err(StoreError::Corrupt { .. })), "{refused:?}");
+    files.remove("WATERMARK");
     let store = open(&SimDisk::holding(3, files), manual).expect("opened");
     let torn = store.recovery().torn.clone().expect("reported");
     assert_eq!((torn.file, torn.offset), (format!("simulated/{name}"), last as u64 / 512 * 512));

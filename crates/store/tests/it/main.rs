@@ -10,4 +10,5 @@ mod ledger;
 mod model;
 mod power;
 mod secrets;
+mod shortened;
 mod support;

@@ -94,8 +94,8 @@ async fn a_registry_without_a_mark_is_somebody_elses() {
     let item = adopted.get("/registry/pods/a/b").await.expect("read").expect("there");
     assert_eq!(item.value, "/REGISTRY/PODS/A/B");
     put(&store, "/registry/pods/a/b", "x").await.expect("put");
-    let words = adopted.get("/registry/pods/a/b").await.expect_err("it cannot be read").to_string();
-    assert!(words.contains("/registry/pods/a/b cannot be read: [120] is strange"), "{words}");
+    let item = adopted.get("/registry/pods/a/b").await.expect("read").expect("there");
+    assert_eq!(store::unreadable::reason(&item.value), Some("[120] is strange"));
     EtcdStore::open(etcd.options("ours")).await.expect("it has our mark now");
 }
 

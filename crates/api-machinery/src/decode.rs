@@ -112,7 +112,11 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
 
 /// Whether JSON opens more brackets than may be open at once. Looked at before anything else, since what is unknown is
 /// skipped without being counted.
-fn brackets_too_deep(bytes: &[u8]) -> bool {
+pub fn brackets_too_deep(bytes: &[u8]) -> bool {
+    // Counting is vectorized, and most objects have too few brackets.
+    if bytes.iter().filter(|byte| matches!(byte, b'[' | b'{')).count() <= MAX_DEPTH {
+        return false;
+    }
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
     for byte in bytes {
         match byte {

@@ -3,10 +3,12 @@
 //! Stored bytes are compact JSON that always begin `{"metadata":{` and have no `resourceVersion`: the revision is
 //! the store's, known only after the commit. Readers get prefix, revision and rest as three pieces, nothing copied.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 /// How stored bytes begin.
@@ -132,10 +134,30 @@ pub fn splice_revision(stored: &[u8], revision: u64) -> Result<Bytes, EncodeErro
 
 /// The object at a revision as a value.
 pub fn parse(stored: &[u8], revision: u64) -> Result<Value, EncodeError> {
-    let mut object: Value =
-        serde_json::from_slice(stored).map_err(|error| EncodeError::NotJson(error.to_string()))?;
+    let mut object: Value = parse_nested(stored).map_err(|error| EncodeError::NotJson(error.to_string()))?;
     crate::meta::set_resource_version(&mut object, revision);
     Ok(object)
+}
+
+/// Parses JSON that may be nested a few levels deeper than a request: `managedFields` add four to an object, a list two.
+pub fn parse_nested(json: &[u8]) -> serde_json::Result<Value> {
+    const EXTRA_LEVELS: usize = 8;
+    parse_with_extra_levels(json, EXTRA_LEVELS)
+}
+
+/// serde_json's depth limit is fixed, so the outer levels are split off and their members parsed separately.
+fn parse_with_extra_levels(json: &[u8], levels: usize) -> serde_json::Result<Value> {
+    let member = |raw: &RawValue| parse_with_extra_levels(raw.get().as_bytes(), levels - 1);
+    match (serde_json::from_slice(json), json.first()) {
+        (Err(_), Some(b'{')) if levels > 0 => {
+            let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json)?;
+            fields.into_iter().map(|(key, raw)| Ok((key, member(raw)?))).collect()
+        }
+        (Err(_), Some(b'[')) if levels > 0 => {
+            serde_json::from_slice::<Vec<&RawValue>>(json)?.into_iter().map(member).collect()
+        }
+        (parsed, _) => parsed,
+    }
 }
 
 /// The same without who owns which field: that is as much to read as the rest of most objects, and few ask.

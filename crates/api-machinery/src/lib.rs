@@ -28,7 +28,9 @@ pub mod selector;
 pub mod status;
 pub mod structural;
 pub mod table;
+pub mod timestamp;
 pub mod tunnel;
+pub mod unreadable;
 
 /// The Kubernetes release whose API this is, and whose it is: what `/version` and nodes say.
 pub const VERSION: &str = concat!("v1.37.1+skiff-", env!("CARGO_PKG_VERSION"));

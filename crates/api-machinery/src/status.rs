@@ -31,10 +31,11 @@ pub enum Reason {
     InternalError,
     Expired,
     ServiceUnavailable,
+    StorageReadError,
 }
 
 impl Reason {
-    const ALL: [Reason; 19] = [
+    const ALL: [Reason; 20] = [
         Reason::Unknown,
         Reason::Unauthorized,
         Reason::Forbidden,
@@ -54,6 +55,7 @@ impl Reason {
         Reason::InternalError,
         Reason::Expired,
         Reason::ServiceUnavailable,
+        Reason::StorageReadError,
     ];
 
     /// The word on the wire; empty for `Unknown`.
@@ -78,6 +80,7 @@ impl Reason {
             Reason::InternalError => "InternalError",
             Reason::Expired => "Expired",
             Reason::ServiceUnavailable => "ServiceUnavailable",
+            Reason::StorageReadError => "StorageReadError",
         }
     }
 
@@ -100,7 +103,7 @@ impl Reason {
             Reason::UnsupportedMediaType => 415,
             Reason::Invalid => 422,
             Reason::TooManyRequests => 429,
-            Reason::Unknown | Reason::ServerTimeout | Reason::InternalError => 500,
+            Reason::Unknown | Reason::ServerTimeout | Reason::InternalError | Reason::StorageReadError => 500,
             Reason::ServiceUnavailable => 503,
             Reason::Timeout => 504,
         }

@@ -13,6 +13,7 @@ use crate::field::{Errors, Path};
 use crate::quantity::Quantity;
 use crate::schema::{Field, Format, Kind, View};
 use crate::status::ApiError;
+use crate::timestamp;
 
 /// What is done about unknown and duplicate fields: the `fieldValidation` of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,7 +92,7 @@ fn prune_at(value: &mut Value, schema: View<'_>, path: &Path<'_>, findings: &mut
     }
 }
 
-/// Writes quantities as upstream does, whatever their senders wrote: `1024Mi` is `1Gi`, and 1 is `"1"`.
+/// Writes quantities as upstream does, whatever their senders wrote: `1024Mi` is `1Gi`, and 1 is `"1"`. Also normalizes times.
 pub fn canonical(value: &mut Value, schema: View<'_>) {
     match value {
         Value::Object(fields) => {
@@ -111,6 +112,7 @@ pub fn canonical(value: &mut Value, schema: View<'_>) {
                 *amount = quantity.to_string().into();
             }
         }
+        Value::String(text) => timestamp::normalize(text, schema.format()),
         _ => {}
     }
 }
@@ -158,13 +160,17 @@ pub struct Checks {
     pub required: bool,
     /// Enumerated values must be among those listed; the empty string counts as absent.
     pub enumerations: bool,
+    /// The object is about to be stored: times must be portable, and a field that the server set to null is absent.
+    pub stored: bool,
 }
 
 impl Checks {
     /// Types and enumerations. Upstream's built-in kinds check presence in their rules.
-    pub const BUILT_IN: Checks = Checks { required: false, enumerations: true };
+    pub const BUILT_IN: Checks = Checks { required: false, enumerations: true, stored: false };
+    /// What typed clients need in order to decode an object.
+    pub const STORED: Checks = Checks { required: false, enumerations: false, stored: true };
     /// Everything that a schema can say, as for custom resources.
-    pub const ALL: Checks = Checks { required: true, enumerations: true };
+    pub const ALL: Checks = Checks { required: true, enumerations: true, stored: false };
 }
 
 /// Checks that values have the types of the schema; quantities, times and encoded bytes too.
@@ -223,7 +229,8 @@ impl Validator<'_> {
         schema: View<'_>,
         path: impl Fn(&'p str) -> Path<'p>,
     ) {
-        for (key, value) in object {
+        let null_is_absent = self.checks.stored && matches!(schema.kind(), Kind::Object(_));
+        for (key, value) in object.iter().filter(|(_, value)| !(null_is_absent && value.is_null())) {
             if let Some(inner) = schema.field(key) {
                 self.at(value, inner, &path(key));
             }
@@ -251,13 +258,28 @@ impl Validator<'_> {
 
     fn text(&mut self, text: &str, schema: View<'_>, path: &Path<'_>) {
         let (fine, expected) = match schema.format() {
-            Format::Byte => (STANDARD.decode(text).is_ok(), "byte"),
+            Format::Byte => return self.base64(text, path),
+            format @ (Format::DateTime | Format::MicroTime) if self.checks.stored => {
+                (timestamp::is_portable(text, format), "date-time")
+            }
             Format::DateTime | Format::MicroTime => (crate::clock::parse(text).is_some(), "date-time"),
             _ => return,
         };
         if !fine {
             self.wrong_format(text.into(), expected, path);
         }
+    }
+
+    /// Bytes are often secret, so the error gives a position and never the text.
+    fn base64(&mut self, text: &str, path: &Path<'_>) {
+        let offset = match STANDARD.decode(text) {
+            Ok(_) => return,
+            Err(base64::DecodeError::InvalidByte(offset, _)) => offset,
+            Err(_) => text.len().saturating_sub(1) / 4 * 4,
+        };
+        let detail =
+            format!("{path} in body must be of type byte: illegal base64 data at input byte {offset}");
+        self.errors.type_invalid(path, "<redacted>", detail);
     }
 
     fn integer(&mut self, number: &serde_json::Number, schema: View<'_>, path: &Path<'_>) {
@@ -402,7 +424,7 @@ mod tests {
             [
                 "spec.at: Invalid value: \"noon\": spec.at in body must be of type date-time: \"noon\"",
                 "spec.count: Invalid value: \"string\": spec.count in body must be of type integer: \"string\"",
-                "spec.data: Invalid value: \"*\": spec.data in body must be of type byte: \"*\"",
+                "spec.data: Invalid value: \"<redacted>\": spec.data in body must be of type byte: illegal base64 data at input byte 0",
                 "spec.items[0].limits.cpu: Invalid value: \"1 Gi\": quantities must match the regular expression \
                  '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'",
                 "spec.items[0].limits.memory: Invalid value: \"boolean\": spec.items[0].limits.memory in body must \

@@ -113,7 +113,7 @@ async fn ensure_all(
         if running.len() >= AT_ONCE {
             finished(running.join_next().await)?;
         }
-        running.spawn(ensure(server.clone(), client.clone(), object));
+        running.spawn(ensure_at_start(server.clone(), client.clone(), object));
     }
     while let Some(result) = running.join_next().await {
         finished(Some(result))?;
@@ -131,6 +131,21 @@ fn finished(
             what: "an object that must exist".to_owned(),
             error: error.to_string(),
         }),
+    }
+}
+
+/// An unreadable object can block a write, and deleting it takes a running server, so the start goes on in that case.
+async fn ensure_at_start(
+    server: Arc<ApiServer>,
+    client: kube::Client,
+    wanted: Value,
+) -> Result<(), StartError> {
+    match ensure(server.clone(), client, wanted).await {
+        Err(error) if server.cache().unreadable_count() > 0 => {
+            tracing::error!(%error, "skipping a bootstrap object; restore or delete the unreadable objects, then restart");
+            Ok(())
+        }
+        result => result,
     }
 }
 

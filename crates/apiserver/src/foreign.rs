@@ -11,6 +11,7 @@ use api_machinery::encode;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use bytes::Bytes;
+use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::catalog::{Catalog, places, prefix_of};
@@ -43,17 +44,21 @@ impl Foreign {
     /// It is encrypted, or none of what its key says.
     pub fn read(&self, key: &str, value: Bytes) -> Result<Bytes, String> {
         if value.starts_with(encode::PREFIX.as_bytes()) {
-            return Ok(value);
+            return identified(key, value);
         }
         if value.starts_with(ENCRYPTED) {
             let why =
                 "a stock API server has encrypted it; let that one store it anew without encryption first";
             return Err(why.to_owned());
         }
-        match places(key).find_map(|(prefix, _)| self.resources.get(prefix)) {
-            Some(resource) => self.object(resource, &value).map_err(|error| error.message().to_owned()),
-            None => Ok(custom(&value).unwrap_or(value)),
-        }
+        // Only the group of a custom resource puts a dot into an unknown prefix.
+        let is_custom = || places(key).next().is_some_and(|(prefix, _)| prefix.contains('.'));
+        let translated = match places(key).find_map(|(prefix, _)| self.resources.get(prefix)) {
+            Some(resource) => self.object(resource, &value).map_err(|error| error.message().to_owned())?,
+            None if is_custom() => custom(&value).ok_or("it is not a JSON object with metadata")?,
+            None => return Ok(value),
+        };
+        identified(key, translated)
     }
 
     fn object(&self, stored: &Resource, bytes: &[u8]) -> Result<Bytes, ApiError> {
@@ -83,6 +88,29 @@ impl Foreign {
         }
         Ok(object)
     }
+}
+
+/// Checks that a value is JSON and is the object that its key names: stored bytes are copied into responses unparsed.
+fn identified(key: &str, value: Bytes) -> Result<Bytes, String> {
+    #[derive(Deserialize)]
+    struct Object {
+        metadata: Metadata,
+    }
+    #[derive(Deserialize)]
+    struct Metadata {
+        name: String,
+        #[serde(default)]
+        namespace: String,
+    }
+    let text = std::str::from_utf8(&value).map_err(|error| error.to_string())?;
+    // serde's own message may quote the value.
+    let Object { metadata } = serde_json::from_str(text)
+        .map_err(|error| format!("it is not a JSON object with a name (column {})", error.column()))?;
+    let prefix = key.strip_suffix(&crate::catalog::key(&metadata.namespace, &metadata.name));
+    if prefix.is_some_and(|prefix| prefix.ends_with('/')) {
+        return Ok(value);
+    }
+    Err("its name or namespace does not match its key".to_owned())
 }
 
 /// The version in which definitions are stored, though nobody can ask for it any more.

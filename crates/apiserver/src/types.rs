@@ -142,13 +142,23 @@ pub trait Lookup: Send + Sync {
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError>;
 
-    /// All objects of a resource, or those of one namespace, in key order.
+    /// All objects of a resource, or those of one namespace, in key order. Fails if one of them is unreadable.
     async fn list(
         &self,
         group: &str,
         plural: &str,
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<Value>>, ApiError>;
+
+    /// Like [`Lookup::list`], but skips unreadable objects. Only for callers to whom fewer objects never permit more.
+    async fn list_readable(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Arc<Value>>, ApiError> {
+        self.list(group, plural, namespace).await
+    }
 
     /// The pods of a namespace that are on a node.
     async fn pods_on(&self, node: &str, namespace: &str) -> Result<Vec<Arc<Value>>, ApiError> {

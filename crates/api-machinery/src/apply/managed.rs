@@ -155,7 +155,7 @@ impl<'a> Managed<'a> {
                 manager: Cow::Borrowed(text("manager")),
                 operation,
                 api_version: Cow::Borrowed(text("apiVersion")),
-                time: clock::parse(text("time")),
+                time: clock::parse(text("time")).filter(crate::timestamp::is_in_range),
                 subresource: Cow::Borrowed(text("subresource")),
                 fields,
             };

@@ -140,7 +140,9 @@ impl Repair {
             objects.into_iter().filter_map(|object| Some((object.name().parse().ok()?, object))).collect();
         let holders = holders(&services, |held| held.addresses);
         for (address, object) in objects.iter().filter(|(address, _)| !holders.contains_key(address)) {
-            if object.content().is_some_and(|object| is_ours(&object)) {
+            let may_be_held =
+                |object: &Value| parent(object).is_some_and(|key| is_unreadable(&services, key.as_bytes()));
+            if object.content().is_some_and(|object| is_ours(&object) && !may_be_held(&object)) {
                 self.remove(&addresses::key(*address), object.revision).await?;
             }
         }
@@ -191,7 +193,9 @@ impl Repair {
         for claim in claims {
             let Some(port) = ports::number(&claim) else { continue };
             let several = holders.remove(&port).unwrap_or_default();
-            if several.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..]) {
+            if several.iter().any(|holder| holder.service.key.as_bytes() == &claim.value[..])
+                || is_unreadable(&services, &claim.value)
+            {
                 continue;
             }
             self.remove(&claim.key, claim.mod_revision).await?;
@@ -240,6 +244,12 @@ impl Repair {
             Err(error) => tracing::warn!(%error, "the owner of a Service could not be told"),
         }
     }
+}
+
+/// Whether the Service with this key exists but cannot be read. It keeps its addresses and ports.
+fn is_unreadable(services: &[Arc<Cached>], key: &[u8]) -> bool {
+    let found = services.binary_search_by(|service| service.key.as_bytes().cmp(key));
+    found.is_ok_and(|index| services[index].content().is_none())
 }
 
 /// Who has what, as far as Services tell; `of` picks addresses or ports.

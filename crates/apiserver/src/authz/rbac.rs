@@ -172,7 +172,7 @@ impl Rbac {
         if let Some(held) = held.filter(|held| held.at == at) {
             return Ok(held);
         }
-        let list = |resource: &'static str| self.lookup.list(GROUP, resource, None);
+        let list = |resource: &'static str| self.lookup.list_readable(GROUP, resource, None);
         let roles = Arc::new(roles(&list("clusterroles").await?, &list("roles").await?));
         let mut bindings = list("clusterrolebindings").await?;
         bindings.extend(list("rolebindings").await?);

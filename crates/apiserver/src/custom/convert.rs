@@ -95,8 +95,9 @@ pub async fn shown(
 ) -> Result<Vec<Arc<Cached>>, ApiError> {
     let Some(custom) = &call.custom else { return Ok(objects) };
     let wanted = call.resource.api_version();
-    let others: Vec<usize> =
-        (0..objects.len()).filter(|at| !custom.is_current(&objects[*at], &wanted)).collect();
+    let others: Vec<usize> = (0..objects.len())
+        .filter(|at| !objects[*at].is_unreadable() && !custom.is_current(&objects[*at], &wanted))
+        .collect();
     for chunk in others.chunks(CHUNK) {
         let stored: Vec<_> = chunk.iter().map(|at| objects[*at].clone()).collect();
         let remake = |stored| remade(server, call, custom, stored);

@@ -8,6 +8,7 @@ mod book;
 mod conditions;
 pub mod convert;
 mod keeper;
+pub mod schema_types;
 
 use std::sync::Arc;
 
@@ -105,6 +106,10 @@ impl Change {
     /// Compares what was written under this name with what is in force.
     pub fn of(catalog: &Catalog, name: &str, written: Option<(&Bytes, u64)>) -> Option<Change> {
         let (plural, group) = name.split_once('.')?;
+        if written.is_some_and(|(bytes, _)| store::unreadable::reason(bytes).is_some()) {
+            // An unreadable CRD is not a deleted one: its last state stays in force.
+            return None;
+        }
         let known = catalog.custom(group, plural);
         let read = |(bytes, revision): (&Bytes, u64)| {
             Custom::read(name, bytes, revision, known.map(|known| &**known))

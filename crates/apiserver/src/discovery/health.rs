@@ -20,6 +20,13 @@ async fn store(server: &ApiServer) -> Option<String> {
     server.store().check().await.err().map(|error| error.to_string())
 }
 
+/// Why lists and watches are stale, if the watch cache does not catch up with the store.
+async fn cache_lag(server: &ApiServer) -> Option<String> {
+    let newest = server.store().current_revision();
+    server.cache().reach(newest).await.err()?;
+    Some(format!("the watch cache is at revision {}, the store at {newest}", server.cache().revision()))
+}
+
 async fn checks(server: &ApiServer, endpoint: &str) -> Vec<Check> {
     let check = |name, fine: bool, why: &str| Check { name, failure: (!fine).then(|| why.to_owned()) };
     // Nobody is helped by a restart of this server while the store cannot answer.
@@ -31,8 +38,9 @@ async fn checks(server: &ApiServer, endpoint: &str) -> Vec<Check> {
         check("poststarthook/bootstrap-objects", server.is_ready() || endpoint == "livez", "not finished"),
     ];
     if endpoint == "readyz" {
+        let lag = if store.is_none() { cache_lag(server).await } else { None };
         checks.push(Check { name: "etcd-readiness", failure: store });
-        checks.push(check("informer-sync", true, ""));
+        checks.push(Check { name: "informer-sync", failure: lag });
         checks.push(check("shutdown", !server.shutdown().is_cancelled(), "the server is stopping"));
     }
     checks
@@ -74,6 +82,11 @@ pub async fn serve(server: &ApiServer, call: &Call, segments: &[&str]) -> Respon
     }
     if call.query.get("verbose").is_none() {
         return respond::text(StatusCode::OK, "ok");
+    }
+    // Not a failure: all servers share the object, and one must stay in service to delete it.
+    let unreadable = server.cache().unreadable_count();
+    if unreadable > 0 {
+        text.push_str(&format!("warn: unreadable stored objects: {unreadable}; the server log names them\n"));
     }
     text.push_str(&format!("{endpoint} check passed\n"));
     respond::text(StatusCode::OK, text)

@@ -18,6 +18,7 @@ use super::owner::Owner;
 use super::update::{self, Change, Wanted};
 use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
+use crate::request::redact;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
 use crate::server::ApiServer;
@@ -96,7 +97,9 @@ fn wanted(
     applied: &Value,
     force: bool,
 ) -> Result<Wanted, ApiError> {
-    let done = owner.apply(live, applied, force)?;
+    let done = owner
+        .apply(live, applied, force)
+        .map_err(|error| redact::apply_error(&call.resource, error.into()))?;
     let object = decode::structured(&call.stored, done.object, FieldValidation::Ignore, &mut Vec::new())?;
     Ok(Wanted { object, owners: Some(done.tracked) })
 }
@@ -109,12 +112,13 @@ fn read(
     validation: FieldValidation,
     warnings: &mut Vec<String>,
 ) -> Result<Value, ApiError> {
-    let decoded = match format::yaml(&body.bytes, None) {
-        Err(format::DecodeError::Malformed(why)) => {
-            return Err(ApiError::bad_request(format!("error decoding YAML: {why}")));
-        }
-        other => other?,
-    };
+    let decoded =
+        match format::yaml(&body.bytes, None).map_err(|error| redact::syntax_error(&call.resource, error)) {
+            Err(format::DecodeError::Malformed(why)) => {
+                return Err(ApiError::bad_request(format!("error decoding YAML: {why}")));
+            }
+            other => other?,
+        };
     let resource = &*call.resource;
     warnings.extend(validation.judge(decoded.findings, &resource.kind, &resource.version)?);
     let mut applied = decoded.value;

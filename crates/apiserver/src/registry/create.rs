@@ -21,7 +21,7 @@ use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
-use crate::request::validate;
+use crate::request::{storable, validate};
 use crate::server::ApiServer;
 use crate::types::Operation;
 use crate::watch::Cached;
@@ -146,7 +146,7 @@ fn date_conditions(object: &mut Value) {
     let now = object["metadata"]["creationTimestamp"].clone();
     let conditions = object.get_mut("status").and_then(|status| status.get_mut("conditions")?.as_array_mut());
     for condition in conditions.into_iter().flatten() {
-        if condition.get("lastTransitionTime").is_none() {
+        if condition.is_object() && condition.get("lastTransitionTime").is_none() {
             condition["lastTransitionTime"] = now.clone();
         }
     }
@@ -188,8 +188,9 @@ async fn create_named(
 ) -> Result<Option<Cached>, ApiError> {
     let call = admission.call;
     allocation::settle(server, call, None, &mut attempt)?;
+    validate::created(call, &attempt)?;
+    storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
-    validate::created(call, object)?;
     warnings.extend((call.stored.rules.warnings)(object, None));
     let name = meta::name(object).to_owned();
     // What somebody else was faster to claim is chosen anew.
@@ -203,6 +204,7 @@ async fn create_named(
         admission.check(server, Some(&mut attempt), warnings).await?;
         let charge = quota::charge(server, call, admission, &attempt).await?;
         let bytes = commit::encode_with(&*convert::storable(server, call, &attempt).await?, owners)?;
+        storable::check_limits(&bytes, &[])?;
         // A tree is ten times its text, and many writes wait for the disk together.
         drop(attempt);
         if let Some(taken) = server.store().get(&store_key).await.map_err(commit::store_error)? {

@@ -4,14 +4,14 @@
 
 use api_machinery::clock::rfc3339;
 use api_machinery::field::{Errors, Path};
-use api_machinery::meta;
 use api_machinery::resource::Propagation;
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Reason};
+use api_machinery::{meta, timestamp};
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::{current, not_found};
+use super::{current, not_found, unreadable};
 use crate::allocation;
 use crate::custom::convert;
 use crate::request::admit::Admission;
@@ -162,7 +162,12 @@ fn from_query(call: &ResourceCall) -> Result<Value, ApiError> {
 pub async fn delete(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
     let mut warnings = Vec::new();
-    let (removed, object) = delete_object(server, call, &options, &mut warnings).await?;
+    let (removed, object) = match delete_object(server, call, &options, &mut warnings).await {
+        Err(error) if error.reason() == Reason::StorageReadError => {
+            return Box::pin(unreadable::delete(server, call, &options, error)).await;
+        }
+        deleted => deleted?,
+    };
     if removed && call.stored.rules.graceful_delete.is_none() {
         let value = object.value().ok_or_else(|| ApiError::internal("the stored object does not decode"))?;
         return Ok(Answer::value(success(call, &value)).with_warnings(warnings));
@@ -193,7 +198,7 @@ pub async fn delete_object(
     for _ in 0..ATTEMPTS {
         warnings.truncate(before);
         let stored = current(server, call).await?.ok_or_else(|| not_found(call))?;
-        let old = stored.value().ok_or_else(|| ApiError::internal("the stored object does not decode"))?;
+        let old = stored.value().ok_or_else(|| stored.read_error(&call.stored))?;
         options.check(call, &old)?;
         // It goes in the version in which it is stored; others have their say about the one that is spoken of.
         let shown = convert::of_call(server, call, &stored, old.clone()).await?;
@@ -258,7 +263,9 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
             let shorter = options.grace.is_some() && grace < before;
             if shorter {
                 let earlier = SignedDuration::from_secs(before - grace);
-                mark(&mut new, deadline.checked_sub(earlier).unwrap_or(deadline), grace);
+                // The deadline of a huge grace period was capped, so subtracting can overshoot.
+                let deadline = deadline.checked_sub(earlier).ok().filter(timestamp::is_in_range);
+                mark(&mut new, deadline.unwrap_or(now), grace);
             }
             let left = if shorter { grace } else { before };
             match (left == 0 && !waits, new == *old) {
@@ -329,7 +336,9 @@ fn set_propagation(object: &mut Value, asked: Option<Policy>, default: Propagati
 
 /// Namespaces have finalizers of their own in their spec.
 fn has_spec_finalizers(object: &Value) -> bool {
-    object.pointer("/spec/finalizers").and_then(Value::as_array).is_some_and(|list| !list.is_empty())
+    // In a custom resource the field is the user's data, and no controller would remove it.
+    meta::api_version(object) == "v1"
+        && object.pointer("/spec/finalizers").and_then(Value::as_array).is_some_and(|list| !list.is_empty())
 }
 
 /// Whether nothing keeps an object that is being deleted any longer.
@@ -353,14 +362,16 @@ pub async fn delete_collection(
     let Found { objects, revision, .. } = server.cache().snapshot(&cache, &selection, usize::MAX).await?;
     let mut warnings = Vec::new();
     let mut deleted = Vec::new();
+    let mut read_error = None;
     for object in objects {
         let one = call.about(object.namespace(), object.name());
         match delete_object(server, &one, &options, &mut warnings).await {
             Ok((_, object)) => deleted.push(object.into()),
             // Somebody else was faster, which is what was wanted.
             Err(error) if error.code() == 404 => {}
+            Err(error) if error.reason() == Reason::StorageReadError => read_error = Some(error),
             Err(error) => return Err(error),
         }
     }
-    Ok(Answer::list(super::Page::whole(deleted, revision)))
+    read_error.map_or_else(|| Ok(Answer::list(super::Page::whole(deleted, revision))), Err)
 }

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::unreadable::accepts_placeholders;
 use crate::request::commit::store_error;
 use crate::request::query::{ListOptions, Match};
 use crate::request::respond::Answer;
@@ -156,6 +157,9 @@ pub async fn list(server: &ApiServer, call: &ResourceCall) -> Result<Answer, Api
             }
         }
     };
+    if !accepts_placeholders(call) {
+        page.objects.iter().try_for_each(|object| object.require_readable(&call.stored))?;
+    }
     Ok(Answer::list(page).with_warnings(freshness.warnings()))
 }
 
@@ -247,6 +251,7 @@ pub async fn watch(server: &ApiServer, call: &ResourceCall) -> Result<Answer, Ap
         start,
         bookmarks: options.bookmarks,
         mark_initial_end: initial == Some(true),
+        placeholders: accepts_placeholders(call),
         timeout: Duration::from_secs(seconds),
     };
     Ok(Answer::watch(plan).with_warnings(freshness.warnings()))

@@ -14,6 +14,7 @@ mod owner;
 mod patch;
 mod quota;
 mod review;
+pub mod unreadable;
 mod update;
 
 use std::sync::Arc;
@@ -76,6 +77,7 @@ async fn get(server: &ApiServer, call: &ResourceCall, lens: &Lens) -> Result<Ans
         },
     };
     let object = object.ok_or_else(|| not_found(call))?;
+    object.require_readable(&call.stored)?;
     if lens.is_whole() {
         return Ok(Answer::object(object).with_warnings(freshness.warnings()));
     }
@@ -83,11 +85,12 @@ async fn get(server: &ApiServer, call: &ResourceCall, lens: &Lens) -> Result<Ans
     Ok(Answer::value(lens.view(&value).into_owned()).with_warnings(freshness.warnings()))
 }
 
-/// The newest state in the store.
+/// The newest state in the store. Fails if it is unreadable.
 pub(crate) async fn current(server: &ApiServer, call: &ResourceCall) -> Result<Option<Cached>, ApiError> {
     let key = call.key();
     let found = server.store().get(&call.store_key()).await.map_err(store_error)?;
-    Ok(found.map(|item| Cached::new(&key, item.value, item.mod_revision)))
+    let found = found.map(|item| Cached::new(&key, item.value, item.mod_revision));
+    found.map(|object| object.require_readable(&call.stored).map(|()| object)).transpose()
 }
 
 /// Who owns what the server itself writes, by upstream's name for it.

@@ -17,6 +17,7 @@ use super::owner::Owner;
 use super::update::{Change, Wanted, answer};
 use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
+use crate::request::redact;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
 use crate::server::ApiServer;
@@ -106,12 +107,15 @@ impl Read {
         warnings: &mut Vec<String>,
     ) -> Result<Value, ApiError> {
         if let Lens::Scale(_) = lens {
-            self.judge(self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
+            self.judge(call, self.findings.clone(), &view, &SchemaRef::any(), warnings)?;
             return self.patch.apply(&view, &SchemaRef::any());
         }
         let shown = if call.is_view() { Cow::Owned(call.to_view(view.into_owned())) } else { view };
         let schema = &call.resource.schema;
-        let patched = self.patch.apply(&shown, schema)?;
+        let patched = self.patch.apply(&shown, schema).map_err(|error| match self.patch {
+            Patch::Strategic(_) => redact::strategic_patch_error(&call.resource, error),
+            Patch::Json(_) | Patch::Merge(_) => error,
+        })?;
         if meta::kind(&patched) != meta::kind(&shown)
             || meta::api_version(&patched) != meta::api_version(&shown)
         {
@@ -119,7 +123,7 @@ impl Read {
         }
         let (pruned, unknown) = decode::pruned(&call.resource, patched)?;
         let findings = self.findings.iter().cloned().chain(unknown).collect();
-        self.judge(findings, &shown, schema, warnings)?;
+        self.judge(call, findings, &shown, schema, warnings)?;
         Ok(call.to_stored(decode::checked(&call.resource, pruned)?))
     }
 
@@ -127,6 +131,7 @@ impl Read {
     /// that.
     fn judge(
         &self,
+        call: &ResourceCall,
         findings: Vec<String>,
         shown: &Value,
         schema: &SchemaRef,
@@ -135,6 +140,7 @@ impl Read {
         match self.validation {
             FieldValidation::Strict if !findings.is_empty() => {
                 let about = match &self.patch {
+                    _ if redact::is_secret(&call.resource) => redact::REDACTED.to_owned(),
                     Patch::Strategic(patch) => go_value(patch),
                     Patch::Json(_) | Patch::Merge(_) => self.patch.apply(shown, schema)?.to_string(),
                 };

@@ -22,7 +22,7 @@ use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
-use crate::request::validate;
+use crate::request::{storable, validate};
 use crate::server::ApiServer;
 use crate::types::{Operation, RequestInfo};
 use crate::watch::Cached;
@@ -280,6 +280,7 @@ impl Change<'_> {
         }
         allocation::settle(server, call, Some(old), &mut new)?;
         validate::updated(call, self.lens, &new, old)?;
+        storable::complete(call, &mut new, Some(old))?;
         warnings.extend((call.stored.rules.warnings)(&new, Some(old)));
         let claims = allocation::plan(server, call, Some(old), Some(&mut new)).await?;
         let mut charge = Charge::nothing();
@@ -290,6 +291,7 @@ impl Change<'_> {
         let key = call.key();
         let store_key = call.store_key();
         let bytes = commit::encode_with(&*convert::storable(server, call, &new).await?, owners)?;
+        storable::check_limits(&bytes, &stored.bytes)?;
         // What was stored in another version is stored anew, which is how migrations go on.
         let current = call.custom.is_none() || bytes == stored.bytes;
         if !owners.changed && is_same(&new, old) && current {

@@ -53,7 +53,7 @@ impl<'a> Admission<'a> {
         warnings: &mut Vec<String>,
     ) -> Result<bool, ApiError> {
         warnings.extend(server.gate().admit(&mut self.request(object.as_deref_mut())).await?);
-        let Some(mut mutation) = Mutation::of(server, self) else { return Ok(false) };
+        let Some(mut mutation) = Mutation::of(server, self)? else { return Ok(false) };
         // Boxed: it is large, and most writes have nobody of the kind to wait for.
         let asking = async {
             let changed = mutation.first(&mut object, warnings).await?;

@@ -15,6 +15,7 @@ use http::{HeaderMap, HeaderName};
 use http_body_util::BodyExt;
 use serde_json::Value;
 
+use super::redact;
 use super::route::ResourceCall;
 use crate::protobuf;
 use crate::types::RequestBody;
@@ -70,7 +71,8 @@ pub fn object(
     let resource = &*call.resource;
     let decoded = match body.media.as_str() {
         PROTOBUF => Decoded { value: protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
-        _ => decode::decode(format(body)?, &body.bytes, Some(resource.schema.view()))?,
+        _ => decode::decode(format(body)?, &body.bytes, Some(resource.schema.view()))
+            .map_err(|error| redact::syntax_error(resource, error))?,
     };
     let mut value = decoded.value;
     must_be_object(&value)?;
@@ -94,8 +96,14 @@ pub fn structured(
 /// An object without what its kind does not know, and what that was.
 pub fn pruned(resource: &Resource, mut value: Value) -> Result<(Value, Vec<String>), ApiError> {
     must_be_object(&value)?;
+    // The managedFields of an object that an older version stored may be too deep. They are checked before the commit.
+    let managed_fields =
+        value.get_mut("metadata").and_then(|metadata| metadata.get_mut("managedFields")).map(Value::take);
     if decode::is_too_deep(&value) {
         return Err(ApiError::bad_request(decode::DecodeError::TooDeep.to_string()));
+    }
+    if let Some(managed_fields) = managed_fields {
+        value["metadata"]["managedFields"] = managed_fields;
     }
     let findings = structural::prune(&mut value, resource.schema.view());
     Ok((value, findings))

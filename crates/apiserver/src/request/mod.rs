@@ -13,8 +13,10 @@ pub mod negotiate;
 pub mod path;
 pub mod pieces;
 pub mod query;
+pub mod redact;
 pub mod respond;
 pub mod route;
+pub mod storable;
 pub mod validate;
 
 use std::sync::Arc;
@@ -72,6 +74,7 @@ async fn serve(server: &Arc<ApiServer>, parts: Parts, body: RequestBody) -> Resu
         let passing = aggregation::Passing { user, info: parsed.info, request, permit };
         return Box::pin(aggregation::pass(server, &remote, passing)).await;
     }
+    registry::unreadable::check_registration(server, &parsed.info)?;
     match route::find(server, &parts, parsed, query, user).await? {
         Route::Document(call) => Box::pin(discovery::serve(server, &call)).await,
         Route::Proxy(call, tail) => {

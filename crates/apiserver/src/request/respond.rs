@@ -164,7 +164,8 @@ fn one(server: &ApiServer, call: &ResourceCall, object: &Arc<Cached>) -> Result<
 
 /// An object as a value in the version of the path.
 pub fn shown(call: &ResourceCall, object: &Cached) -> Result<Value, ApiError> {
-    let value = object.value().ok_or_else(|| ApiError::internal("a stored object does not decode"))?;
+    let value = object.value().or_else(|| object.placeholder().map(Arc::new));
+    let value = value.ok_or_else(|| object.read_error(&call.stored))?;
     Ok(call.to_view(Arc::unwrap_or_clone(value)))
 }
 

@@ -33,6 +33,8 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
     let mut errors = Errors::new();
     meta::validate_meta_update(new, old, &mut errors);
     match lens {
+        // A write to a subresource, or an older version, may have stored what the kind's rules reject.
+        Lens::Main if only_finalizes(new, old) => {}
         Lens::Main | Lens::Scale(_) => {
             (rules.validate)(new, &mut errors);
             (rules.validate_update)(new, old, &mut errors);
@@ -49,6 +51,18 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
         defined.validate(new, Some(old), &mut errors);
     }
     verdict(call, new, errors)
+}
+
+/// Whether an update of an object that is being deleted changes nothing but its finalizers.
+fn only_finalizes(new: &Value, old: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        meta::metadata_mut(&mut object).retain(|field, _| field != "finalizers" && field != "managedFields");
+        object
+    };
+    meta::is_deleting(old)
+        && meta::finalizers(new).len() < meta::finalizers(old).len()
+        && rest(new) == rest(old)
 }
 
 fn verdict(call: &ResourceCall, object: &Value, errors: Errors) -> Result<(), ApiError> {

@@ -160,12 +160,17 @@ impl Cache {
         *self.revision.borrow()
     }
 
+    /// How many objects the store could not read.
+    pub fn unreadable_count(&self) -> usize {
+        self.all().iter().map(|(_, cache)| cache.unreadable_count()).sum()
+    }
+
     /// The cache of a resource.
     pub fn resource(&self, resource: &Resource) -> Option<Arc<ResourceCache>> {
         self.by_name(&resource.group, &resource.plural)
     }
 
-    fn by_name(&self, group: &str, plural: &str) -> Option<Arc<ResourceCache>> {
+    pub(crate) fn by_name(&self, group: &str, plural: &str) -> Option<Arc<ResourceCache>> {
         let prefix = prefix_of(group, plural);
         let built_in = self.built_in.get(&prefix).cloned();
         built_in.or_else(|| self.custom().get(&prefix).cloned())
@@ -412,10 +417,27 @@ impl Lookup for Cache {
         name: &str,
     ) -> Result<Option<Arc<Value>>, ApiError> {
         let Some(cache) = self.by_name(group, plural) else { return Ok(None) };
-        Ok(self.find(&cache, &key(namespace, name)).await?.and_then(|found| self.looked_up(&found)))
+        let found = self.find(&cache, &key(namespace, name)).await?;
+        found
+            .map(|found| self.looked_up(&found).ok_or_else(|| found.read_error(cache.resource())))
+            .transpose()
     }
 
     async fn list(
+        &self,
+        group: &str,
+        plural: &str,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Arc<Value>>, ApiError> {
+        let Some(cache) = self.by_name(group, plural) else { return Ok(Vec::new()) };
+        let objects = cache.list(&Selection::all(namespace.unwrap_or_default()));
+        objects
+            .iter()
+            .map(|object| self.looked_up(object).ok_or_else(|| object.read_error(cache.resource())))
+            .collect()
+    }
+
+    async fn list_readable(
         &self,
         group: &str,
         plural: &str,

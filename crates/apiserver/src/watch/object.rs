@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use api_machinery::encode;
 use api_machinery::resource::Resource;
-use api_machinery::{meta, places};
+use api_machinery::status::{ApiError, Details, Reason};
+use api_machinery::{meta, places, unreadable};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
@@ -92,6 +93,34 @@ impl Cached {
         self.key.split_once('/').map_or(&self.key, |(_, name)| name)
     }
 
+    /// Whether the store could not read the value. Only the key and the revision are known then.
+    pub fn is_unreadable(&self) -> bool {
+        store::unreadable::reason(&self.bytes).is_some()
+    }
+
+    /// The error for a request that needs this object although it cannot be read.
+    pub fn read_error(&self, resource: &Resource) -> ApiError {
+        let reason = store::unreadable::reason(&self.bytes).unwrap_or("it does not decode");
+        let message = format!(
+            "failed to read {} {:?} from the storage: {reason}; a cluster administrator can restore or delete it",
+            resource.qualified_plural(),
+            self.key
+        );
+        let (group, kind) = (resource.group.to_string(), resource.plural.to_string());
+        let details = Details { name: self.name().to_owned(), group, kind, ..Details::default() };
+        ApiError::new(Reason::StorageReadError, message).with_details(details)
+    }
+
+    /// Fails if the store could not read the value.
+    pub fn require_readable(&self, resource: &Resource) -> Result<(), ApiError> {
+        if self.is_unreadable() { Err(self.read_error(resource)) } else { Ok(()) }
+    }
+
+    /// What is sent in place of an unreadable object to clients that accept it; `None` if it is readable.
+    pub fn placeholder(&self) -> Option<Value> {
+        self.is_unreadable().then(|| unreadable::placeholder(self.namespace(), self.name(), self.revision))
+    }
+
     /// The index, built at the first selector that needs it.
     pub fn selected(&self, resource: &Resource) -> &Index {
         self.index.get_or_init(|| {
@@ -125,11 +154,17 @@ impl Cached {
             out.extend_from_slice(&self.bytes);
             return;
         }
+        if let Some(placeholder) = self.placeholder() {
+            return out.extend_from_slice(placeholder.to_string().as_bytes());
+        }
         self.written(encode::splice_into(out, &self.bytes, self.revision), out);
     }
 
     /// Appends its metadata as clients see it; only of what is stored.
     pub fn write_metadata(&self, out: &mut BytesMut) {
+        if let Some(placeholder) = self.placeholder() {
+            return out.extend_from_slice(placeholder["metadata"].to_string().as_bytes());
+        }
         self.written(encode::splice_metadata_into(out, &self.bytes, self.revision), out);
     }
 
@@ -150,6 +185,10 @@ impl Cached {
 
     /// The store checks sums, so this is a bug, not damage.
     fn complain(&self, error: &encode::EncodeError) {
+        if self.is_unreadable() {
+            // Logged once, when it entered the cache.
+            return;
+        }
         tracing::error!(key = %self.key, revision = self.revision, %error, "a stored object does not decode");
     }
 }

@@ -117,6 +117,8 @@ impl Channel {
 #[derive(Debug, Default)]
 struct Inner {
     objects: BTreeSet<Entry>,
+    /// Those of `objects` that the store could not read.
+    unreadable: BTreeSet<Entry>,
     by_field: FieldIndices,
     history: Ring,
     /// Watching is possible from this revision on: the history holds every later event.
@@ -161,6 +163,11 @@ impl ResourceCache {
         self.lock().changed
     }
 
+    /// How many objects the store could not read.
+    pub fn unreadable_count(&self) -> usize {
+        self.lock().unreadable.len()
+    }
+
     /// The revision before which nothing can be watched.
     pub fn oldest(&self) -> u64 {
         self.lock().oldest
@@ -198,6 +205,8 @@ impl ResourceCache {
         inner.changed = revision;
         inner.by_field.clear();
         inner.objects = objects.into_iter().map(|object| Entry(Arc::new(object))).collect();
+        inner.unreadable = inner.objects.iter().filter(|entry| entry.0.is_unreadable()).cloned().collect();
+        inner.unreadable.iter().for_each(|entry| log_unreadable(&self.resource, &entry.0));
     }
 
     /// Publishes what a listing at `revision` says that the cache does not know yet. Used after the watch on the store
@@ -312,6 +321,10 @@ impl Inner {
             Interest::Field(at, value) => self.by_field.find(resource, &self.objects, *at, value),
             _ => Some(&self.objects),
         };
+        // An unreadable object may have any value in the field.
+        let widened = (matches!(interest, Interest::Field(..)) && !self.unreadable.is_empty())
+            .then(|| among.into_iter().flatten().chain(&self.unreadable).cloned().collect::<BTreeSet<_>>());
+        let among = widened.as_ref().or(among);
         let namespace = selection.key_range();
         let range = namespace.as_ref().map_or((Bound::Unbounded, Bound::Unbounded), |[from, to]| {
             (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()))
@@ -324,6 +337,12 @@ impl Inner {
         let now = (!event.deleted).then_some(&event.object);
         self.by_field.change(resource, self.objects.len(), event.previous.as_ref(), now);
         self.changed = event.revision;
+        let mut fields_unknown = self.unreadable.remove(&*event.object.key);
+        if let Some(object) = now.filter(|object| object.is_unreadable()) {
+            log_unreadable(resource, object);
+            self.unreadable.insert(Entry(object.clone()));
+            fields_unknown = true;
+        }
         let event = Arc::new(event);
         if let Some(dropped) = self.history.push(event.clone()) {
             self.oldest = dropped.revision;
@@ -335,6 +354,13 @@ impl Inner {
         self.deliver(&Interest::Object(event.object.key.to_string()), &event);
         if resource.namespaced() {
             self.deliver(&Interest::Namespace(event.object.namespace().to_owned()), &event);
+        }
+        if fields_unknown {
+            let by_field = self.channels.keys().filter(|interest| matches!(interest, Interest::Field(..)));
+            for interest in by_field.cloned().collect::<Vec<_>>() {
+                self.deliver(&interest, &event);
+            }
+            return;
         }
         for at in 0..resource.selectable.len() {
             let watched =
@@ -369,6 +395,11 @@ impl Inner {
             channel.wake.send_replace(channel.ring.next());
         }
     }
+}
+
+fn log_unreadable(resource: &Resource, object: &Cached) {
+    let error = object.read_error(resource);
+    tracing::error!(revision = object.revision, error = error.message(), "isolating an unreadable object");
 }
 
 /// What a cursor finds.

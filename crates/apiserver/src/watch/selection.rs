@@ -111,6 +111,14 @@ impl Selection {
         if !self.is_filtered() {
             return true;
         }
+        if object.is_unreadable() {
+            // Its labels and fields are unknown, so only its key can rule it out.
+            return self.name().is_none_or(|name| name == object.name())
+                && self
+                    .fields
+                    .exact("metadata.namespace")
+                    .is_none_or(|namespace| namespace == object.namespace());
+        }
         self.fields_match(resource, object)
             && (self.labels.is_empty() || {
                 let index = object.selected(resource);

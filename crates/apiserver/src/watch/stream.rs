@@ -65,6 +65,8 @@ pub struct WatchPlan {
     pub bookmarks: bool,
     /// Send `k8s.io/initial-events-end` after the initial events.
     pub mark_initial_end: bool,
+    /// Whether the client accepts placeholders for unreadable objects.
+    pub placeholders: bool,
     /// How long the watch lasts.
     pub timeout: Duration,
 }
@@ -217,15 +219,25 @@ impl Watcher {
         let mut batch = Batch::default();
         while batch.bytes < BATCH_BYTES {
             let Some(object) = self.initial.pop_front() else { break };
+            if object.is_unreadable() && !self.request.plan.placeholders {
+                self.fail(&mut batch, &object.read_error(self.request.plan.cache.resource()));
+                break;
+            }
             batch.push("ADDED", object);
         }
         batch
     }
 
+    /// Ends the watch with an ERROR event after this batch.
+    fn fail(&mut self, batch: &mut Batch, error: &ApiError) {
+        self.ended = true;
+        batch.error = Some(frame_of(error));
+    }
+
     /// What the cursor finds, as far as it is selected.
     fn changes(&mut self) -> Batch {
         let mut batch = Batch::default();
-        while batch.bytes < BATCH_BYTES {
+        while batch.bytes < BATCH_BYTES && batch.error.is_none() {
             match self.subscription.take(BATCH, BATCH_BYTES - batch.bytes) {
                 Next::Events(events) if events.is_empty() => break,
                 Next::Events(events) => events.iter().for_each(|event| self.change(&mut batch, event)),
@@ -270,7 +282,7 @@ impl Watcher {
     /// An object that leaves the selection is DELETED, with the last state that was selected at the revision of the
     /// change; one that enters is ADDED.
     fn change(&mut self, batch: &mut Batch, event: &Event) {
-        if event.revision <= self.skip_until {
+        if event.revision <= self.skip_until || batch.error.is_some() {
             return;
         }
         self.sent = self.sent.max(event.revision);
@@ -278,7 +290,14 @@ impl Watcher {
             |object: &Cached| self.request.plan.selection.matches(self.request.plan.cache.resource(), object);
         let now = !event.deleted && selected(&event.object);
         let before = event.previous.as_deref().is_some_and(selected);
+        let hidden = |object: &Cached| object.is_unreadable() && !self.request.plan.placeholders;
         match (before, now, &event.previous) {
+            // The client keeps the last state that it saw.
+            (_, true, _) if hidden(&event.object) => {}
+            // A DELETED event needs the last state, so the client has to list again.
+            (true, false, Some(previous)) if hidden(previous) => {
+                self.fail(batch, &ApiError::expired("an unreadable object was deleted or replaced"));
+            }
             (false, true, _) => batch.push("ADDED", event.object.clone()),
             (true, true, _) => batch.push("MODIFIED", event.object.clone()),
             (true, false, Some(previous)) => batch.push("DELETED", Arc::new(previous.at(event.revision))),

@@ -17,7 +17,7 @@ use super::subject::Subject;
 use crate::catalog::Catalog;
 use crate::references::{items, text};
 use crate::server::ApiServer;
-use crate::watch::{Cache, ResourceCache, Selection};
+use crate::watch::{Cache, ResourceCache};
 
 /// The policies that are bound.
 pub struct Policies {
@@ -82,22 +82,19 @@ impl Policies {
     }
 
     /// Those that may have something to say; `None` if there are none.
-    pub fn current(&self) -> Option<Arc<[Bound]>> {
-        let caches = self.caches.as_ref()?;
+    pub fn current(&self) -> Result<Option<Arc<[Bound]>>, ApiError> {
+        let Some(caches) = &self.caches else { return Ok(None) };
         // Read before the lists are: what changes meanwhile is read again the next time.
         let at = caches.each_ref().map(|cache| cache.changed_at());
         let held = self.held.read().unwrap_or_else(PoisonError::into_inner);
         if held.at == at {
-            return (!held.policies.is_empty()).then(|| held.policies.clone());
+            return Ok((!held.policies.is_empty()).then(|| held.policies.clone()));
         }
         drop(held);
-        let [policies, bindings] = caches.each_ref().map(|cache| {
-            let objects = cache.list(&Selection::all(""));
-            objects.iter().filter_map(|object| object.value()).collect::<Vec<_>>()
-        });
-        let policies: Arc<[Bound]> = bound(&policies, &bindings).into();
+        let [policies, bindings] = caches.each_ref().map(|cache| super::configurations(cache));
+        let policies: Arc<[Bound]> = bound(&policies?, &bindings?).into();
         *self.held.write().unwrap_or_else(PoisonError::into_inner) = Held { at, policies: policies.clone() };
-        (!policies.is_empty()).then_some(policies)
+        Ok((!policies.is_empty()).then_some(policies))
     }
 }
 

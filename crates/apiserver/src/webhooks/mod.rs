@@ -18,10 +18,10 @@ mod subject;
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use api_machinery::field::go_quote;
+use api_machinery::field::{Errors, go_quote};
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
-use api_machinery::structural::FieldValidation;
+use api_machinery::structural::{self, Checks, FieldValidation};
 use cel::conditions::Verdict;
 use futures::future::join_all;
 use serde_json::{Map, Value};
@@ -65,21 +65,36 @@ impl Webhooks {
     }
 
     /// Whom to ask; `None` if there is nobody.
-    fn current(&self) -> Option<Arc<[Hook]>> {
-        let cache = self.cache.as_ref()?;
+    fn current(&self) -> Result<Option<Arc<[Hook]>>, ApiError> {
+        let Some(cache) = &self.cache else { return Ok(None) };
         // Read before the list is: what changes meanwhile is read again the next time.
         let at = cache.changed_at();
         let held = self.held.read().unwrap_or_else(PoisonError::into_inner);
         if held.at == at {
-            return (!held.hooks.is_empty()).then(|| held.hooks.clone());
+            return Ok((!held.hooks.is_empty()).then(|| held.hooks.clone()));
         }
         drop(held);
-        let configurations = cache.list(&Selection::all(""));
-        let values = configurations.iter().filter_map(|object| object.value()).collect();
-        let hooks: Arc<[Hook]> = hook::compile(values).into();
+        let hooks: Arc<[Hook]> = hook::compile(configurations(cache)?).into();
         *self.held.write().unwrap_or_else(PoisonError::into_inner) = Held { at, hooks: hooks.clone() };
-        (!hooks.is_empty()).then_some(hooks)
+        Ok((!hooks.is_empty()).then_some(hooks))
     }
+}
+
+/// All objects of an admission resource. One that is unreadable might reject any request, so admission fails closed.
+fn configurations(cache: &ResourceCache) -> Result<Vec<Arc<Value>>, ApiError> {
+    let resource = cache.resource();
+    let is_well_typed = |value: &Arc<Value>| {
+        let mut errors = Errors::new();
+        for field in ["spec", "webhooks"] {
+            structural::validate_field(value, resource.schema.view(), field, Checks::STORED, &mut errors);
+        }
+        errors.is_empty()
+    };
+    let objects = cache.list(&Selection::all(""));
+    objects
+        .iter()
+        .map(|object| object.value().filter(is_well_typed).ok_or_else(|| object.read_error(resource)))
+        .collect()
 }
 
 /// All of them.
@@ -140,15 +155,19 @@ pub struct Mutation<'a> {
 
 impl<'a> Mutation<'a> {
     /// `None` if nobody is to be asked.
-    pub fn of(server: &'a ApiServer, admission: &'a Admission<'a>) -> Option<Mutation<'a>> {
-        let (policies, hooks) = (server.webhooks().mutations.current(), server.webhooks().mutating.current());
-        let stored = &admission.call.stored;
-        if (policies.is_none() && hooks.is_none()) || matching::is_exempt(stored) {
-            return None;
+    pub fn of(server: &'a ApiServer, admission: &'a Admission<'a>) -> Result<Option<Mutation<'a>>, ApiError> {
+        let (all, stored) = (server.webhooks(), &admission.call.stored);
+        if matching::is_exempt(stored) {
+            return Ok(None);
         }
-        let policies = policies.filter(|_| !matching::is_review(stored)).map(Mutations::of);
+        let policies = if matching::is_review(stored) { None } else { all.mutations.current()? };
+        let hooks = all.mutating.current()?;
+        if policies.is_none() && hooks.is_none() {
+            return Ok(None);
+        }
+        let policies = policies.map(Mutations::of);
         let (hooks, asked, again) = (hooks.unwrap_or_default(), BTreeSet::new(), BTreeSet::new());
-        Some(Mutation { server, admission, policies, hooks, asked, again, output: None })
+        Ok(Some(Mutation { server, admission, policies, hooks, asked, again, output: None }))
     }
 
     /// Asks all of them; says whether one has changed the object.
@@ -271,12 +290,16 @@ pub async fn validate(
     object: Option<&Value>,
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
-    let (policies, hooks) = (server.webhooks().policies.current(), server.webhooks().validating.current());
-    if (policies.is_none() && hooks.is_none()) || matching::is_exempt(&admission.call.stored) {
+    let (all, stored) = (server.webhooks(), &admission.call.stored);
+    if matching::is_exempt(stored) {
+        return Ok(());
+    }
+    let policies = if matching::is_review(stored) { None } else { all.policies.current()? };
+    let hooks = all.validating.current()?;
+    if policies.is_none() && hooks.is_none() {
         return Ok(());
     }
     let subject = Subject::new(admission, object);
-    let policies = policies.filter(|_| !matching::is_review(&admission.call.stored));
     // Boxed: it is large, and most writes have nothing of the kind to wait for.
     let asking = async {
         if let Some(policies) = policies {

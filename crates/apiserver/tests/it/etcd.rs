@@ -32,8 +32,12 @@ struct Face(Arc<ApiServer>);
 
 impl Face {
     async fn new(etcd: &Etcd, seed: u64, config: Config) -> Face {
+        Face::with(etcd.options("ours"), seed, config).await
+    }
+
+    async fn with(options: store::EtcdOptions, seed: u64, config: Config) -> Face {
         let dependencies = Dependencies {
-            store: Arc::new(EtcdStore::open(etcd.options("ours")).await.expect("opened")),
+            store: Arc::new(EtcdStore::open(options).await.expect("opened")),
             catalog: Catalog::built_in(),
             clock: Clock::system(),
             entropy: Entropy::seeded(seed),
@@ -187,5 +191,43 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
         // The write that was given up may have happened after all; whoever lists or watches learns which.
         let next = events.brief().await;
         assert!(next == "ADDED after" || next == "ADDED late", "{next}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unreadable_values_block_neither_other_objects_nor_a_start() {
+    use store::{Store, Txn};
+    let etcd = Etcd::start(1).await;
+    let options = |prefixes: Vec<String>| {
+        let foreign = apiserver::Foreign::new(Catalog::built_in());
+        let keys = vec![store::EncryptionKey { id: 1, secret: [1; 32] }];
+        store::EtcdOptions {
+            encryption: store::Encryption { prefixes, keys },
+            translate: Some(Arc::new(move |key, value| foreign.read(key, value))),
+            ..etcd.options("ours")
+        }
+    };
+    let start = |seed| Face::with(options(vec!["/registry/secrets/".to_owned()]), seed, Config::default());
+    let (running, raw) = (start(1).await, EtcdStore::open(options(Vec::new())).await.expect("opened"));
+    let values = [
+        ("secrets", "k8s:enc:aescbc:v1:unknown:xxxx"),
+        ("pods", "k8s\0garbage"),
+        ("podtemplates", ""),
+        ("serviceaccounts", r#"{"metadata":{"name":"bad","#),
+        ("limitranges", r#"{"metadata":{"name":"other","namespace":"default"}}"#),
+    ];
+    for (plural, value) in values {
+        raw.commit(Txn::new().put(format!("/registry/{plural}/default/bad"), value)).await.expect("written");
+    }
+    let restarted = start(2).await;
+    running.must("POST", MAPS, Some(&map("later"))).await;
+    for server in [&running, &restarted] {
+        assert_eq!(server.must("GET", MAPS, None).await["items"][0]["metadata"]["name"], "later");
+    }
+    for (plural, _) in values {
+        let path = format!("/api/v1/namespaces/default/{plural}");
+        assert_eq!(running.send("GET", &path, None).await.1["reason"], "StorageReadError", "{plural}");
+        restarted.must("DELETE", &format!("{path}/bad"), None).await;
+        running.must("GET", &path, None).await;
     }
 }

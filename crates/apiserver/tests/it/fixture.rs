@@ -58,6 +58,7 @@ impl Gate for OpenGate {
         let public = ["/healthz", "/livez", "/readyz", "/version"];
         let open = !info.is_resource && public.iter().any(|path| info.path.starts_with(path));
         let allowed = open || !matches!(user.name.as_str(), ANONYMOUS | "nobody");
+        let allowed = allowed && !(user.name == "tenant" && info.verb.starts_with("unsafe-"));
         Ok(if allowed { Decision::Allow } else { Decision::Deny(String::new()) })
     }
 
@@ -148,6 +149,12 @@ impl Fixture {
         let (code, value) = self.send(method, path, body).await;
         assert!((200..300).contains(&code), "{method} {path}: {code} {value}");
         value
+    }
+
+    /// Sends a body of any media type.
+    pub async fn send_as(&self, method: &str, path: &str, media: &str, body: String) -> (u16, Value) {
+        let builder = Request::builder().method(method).uri(path).header("content-type", media);
+        read(self.call(builder.body(body.into()).expect("a request")).await).await
     }
 
     /// A watch.

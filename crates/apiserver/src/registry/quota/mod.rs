@@ -158,8 +158,7 @@ impl Due<'_> {
             // It has gone meanwhile.
             let Some(item) = found else { continue };
             let stored = Cached::new(&target.key(), item.value, item.mod_revision);
-            let old =
-                stored.value().ok_or_else(|| ApiError::internal("the stored object does not decode"))?;
+            let old = stored.value().ok_or_else(|| stored.read_error(&target.stored))?;
             let Some(used) = self.cost.used(&Quota::of(&old)).map_err(|why| self.forbidden(why))? else {
                 continue;
             };

@@ -9,7 +9,6 @@
 use std::borrow::Cow;
 use std::fmt::Debug;
 use std::marker::PhantomData;
-use std::sync::Arc;
 
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt, AsyncReadExt, StreamExt, stream};
@@ -22,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::shelf::Packing;
+use crate::undecodable::{self, Received};
 use crate::{outline, pool};
 
 /// The longest event of a watch that is taken, in bytes: an object of the largest size that servers store, with its
@@ -47,7 +47,8 @@ macro_rules! decoded_here {
     ($($group:ident :: $version:ident { $($kind:ident),* $(,)? })*) => {$($(
         impl Decode for k8s_openapi::api::$group::$version::$kind {
             fn decode(json: &str) -> serde_json::Result<Self> {
-                let mut object: Self = serde_json::from_str(&unowned(json))?;
+                let mut object: Self =
+                    undecodable::decode_leniently(&unowned(json), |json| serde_json::from_str(json))?;
                 object.metadata.managed_fields = None;
                 Ok(object)
             }
@@ -105,9 +106,8 @@ impl Decode for Status {
 
 impl Decode for PartialObjectMeta<DynamicObject> {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        let mut object: Self = serde_json::from_str(&unowned(json))?;
-        object.metadata.managed_fields = None;
-        Ok(object)
+        let metadata = outline::metadata(json).map_err(undecodable::without_values)?;
+        Ok(Self { types: None, metadata, _phantom: PhantomData })
     }
 }
 
@@ -118,14 +118,15 @@ impl Decode for () {
     }
 }
 
-type Decoder<K> = fn(&str) -> serde_json::Result<K>;
+pub(crate) type Decoder<K> = fn(&str) -> serde_json::Result<K>;
 
 /// Decodes what is held for long: decoding leaves room for more in every list, which is a quarter of a pod; a copy has none.
-fn shared<K: Object>(json: &str) -> serde_json::Result<Arc<K>> {
-    pool::shared(json, |json| {
+fn shared<K: Object>(json: &str) -> serde_json::Result<Received<K>> {
+    let decoded = pool::shared(json, |json| {
         let roomy = K::decode(json)?;
         Ok(roomy.clone())
-    })
+    });
+    undecodable::classify(json, decoded)
 }
 
 /// Decodes one object from the API's answer.
@@ -137,7 +138,7 @@ fn encode<T: Serialize>(object: &T) -> Result<Vec<u8>> {
     serde_json::to_vec(object).map_err(Error::SerdeError)
 }
 
-fn built(
+pub(crate) fn built(
     request: Result<http::Request<Vec<u8>>, kube::core::request::Error>,
 ) -> Result<http::Request<Vec<u8>>> {
     request.map_err(Error::BuildRequest)
@@ -397,7 +398,7 @@ pub(crate) struct Source<K> {
     client: Client,
     request: Request,
     only_metadata: bool,
-    decode: Decoder<Arc<K>>,
+    decode: Decoder<Received<K>>,
     /// How they are kept at rest, if not as they are.
     pub(crate) packing: Option<Packing<K>>,
 }
@@ -412,7 +413,7 @@ impl Source<PartialObjectMeta<DynamicObject>> {
 impl Source<Pod> {
     pub(crate) fn outlines(api: Api<Pod>) -> Self {
         Self {
-            decode: |json| pool::shared(json, outline::pod),
+            decode: |json| undecodable::classify(json, pool::shared(json, outline::pod)),
             packing: Some(outline::PACKING),
             ..Self::whole(api)
         }
@@ -424,9 +425,10 @@ impl<K: Object> Source<K> {
         Self { client: api.client, request: api.request, only_metadata: false, decode: shared, packing: None }
     }
 
-    pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Arc<K>>> {
+    pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Received<K>>> {
         let request = if self.only_metadata { Request::list_metadata } else { Request::list };
-        let text = self.client.request_text(built(request(&self.request, parameters))?).await?;
+        let text =
+            self.client.request_text(accept_placeholders(built(request(&self.request, parameters))?)).await?;
         list(&text, self.decode).map_err(Error::SerdeError)
     }
 
@@ -434,10 +436,21 @@ impl<K: Object> Source<K> {
         &self,
         parameters: &WatchParams,
         from: &str,
-    ) -> Result<BoxStream<'static, Result<WatchEvent<Arc<K>>>>> {
+    ) -> Result<BoxStream<'static, Result<WatchEvent<Received<K>>>>> {
         let request = if self.only_metadata { Request::watch_metadata } else { Request::watch };
-        events(&self.client, built(request(&self.request, parameters, from))?, self.decode).await
+        events(
+            &self.client,
+            accept_placeholders(built(request(&self.request, parameters, from))?),
+            self.decode,
+        )
+        .await
     }
+}
+
+/// Asks for a placeholder instead of a failed list when the server cannot read a stored object.
+fn accept_placeholders(mut request: http::Request<Vec<u8>>) -> http::Request<Vec<u8>> {
+    request.headers_mut().insert(api_machinery::unreadable::HEADER, http::HeaderValue::from_static("true"));
+    request
 }
 
 async fn events<K: Send + 'static>(

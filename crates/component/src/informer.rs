@@ -3,7 +3,11 @@
 //!
 //! While the API server is away the last view stays. Handlers see every object that comes, changes or goes, but not every
 //! state in between: reconcile from the cache, not from the change.
+//!
+//! An object that does not decode is logged and keeps its last decoded state. If it has none, [`Informer::get`] does not
+//! find it: check [`Informer::is_unreadable`] before cleaning up after an object that seems deleted.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
@@ -21,6 +25,7 @@ use crate::ObjectKey;
 use crate::api::{Api, Object, Source};
 use crate::cache::Cache;
 use crate::shelf::Shelf;
+use crate::undecodable::{Received, Undecodable};
 
 /// Which objects of the kind are followed. The default is all of them.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +53,9 @@ impl<'a, K: ?Sized> Change<'a, K> {
 }
 
 type Handler<K> = Box<dyn Fn(Change<'_, K>) + Send + Sync>;
+
+/// How soon a reconciler that waits for an unreadable object checks again. Handlers are not told when one is deleted.
+pub const UNREADABLE_RECHECK: Duration = Duration::from_secs(10);
 
 /// Items in one page of a list.
 const PAGE: u32 = 500;
@@ -95,6 +103,8 @@ struct Shared<K> {
     cache: RwLock<Cache<K>>,
     /// Held while a change is stored and delivered, so that all handlers see all changes in one order.
     handlers: Mutex<Vec<Handler<K>>>,
+    /// Objects that exist but have no decoded state in the cache.
+    unreadable: Mutex<BTreeSet<ObjectKey>>,
     synced: watch::Sender<bool>,
     revision: watch::Sender<u64>,
 }
@@ -144,6 +154,7 @@ impl<K: Object> Informer<K> {
         let shared = Arc::new(Shared {
             cache: RwLock::new(Cache::new(shelf.clone())),
             handlers: Mutex::default(),
+            unreadable: Mutex::default(),
             synced: watch::Sender::new(false),
             revision: watch::Sender::new(0),
         });
@@ -185,6 +196,16 @@ impl<K: Object> Informer<K> {
     /// One object.
     pub fn get(&self, key: &ObjectKey) -> Option<Arc<K>> {
         self.shared.cache().objects().get(key).map(|held| held.get())
+    }
+
+    /// Whether this object exists but is missing from the cache because it cannot be decoded.
+    pub fn is_unreadable(&self, key: &ObjectKey) -> bool {
+        self.shared.unreadable().contains(key)
+    }
+
+    /// The keys of all such objects.
+    pub fn unreadable(&self) -> BTreeSet<ObjectKey> {
+        self.shared.unreadable().clone()
     }
 
     /// All objects, in the order of their keys.
@@ -234,6 +255,10 @@ impl<K> Shared<K> {
         self.cache.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn unreadable(&self) -> MutexGuard<'_, BTreeSet<ObjectKey>> {
+        self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn handlers(&self) -> MutexGuard<'_, Vec<Handler<K>>> {
         self.handlers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -243,17 +268,38 @@ impl<K: Object> Shared<K> {
     /// Stores one change, notes its revision, then delivers it.
     fn apply(&self, key: ObjectKey, new: Option<Arc<K>>, revision: u64) {
         let handlers = self.handlers();
-        let old = self.cache_mut().store(key, new.clone());
+        let old = self.cache_mut().store(key.clone(), new.clone());
+        self.unreadable().remove(&key);
         self.see(revision);
         deliver(&handlers, old.as_ref(), new.as_ref());
     }
 
+    /// Logs an object that does not decode, and remembers that it exists.
+    fn isolate(&self, Undecodable { key, reason, .. }: &Undecodable) {
+        let kind = std::any::type_name::<K>();
+        tracing::error!(
+            kind,
+            object = key.to_string(),
+            reason,
+            "failed to decode an object; keeping its last known state"
+        );
+        if !self.cache().objects().contains_key(key) {
+            self.unreadable().insert(key.clone());
+        }
+    }
+
     /// The cache becomes what a list said; what is gone, new or different is delivered.
-    fn replace(&self, items: Vec<Arc<K>>, revision: u64) {
+    fn replace(&self, items: Vec<Received<K>>, revision: u64) {
         let handlers = self.handlers();
         let mut gone = self.cache().objects().clone();
         let mut changes = Vec::new();
-        for object in items {
+        let mut undecodable = BTreeSet::new();
+        for object in items.iter().filter_map(|item| item.as_ref().err()) {
+            self.isolate(object);
+            gone.remove(&object.key);
+            undecodable.insert(object.key.clone());
+        }
+        for object in items.into_iter().flatten() {
             let key = ObjectKey::of(&*object);
             let known = gone.remove(&key).map(|held| held.get());
             let same = known.as_ref().is_some_and(|known| {
@@ -269,6 +315,7 @@ impl<K: Object> Shared<K> {
             self.cache_mut().store(Arc::unwrap_or_clone(key), None);
             changes.push((Some(object.get()), None));
         }
+        self.unreadable().retain(|key| undecodable.contains(key));
         self.see(revision);
         for (old, new) in &changes {
             deliver(&handlers, old.as_ref(), new.as_ref());
@@ -332,6 +379,14 @@ impl<K: Object> Follower<K> {
                     Gap::Expired => break,
                     Gap::Ended if began.elapsed() > Duration::from_secs(1) => {}
                     Gap::Ended => backoff.wait().await,
+                    // Resuming would meet the same event again.
+                    Gap::Failed(
+                        error @ (kube::Error::SerdeError(_) | kube::Error::LinesCodecMaxLineLengthExceeded),
+                    ) => {
+                        tracing::error!(kind = std::any::type_name::<K>(), %error, "invalid watch event; listing again");
+                        backoff.wait().await;
+                        break;
+                    }
                     Gap::Failed(error) => {
                         tracing::debug!(kind = std::any::type_name::<K>(), %error, "watch failed; resuming");
                         backoff.wait().await;
@@ -388,13 +443,21 @@ impl<K: Object> Follower<K> {
         };
         loop {
             match events.try_next().await {
-                Ok(Some(WatchEvent::Added(object) | WatchEvent::Modified(object))) => {
+                Ok(Some(WatchEvent::Added(Ok(object)) | WatchEvent::Modified(Ok(object)))) => {
                     let seen = advance(version, object.meta().resource_version.as_deref());
                     self.shared.apply(ObjectKey::of(&*object), Some(object), seen);
                 }
-                Ok(Some(WatchEvent::Deleted(object))) => {
+                Ok(Some(WatchEvent::Deleted(Ok(object)))) => {
                     let seen = advance(version, object.meta().resource_version.as_deref());
                     self.shared.apply(ObjectKey::of(&*object), None, seen);
+                }
+                Ok(Some(WatchEvent::Added(Err(object)) | WatchEvent::Modified(Err(object)))) => {
+                    self.shared.isolate(&object);
+                    self.shared.see(advance(version, object.resource_version.as_deref()));
+                }
+                Ok(Some(WatchEvent::Deleted(Err(object)))) => {
+                    let seen = advance(version, object.resource_version.as_deref());
+                    self.shared.apply(object.key, None, seen);
                 }
                 Ok(Some(WatchEvent::Bookmark(bookmark))) => {
                     let seen = advance(version, Some(&bookmark.metadata.resource_version));

@@ -17,6 +17,7 @@ pub mod informer;
 mod key;
 pub mod kubeconfig;
 pub mod lease;
+pub mod metadata_api;
 mod outline;
 mod pool;
 pub mod queue;
@@ -26,6 +27,7 @@ pub mod service_account;
 mod shelf;
 mod token_file;
 pub mod tunnel;
+mod undecodable;
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;

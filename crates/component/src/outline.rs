@@ -38,6 +38,19 @@ pub(crate) fn pod(json: &str) -> serde_json::Result<Pod> {
     Ok(pod)
 }
 
+/// Decodes the metadata of any object, without `managedFields`, which may be nested too deeply to decode.
+pub(crate) fn metadata(json: &str) -> serde_json::Result<ObjectMeta> {
+    let (mut object, mut reader) = (AnyObject::default(), serde_json::Deserializer::from_str(json));
+    object.read(&mut reader)?;
+    reader.end()?;
+    Ok(object.metadata)
+}
+
+#[derive(Default)]
+struct AnyObject {
+    metadata: ObjectMeta,
+}
+
 /// What is read in part, and in its place: these types are too large to be moved about.
 trait Outline: Default {
     fn read<'de, D: Deserializer<'de>>(&mut self, reader: D) -> Result<(), D::Error>;
@@ -85,6 +98,7 @@ macro_rules! outlines {
 }
 
 outlines! {
+    AnyObject { ; "metadata" metadata }
     Pod { ; "metadata" metadata, "spec" spec, "status" status }
     ObjectMeta {
         "annotations" annotations, "creationTimestamp" creation_timestamp,

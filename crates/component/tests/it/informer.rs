@@ -143,3 +143,30 @@ async fn a_list_that_fails_is_tried_again_and_a_late_handler_sees_all() {
     world.informer.on_change(move |change| log.lock().expect("no handler panicked").push(line(change)));
     assert_eq!(late.lock().expect("no handler panicked").join(" "), "+a1 +b2");
 }
+
+fn undecodable(name: &str, version: u64) -> Value {
+    let mut object = object(name, version);
+    object["data"] = 7.into();
+    object
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_undecodable_object_blocks_no_other_and_is_not_deleted() {
+    let placeholder = |name: &str, version| api_machinery::unreadable::placeholder("n", name, version);
+    for bad in [undecodable, placeholder] {
+        let world = world([
+            list(10, &[object("a", 1), bad("b", 2), object("c", 3), bad("x", 4), bad("y", 5)]),
+            Answer::Ends(vec![
+                event("MODIFIED", bad("a", 11)),
+                event("ADDED", object("d", 12)),
+                event("ADDED", json!("not an object")),
+            ]),
+            list(20, &[bad("a", 11), bad("b", 2), bad("c", 14), object("d", 12), bad("x", 4)]),
+            Answer::Stays(vec![event("DELETED", bad("c", 21)), event("MODIFIED", object("b", 22))]),
+        ]);
+        let reached = tokio::time::timeout(std::time::Duration::from_secs(60), world.informer.reached(22));
+        reached.await.expect("the informer goes on");
+        assert_eq!(world.changes(), "+a1 +c3 +d12 -c3 +b22");
+        assert_eq!(world.informer.unreadable(), [ObjectKey::new("n", "x")].into());
+    }
+}

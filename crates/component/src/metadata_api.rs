@@ -1,0 +1,63 @@
+//! Requests for objects of any kind that decode only their metadata, without `managedFields`.
+//!
+//! `kube::Api` decodes whole responses: it fails on one deeply nested object, and then logs the response.
+
+use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams};
+use kube::core::{DynamicObject, PartialObjectMeta, Request};
+use kube::{Client, Error, Result};
+use serde_json::Value;
+
+use crate::api::{Decode, List, built};
+
+type Metadata = PartialObjectMeta<DynamicObject>;
+
+/// A client for one resource. Its methods fail as those of [`crate::Api`] do.
+pub struct MetadataApi {
+    client: Client,
+    request: Request,
+}
+
+impl From<kube::Api<DynamicObject>> for MetadataApi {
+    fn from(api: kube::Api<DynamicObject>) -> Self {
+        Self { request: Request::new(api.resource_url()), client: api.into_client() }
+    }
+}
+
+impl MetadataApi {
+    async fn send<T: Decode>(&self, request: http::Request<Vec<u8>>) -> Result<T> {
+        T::decode(&self.client.request_text(request).await?).map_err(Error::SerdeError)
+    }
+
+    /// Gets the metadata of an object; `None` if it does not exist.
+    pub async fn get_metadata_opt(&self, name: &str) -> Result<Option<Metadata>> {
+        match self.send(built(self.request.get_metadata(name, &GetParams::default()))?).await {
+            Err(Error::Api(status)) if status.is_not_found() => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Lists the metadata of one page of objects.
+    pub async fn list_metadata(&self, parameters: &ListParams) -> Result<List<Metadata>> {
+        self.send(built(self.request.list_metadata(parameters))?).await
+    }
+
+    /// Patches an object and returns its metadata.
+    pub async fn patch_metadata(
+        &self,
+        name: &str,
+        parameters: &PatchParams,
+        patch: &Patch<Value>,
+    ) -> Result<Metadata> {
+        self.send(built(self.request.patch_metadata(name, parameters, patch))?).await
+    }
+
+    /// Deletes an object.
+    pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
+        self.send(built(self.request.delete(name, parameters))?).await
+    }
+
+    /// Deletes the selected objects.
+    pub async fn delete_collection(&self, parameters: &DeleteParams, selection: &ListParams) -> Result<()> {
+        self.send(built(self.request.delete_collection(parameters, selection))?).await
+    }
+}

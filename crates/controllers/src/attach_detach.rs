@@ -11,7 +11,7 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use component::controller::Next;
 use component::freshness::Freshness;
-use component::informer::{Change, Index, Informer};
+use component::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Api, Context, ObjectKey};
 use jiff::Timestamp;
@@ -164,6 +164,10 @@ impl Controller {
         };
         let mut there = self.attachments.list();
         there.retain(|one| one.spec.attacher == driver && attached(one) == *key);
+        // An unreadable node may have the volume mounted.
+        if there.iter().any(|one| self.nodes.is_unreadable(&ObjectKey::new("", &one.spec.node_name))) {
+            return Ok(Next::After(UNREADABLE_RECHECK));
+        }
         let (mounted, next) = self.mounted(&there, &attachments::volume(driver, handle));
         let modes = volume.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
         let by_many = modes.into_iter().any(|mode| mode.ends_with("Many"));

@@ -10,6 +10,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use component::informer::{Informer, Selection};
+use component::metadata_api::MetadataApi;
 use component::{Context, ObjectKey};
 use kube::Api;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
@@ -75,6 +76,11 @@ impl Discovered {
             true => Api::namespaced_with(client.clone(), namespace, &self.api),
             false => Api::all_with(client.clone(), &self.api),
         }
+    }
+
+    /// Like [`Discovered::access`], but decodes only metadata, which works for every stored object.
+    pub fn metadata_api(&self, client: &kube::Client, namespace: &str) -> MetadataApi {
+        self.access(client, namespace).into()
     }
 
     /// Whether its objects are followed.

@@ -191,6 +191,7 @@ async fn read<K: Object>(table: &Table<K>, picked: &Picked, wait: Duration) -> O
 
 async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str, wait: Duration) -> Known<K> {
     match read(table, &Picked::named(namespace, name), wait).await {
+        Some(informer) if informer.is_unreadable(&ObjectKey::new(namespace, name)) => Known::Unread,
         Some(informer) => informer.get(&ObjectKey::new(namespace, name)).map_or(Known::Missing, Known::Found),
         None => Known::Unread,
     }

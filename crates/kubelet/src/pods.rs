@@ -298,7 +298,8 @@ impl Pods {
     }
 
     /// Ends what the API does not know, and removes what nobody needs. The API has told all that it knows by now.
-    async fn tidy(&mut self) -> Result<(), cri::Error> {
+    async fn tidy(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let unreadable = self.informer.unreadable();
         // Of static pods the manifests say which there are, and they have workers.
         let pods = self.informer.list();
         let pods = pods.iter().filter(|pod| !is_mirror(pod));
@@ -315,9 +316,14 @@ impl Pods {
             }
         }
         known.extend(orphans.keys().cloned());
+        orphans.retain(|_, pod| !unreadable.contains(&ObjectKey::of(pod)));
         for (uid, pod) in orphans {
             tracing::info!(uid, pod = ?pod.metadata.name, "ending a pod that the API does not know");
             self.start(View { pod: Arc::new(pod), gone: true });
+        }
+        if let Some(pod) = unreadable.first() {
+            // Its UID is unknown, so any pod directory may be its.
+            return Err(format!("pod {pod} is unreadable").into());
         }
         self.remove_directories(&self.shared.config.pods_dir(), &known, |name| Some(name)).await;
         let config = &self.shared.config;

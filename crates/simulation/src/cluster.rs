@@ -402,6 +402,11 @@ impl Cluster {
         self.observer.mark();
     }
 
+    /// The store, for tests that write past the API server.
+    pub fn store(&self) -> &dyn Store {
+        &*self.store
+    }
+
     /// Looks at what is stored.
     pub fn observe<T>(&self, look: impl FnOnce(&Observer) -> T) -> T {
         look(&self.observer)

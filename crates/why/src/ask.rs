@@ -148,7 +148,8 @@ pub async fn troubled(client: &Client, namespace: Option<&str>) -> Result<Vec<(S
 
 async fn read(client: &Client, path: &str) -> Result<Value, Error> {
     let request = http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
-    Ok(client.request(request).await?)
+    let text = client.request_text(request).await?;
+    Ok(api_machinery::encode::parse_nested(text.as_bytes()).map_err(kube::Error::SerdeError)?)
 }
 
 /// Finds a kind by any of its names; the first group that has it counts, as for kubectl.

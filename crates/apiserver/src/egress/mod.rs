@@ -173,7 +173,7 @@ impl Routes {
                     // Every node takes part in every Service.
                     return self.tunnels.any();
                 }
-                let nodes = self.lookup.list("", "nodes", None).await.unwrap_or_else(|error| {
+                let nodes = self.lookup.list_readable("", "nodes", None).await.unwrap_or_else(|error| {
                     tracing::warn!(message = error.message(), "nodes cannot be read; dialing directly");
                     Vec::new()
                 });

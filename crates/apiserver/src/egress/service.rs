@@ -76,7 +76,7 @@ async fn serving(
     port: &str,
     trust: Trust,
 ) -> Result<Vec<Destination>, ApiError> {
-    let slices = lookup.list("discovery.k8s.io", "endpointslices", Some(namespace)).await?;
+    let slices = lookup.list_readable("discovery.k8s.io", "endpointslices", Some(namespace)).await?;
     let mut found = Vec::new();
     for slice in slices.iter().filter(|slice| meta::label(slice, SERVICE_NAME) == Some(name)) {
         let Some(port) = served_at(slice, port) else { continue };

@@ -80,7 +80,9 @@ impl Controller {
         let plan = plan::plan(&nodes, &cloud.list().await?, self.range);
         // What one route lacks does not keep the others from being made.
         let mut failed: Option<ProviderError> = None;
-        for route in &plan.delete {
+        // A route without a known node may belong to an unreadable one.
+        let all_known = self.nodes.unreadable().is_empty();
+        for route in plan.delete.iter().take_while(|_| all_known) {
             if let Err(error) = cloud.delete(route).await {
                 failed = Some(error);
             }

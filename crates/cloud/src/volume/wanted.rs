@@ -6,6 +6,7 @@ use component::Api;
 use component::ObjectKey;
 use component::api::Decode;
 use component::controller::Next;
+use component::informer::UNREADABLE_RECHECK;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{DeleteParams, PostParams};
 use pod_rules::attachments;
@@ -30,6 +31,10 @@ impl Controller {
         let nodes: BTreeSet<String> = used.map(|(_, node)| node).collect();
         let mut there = self.attachments.list();
         there.retain(|one| one.spec.attacher == self.provisioner && plan::attached(one) == *key);
+        // An unreadable node may have the volume mounted.
+        if there.iter().any(|one| self.nodes.is_unreadable(&ObjectKey::new("", &one.spec.node_name))) {
+            return Ok(Next::After(UNREADABLE_RECHECK));
+        }
         let name = attachments::volume(self.provisioner, handle);
         let is_mounted = |node: &&String| {
             let node = self.nodes.get(&ObjectKey::new("", node.as_str()));

@@ -138,7 +138,9 @@ impl Controller {
         let claims = claim::sort(&set.metadata, &selector, &pods);
         let wrote = |pod: &Pod| self.control.writes.wrote(key, pod);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
-        let owned = claim::settle(&sets, &*set, &api, claims, wrote).await?;
+        let mut owned = claim::settle(&sets, &*set, &api, claims, wrote).await?;
+        // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
+        owned.retain(|one| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(one))));
         let Some(history) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let nodes = self.nodes.list();
         let (hash, now) = (hash_of(&history), self.clock.now());

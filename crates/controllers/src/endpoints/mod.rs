@@ -14,7 +14,7 @@ use std::sync::Arc;
 use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
-use component::informer::{Change, Informer};
+use component::informer::{Change, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Pod, Service};
@@ -66,6 +66,9 @@ pub fn start(context: &Context, informers: &Informers) {
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let api: Api<Endpoints> = Api::namespaced(self.client.clone(), &key.namespace);
+        if self.services.is_unreadable(key) {
+            return Ok(Next::After(UNREADABLE_RECHECK));
+        }
         let Some(service) = self.services.get(key) else {
             self.writes.forget(key);
             return self.remove(&api, key).await;

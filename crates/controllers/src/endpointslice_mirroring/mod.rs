@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
-use component::informer::Informer;
+use component::informer::{Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
@@ -57,6 +57,9 @@ pub fn start(context: &Context, informers: &Informers) {
 
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
+        if self.endpoints.is_unreadable(key) || self.services.is_unreadable(key) {
+            return Ok(Next::After(UNREADABLE_RECHECK));
+        }
         let endpoints = self.endpoints.get(key);
         let owner = endpoints.as_ref().and_then(|endpoints| endpoints.metadata.uid.clone());
         let Some(slices) = self.slices.slices_of(key, &owner.unwrap_or_default()).await? else {

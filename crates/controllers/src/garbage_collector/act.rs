@@ -49,7 +49,7 @@ impl Collector {
         if !self.needs_a_look(item, cached.metadata()) {
             return Ok(Next::Done);
         }
-        let api = followed.kind.access(&self.client, &item.key.namespace);
+        let api = followed.kind.metadata_api(&self.client, &item.key.namespace);
         let Some(live) = api.get_metadata_opt(&item.key.name).await? else { return Ok(Next::Done) };
         let object = live.metadata;
         // Another one under the same name is news that the informer has yet to bring.
@@ -123,7 +123,7 @@ impl Collector {
         if self.absent.lock().unwrap_or_else(PoisonError::into_inner).contains(&absent) {
             return Ok(Owner::Absent);
         }
-        let api = kind.kind.access(&self.client, &owner.key.namespace);
+        let api = kind.kind.metadata_api(&self.client, &owner.key.namespace);
         let live = api.get_metadata_opt(&owner.key.name).await?;
         match live.filter(|live| live.metadata.uid.as_deref() == Some(&reference.uid)) {
             Some(live) if plan::is_waiting(&live.metadata) => Ok(Owner::Waiting),
@@ -202,7 +202,7 @@ impl Collector {
     /// Takes an owner out of a dependent's references.
     async fn let_go(&self, item: &Item, owner: &str) -> Result<(), Error> {
         let Some(followed) = self.resources.get(&item.kind) else { return Ok(()) };
-        let api = followed.kind.access(&self.client, &item.key.namespace);
+        let api = followed.kind.metadata_api(&self.client, &item.key.namespace);
         let Some(live) = api.get_metadata_opt(&item.key.name).await? else { return Ok(()) };
         match plan::without_owner(&live.metadata, owner) {
             Some(kept) => self.set_owners(&followed, item, &live.metadata, &kept).await.map(drop),
@@ -245,7 +245,7 @@ impl Collector {
         let body = json!({"metadata": {
             "uid": object.uid, "resourceVersion": object.resource_version, field: value,
         }});
-        let api = followed.kind.access(&self.client, &item.key.namespace);
+        let api = followed.kind.metadata_api(&self.client, &item.key.namespace);
         match api.patch_metadata(&item.key.name, &PatchParams::default(), &Patch::Merge(body)).await {
             Ok(patched) => Ok(Some(patched)),
             Err(error) if is_not_found(&error) => Ok(None),
@@ -270,7 +270,7 @@ impl Collector {
             uid: object.uid.clone(),
             resource_version: object.resource_version.clone(),
         });
-        let api = followed.kind.access(&self.client, &item.key.namespace);
+        let api = followed.kind.metadata_api(&self.client, &item.key.namespace);
         match api.delete(&item.key.name, &parameters).await {
             Ok(_) => Ok(()),
             Err(error) if is_not_found(&error) => Ok(()),

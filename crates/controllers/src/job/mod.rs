@@ -23,7 +23,7 @@ use api_machinery::selector::SelectorError;
 use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
-use component::informer::{Index, Informer};
+use component::informer::{Index, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use futures::future::join_all;
@@ -114,6 +114,9 @@ fn tracked(pods: &Informer<Pod>) -> Index<Pod> {
 
 impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Error> {
+        if self.jobs.is_unreadable(key) {
+            return Ok(Next::After(UNREADABLE_RECHECK));
+        }
         let job = self.jobs.get(key);
         self.let_go_of_strangers(key, job.as_deref()).await?;
         let Some(job) = job else {

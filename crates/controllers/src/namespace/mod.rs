@@ -15,11 +15,11 @@ use std::time::Duration;
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
+use component::metadata_api::MetadataApi;
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
-use kube::core::DynamicObject;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -171,7 +171,7 @@ impl Controller {
 
     /// Deletes the objects of one kind, unless they are being deleted already, and notes those that are left.
     async fn empty_kind(&self, name: &str, kind: &Discovered, content: &mut Content) -> kube::Result<()> {
-        let api = kind.access(&self.context.client, name);
+        let api = kind.metadata_api(&self.context.client, name);
         let mut left = list(&api).await?;
         if left.iter().any(|object| object.metadata.deletion_timestamp.is_none()) {
             if kind.supports(&["deletecollection"]) {
@@ -187,7 +187,7 @@ impl Controller {
     }
 }
 
-async fn list(api: &kube::Api<DynamicObject>) -> kube::Result<Vec<Metadata>> {
+async fn list(api: &MetadataApi) -> kube::Result<Vec<Metadata>> {
     let mut parameters = ListParams::default().limit(PAGE);
     let mut items = Vec::new();
     loop {
@@ -200,7 +200,7 @@ async fn list(api: &kube::Api<DynamicObject>) -> kube::Result<Vec<Metadata>> {
     }
 }
 
-async fn delete_each(api: &kube::Api<DynamicObject>, objects: &[Metadata]) -> kube::Result<()> {
+async fn delete_each(api: &MetadataApi, objects: &[Metadata]) -> kube::Result<()> {
     for object in objects {
         let preconditions = Preconditions { uid: object.metadata.uid.clone(), resource_version: None };
         let parameters = DeleteParams::background().preconditions(preconditions);

@@ -16,7 +16,7 @@ use api_machinery::range::Range;
 use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder};
-use component::informer::{Change, Informer};
+use component::informer::{Change, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
@@ -89,6 +89,12 @@ impl Allocator {
 
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
+        let has_range = node.spec.as_ref().is_some_and(|spec| spec.pod_cidr.is_some());
+        if let Some(other) = self.nodes.unreadable().first().filter(|_| !has_range) {
+            let note = format!("node {other} is unreadable and may hold any pod CIDR; restore or delete it");
+            self.warn(&node, "CIDRAssignmentFailed", note);
+            return Ok(Next::After(UNREADABLE_RECHECK));
+        }
         let decision = self.allocations().decide(name, &node);
         match decision {
             Decision::Settled => Ok(Next::Done),

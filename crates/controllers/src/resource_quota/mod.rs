@@ -238,7 +238,7 @@ impl Controller {
         if tokio::time::timeout(PATIENCE, followed.objects.reached(revision)).await.is_ok() {
             return Ok(count(followed.objects.count(namespace)));
         }
-        let api = followed.kind.access(&self.context.client, namespace);
+        let api = followed.kind.metadata_api(&self.context.client, namespace);
         let page = api.list_metadata(&ListParams::default().limit(1)).await?;
         Ok(count(page.items.len()) + page.metadata.remaining_item_count.unwrap_or(0))
     }

@@ -10,6 +10,7 @@ mod tests;
 
 use component::Context;
 use component::controller::Next;
+use component::metadata_api::MetadataApi;
 use component::queue::Queue;
 use kube::Api;
 use kube::api::{ApiResource, ListParams, Patch, PatchParams};
@@ -111,7 +112,7 @@ impl Controller {
     /// Writes every object that there is when it begins. Those made later are stored in the new form anyhow.
     async fn migrate(&self, migration: &DynamicObject, kind: &Discovered) -> kube::Result<Outcome> {
         let name = migration.metadata.name.as_deref().unwrap_or_default();
-        let all: Api<DynamicObject> = Api::all_with(self.context.client.clone(), &kind.api);
+        let all = MetadataApi::from(Api::all_with(self.context.client.clone(), &kind.api));
         let mut parameters = ListParams::default().limit(PAGE);
         loop {
             let page = all.list_metadata(&parameters).await?;
@@ -134,11 +135,14 @@ impl Controller {
     }
 
     async fn write(&self, kind: &Discovered, object: &kube::core::ObjectMeta) -> kube::Result<()> {
-        let api = kind.access(&self.context.client, object.namespace.as_deref().unwrap_or_default());
+        let api = kind.metadata_api(&self.context.client, object.namespace.as_deref().unwrap_or_default());
         // With both it is refused if it is not this very object as it was seen.
         let body = json!({"metadata": {"uid": object.uid, "resourceVersion": object.resource_version}});
         let parameters = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
-        match api.patch(object.name.as_deref().unwrap_or_default(), &parameters, &Patch::Merge(body)).await {
+        match api
+            .patch_metadata(object.name.as_deref().unwrap_or_default(), &parameters, &Patch::Merge(body))
+            .await
+        {
             Ok(_) => Ok(()),
             Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(()),
             Err(error) => Err(error),

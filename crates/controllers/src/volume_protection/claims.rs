@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use component::Api;
 use component::controller::Next;
-use component::informer::{Index, Informer};
+use component::informer::{Index, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -67,6 +67,10 @@ impl Controller {
         let step = finalizers::step(&claim.metadata, plan::CLAIM);
         if step == Step::Nothing || (step == Step::Remove && self.is_used(key, &claim).await?) {
             return Ok(Next::Done);
+        }
+        // An unreadable pod may use the PVC.
+        if step == Step::Remove && self.pods.unreadable().iter().any(|pod| pod.namespace == key.namespace) {
+            return Ok(Next::After(UNREADABLE_RECHECK));
         }
         let metadata = finalizers::changed(&claim.metadata, plan::CLAIM, step);
         let wanted = PersistentVolumeClaim { metadata, ..(*claim).clone() };

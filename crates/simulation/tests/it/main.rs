@@ -2,6 +2,7 @@
 
 mod checkers;
 mod collector;
+mod unreadable;
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,6 @@
 //! Pods: defaults, validation, what may change, and what tables show. Templates share defaults and validation.
 
+mod app_armor;
 pub(crate) mod binding;
 pub(crate) mod columns;
 pub(crate) mod containers;

@@ -40,6 +40,7 @@ pub(crate) fn pod(pod: &Value, e: &mut Errors) {
 /// What only a pod that exists may have.
 pub(crate) fn new_pod(pod: &Value, e: &mut Errors) {
     let root = At::root(pod);
+    super::app_armor::validate_create(&root, e);
     let spec = root.get("spec");
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers").forbidden(e, "cannot be set on create");

@@ -1,0 +1,89 @@
+//! Validation of the deprecated AppArmor annotations. They select a container's profile, so they are as immutable as the
+//! `appArmorProfile` field. Their format is checked only on create: stored pods stay updatable.
+
+use api_machinery::field::Errors;
+
+use crate::at::At;
+
+const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
+
+/// Each annotation names a container and a profile, and agrees with that container's field.
+pub(super) fn validate_create(pod: &At, e: &mut Errors) {
+    let (metadata, spec) = (pod.get("metadata"), pod.get("spec"));
+    let annotations = metadata.get("annotations");
+    let lists = [spec.get("initContainers"), spec.get("containers")];
+    for (key, annotation) in annotations.entries() {
+        let Some(name) = key.strip_prefix(PREFIX) else { continue };
+        let Some(container) =
+            lists.iter().flat_map(|list| list.items()).find(|found| found.get("name").text() == name)
+        else {
+            annotation.invalid_as(e, name, "container not found");
+            continue;
+        };
+        let (kind, profile) = match (annotation.text(), annotation.text().strip_prefix("localhost/")) {
+            (_, Some(profile)) => ("Localhost", profile),
+            ("runtime/default", _) => ("RuntimeDefault", ""),
+            ("unconfined", _) => ("Unconfined", ""),
+            ("", _) => continue,
+            (other, _) => {
+                annotation.invalid(e, format!("invalid AppArmor profile name: {other:?}"));
+                continue;
+            }
+        };
+        let context = container.get("securityContext");
+        let field = context.get("appArmorProfile");
+        if field.is_set() && field.get("type").text() != kind {
+            field.get("type").forbidden(e, "apparmor type in annotation and field must match");
+        } else if field.is_set() && field.get("localhostProfile").text() != profile {
+            field.get("localhostProfile").forbidden(e, "apparmor profile in annotation and field must match");
+        }
+    }
+}
+
+/// Compares a pod's new annotations with its old ones.
+pub(super) fn validate_update(new: &At, old: &At, e: &mut Errors) {
+    for (key, before) in old.entries().filter(|(key, _)| key.starts_with(PREFIX)) {
+        if new.key(key).value() != before.value() {
+            new.key(key).forbidden(e, "may not remove or update AppArmor annotations");
+        }
+    }
+    for (key, added) in new.entries() {
+        if key.starts_with(PREFIX) && !old.key(key).is_set() {
+            added.forbidden(e, "may not add AppArmor annotations");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::super::{update, validate};
+    use super::*;
+
+    fn pod(container: &str, profile: &str) -> Value {
+        json!({"metadata": {"annotations": {format!("{PREFIX}{container}"): profile}}, "spec": {"containers": [
+            {"name": "a"}, {"name": "b", "securityContext": {"appArmorProfile": {"type": "Unconfined"}}},
+        ]}})
+    }
+
+    fn errors(check: impl FnOnce(&mut Errors)) -> String {
+        let mut e = Errors::new();
+        check(&mut e);
+        e.iter().map(|error| error.body()).collect()
+    }
+
+    #[test]
+    fn annotations_are_validated_and_immutable() {
+        let create = |container, profile| errors(|e| validate::new_pod(&pod(container, profile), e));
+        assert_eq!(create("a", "localhost/p") + &create("b", "unconfined"), "");
+        assert!(create("typo", "runtime/default").contains("container not found"));
+        assert!(create("a", "default").contains("invalid AppArmor profile name"));
+        assert!(create("b", "runtime/default").contains("annotation and field must match"));
+        let old = pod("a", "runtime/default");
+        let change = |container, profile| errors(|e| update::validate(&pod(container, profile), &old, e));
+        assert_eq!(change("a", "runtime/default"), "");
+        assert!(change("a", "unconfined").contains("may not remove or update"));
+        assert!(change("b", "unconfined").contains("may not add"));
+    }
+}

@@ -46,6 +46,18 @@ impl Client {
         self.connection.unary("/runtime.v1.RuntimeService/StopContainer", request, SLOW + grace).await
     }
 
+    /// containerd's own: waits for a container's process to exit.
+    ///
+    /// # Errors
+    /// See [`Error`]; the call's own deadline is well after `grace`.
+    pub async fn wait_task(
+        &self,
+        request: ProcessRequest,
+        grace: Duration,
+    ) -> Result<WaitTaskResponse, Error> {
+        self.connection.unary("/containerd.services.tasks.v1.Tasks/Wait", request, SLOW + grace).await
+    }
+
     /// Runs a command in a container and waits for it.
     ///
     /// # Errors
@@ -185,6 +197,8 @@ calls! {
     remove_snapshot(RemoveSnapshotRequest) -> RemoveSnapshotResponse, "/containerd.services.snapshots.v1.Snapshots/Remove", SLOW;
     /// containerd's own: a process that was run beside a container's own.
     process(ProcessRequest) -> ProcessResponse, "/containerd.services.tasks.v1.Tasks/Get", QUICK;
+    /// containerd's own: sends a signal to a container's process.
+    kill_task(KillTaskRequest) -> KillTaskResponse, "/containerd.services.tasks.v1.Tasks/Kill", QUICK;
     /// containerd's own: removes such a process after its end, and its streams.
     remove_process(ProcessRequest) -> RemoveProcessResponse, "/containerd.services.tasks.v1.Tasks/DeleteProcess", QUICK;
 }

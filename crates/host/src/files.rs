@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags, ResolveFlags};
@@ -41,6 +41,20 @@ pub fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
+/// Like [`make_dir`], but an existing directory keeps the mode that its owner chose, and missing parents get 0755.
+///
+/// # Errors
+/// The system refuses.
+pub fn make_dir_if_missing(path: &Path, mode: u32) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    if let Some(parent) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
+    }
+    make_dir(path, mode)
+}
+
 /// One file of a projected directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Projected {
@@ -55,6 +69,7 @@ pub struct Projected {
 /// Makes `directory` show exactly `files` (relative paths), switching from the old set to the new in one step: the
 /// files are in a directory of their own, `..data` links to it, and the visible names link through `..data`.
 /// Returns whether anything changed. `generation` names the new directory and must not have been used before.
+/// If `directory` has the set-group-ID bit, everything in it inherits its group.
 ///
 /// # Errors
 /// A path leads out of the directory, or the system refuses.
@@ -71,8 +86,12 @@ pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation
     }
     let name = format!("..{generation}");
     let fresh = directory.join(&name);
-    make_dir(&fresh, 0o755)?;
+    let mode = 0o755 | (fs::metadata(directory)?.mode() & 0o2000);
+    make_dir(&fresh, mode)?;
     for (path, file) in files {
+        for parent in Path::new(path).ancestors().skip(1) {
+            make_dir(&fresh.join(parent), mode)?;
+        }
         write_projected(&fresh.join(path), file)?;
     }
     let next = directory.join(NEXT);
@@ -89,10 +108,14 @@ pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation
 }
 
 fn write_projected(path: &Path, file: &Projected) -> io::Result<()> {
-    if let Some(parent) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
-    }
-    fs::write(path, &file.bytes)?;
+    // Containers can see the new generation already: nobody else may open the file before it has its owner and mode.
+    OpenOptions::new()
+        .create(true)
+        .write(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)?
+        .write_all(&file.bytes)?;
     if let Some(user) = file.user {
         std::os::unix::fs::chown(path, Some(user), None)?;
     }
@@ -109,8 +132,9 @@ fn shows(generation: &Path, files: &BTreeMap<String, Projected>) -> io::Result<b
     }
     for (path, file) in files {
         let at = generation.join(path);
-        let mode = fs::metadata(&at)?.permissions().mode() & 0o777;
-        if mode != file.mode & 0o777 || fs::read(&at)? != file.bytes {
+        let found = fs::metadata(&at)?;
+        let owner = file.user.unwrap_or_else(|| rustix::process::geteuid().as_raw());
+        if found.mode() & 0o777 != file.mode & 0o777 || found.uid() != owner || fs::read(&at)? != file.bytes {
             return Ok(false);
         }
     }
@@ -223,6 +247,22 @@ pub fn read_beneath(root: &Path, relative: &Path) -> io::Result<File> {
     Ok(rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve)?.into())
 }
 
+/// Like [`read_beneath`], but never opens a device or a pipe: opening one can have side effects.
+///
+/// # Errors
+/// The path leads out of `root` or not to a regular file, or the system refuses.
+pub fn read_regular_beneath(root: &Path, relative: &Path) -> io::Result<File> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let base = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
+    let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
+    let found = match rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve) {
+        Err(Errno::XDEV) => return Err(io::Error::other("the path leads out of the volume")),
+        other => other?,
+    };
+    let path = descriptor_path(&found);
+    if path.metadata()?.is_file() { File::open(path) } else { Err(io::Error::other("not a regular file")) }
+}
+
 /// Names in an open directory, in order; those of directories end with a slash.
 ///
 /// # Errors
@@ -280,29 +320,6 @@ pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
 pub fn is_read(pipe: &Path) -> bool {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     !matches!(rustix::fs::open(pipe, flags, Mode::empty()), Err(Errno::NXIO))
-}
-
-/// Gives everything at and under `path` to a group: what the owner may do the group may do too, and what is made in its
-/// directories belongs to it. Links are not followed.
-///
-/// # Errors
-/// The system refuses.
-pub fn give_to_group(path: &Path, group: u32) -> io::Result<()> {
-    let found = fs::symlink_metadata(path)?;
-    std::os::unix::fs::lchown(path, None, Some(group))?;
-    if found.is_symlink() {
-        return Ok(());
-    }
-    let mode = found.permissions().mode() & 0o7777;
-    let owner_bits = (mode & 0o700) >> 3;
-    if found.is_dir() {
-        set_mode(path, mode | owner_bits | 0o2000)?;
-        for entry in fs::read_dir(path)? {
-            give_to_group(&entry?.path(), group)?;
-        }
-        return Ok(());
-    }
-    set_mode(path, mode | owner_bits)
 }
 
 #[cfg(test)]

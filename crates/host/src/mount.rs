@@ -15,6 +15,12 @@ pub trait Mounts: Send + Sync {
     /// The system refuses.
     fn tmpfs(&self, at: &Path, size: Option<u64>) -> io::Result<()>;
 
+    /// Mounts an empty huge page file system of at most `size` bytes.
+    ///
+    /// # Errors
+    /// The kernel has no pages of `page_size` bytes, or the system refuses.
+    fn hugetlbfs(&self, at: &Path, page_size: u64, size: u64) -> io::Result<()>;
+
     /// Makes `source` appear at `at` too.
     ///
     /// # Errors
@@ -54,6 +60,12 @@ impl Mounts for LinuxMounts {
         let options = CString::new(options).map_err(io::Error::other)?;
         let flags = MountFlags::NOSUID | MountFlags::NODEV;
         rustix::mount::mount("tmpfs", at, "tmpfs", flags, options.as_c_str()).map_err(io::Error::from)
+    }
+
+    fn hugetlbfs(&self, at: &Path, page_size: u64, size: u64) -> io::Result<()> {
+        let options = CString::new(format!("pagesize={page_size},size={size}")).map_err(io::Error::other)?;
+        let flags = MountFlags::NOSUID | MountFlags::NODEV;
+        rustix::mount::mount("nodev", at, "hugetlbfs", flags, options.as_c_str()).map_err(io::Error::from)
     }
 
     fn bind(&self, source: &Path, at: &Path) -> io::Result<()> {

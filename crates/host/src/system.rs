@@ -30,6 +30,8 @@ pub struct Machine {
     pub cpus: usize,
     /// Bytes of memory.
     pub memory: u64,
+    /// Bytes of `memory` that are reserved as huge pages, by page size in bytes.
+    pub huge_pages: std::collections::BTreeMap<u64, u64>,
 }
 
 /// Room on a file system.
@@ -66,6 +68,7 @@ pub fn machine() -> io::Result<Machine> {
         boot_id: line("/proc/sys/kernel/random/boot_id"),
         cpus: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         memory: memory("MemTotal")?,
+        huge_pages: crate::kernel_features::huge_pages()?,
     })
 }
 

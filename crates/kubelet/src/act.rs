@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use component::Api;
 use component::events::EventType;
-use cri::messages::{CreateContainerRequest, Image, RunPodSandboxRequest};
+use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value, RunPodSandboxRequest};
 use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, ResourceRequirements, Secret, Service};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use crate::collectors;
 use crate::images::{self, Wanted, waiting};
+use crate::isolation::PodIsolation;
 use crate::lifecycle::resize::meanwhile;
 use crate::lifecycle::{Container as Found, Waiting, find_container, is_mirror, uid};
 use crate::objects::{Known, Mentioned, mentioned};
@@ -26,7 +27,7 @@ use crate::podspec::{
 };
 use crate::shared::{FIRST_READ, Shared};
 use crate::volumes::{MountParts, container_mounts, termination_file};
-use crate::{hooks, rotate, volumes};
+use crate::{bandwidth, hooks, rotate, stop_signal, user_namespaces, volumes};
 
 /// Seconds that a container gets after its hook used up its time.
 const LEAST_SECONDS: i64 = 2;
@@ -46,6 +47,7 @@ pub(crate) async fn prepare(
 ) -> Result<Option<jiff::Timestamp>, String> {
     let text = |error: std::io::Error| error.to_string();
     host::files::make_dir(&shared.pod_dir(uid(pod)), 0o750).map_err(text)?;
+    host::files::make_dir(&shared.pod_dir(uid(pod)).join("volumes"), 0o750).map_err(text)?;
     host::files::make_dir(&shared.log_dir(pod), 0o755).map_err(text)?;
     if let Some(cgroups) = &shared.cgroups {
         cgroups.apply(&shared.cluster.groups.of(pod), limits).await.map_err(text)?;
@@ -54,7 +56,12 @@ pub(crate) async fn prepare(
 }
 
 /// A new sandbox.
-pub(crate) async fn create_sandbox(shared: &Shared, pod: &Pod, attempt: u32) -> Result<(), String> {
+pub(crate) async fn create_sandbox(
+    shared: &Shared,
+    pod: &Pod,
+    attempt: u32,
+    isolation: &PodIsolation,
+) -> Result<(), String> {
     if attempt > 0 {
         let note = "Pod sandbox changed, it will be killed and re-created.";
         shared.pod_event(pod, EventType::Normal, "SandboxChanged", note);
@@ -65,8 +72,9 @@ pub(crate) async fn create_sandbox(shared: &Shared, pod: &Pod, attempt: u32) -> 
         let group = shared.cluster.groups.of(pod);
         cgroups.apply(&group, &pod_limits(pod)).await.map_err(|error| error.to_string())?;
     }
-    let config =
+    let mut config =
         sandbox_config(pod, attempt, &shared.cluster, &shared.resolver(), &log_dir.to_string_lossy());
+    isolation.apply_to_sandbox(&mut config);
     let runtime_handler = runtime_handler(shared, pod).await?;
     let request = RunPodSandboxRequest { config: Some(config), runtime_handler };
     shared.runtime.run_sandbox(request).await.map(drop).map_err(|error| error.to_string())
@@ -74,7 +82,7 @@ pub(crate) async fn create_sandbox(shared: &Shared, pod: &Pod, attempt: u32) -> 
 
 /// The runtime's own name for what the pod's class stands for. A class never changes its handler, so that one that was read
 /// once holds while the API is away.
-async fn runtime_handler(shared: &Shared, pod: &Pod) -> Result<String, String> {
+pub(crate) async fn runtime_handler(shared: &Shared, pod: &Pod) -> Result<String, String> {
     let Some(class) = spec(pod).runtime_class_name.as_deref().filter(|class| !class.is_empty()) else {
         return Ok(String::new());
     };
@@ -122,16 +130,25 @@ pub(crate) async fn start(shared: &Shared, pod: &Pod, start: &Start) -> Result<(
 
 async fn try_start(shared: &Shared, pod: &Pod, container: &Container, start: &Start) -> Result<(), Waiting> {
     let log_dir = shared.log_dir(pod);
-    let sandbox = sandbox_config(pod, 0, &shared.cluster, &shared.resolver(), &log_dir.to_string_lossy());
+    let mut sandbox = sandbox_config(pod, 0, &shared.cluster, &shared.resolver(), &log_dir.to_string_lossy());
     let by_runtime = volumes::provide_images(shared, pod, container, &sandbox).await?;
     let image = images::ensure(shared, pod, &Wanted::of(container), &sandbox).await?;
     let config_error = |error: ConfigError| waiting("CreateContainerConfigError", error.0);
+    let isolation = PodIsolation::resolve(shared, pod, Some(container)).await;
+    let isolation = isolation.map_err(|error| config_error(ConfigError(error.to_string())))?;
+    isolation.apply_to_sandbox(&mut sandbox);
+    stop_signal::validate(container).map_err(config_error)?;
     check_user(pod, container, &image).map_err(config_error)?;
     let env = container_env(shared, pod, container, start).await.map_err(config_error)?;
     let equipment = shared.devices.equipment(pod, &container.name).await.map_err(config_error)?;
     let env = equipment.environment(env);
-    let parts =
-        MountParts { env: &env, pod_ips: &start.pod_ips, attempt: start.attempt, images: &by_runtime };
+    let parts = MountParts {
+        env: &env,
+        pod_ips: &start.pod_ips,
+        attempt: start.attempt,
+        images: &by_runtime,
+        isolation: &isolation,
+    };
     let mounts = container_mounts(shared, pod, container, &parts).map_err(config_error)?;
     host::files::make_dir(&log_dir.join(&container.name), 0o755)
         .map_err(|error| waiting("CreateContainerError", error.to_string()))?;
@@ -146,6 +163,9 @@ async fn try_start(shared: &Shared, pod: &Pod, container: &Container, start: &St
     let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
     let mut config = container_config(pod, container, parts, &shared.cluster, &shared.resources);
     equipment.add_to(&mut config);
+    isolation.apply_to_container(&mut config);
+    default_user(&mut config, &image);
+    bandwidth::limit(shared, pod, &start.sandbox).await;
     let log = log_dir.join(&config.log_path);
     let request = CreateContainerRequest {
         pod_sandbox_id: start.sandbox.clone(),
@@ -158,6 +178,7 @@ async fn try_start(shared: &Shared, pod: &Pod, container: &Container, start: &St
         shared.container_event(pod, &container.name, EventType::Normal, reason, note);
     };
     event("Created", "Container created");
+    stop_signal::warn_if_ignored(shared, pod, container, &id).await;
     if let Err(error) = shared.runtime.start_container(&id).await {
         return Err(waiting("RunContainerError", error.to_string()));
     }
@@ -200,6 +221,15 @@ async fn after_start(
 fn check_user(pod: &Pod, container: &Container, image: &Image) -> Result<(), ConfigError> {
     let uid = image.uid.map(|uid| uid.value);
     runs_as_root(pod, container, uid, &image.username)
+}
+
+/// Runtimes refuse `runAsGroup` without a user: that is the image's then.
+fn default_user(config: &mut ContainerConfig, image: &Image) {
+    let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+    if context.run_as_group.is_some() && context.run_as_user.is_none() {
+        context.run_as_user = image.uid.or(image.username.is_empty().then_some(Int64Value { value: 0 }));
+        context.run_as_username.clone_from(&image.username);
+    }
 }
 
 async fn container_env(
@@ -256,7 +286,14 @@ async fn fresh_env(
     }
     let services: Vec<Arc<Service>> = shared.services.list();
     let downward = Downward { pod, pod_ips, host_ips: &shared.node.addresses, node: &shared.resources };
-    let sources = EnvSources { downward, config_maps: &config_maps, secrets: &secrets, services: &services };
+    let files = volumes::env_files(&shared.pod_dir(uid(pod)), pod, container).map_err(EnvError::Config)?;
+    let sources = EnvSources {
+        downward,
+        config_maps: &config_maps,
+        secrets: &secrets,
+        services: &services,
+        files: &files,
+    };
     environment(&sources, container).map_err(EnvError::Config)
 }
 
@@ -348,7 +385,8 @@ pub(crate) async fn kill(shared: &Shared, pod: &Pod, kill: &Kill, pod_ip: &str) 
     // The runtime counts whole seconds: what is left of one is one.
     let whole = i64::try_from(left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
     let seconds = whole.max(LEAST_SECONDS.min(i64::try_from(grace.as_secs()).unwrap_or(i64::MAX)));
-    shared.runtime.stop_container(id, seconds).await.map_err(|error| error.to_string())
+    let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
+    stop_signal::stop(shared.runtime.as_ref(), id, signal, seconds).await.map_err(|error| error.to_string())
 }
 
 async fn before_stop(shared: &Shared, pod: &Pod, kill: &Kill, pod_ip: &str) {
@@ -381,7 +419,8 @@ pub(crate) async fn stop_sandboxes(shared: &Shared, ids: &[String]) -> Result<()
 /// Volumes unmounted, cgroup removed.
 pub(crate) async fn teardown(shared: &Shared, uid: &str) -> Result<(), String> {
     volumes::teardown(shared, uid).await?;
-    remove_cgroups(shared, uid).await.map_err(|error| error.to_string())
+    remove_cgroups(shared, uid).await.map_err(|error| error.to_string())?;
+    user_namespaces::release(&shared.pod_dir(uid)).map_err(|error| error.to_string())
 }
 
 /// Removes the pod's cgroup. What class it was of may no longer be known.

@@ -76,10 +76,10 @@ pub enum Error {
 /// See [`Error`]; all of them are told at the start.
 pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     config.resolve_data_dir().map_err(|source| Error::File { path: config.data_dir.clone(), source })?;
-    let own = [config.pods_dir(), config.logs_dir(), config.images_dir()];
-    for directory in own.into_iter().chain(config.static_pod_path.clone()) {
+    let own = [(config.pods_dir(), 0o750), (config.logs_dir(), 0o750), (config.images_dir(), 0o755)];
+    for (directory, mode) in own.into_iter().chain(config.static_pod_path.clone().map(|path| (path, 0o755))) {
         let fail = |source| Error::File { path: directory.clone(), source };
-        host::files::make_dir(&directory, 0o755).map_err(fail)?;
+        host::files::make_dir_if_missing(&directory, mode).map_err(fail)?;
     }
     let bound = match &config.server {
         Some((address, tls)) => Some((server::bind(*address, tls).await?, tls.clients.clone())),
@@ -378,6 +378,8 @@ impl Parts {
                 addresses: addresses.iter().map(ToString::to_string).collect(),
                 runtime_name,
                 unsafe_sysctls: self.config.allowed_unsafe_sysctls.clone(),
+                app_armor: host::kernel_features::has_app_armor(),
+                selinux: host::kernel_features::has_container_selinux(),
             },
             resources,
             probed: self.probed.clone(),

@@ -6,6 +6,7 @@
 
 mod act;
 pub mod archive;
+mod bandwidth;
 mod certificates;
 mod changes;
 pub mod collectors;
@@ -18,6 +19,7 @@ pub mod devices;
 mod hooks;
 pub mod image_gc;
 mod images;
+mod isolation;
 mod kubelet;
 mod ledger;
 pub mod lifecycle;
@@ -41,7 +43,9 @@ pub mod shutdown;
 mod snapshots;
 mod statics;
 mod stats;
+mod stop_signal;
 mod tokens;
+mod user_namespaces;
 mod volumes;
 mod worker;
 

@@ -389,8 +389,9 @@ fn note_container(pod: &mut Pod, labels: &cri::messages::StringMap, annotations:
         return;
     }
     let hook = annotations.get(PRE_STOP).and_then(|text| serde_json::from_str(text).ok());
-    let lifecycle = hook.map(|hook| k8s_openapi::api::core::v1::Lifecycle {
-        pre_stop: Some(hook),
+    let lifecycle = Some(k8s_openapi::api::core::v1::Lifecycle {
+        pre_stop: hook,
+        stop_signal: annotations.get(crate::stop_signal::ANNOTATION).cloned(),
         ..k8s_openapi::api::core::v1::Lifecycle::default()
     });
     spec.containers.push(Container { name: name.clone(), lifecycle, ..Container::default() });

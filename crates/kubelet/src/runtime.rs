@@ -65,8 +65,8 @@ pub enum StreamRequest {
 pub trait Runtime: Send + Sync {
     /// Its name and version.
     async fn version(&self) -> Result<VersionResponse, Error>;
-    /// Its conditions.
-    async fn status(&self) -> Result<RuntimeStatus, Error>;
+    /// Its conditions and features; with `verbose`, also its own details.
+    async fn status(&self, verbose: bool) -> Result<StatusResponse, Error>;
     /// Who makes cgroups, containers' included; `None` when the runtime does not tell.
     async fn cgroup_driver(&self) -> Result<Option<Driver>, Error> {
         Ok(None)
@@ -79,6 +79,10 @@ pub trait Runtime: Send + Sync {
     async fn remove_sandbox(&self, id: &str) -> Result<(), Error>;
     /// One sandbox.
     async fn sandbox(&self, id: &str) -> Result<PodSandboxStatus, Error>;
+    /// The runtime's own details of a sandbox, if it has any.
+    async fn sandbox_info(&self, _id: &str) -> Result<StringMap, Error> {
+        Ok(StringMap::new())
+    }
     /// Sandboxes of one pod, or all.
     async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error>;
     /// Makes a container.
@@ -87,6 +91,10 @@ pub trait Runtime: Send + Sync {
     async fn start_container(&self, id: &str) -> Result<(), Error>;
     /// Ends a container, by force after `seconds`.
     async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error>;
+    /// Sends a signal to a container and waits up to `timeout` for it to exit. Only containerd implements this.
+    async fn signal_container(&self, _id: &str, _signal: u32, _timeout: Duration) -> Result<(), Error> {
+        Err(Error::Unimplemented("signalling containers".to_owned()))
+    }
     /// Removes a container.
     async fn remove_container(&self, id: &str) -> Result<(), Error>;
     /// Changes what a container may use.
@@ -146,8 +154,8 @@ impl Runtime for cri::Client {
         self.version(VersionRequest::default()).await
     }
 
-    async fn status(&self) -> Result<RuntimeStatus, Error> {
-        Ok(self.status(StatusRequest { verbose: false }).await?.status.unwrap_or_default())
+    async fn status(&self, verbose: bool) -> Result<StatusResponse, Error> {
+        self.status(StatusRequest { verbose }).await
     }
 
     async fn cgroup_driver(&self) -> Result<Option<Driver>, Error> {
@@ -181,6 +189,11 @@ impl Runtime for cri::Client {
         status.ok_or_else(|| Error::NotFound(format!("sandbox {id}")))
     }
 
+    async fn sandbox_info(&self, id: &str) -> Result<StringMap, Error> {
+        let request = PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };
+        Ok(self.pod_sandbox_status(request).await?.info)
+    }
+
     async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error> {
         let filter = PodSandboxFilter { label_selector: by_uid(uid), ..PodSandboxFilter::default() };
         Ok(self.list_pod_sandbox(ListPodSandboxRequest { filter: Some(filter) }).await?.items)
@@ -198,6 +211,15 @@ impl Runtime for cri::Client {
     async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error> {
         let request = StopContainerRequest { container_id: id.to_owned(), timeout: seconds };
         gone_is_fine(cri::Client::stop_container(self, request).await.map(drop))
+    }
+
+    async fn signal_container(&self, id: &str, signal: u32, timeout: Duration) -> Result<(), Error> {
+        gone_is_fine(
+            self.kill_task(KillTaskRequest { container_id: id.to_owned(), signal }).await.map(drop),
+        )?;
+        let request = ProcessRequest { container_id: id.to_owned(), exec_id: String::new() };
+        let exited = tokio::time::timeout(timeout, self.wait_task(request, timeout)).await;
+        exited.map_or(Ok(()), |result| gone_is_fine(result.map(drop)))
     }
 
     async fn remove_container(&self, id: &str) -> Result<(), Error> {
@@ -386,12 +408,16 @@ pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Err
 fn sandbox(status: &PodSandboxStatus) -> Sandbox {
     let network = status.network.clone().unwrap_or_default();
     let more = network.additional_ips.into_iter().map(|ip| ip.ip);
+    let options = status.linux.as_ref().and_then(|linux| linux.namespaces.as_ref()?.options.as_ref());
     Sandbox {
         id: status.id.clone(),
         ready: status.state() == PodSandboxState::SandboxReady,
         attempt: status.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
         created_at: nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
         ips: std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty()).collect(),
+        host_users: options.is_some_and(|options| {
+            options.userns_options.as_ref().is_none_or(|users| users.mode() != NamespaceMode::Pod)
+        }),
     }
 }
 
@@ -399,6 +425,7 @@ fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Contai
     let image = status.image.as_ref().map(|image| image.image.clone()).unwrap_or_default();
     let noted = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
     let attempt = status.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
+    let recursive = status.mounts.iter().filter(|mount| mount.recursive_read_only);
     Container {
         id: status.id.clone(),
         name: status.labels.get(CONTAINER_NAME).cloned().unwrap_or_default(),
@@ -421,6 +448,8 @@ fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Contai
         hash: noted(HASH),
         resources: status.annotations.get(RESOURCES).and_then(|text| serde_json::from_str(text).ok()),
         log_path: status.log_path.clone(),
+        recursive_read_only: recursive.map(|mount| mount.container_path.clone()).collect(),
+        user: status.user.clone().and_then(|user| user.linux),
     }
 }
 

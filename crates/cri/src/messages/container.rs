@@ -1,8 +1,8 @@
 //! Containers: their configuration, life cycle and status.
 
 use super::{
-    ImageSpec, Int64Value, NamespaceOption, PodSandboxConfig, SecurityProfile, StringMap,
-    SupplementalGroupsPolicy,
+    IdMapping, ImageSpec, Int64Value, NamespaceOption, PodSandboxConfig, SeLinuxOption, SecurityProfile,
+    StringMap, SupplementalGroupsPolicy,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
@@ -29,6 +29,12 @@ pub struct Mount {
     pub image: Option<ImageSpec>,
     #[prost(string, tag = "10")]
     pub image_sub_path: String,
+    #[prost(message, repeated, tag = "6")]
+    pub uid_mappings: Vec<IdMapping>,
+    #[prost(message, repeated, tag = "7")]
+    pub gid_mappings: Vec<IdMapping>,
+    #[prost(bool, tag = "8")]
+    pub recursive_read_only: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -111,6 +117,8 @@ pub struct LinuxContainerSecurityContext {
     pub seccomp: Option<SecurityProfile>,
     #[prost(message, optional, tag = "16")]
     pub apparmor: Option<SecurityProfile>,
+    #[prost(message, optional, tag = "4")]
+    pub selinux_options: Option<SeLinuxOption>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -179,6 +187,9 @@ pub struct ContainerConfig {
     pub linux: Option<LinuxContainerConfig>,
     #[prost(message, repeated, tag = "17")]
     pub cdi_devices: Vec<CdiDevice>,
+    /// A value of the CRI's `Signal` enumeration, not a signal number.
+    #[prost(int32, tag = "18")]
+    pub stop_signal: i32,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -327,6 +338,10 @@ pub struct ContainerStatus {
     pub mounts: Vec<Mount>,
     #[prost(string, tag = "15")]
     pub log_path: String,
+    #[prost(message, optional, tag = "18")]
+    pub user: Option<ContainerUser>,
+    #[prost(int32, tag = "19")]
+    pub stop_signal: i32,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -425,4 +440,20 @@ pub struct PortForwardRequest {
 pub struct StreamResponse {
     #[prost(string, tag = "1")]
     pub url: String,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ContainerUser {
+    #[prost(message, optional, tag = "1")]
+    pub linux: Option<LinuxContainerUser>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct LinuxContainerUser {
+    #[prost(int64, tag = "1")]
+    pub uid: i64,
+    #[prost(int64, tag = "2")]
+    pub gid: i64,
+    #[prost(int64, repeated, tag = "3")]
+    pub supplemental_groups: Vec<i64>,
 }

@@ -28,3 +28,17 @@ pub struct Process {
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RemoveProcessResponse {}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct KillTaskRequest {
+    #[prost(string, tag = "1")]
+    pub container_id: String,
+    #[prost(uint32, tag = "3")]
+    pub signal: u32,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct KillTaskResponse {}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct WaitTaskResponse {}

@@ -89,6 +89,10 @@ pub struct Facts {
     pub sandbox_image: String,
     /// Who makes containers' cgroups.
     pub cgroup_driver: Driver,
+    /// SELinux is enabled and has a policy for containers.
+    pub selinux: bool,
+    /// Huge pages are reserved.
+    pub huge_pages: bool,
 }
 
 /// The configuration file's text.
@@ -110,6 +114,13 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
     line("disable_tcp_service = true".into());
     // By default they are among others' in /run/netns, and nobody could tell which of them are ours.
     line("netns_mounts_under_state_dir = true".into());
+    // Written only where they matter, because a changed file restarts containerd.
+    if facts.selinux {
+        line("enable_selinux = true".into());
+    }
+    if facts.huge_pages {
+        line("disable_hugetlb_controller = false".into());
+    }
     line("[plugins.\"io.containerd.grpc.v1.cri\".containerd]".into());
     line(format!("snapshotter = {}", quote(facts.snapshotter)));
     line("default_runtime_name = \"runc\"".into());
@@ -163,6 +174,8 @@ mod tests {
             cni_plugins: "/usr/lib/cni".into(),
             sandbox_image: "skiff.local/pause:1".into(),
             cgroup_driver: Driver::Cgroupfs,
+            selinux: false,
+            huge_pages: false,
         }
     }
 

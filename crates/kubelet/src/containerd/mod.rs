@@ -93,7 +93,19 @@ impl Containerd {
         let may_lower_oom_score = host::system::has_capability(host::system::CAP_SYS_RESOURCE);
         let sandbox_image = PAUSE_IMAGE.to_owned();
         let cgroup_driver = Driver::default();
-        let facts = Facts { may_lower_oom_score, snapshotter, cni_plugins, sandbox_image, cgroup_driver };
+        let selinux = host::kernel_features::has_container_selinux();
+        let pools =
+            host::kernel_features::huge_pages().map_err(fail(Path::new("/sys/kernel/mm/hugepages")))?;
+        let huge_pages = pools.values().any(|bytes| *bytes > 0);
+        let facts = Facts {
+            may_lower_oom_score,
+            snapshotter,
+            cni_plugins,
+            sandbox_image,
+            cgroup_driver,
+            selinux,
+            huge_pages,
+        };
         Ok(Self { layout, facts, program })
     }
 

@@ -133,7 +133,8 @@ impl Wanted {
 
     /// Whether the files are for us to give to the pod's group.
     fn is_given_to_group(&self, policy: Option<&str>, driver: &Driver) -> bool {
-        let by_type = || !self.fs_type.is_empty() && self.modes.iter().any(|mode| mode == "ReadWriteOnce");
+        let single_node = self.modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
+        let by_type = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
         let wanted = match policy {
             Some("None") => false,
             Some("File") => true,
@@ -230,6 +231,29 @@ fn staging(csi: &Csi, record: &Record) -> PathBuf {
     csi.agent_dir().join("plugins/kubernetes.io/csi").join(&record.driver_name).join(own).join("globalmount")
 }
 
+/// A driver must opt in to inline volumes: their attributes come from the pod's author, not from an administrator.
+fn check_lifecycle_mode(record: &Record, driver: &CSIDriverSpec) -> Result<(), String> {
+    let mode = if record.ephemeral { "Ephemeral" } else { "Persistent" };
+    let supported = driver.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
+    let supported = supported.unwrap_or_else(|| vec!["Persistent".to_owned()]);
+    if supported.iter().any(|supported| supported == mode) {
+        return Ok(());
+    }
+    Err(format!(
+        "volume mode {mode:?} not supported by driver {} (only supports {supported:?})",
+        record.driver_name
+    ))
+}
+
+/// Moves service account tokens out of the volume context, which drivers log, if the driver asks for that.
+fn move_tokens_to_secrets(request: &mut NodePublishVolumeRequest, driver: &CSIDriverSpec) {
+    if driver.service_account_token_in_secrets == Some(true) {
+        request
+            .secrets
+            .extend(request.volume_context.remove_entry("csi.storage.k8s.io/serviceAccount.tokens"));
+    }
+}
+
 /// Has the driver mount a volume for the pod; says where.
 pub(crate) async fn publish(shared: &Shared, pod: &Pod, wanted: &Wanted) -> Result<PathBuf, String> {
     let (csi, record) = (&shared.csi, &wanted.record);
@@ -239,6 +263,7 @@ pub(crate) async fn publish(shared: &Shared, pod: &Pod, wanted: &Wanted) -> Resu
     let target = folder.join(MOUNT);
     let about = get(Api::<CSIDriver>::all(shared.context.client.clone()), &record.driver_name).await?;
     let about = about.map(|about| about.spec).unwrap_or_default();
+    check_lifecycle_mode(record, &about)?;
     let attaches = !record.ephemeral && about.attach_required != Some(false);
     let text = |error: io::Error| error.to_string();
     host::files::make_dir(&folder, 0o750).map_err(text)?;
@@ -268,7 +293,7 @@ pub(crate) async fn publish(shared: &Shared, pod: &Pod, wanted: &Wanted) -> Resu
         };
         driver.call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request, SLOW).await?;
     }
-    let request = NodePublishVolumeRequest {
+    let mut request = NodePublishVolumeRequest {
         volume_id: record.volume_handle.clone(),
         publish_context,
         staging_target_path: staged,
@@ -278,9 +303,10 @@ pub(crate) async fn publish(shared: &Shared, pod: &Pod, wanted: &Wanted) -> Resu
         secrets: secret(shared, wanted.publish_secret.as_ref()).await?,
         volume_context: context(shared, pod, wanted, &about).await?,
     };
+    move_tokens_to_secrets(&mut request, &about);
     driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, SLOW).await?;
     if wanted.is_given_to_group(about.fs_group_policy.as_deref(), &driver) {
-        crate::volumes::own(pod, &target)?;
+        crate::volumes::apply_fs_group(shared, pod, &wanted.name, &target).await;
     }
     Ok(target)
 }
@@ -365,6 +391,25 @@ pub(crate) async fn give_back(shared: &Shared, uid: &str) -> Result<(), String> 
 mod tests {
     use super::*;
 
+    #[test]
+    fn drivers_opt_in_to_inline_volumes_and_to_tokens_in_secrets() {
+        let opted_in = json!({"volumeLifecycleModes": ["Ephemeral"], "serviceAccountTokenInSecrets": true});
+        for (driver, expected) in [(json!({}), false), (opted_in, true)] {
+            let driver: CSIDriverSpec = serde_json::from_value(driver).expect("a spec");
+            let allows =
+                |ephemeral| check_lifecycle_mode(&Record { ephemeral, ..Record::default() }, &driver).is_ok();
+            assert_eq!((allows(true), allows(false)), (expected, !expected));
+            let volume_context =
+                [("csi.storage.k8s.io/serviceAccount.tokens".to_owned(), "{}".to_owned())].into();
+            let mut request = NodePublishVolumeRequest { volume_context, ..Default::default() };
+            move_tokens_to_secrets(&mut request, &driver);
+            assert_eq!(
+                (request.volume_context.is_empty(), request.secrets.is_empty()),
+                (expected, !expected)
+            );
+        }
+    }
+
     #[tokio::test]
     async fn modes_and_groups_are_as_the_driver_knows_them() {
         let driver = |can: &[i32]| Driver {
@@ -386,7 +431,7 @@ mod tests {
             let modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
             let wanted = Wanted { modes, fs_type: "ext4".to_owned(), ..Wanted::default() };
             assert_eq!((wanted.access_mode(&plain), wanted.access_mode(&newer)), (old, new), "{wanted:?}");
-            let once = wanted.modes.contains(&"ReadWriteOnce".to_owned());
+            let once = wanted.modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
             assert_eq!(wanted.is_given_to_group(None, &plain), once);
             assert!(wanted.is_given_to_group(Some("File"), &plain));
             assert!(!wanted.is_given_to_group(Some("None"), &plain));

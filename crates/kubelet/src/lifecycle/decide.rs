@@ -158,7 +158,9 @@ fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
         propose(inputs, Action::PrepareVolumes, decision);
     }
     let usable = |sandbox: &&Sandbox| is_host_network(inputs.pod) || !sandbox.ips.is_empty();
-    let Some(active) = inputs.runtime.active().filter(usable) else {
+    // Earlier versions ran pods with `hostUsers: false` as the host's users.
+    let isolated = |sandbox: &&Sandbox| !sandbox.host_users || spec(inputs.pod).host_users != Some(false);
+    let Some(active) = inputs.runtime.active().filter(usable).filter(isolated) else {
         return renew_sandbox(inputs, decision);
     };
     stop_strays(inputs, active, decision);

@@ -38,6 +38,8 @@ pub struct Sandbox {
     pub created_at: Timestamp,
     /// Its addresses, the first one being the pod's.
     pub ips: Vec<String>,
+    /// The runtime reports that it is in the host's user namespace.
+    pub host_users: bool,
 }
 
 /// Where a container is in its life.
@@ -88,6 +90,10 @@ pub struct Container {
     pub resources: Option<ResourceRequirements>,
     /// Its log file.
     pub log_path: String,
+    /// Paths of its recursively read-only mounts.
+    pub recursive_read_only: Vec<String>,
+    /// The identity of its first process, if the runtime reports it.
+    pub user: Option<cri::messages::LinuxContainerUser>,
 }
 
 /// What the runtime has of one pod; the newest first in both lists.
@@ -294,6 +300,10 @@ pub struct NodeFacts {
     pub runtime_name: String,
     /// Kernel settings that pods may have although they may harm others; a `*` at the end stands for anything.
     pub unsafe_sysctls: Vec<String>,
+    /// AppArmor is enabled.
+    pub app_armor: bool,
+    /// SELinux is enabled and has a policy for containers.
+    pub selinux: bool,
 }
 
 /// One thing to do.

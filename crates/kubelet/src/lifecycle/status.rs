@@ -5,8 +5,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     Container as ContainerSpec, ContainerState, ContainerStateRunning, ContainerStateTerminated,
-    ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodCondition, PodIP, PodStatus,
-    ResourceRequirements,
+    ContainerStateWaiting, ContainerStatus, ContainerUser, HostIP, LinuxContainerUser, Pod, PodCondition,
+    PodIP, PodStatus, ResourceRequirements, VolumeMountStatus,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -162,8 +162,34 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
         // Saying what containers have is what tells the API that they can be resized here.
         resources: lasting.then(|| resources(inputs, container, newest)),
         allocated_resources: granted.and_then(|resources| resources.requests.clone()),
+        volume_mounts: volume_mounts(container, newest),
+        stop_signal: crate::stop_signal::name(container).map(str::to_owned),
+        user: newest.user.as_ref().map(user),
         ..ContainerStatus::default()
     }
+}
+
+/// The mounts as the runtime applied them.
+fn volume_mounts(container: &ContainerSpec, found: &Container) -> Option<Vec<VolumeMountStatus>> {
+    let mounts = container.volume_mounts.as_ref().filter(|mounts| !mounts.is_empty())?;
+    let statuses = mounts.iter().map(|mount| {
+        let read_only = mount.read_only.filter(|read_only| *read_only);
+        let path = mount.mount_path.trim_matches('/');
+        let recursive = found.recursive_read_only.iter().any(|found| found.trim_matches('/') == path);
+        VolumeMountStatus {
+            name: mount.name.clone(),
+            mount_path: mount.mount_path.clone(),
+            read_only,
+            recursive_read_only: read_only.map(|_| if recursive { "Enabled" } else { "Disabled" }.to_owned()),
+            volume_status: None,
+        }
+    });
+    Some(statuses.collect())
+}
+
+fn user(found: &cri::messages::LinuxContainerUser) -> ContainerUser {
+    let supplemental_groups = Some(found.supplemental_groups.clone()).filter(|groups| !groups.is_empty());
+    ContainerUser { linux: Some(LinuxContainerUser { uid: found.uid, gid: found.gid, supplemental_groups }) }
 }
 
 /// What a running container has, and what one that does not run would get.

@@ -35,6 +35,7 @@ fn runtime(text: &str) -> RuntimePod {
                 ready: words[2] == "ready",
                 attempt: n,
                 created_at: at(-100),
+                host_users: !words.contains(&"userns"),
                 ips: word(&words, "ip").map(str::to_owned).into_iter().collect(),
             });
             continue;
@@ -64,6 +65,8 @@ fn runtime(text: &str) -> RuntimePod {
             resources: word(&words, "cpu")
                 .map(|cpu| serde_json::from_value(json!({"requests": {"cpu": cpu}})).expect("resources")),
             log_path: String::new(),
+            recursive_read_only: Vec::new(),
+            user: None,
         });
     }
     pod.sort();
@@ -482,4 +485,17 @@ fn back_off_doubles_and_is_forgotten() {
     let well = now + Duration::from_secs(601);
     assert_eq!(crash.until(well), None, "it ran for ten minutes");
     assert_eq!(crash.next(well, well).delay(), CRASH_INITIAL);
+}
+
+#[test]
+fn a_running_pod_is_restarted_only_if_it_lacks_its_user_namespace() {
+    for (host_users, sandbox, killed) in [(false, "", true), (false, "userns", false), (true, "", false)] {
+        let (pod, node) = (pod(&json!({"hostUsers": host_users}), ""), NodeFacts::default());
+        let seen = runtime(&format!("sandbox s0 ready ip=1 {sandbox}; main running"));
+        let memory = memory("", &seen);
+        let inputs =
+            Inputs { pod: &pod, gone: false, runtime: &seen, memory: &memory, node: &node, now: at(0) };
+        let kills = decide(&inputs).actions.iter().any(|action| matches!(action, Action::Kill { .. }));
+        assert_eq!(kills, killed, "hostUsers: {host_users}, {sandbox}");
+    }
 }

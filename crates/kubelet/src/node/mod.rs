@@ -13,7 +13,7 @@ use component::events::{EventType, Recorder};
 use component::freshness::Freshness;
 use component::informer::{Change, Informer, Selection};
 use component::{Api, Context, ObjectKey};
-use cri::messages::{Image, RuntimeStatus, VersionResponse};
+use cri::messages::{Image, StatusResponse, VersionResponse};
 use host::system::{Disk, Machine};
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -51,7 +51,7 @@ pub(crate) struct Facts {
     /// The machine is shutting down.
     pub ending: bool,
     /// What the runtime says of itself, or why it says nothing.
-    pub runtime: Result<(VersionResponse, RuntimeStatus), String>,
+    pub runtime: Result<(VersionResponse, StatusResponse), String>,
     /// What plugins offer.
     pub devices: Amounts,
     /// Images; the last known ones while the runtime is away.
@@ -192,13 +192,16 @@ impl NodeKeeper {
         Facts { machine, disk, pressure, ending, devices, runtime, images: images.clone(), volumes }
     }
 
-    async fn ask_runtime(&self, images: &mut Vec<Image>) -> Result<(VersionResponse, RuntimeStatus), String> {
+    async fn ask_runtime(
+        &self,
+        images: &mut Vec<Image>,
+    ) -> Result<(VersionResponse, StatusResponse), String> {
         if let Health::Down(words) = &*self.health.borrow() {
             return Err(words.clone());
         }
         let text = |error: cri::Error| error.to_string();
         let version = self.runtime.version().await.map_err(text)?;
-        let status = self.runtime.status().await.map_err(text)?;
+        let status = self.runtime.status(false).await.map_err(text)?;
         *images = self.runtime.images().await.map_err(text)?;
         Ok((version, status))
     }

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use cri::messages::RuntimeStatus;
+use api_machinery::quantity::Notation;
+use cri::messages::{RuntimeStatus, StatusResponse};
 use host::system::Machine;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
-    ContainerImage, DaemonEndpoint, NodeCondition, NodeDaemonEndpoints, NodeStatus, NodeSystemInfo,
+    ContainerImage, DaemonEndpoint, NodeCondition, NodeDaemonEndpoints, NodeFeatures, NodeRuntimeHandler,
+    NodeRuntimeHandlerFeatures, NodeStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -30,9 +32,12 @@ pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> 
     let kept = |signal, whole, reserved: u64| {
         whole - pressure.kept_back(signal, whole).saturating_add(reserved).min(whole)
     };
+    let huge_pages = machine.huge_pages.values().sum();
     NodeResources {
         cpu_millis: signed((machine.cpus as u64 * 1000).saturating_sub(reserved.cpu_millis)),
-        memory: signed(kept(Signal::MemoryAvailable, machine.memory, reserved.memory)),
+        memory: signed(
+            kept(Signal::MemoryAvailable, machine.memory, reserved.memory).saturating_sub(huge_pages),
+        ),
         memory_capacity: signed(machine.memory),
         ephemeral_storage: signed(kept(Signal::NodeFsAvailable, disk_total, reserved.ephemeral_storage)),
     }
@@ -66,7 +71,18 @@ pub(super) fn node_status(
         capacity.insert(name.clone(), Quantity(amount.capacity.to_string()));
         allocatable.insert(name.clone(), Quantity(amount.allocatable.to_string()));
     }
+    for (page_size, bytes) in &facts.machine.huge_pages {
+        let (name, amount) = (format!("hugepages-{}", binary(*page_size)), Quantity(binary(*bytes)));
+        capacity.insert(name.clone(), amount.clone());
+        allocatable.insert(name, amount);
+    }
+    let (runtime_handlers, features) = match &facts.runtime {
+        Ok((_, status)) => runtime_features(status),
+        Err(_) => (old.runtime_handlers.clone(), old.features.clone()),
+    };
     NodeStatus {
+        runtime_handlers,
+        features,
         addresses: cloud::addresses(config, addresses, old),
         capacity: Some(capacity),
         allocatable: Some(allocatable),
@@ -79,6 +95,28 @@ pub(super) fn node_status(
         node_info: Some(node_info(config, facts, old)),
         ..NodeStatus::default()
     }
+}
+
+fn binary(bytes: u64) -> String {
+    let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+    api_machinery::quantity::Quantity::from_units(bytes, Notation::BinarySi).to_string()
+}
+
+fn runtime_features(status: &StatusResponse) -> (Option<Vec<NodeRuntimeHandler>>, Option<NodeFeatures>) {
+    let handlers = status.runtime_handlers.iter().map(|handler| NodeRuntimeHandler {
+        name: Some(handler.name.clone()),
+        features: handler.features.map(|features| NodeRuntimeHandlerFeatures {
+            recursive_read_only_mounts: Some(features.recursive_read_only_mounts),
+            user_namespaces: Some(features.user_namespaces),
+        }),
+    });
+    let mut handlers: Vec<_> = handlers.collect();
+    // containerd lists them in random order.
+    handlers.sort_by(|a, b| a.name.cmp(&b.name));
+    let features = status.features.map(|features| NodeFeatures {
+        supplemental_groups_policy: Some(features.supplemental_groups_policy),
+    });
+    ((!handlers.is_empty()).then_some(handlers), features)
 }
 
 /// Volumes of drivers. Others may know of more.
@@ -185,7 +223,7 @@ fn ready(facts: &Facts) -> Verdict {
     }
     match &facts.runtime {
         Err(words) => no(format!("container runtime is down: {words}")),
-        Ok((_, status)) => match trouble(status) {
+        Ok((_, status)) => match trouble(&status.status.clone().unwrap_or_default()) {
             Some(message) => no(message),
             None => Verdict {
                 kind: "Ready",
@@ -267,6 +305,8 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
         };
         let runtime = status.node_info.clone();
         let images = status.images.clone().unwrap_or_default();
+        // The default handler's empty name may be stored as no name.
+        let handlers = status.runtime_handlers.clone().into_iter().flatten();
         // None that are wanted are the cloud's to say.
         let addresses = wanted.addresses.as_ref().and(status.addresses.clone()).unwrap_or_default();
         (
@@ -277,6 +317,8 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
             addresses,
             status.daemon_endpoints.clone(),
             status.volumes_in_use.clone().unwrap_or_default(),
+            handlers.map(|handler| (handler.name.unwrap_or_default(), handler.features)).collect::<Vec<_>>(),
+            status.features.clone(),
         )
     };
     conditions_differ || rest(shown) != rest(wanted)
@@ -289,6 +331,9 @@ pub(super) fn patch(wanted: &NodeStatus) -> Value {
     if let Some(addresses) = status.get_mut("addresses").and_then(Value::as_array_mut) {
         addresses.push(json!({"$patch": "replace"}));
     }
+    // Null removes what an earlier runtime supported.
+    status["runtimeHandlers"] = json!(wanted.runtime_handlers);
+    status["features"] = json!(wanted.features);
     json!({"status": status})
 }
 
@@ -322,7 +367,7 @@ mod tests {
             pressure: Conditions::new(),
             ending: false,
             devices: crate::devices::Amounts::new(),
-            runtime: Ok((version, status)),
+            runtime: Ok((version, StatusResponse { status: Some(status), ..StatusResponse::default() })),
             images: Vec::new(),
         }
     }
@@ -349,6 +394,16 @@ mod tests {
     }
 
     #[test]
+    fn huge_pages_are_a_resource_and_not_allocatable_memory() {
+        let (config, mut facts) = (Config::new("n", "/d"), facts());
+        let before = resources(&config, &facts.machine, 0).memory;
+        facts.machine.huge_pages = [(2 << 20, 64 << 20), (1 << 30, 0)].into();
+        assert_eq!(resources(&config, &facts.machine, 0).memory, before - (64 << 20));
+        let allocatable = status(&facts, &NodeStatus::default(), 0).allocatable.expect("amounts");
+        assert_eq!([&allocatable["hugepages-2Mi"].0, &allocatable["hugepages-1Gi"].0], ["64Mi", "0"]);
+    }
+
+    #[test]
     fn each_trouble_is_told_in_its_condition() {
         type Break = fn(&mut Facts);
         let cases: [(&str, &str, &str, Break); 6] = [
@@ -360,7 +415,7 @@ mod tests {
                 "container runtime network not ready: NetworkReady=false reason:R message:M",
                 |facts| {
                     let (_, status) = facts.runtime.as_mut().expect("it runs");
-                    status.conditions[1] = RuntimeCondition {
+                    status.status.as_mut().expect("conditions").conditions[1] = RuntimeCondition {
                         r#type: "NetworkReady".into(),
                         status: false,
                         reason: "R".into(),

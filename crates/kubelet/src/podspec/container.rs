@@ -8,6 +8,7 @@ use cri::messages::{
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::lifecycle::uid;
+use crate::stop_signal;
 
 use super::{
     ClusterFacts, NodeResources, container_hash, container_resources, expand, name, namespace,
@@ -77,6 +78,7 @@ pub fn container_config(
         labels: labels(pod, container),
         annotations: annotations(pod, container, parts.restart_count),
         log_path: format!("{}/{}.log", container.name, parts.restart_count),
+        stop_signal: stop_signal::of(container).map_or(0, |signal| signal.cri),
         stdin: container.stdin.unwrap_or(false),
         stdin_once: container.stdin_once.unwrap_or(false),
         tty: container.tty.unwrap_or(false),
@@ -109,6 +111,7 @@ pub fn annotations(pod: &Pod, container: &Container, restart_count: u32) -> Stri
     let pairs = [
         ("io.kubernetes.container.hash", Some(container_hash(container))),
         (RESOURCES, json(serde_json::to_string(&container.resources.clone().unwrap_or_default()))),
+        (stop_signal::ANNOTATION, stop_signal::name(container).map(str::to_owned)),
         ("io.kubernetes.container.restartCount", Some(restart_count.to_string())),
         ("io.kubernetes.container.terminationMessagePath", container.termination_message_path.clone()),
         ("io.kubernetes.container.terminationMessagePolicy", container.termination_message_policy.clone()),

@@ -121,6 +121,7 @@ fn node_has(node: &NodeResources, resource: &str) -> Option<Quantity> {
         "cpu" => node.cpu_millis,
         "memory" => node.memory.checked_mul(1000)?,
         "ephemeral-storage" => node.ephemeral_storage.checked_mul(1000)?,
+        _ if resource.starts_with("hugepages-") => 0,
         _ => return None,
     };
     Some(Quantity::from_millis(millis))

@@ -3,10 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVar, EnvVarSource, Secret, Service};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Container, EnvVar, EnvVarSource, FileKeySelector, Secret, Service,
+};
 
 use super::downward::{Downward, field, resource_field};
 use super::{ConfigError, expand, namespace, spec};
+
+/// The contents of env files, by volume name and path.
+pub type EnvFiles = BTreeMap<(String, String), String>;
 
 /// What variables are made from.
 #[derive(Debug, Clone, Copy)]
@@ -19,6 +24,8 @@ pub struct EnvSources<'a> {
     pub secrets: &'a BTreeMap<String, Arc<Secret>>,
     /// Services of its namespace, and `default/kubernetes`.
     pub services: &'a [Arc<Service>],
+    /// The env files that it mentions and that exist.
+    pub files: &'a EnvFiles,
 }
 
 /// All variables, in order.
@@ -114,7 +121,22 @@ fn referenced(
             }),
         };
     }
-    Ok(None)
+    source.file_key_ref.as_ref().map_or(Ok(None), |reference| file_key(sources.files, reference))
+}
+
+fn file_key(files: &EnvFiles, reference: &FileKeySelector) -> Result<Option<String>, ConfigError> {
+    let FileKeySelector { key, optional, path, volume_name } = reference;
+    let optional = optional.unwrap_or(false);
+    let Some(text) = files.get(&(volume_name.clone(), path.clone())) else {
+        return missing(optional, || format!("env file {path:?} not found in volume {volume_name:?}"));
+    };
+    match super::env_file::lookup(text, key) {
+        Ok(Some(value)) => Ok(Some(value.to_owned())),
+        Ok(None) => {
+            missing(optional, || format!("environment variable key {key:?} not found in file {path:?}"))
+        }
+        Err(reason) => Err(ConfigError::new(format!("couldn't parse env file {path:?}: {reason}"))),
+    }
 }
 
 fn missing<T>(optional: bool, message: impl FnOnce() -> String) -> Result<Option<T>, ConfigError> {

@@ -5,9 +5,11 @@ mod container;
 mod dns;
 mod downward;
 mod env;
+mod env_file;
 mod expand;
 mod groups;
 mod hosts;
+pub(crate) mod huge_pages;
 mod resources;
 mod sandbox;
 mod security;
@@ -21,7 +23,7 @@ pub use container::{
 };
 pub use dns::{Resolver, sandbox_dns};
 pub use downward::{Downward, field, resource_field};
-pub use env::{EnvSources, environment, service_variables};
+pub use env::{EnvFiles, EnvSources, environment, service_variables};
 pub use expand::expand;
 pub use groups::PodGroups;
 pub use hosts::hosts_file;
@@ -29,6 +31,7 @@ pub use resources::{
     NodeResources, OomScope, container_resources, limit, pod_limits, qos_class, quantity, total_limit,
 };
 pub use sandbox::{hostname, sandbox_config};
+pub(crate) use security::{app_armor_profile, selinux_options};
 pub use security::{runs_as_root, security_context};
 
 /// Something that the spec asks for and that cannot be had. Becomes `CreateContainerConfigError` and is retried.

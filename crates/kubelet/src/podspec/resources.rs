@@ -137,6 +137,7 @@ pub fn container_resources(
         memory_limit_in_bytes: limit(container, "memory").map_or(0, Quantity::units),
         oom_score_adj: oom_score(pod, container, node),
         unified,
+        hugepage_limits: super::huge_pages::container_limits(pod, container),
         ..LinuxContainerResources::default()
     }
 }

@@ -1,12 +1,12 @@
 //! What the runtime is asked for when a pod's sandbox is made.
 
 use cri::messages::{
-    LinuxPodSandboxConfig, LinuxSandboxSecurityContext, PodSandboxConfig, PodSandboxMetadata, PortMapping,
-    ProfileType, Protocol, SecurityProfile, StringMap,
+    Int64Value, LinuxPodSandboxConfig, LinuxSandboxSecurityContext, PodSandboxConfig, PodSandboxMetadata,
+    PortMapping, ProfileType, Protocol, SecurityProfile, StringMap,
 };
 use k8s_openapi::api::core::v1::Pod;
 
-use super::security::{namespaces, supplemental_groups};
+use super::security::{namespaces, selinux_options, supplemental_groups};
 use crate::lifecycle::{ephemeral_containers, uid};
 
 use super::{ClusterFacts, Resolver, all_containers, name, namespace, sandbox_dns, spec};
@@ -75,7 +75,8 @@ fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
     let mut contexts =
         all_containers(pod).map(|container| &container.security_context).chain(later).flatten();
     let privileged = contexts.any(|context| context.privileged.unwrap_or(false));
-    let sysctls = context.sysctls.iter().flatten().map(|found| (found.name.clone(), found.value.clone()));
+    let sysctls =
+        context.sysctls.iter().flatten().map(|found| (sysctl_name(&found.name), found.value.clone()));
     LinuxPodSandboxConfig {
         cgroup_parent: cluster.groups.of(pod),
         security_context: Some(LinuxSandboxSecurityContext {
@@ -87,11 +88,23 @@ fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
                 localhost_ref: String::new(),
             }),
             supplemental_groups: supplemental_groups(pod),
+            selinux_options: selinux_options(pod, None),
+            run_as_user: context.run_as_user.map(|value| Int64Value { value }),
+            // Runtimes refuse a group without a user.
+            run_as_group: context.run_as_user.and(context.run_as_group).map(|value| Int64Value { value }),
             ..LinuxSandboxSecurityContext::default()
         }),
         sysctls: sysctls.collect(),
         ..LinuxPodSandboxConfig::default()
     }
+}
+
+/// Runtimes expect dots as separators. In a name that is separated by slashes, dots and slashes swap places.
+fn sysctl_name(name: &str) -> String {
+    if name.matches(['.', '/']).next() != Some("/") {
+        return name.to_owned();
+    }
+    name.split('/').map(|part| part.replace('.', "/")).collect::<Vec<_>>().join(".")
 }
 
 fn port_mappings(pod: &Pod) -> Vec<PortMapping> {

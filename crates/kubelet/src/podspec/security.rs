@@ -2,7 +2,7 @@
 
 use cri::messages::{
     Capability, Int64Value, LinuxContainerSecurityContext, NamespaceMode, NamespaceOption, ProfileType,
-    SecurityProfile, SupplementalGroupsPolicy,
+    SeLinuxOption, SecurityProfile, SupplementalGroupsPolicy,
 };
 use k8s_openapi::api::core::v1::{
     AppArmorProfile, Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
@@ -29,6 +29,8 @@ const MASKED: [&str; 12] = [
 /// Paths that the default `procMount` makes read-only.
 const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
+const APP_ARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
+
 fn pod_context(pod: &Pod) -> PodSecurityContext {
     spec(pod).security_context.clone().unwrap_or_default()
 }
@@ -47,7 +49,12 @@ pub(super) fn namespaces(pod: &Pod) -> NamespaceOption {
     } else {
         NamespaceMode::Container
     };
-    NamespaceOption { network: network.into(), pid: pid.into(), ipc: ipc.into(), target_id: String::new() }
+    NamespaceOption {
+        network: network.into(),
+        pid: pid.into(),
+        ipc: ipc.into(),
+        ..NamespaceOption::default()
+    }
 }
 
 /// The groups of every container of the pod, the one of its volumes included.
@@ -112,7 +119,8 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
         masked_paths: if whole_proc { Vec::new() } else { paths(&MASKED) },
         readonly_paths: if whole_proc { Vec::new() } else { paths(&READ_ONLY) },
         seccomp: Some(seccomp(own.seccomp_profile.as_ref().or(context.seccomp_profile.as_ref()))),
-        apparmor: own.app_armor_profile.as_ref().or(context.app_armor_profile.as_ref()).map(app_armor),
+        apparmor: app_armor_profile(pod, container),
+        selinux_options: selinux_options(pod, Some(container)),
         ..LinuxContainerSecurityContext::default()
     }
 }
@@ -138,6 +146,36 @@ fn seccomp(profile: Option<&SeccompProfile>) -> SecurityProfile {
         profile_type: kind.into(),
         localhost_ref: local.and_then(|profile| profile.localhost_profile.clone()).unwrap_or_default(),
     }
+}
+
+/// The SELinux label of a container, or with `None` of the sandbox. Empty options ask for nothing.
+pub(crate) fn selinux_options(pod: &Pod, container: Option<&Container>) -> Option<SeLinuxOption> {
+    let own = container.and_then(|container| container.security_context.as_ref()?.se_linux_options.clone());
+    let options = own.or_else(|| pod_context(pod).se_linux_options)?;
+    let label = SeLinuxOption {
+        user: options.user.unwrap_or_default(),
+        role: options.role.unwrap_or_default(),
+        r#type: options.type_.unwrap_or_default(),
+        level: options.level.unwrap_or_default(),
+    };
+    (label != SeLinuxOption::default()).then_some(label)
+}
+
+/// The container's field, else its annotation, else the pod's field.
+pub(crate) fn app_armor_profile(pod: &Pod, container: &Container) -> Option<SecurityProfile> {
+    let annotated = || {
+        let key = format!("{APP_ARMOR_ANNOTATION}{}", container.name);
+        let (kind, name) = match pod.metadata.annotations.as_ref()?.get(&key)?.as_str() {
+            "" => return None,
+            "runtime/default" => ("RuntimeDefault", None),
+            "unconfined" => ("Unconfined", None),
+            // A malformed value fails closed: the runtime finds no such profile.
+            other => ("Localhost", Some(other.strip_prefix("localhost/").unwrap_or(other).to_owned())),
+        };
+        Some(AppArmorProfile { type_: kind.to_owned(), localhost_profile: name })
+    };
+    let own = container.security_context.as_ref().and_then(|context| context.app_armor_profile.clone());
+    own.or_else(annotated).or_else(|| pod_context(pod).app_armor_profile).as_ref().map(app_armor)
 }
 
 /// Unset is for the runtime to say.

@@ -198,6 +198,7 @@ fn env(pod: &Pod) -> Result<BTreeMap<String, String>, String> {
         config_maps: &world.config_maps,
         secrets: &world.secrets,
         services: &world.services,
+        files: &EnvFiles::new(),
     };
     environment(&sources, main(pod)).map(|list| list.into_iter().collect()).map_err(|error| error.0)
 }

@@ -432,6 +432,8 @@ mod tests {
 
     fn container(state: State) -> crate::lifecycle::Container {
         crate::lifecycle::Container {
+            recursive_read_only: Vec::new(),
+            user: None,
             id: "c".into(),
             name: "c".into(),
             sandbox: "s".into(),

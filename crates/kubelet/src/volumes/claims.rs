@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use component::Api;
 use component::api::Object;
+use component::events::EventType;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use pod_rules::volumes;
 
@@ -62,9 +63,12 @@ pub(super) async fn prepare(
             return Err(VolumeError::Unprocessed { volume: about, reason });
         }
     };
+    let is_block = found.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
     let there = match csi::of_volume(&found, is_read_only(volume)) {
+        // A CSI driver that is asked for a file system would format the device.
+        _ if is_block => Err("volumes of the mode Block are not supported".to_owned()),
         Some(wanted) => csi::publish(shared, pod, &wanted).await,
-        None => folder(shared, pod, &found, is_read_only(volume)),
+        None => folder(shared, pod, &found, is_read_only(volume)).await,
     };
     there
         .and_then(|there| link(&there, place))
@@ -101,10 +105,16 @@ async fn get<K: Object>(api: &Api<K>, name: &str) -> Result<K, String> {
 }
 
 /// Where a volume's files are on this machine.
-fn folder(shared: &Shared, pod: &Pod, volume: &PersistentVolume, read_only: bool) -> Result<PathBuf, String> {
+async fn folder(
+    shared: &Shared,
+    pod: &Pod,
+    volume: &PersistentVolume,
+    read_only: bool,
+) -> Result<PathBuf, String> {
     let spec = volume.spec.clone().unwrap_or_default();
-    if spec.volume_mode.as_deref() == Some("Block") {
-        return Err("volumes of the mode Block are not supported".to_owned());
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    if spec.host_path.is_some() || spec.local.is_some() {
+        check_mount_options(shared, pod, name, spec.mount_options.as_deref().unwrap_or_default())?;
     }
     if let Some(source) = spec.host_path {
         let path = PathBuf::from(source.path);
@@ -124,11 +134,26 @@ fn folder(shared: &Shared, pod: &Pod, volume: &PersistentVolume, read_only: bool
             return Err(format!("path {:?} does not exist or is no directory", path.display().to_string()));
         }
         if !read_only {
-            super::own(pod, &path)?;
+            super::apply_fs_group(shared, pod, name, &path).await;
         }
         return Ok(path);
     }
     Err("this kind of PersistentVolume is not supported; hostPath, local and csi are".to_owned())
+}
+
+/// Only CSI drivers apply mount options. Those that restrict access fail closed.
+fn check_mount_options(shared: &Shared, pod: &Pod, volume: &str, options: &[String]) -> Result<(), String> {
+    if options.is_empty() {
+        return Ok(());
+    }
+    let note =
+        format!("mountOptions {options:?} of PersistentVolume {volume} are supported only for CSI volumes");
+    let mut each = options.iter().flat_map(|option| option.split(','));
+    if each.any(|option| matches!(option, "ro" | "noexec" | "nosuid" | "nodev" | "nosymfollow")) {
+        return Err(note);
+    }
+    shared.pod_event(pod, EventType::Warning, "UnsupportedMountOption", note);
+    Ok(())
 }
 
 fn link(folder: &Path, place: &Path) -> Result<(), String> {

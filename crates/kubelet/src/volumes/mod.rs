@@ -3,11 +3,13 @@
 
 mod anchors;
 mod claims;
+mod empty_dir;
+mod env_files;
 mod images;
 mod mounts;
+mod ownership;
 mod payload;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -16,19 +18,20 @@ use k8s_openapi::api::core::v1::{
 };
 
 pub(crate) use claims::claim_name;
+pub(crate) use env_files::env_files;
 pub(crate) use images::{ByRuntime, provide as provide_images};
 pub(crate) use mounts::{MountParts, container_mounts, termination_file};
+pub(crate) use ownership::apply_fs_group;
 
-use self::payload::{Files, Style};
+use self::empty_dir::Medium;
+use self::payload::{Access, Files, Style};
 use crate::csi;
 use crate::devices::own_place;
 use crate::lifecycle::uid;
 use crate::objects::Known;
-use crate::podspec::{ConfigError, Downward, namespace, quantity, spec};
+use crate::podspec::{ConfigError, Downward, namespace, spec};
 use crate::shared::{FIRST_READ, Shared};
 use crate::tokens::Wanted;
-
-const DEFAULT_MODE: i32 = 0o644;
 
 /// Why a volume is not there.
 #[derive(Debug, thiserror::Error)]
@@ -120,60 +123,34 @@ async fn prepare_one(
         return Ok(None);
     }
     if let Some(source) = &volume.empty_dir {
-        empty_dir(shared, pod, source, &path)?;
+        empty_dir::set_up(shared, pod, source, &path)?;
         return Ok(None);
     }
     let gathered = gather(shared, pod, pod_ips, volume).await.map_err(|error| error.to_string())?;
-    let Some((files, refresh)) = gathered else {
-        return Err("this kind of volume is not supported".to_owned());
-    };
+    let Some((mut files, refresh)) = gathered else { return Err(unsupported(volume)) };
+    if ownership::fs_group(pod).is_some() {
+        files.values_mut().for_each(|file| file.mode |= 0o440);
+    }
     let secret = volume.secret.is_some() || volume.projected.is_some();
-    directory(shared, &path, secret.then_some(None), 0o755)?;
+    let medium = if secret { Medium::Memory { size: None } } else { Medium::Disk };
+    let mode = if volume.config_map.is_some() { 0o777 } else { 0o1777 };
     let generation = format!("{:016x}", shared.context.entropy.u64());
-    host::files::project(&path, &files, &generation).map_err(|error| error.to_string())?;
-    own(pod, &path)?;
+    empty_dir::create(shared, &path, medium)
+        .and_then(|_| ownership::set_root(pod, &path, mode))
+        .and_then(|()| host::files::project(&path, &files, &generation))
+        .map_err(|error| error.to_string())?;
     Ok(refresh)
 }
 
-/// Makes the directory, in memory when `memory` says so (and how large).
-fn directory(shared: &Shared, path: &Path, memory: Option<Option<u64>>, mode: u32) -> Result<(), String> {
-    let text = |error: std::io::Error| error.to_string();
-    if !path.is_dir() {
-        host::files::make_dir(path, mode).map_err(text)?;
-    }
-    let Some(size) = memory else { return Ok(()) };
-    let mounted = shared.mounts.under(path).map_err(text)?.iter().any(|at| at == path);
-    if !mounted {
-        shared.mounts.tmpfs(path, size).map_err(text)?;
-    }
-    Ok(())
-}
-
-fn empty_dir(
-    shared: &Shared,
-    pod: &Pod,
-    source: &k8s_openapi::api::core::v1::EmptyDirVolumeSource,
-    path: &Path,
-) -> Result<(), String> {
-    let limit = source.size_limit.as_ref().map(|limit| BTreeMap::from([("size".to_owned(), limit.clone())]));
-    let limit = quantity(limit.as_ref(), "size").and_then(|limit| u64::try_from(limit.units()).ok());
-    let memory = source.medium.as_deref() == Some("Memory");
-    let fresh = !path.is_dir();
-    directory(shared, path, memory.then_some(limit.filter(|limit| *limit > 0)), 0o777)?;
-    if fresh { own(pod, path) } else { Ok(()) }
-}
-
-fn has_group(pod: &Pod) -> bool {
-    spec(pod).security_context.as_ref().is_some_and(|context| context.fs_group.is_some())
-}
-
-/// Gives what is in a volume to the pod's group.
-pub(crate) fn own(pod: &Pod, path: &Path) -> Result<(), String> {
-    let group = spec(pod).security_context.as_ref().and_then(|context| context.fs_group);
-    match group.and_then(|group| u32::try_from(group).ok()) {
-        Some(group) => host::files::give_to_group(path, group).map_err(|error| error.to_string()),
-        None => Ok(()),
-    }
+/// The error for a volume type that this kubelet cannot mount.
+fn unsupported(volume: &Volume) -> String {
+    let fields = serde_json::json!(volume);
+    let kind = fields.as_object().and_then(|fields| fields.keys().find(|field| *field != "name"));
+    format!(
+        "volume type {:?} is not supported; use configMap, csi, downwardAPI, emptyDir, ephemeral, hostPath, image, \
+         persistentVolumeClaim, projected or secret",
+        kind.map_or("", String::as_str)
+    )
 }
 
 fn host_path(path: &Path, kind: &str) -> Result<(), String> {
@@ -211,7 +188,7 @@ async fn gather(
     if let Some(found) = &volume.config_map {
         let style = Style {
             items: found.items.as_deref(),
-            mode: found.default_mode.unwrap_or(DEFAULT_MODE),
+            access: Access::DEFAULT.with(found.default_mode, found.default_user),
             optional: found.optional.unwrap_or(false),
             what: "configmap",
         };
@@ -220,7 +197,7 @@ async fn gather(
     if let Some(found) = &volume.secret {
         let style = Style {
             items: found.items.as_deref(),
-            mode: found.default_mode.unwrap_or(DEFAULT_MODE),
+            access: Access::DEFAULT.with(found.default_mode, found.default_user),
             optional: found.optional.unwrap_or(false),
             what: "secret",
         };
@@ -228,9 +205,9 @@ async fn gather(
         return Ok(Some((source.secret(name, &style).await?, None)));
     }
     if let Some(found) = &volume.downward_api {
-        let mode = found.default_mode.unwrap_or(DEFAULT_MODE);
+        let access = Access::DEFAULT.with(found.default_mode, found.default_user);
         let items = found.items.as_deref().unwrap_or_default();
-        return Ok(Some((payload::downward(&source.downward(), items, mode)?, None)));
+        return Ok(Some((payload::downward(&source.downward(), items, access)?, None)));
     }
     match &volume.projected {
         Some(found) => source.projected(found).await.map(Some),
@@ -281,11 +258,11 @@ impl Source<'_> {
         &self,
         volume: &ProjectedVolumeSource,
     ) -> Result<(Files, Option<Timestamp>), ConfigError> {
-        let mode = volume.default_mode.unwrap_or(DEFAULT_MODE);
+        let access = Access::DEFAULT.with(volume.default_mode, volume.default_user);
         let mut files = Files::new();
         let mut refresh: Option<Timestamp> = None;
         for source in volume.sources.iter().flatten() {
-            let (more, due) = self.projection(source, mode).await?;
+            let (more, due) = self.projection(source, access).await?;
             files.extend(more);
             refresh = refresh.into_iter().chain(due).min();
         }
@@ -295,11 +272,12 @@ impl Source<'_> {
     async fn certificate(
         &self,
         wanted: &PodCertificateProjection,
-        mode: i32,
+        access: Access,
     ) -> Result<(Files, Option<Timestamp>), ConfigError> {
         let Shared { certificates, context, config, .. } = self.shared;
         let issued = certificates.get(context, &config.node_name, self.pod, wanted).await;
         let issued = issued.map_err(ConfigError::new)?;
+        let access = access.of_credential(self.pod, wanted.user);
         let both = format!("{}{}", issued.key, issued.chain);
         let wanted = [
             (&wanted.credential_bundle_path, both),
@@ -308,29 +286,30 @@ impl Source<'_> {
         ];
         let files = wanted.into_iter().filter_map(|(path, text)| {
             let path = path.as_deref().filter(|path| !path.is_empty())?;
-            Some(payload::guarded(path, text, mode, has_group(self.pod)))
+            Some(payload::guarded(path, text, access))
         });
-        Ok((files.flatten().collect(), Some(issued.renew_at)))
+        let files = files.collect::<Result<Vec<_>, _>>()?;
+        Ok((files.into_iter().flatten().collect(), Some(issued.renew_at)))
     }
 
     async fn projection(
         &self,
         source: &VolumeProjection,
-        mode: i32,
+        access: Access,
     ) -> Result<(Files, Option<Timestamp>), ConfigError> {
         if let Some(found) = &source.config_map {
             let optional = found.optional.unwrap_or(false);
-            let style = Style { items: found.items.as_deref(), mode, optional, what: "configmap" };
+            let style = Style { items: found.items.as_deref(), access, optional, what: "configmap" };
             return Ok((self.config_map(&found.name, &style).await?, None));
         }
         if let Some(found) = &source.secret {
             let optional = found.optional.unwrap_or(false);
-            let style = Style { items: found.items.as_deref(), mode, optional, what: "secret" };
+            let style = Style { items: found.items.as_deref(), access, optional, what: "secret" };
             return Ok((self.secret(&found.name, &style).await?, None));
         }
         if let Some(found) = &source.downward_api {
             let items = found.items.as_deref().unwrap_or_default();
-            return Ok((payload::downward(&self.downward(), items, mode)?, None));
+            return Ok((payload::downward(&self.downward(), items, access)?, None));
         }
         if let Some(found) = &source.service_account_token {
             let audience = found.audience.as_deref().unwrap_or_default();
@@ -338,7 +317,7 @@ impl Source<'_> {
             let token = self.shared.tokens.get(&self.shared.context, self.pod, wanted).await;
             let token = token.map_err(ConfigError::new)?;
             return Ok((
-                payload::guarded(&found.path, token.text, mode, has_group(self.pod)),
+                payload::guarded(&found.path, token.text, access.of_credential(self.pod, found.user))?,
                 Some(token.renew_at),
             ));
         }
@@ -347,10 +326,13 @@ impl Source<'_> {
             let bundles =
                 bundles.ok_or_else(|| ConfigError::new("ClusterTrustBundle informer has not yet synced"))?;
             let anchors = anchors::anchors(found, &bundles)?;
-            return Ok((payload::guarded(&found.path, anchors, mode, has_group(self.pod)), None));
+            return Ok((
+                payload::guarded(&found.path, anchors, access.of_credential(self.pod, found.user))?,
+                None,
+            ));
         }
         match &source.pod_certificate {
-            Some(found) => self.certificate(found, mode).await,
+            Some(found) => self.certificate(found, access).await,
             None => Err(ConfigError::new("this kind of projection is not supported")),
         }
     }

@@ -3,9 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use cri::messages::{Mount, MountPropagation};
-use k8s_openapi::api::core::v1::{Container, Pod, VolumeMount};
+use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
 
 use super::{ByRuntime, claims, volume_path};
+use crate::isolation::PodIsolation;
 use crate::lifecycle::uid;
 use crate::podspec::{ConfigError, expand, hosts_file, spec};
 use crate::shared::Shared;
@@ -20,6 +21,7 @@ pub(crate) struct MountParts<'a> {
     /// How many containers there were before this one.
     pub attempt: u32,
     pub images: &'a ByRuntime,
+    pub isolation: &'a PodIsolation,
 }
 
 /// All mounts of a container that is about to be made.
@@ -29,13 +31,16 @@ pub(crate) fn container_mounts(
     container: &Container,
     parts: &MountParts<'_>,
 ) -> Result<Vec<Mount>, ConfigError> {
+    if container.volume_devices.as_ref().is_some_and(|devices| !devices.is_empty()) {
+        return Err(ConfigError::new("volumeDevices are not supported"));
+    }
     let mut mounts = Vec::new();
     for (position, wanted) in container.volume_mounts.iter().flatten().enumerate() {
         mounts.push(volume_mount(shared, pod, container, parts, position, wanted)?);
     }
     let has = |mounts: &[Mount], path: &str| mounts.iter().any(|mount| mount.container_path == path);
     if !has(&mounts, HOSTS) {
-        mounts.push(plain(HOSTS, &hosts(shared, pod, parts.pod_ips)?));
+        mounts.push(plain(parts, HOSTS, &hosts(shared, pod, parts.pod_ips)?));
     }
     if let Some(path) = container.termination_message_path.as_deref().filter(|path| !path.is_empty()) {
         let file = termination_file(&shared.pod_dir(uid(pod)), &container.name, parts.attempt);
@@ -46,7 +51,7 @@ pub(crate) fn container_mounts(
         // Whatever user the container runs as may write to it.
         std::fs::write(&file, b"").map_err(text)?;
         host::files::set_mode(&file, 0o666).map_err(text)?;
-        mounts.push(plain(path, &file));
+        mounts.push(plain(parts, path, &file));
     }
     Ok(mounts)
 }
@@ -56,10 +61,13 @@ pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) ->
     pod_dir.join("containers").join(container).join(format!("{attempt}"))
 }
 
-fn plain(container_path: &str, host_path: &Path) -> Mount {
+fn plain(parts: &MountParts<'_>, container_path: &str, host_path: &Path) -> Mount {
     Mount {
         container_path: container_path.to_owned(),
         host_path: host_path.to_string_lossy().into_owned(),
+        selinux_relabel: parts.isolation.relabel,
+        uid_mappings: parts.isolation.id_mappings.clone(),
+        gid_mappings: parts.isolation.id_mappings.clone(),
         ..Mount::default()
     }
 }
@@ -87,14 +95,20 @@ fn volume_mount(
         volume.ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", wanted.name)))?;
     let pod_dir = shared.pod_dir(uid(pod));
     let mut path = volume_path(&pod_dir, volume);
-    let lookup =
-        |name: &str| parts.env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-    let expression = wanted.sub_path_expr.as_deref().map(|text| expand(text, lookup));
-    let below = wanted.sub_path.clone().or(expression).filter(|below| !below.is_empty());
+    if wanted.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
+        return Err(ConfigError::new(format!(
+            "volume {:?} requested bindMountOptions, which are not supported",
+            wanted.name
+        )));
+    }
+    let recursive_read_only = is_recursive_read_only(wanted, parts.isolation)?;
+    let selinux_relabel = parts.isolation.relabel && may_relabel(shared, volume, &path)?;
+    let below = sub_path(wanted, parts.env)?;
     if let Some(image) = parts.images.get(&wanted.name) {
         return Ok(Mount {
             container_path: absolute(&wanted.mount_path),
             readonly: true,
+            recursive_read_only,
             image: Some(image.clone()),
             image_sub_path: below.unwrap_or_default(),
             ..Mount::default()
@@ -121,13 +135,66 @@ fn volume_mount(
         || volume.downward_api.is_some()
         || volume.projected.is_some()
         || volume.image.is_some();
+    let read_only_source = claims::is_read_only(volume)
+        || volume.csi.as_ref().is_some_and(|source| source.read_only == Some(true));
+    // An overlay mount cannot be idmapped.
+    let id_mappings = if volume.image.is_some() { Vec::new() } else { parts.isolation.id_mappings.clone() };
     Ok(Mount {
         container_path: absolute(&wanted.mount_path),
         host_path: path.to_string_lossy().into_owned(),
-        readonly: wanted.read_only.unwrap_or(false) || made_by_us || claims::is_read_only(volume),
+        readonly: wanted.read_only.unwrap_or(false) || made_by_us || read_only_source,
+        recursive_read_only,
+        selinux_relabel,
+        uid_mappings: id_mappings.clone(),
+        gid_mappings: id_mappings,
         propagation: propagation.into(),
         ..Mount::default()
     })
+}
+
+/// An unset or empty variable is an error: the container would get more of the volume than was meant.
+fn sub_path(wanted: &VolumeMount, env: &[(String, String)]) -> Result<Option<String>, ConfigError> {
+    let Some(expression) = wanted.sub_path_expr.as_deref().filter(|text| !text.is_empty()) else {
+        return Ok(wanted.sub_path.clone().filter(|path| !path.is_empty()));
+    };
+    let missing = std::cell::RefCell::new(Vec::new());
+    let path = expand(expression, |name| {
+        let found = env.iter().find(|(known, value)| known == name && !value.is_empty());
+        if found.is_none() {
+            missing.borrow_mut().push(name.to_owned());
+        }
+        found.map(|(_, value)| value.clone())
+    });
+    match missing.into_inner().as_slice() {
+        [] => Ok(Some(path)),
+        names => Err(ConfigError::new(format!("missing value for {}", names.join(", ")))),
+    }
+}
+
+fn is_recursive_read_only(wanted: &VolumeMount, isolation: &PodIsolation) -> Result<bool, ConfigError> {
+    match wanted.recursive_read_only.as_deref() {
+        None | Some("" | "Disabled") => Ok(false),
+        Some(_) if isolation.recursive_read_only => Ok(true),
+        Some("IfPossible") => Ok(false),
+        Some(_) => Err(ConfigError::new(format!(
+            "volume {:?} requested recursive read-only mode, but it is not supported by the runtime",
+            wanted.name
+        ))),
+    }
+}
+
+/// Whether the runtime may give a volume the pod's SELinux label. The host's own directories keep theirs.
+fn may_relabel(shared: &Shared, volume: &Volume, path: &Path) -> Result<bool, ConfigError> {
+    if volume.csi.is_none() && !claims::is_claimed(volume) {
+        return Ok(volume.host_path.is_none() && volume.image.is_none());
+    }
+    if !path.starts_with(shared.config.pods_dir()) {
+        return Ok(path.parent() == Some(shared.config.storage_dir().as_path()));
+    }
+    let table = host::mount::table().map_err(|error| ConfigError::new(error.to_string()))?;
+    let mount = table.into_iter().rfind(|mount| mount.at == path);
+    let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
+    Ok(has("seclabel") && has("rw") && !claims::is_read_only(volume))
 }
 
 fn absolute(path: &str) -> String {

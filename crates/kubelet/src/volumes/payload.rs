@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use host::files::Projected;
-use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret};
 
+use super::ownership::{fs_group, fs_user};
 use crate::podspec::{ConfigError, Downward, field, resource_field};
 
 /// Files by path.
@@ -14,27 +15,57 @@ pub(crate) type Files = BTreeMap<String, Projected>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Style<'a> {
     pub items: Option<&'a [KeyToPath]>,
-    pub mode: i32,
+    pub access: Access,
     pub optional: bool,
     /// For messages: `configmap references non-existent config key`.
     pub what: &'static str,
 }
 
-fn projected(bytes: Vec<u8>, mode: i32) -> Projected {
-    Projected { bytes, mode: u32::try_from(mode).unwrap_or(0o644) & 0o777, user: None }
+/// A file's mode and owner, before `fsGroup` applies.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Access {
+    mode: i32,
+    user: Option<i64>,
+}
+
+impl Access {
+    pub const DEFAULT: Self = Self { mode: 0o644, user: None };
+
+    /// Overrides what is set.
+    pub fn with(self, mode: Option<i32>, user: Option<i64>) -> Self {
+        Self { mode: mode.unwrap_or(self.mode), user: user.or(self.user) }
+    }
+
+    /// Tokens, certificates and trust bundles are private whenever it is known who reads them.
+    pub fn of_credential(self, pod: &Pod, user: Option<i64>) -> Self {
+        let user = user.or(self.user).or_else(|| fs_user(pod));
+        self.with((user.is_some() || fs_group(pod).is_some()).then_some(0o600), user)
+    }
+}
+
+fn projected(bytes: Vec<u8>, Access { mode, user }: Access) -> Result<Projected, ConfigError> {
+    let valid = |user: i64| {
+        let id = i32::try_from(user).and_then(u32::try_from);
+        id.map_err(|_| ConfigError::new(format!("user {user} must be between 0 and {}", i32::MAX)))
+    };
+    Ok(Projected {
+        bytes,
+        mode: u32::try_from(mode).unwrap_or(0o644) & 0o777,
+        user: user.map(valid).transpose()?,
+    })
 }
 
 fn pick(data: &BTreeMap<String, Vec<u8>>, style: &Style<'_>) -> Result<Files, ConfigError> {
     let Some(items) = style.items.filter(|items| !items.is_empty()) else {
-        let all = data.iter().map(|(key, bytes)| (key.clone(), projected(bytes.clone(), style.mode)));
-        return Ok(all.collect());
+        let all = data.iter().map(|(key, bytes)| Ok((key.clone(), projected(bytes.clone(), style.access)?)));
+        return all.collect();
     };
     let mut files = Files::new();
     for item in items {
         match data.get(&item.key) {
             Some(bytes) => {
-                let mode = item.mode.unwrap_or(style.mode);
-                files.insert(item.path.clone(), projected(bytes.clone(), mode));
+                let access = style.access.with(item.mode, item.user);
+                files.insert(item.path.clone(), projected(bytes.clone(), access)?);
             }
             None if style.optional => {}
             None => {
@@ -70,7 +101,7 @@ pub(crate) fn secret(secret: &Secret, style: &Style<'_>) -> Result<Files, Config
 pub(crate) fn downward(
     source: &Downward<'_>,
     items: &[DownwardAPIVolumeFile],
-    mode: i32,
+    access: Access,
 ) -> Result<Files, ConfigError> {
     let mut files = Files::new();
     for item in items {
@@ -81,14 +112,12 @@ pub(crate) fn downward(
         } else {
             String::new()
         };
-        files.insert(item.path.clone(), projected(text.into_bytes(), item.mode.unwrap_or(mode)));
+        files.insert(item.path.clone(), projected(text.into_bytes(), access.with(item.mode, item.user))?);
     }
     Ok(files)
 }
 
 /// A token or trust anchors.
-pub(crate) fn guarded(path: &str, text: String, mode: i32, group: bool) -> Files {
-    // Readable by the pod's group if it has one; upstream's modes.
-    let mode = if group { 0o640 } else { mode };
-    Files::from([(path.to_owned(), projected(text.into_bytes(), mode))])
+pub(crate) fn guarded(path: &str, text: String, access: Access) -> Result<Files, ConfigError> {
+    Ok(Files::from([(path.to_owned(), projected(text.into_bytes(), access)?)]))
 }

@@ -14,6 +14,7 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use super::Worker;
 use super::report;
 use crate::act;
+use crate::isolation::{IsolationError, PodIsolation};
 use crate::lifecycle::{Action, Backoff, Container, Op, RuntimePod, Waiting, ephemeral_containers, uid};
 use crate::podspec::pod_limits;
 
@@ -29,6 +30,8 @@ const PULL_FAILED: Duration = Duration::from_secs(3);
 pub(super) enum Outcome {
     /// Why the pod cannot have its devices, if so.
     Admitted(Result<(), String>),
+    /// The node does not admit the pod: a reason and a message.
+    Rejected(&'static str, &'static str),
     Volumes(Result<Option<Timestamp>, String>),
     Started(Backoff, Result<(), Waiting>),
     /// What containers have now, and the pod's group.
@@ -123,9 +126,7 @@ impl Worker {
                 self.ops.start(op.clone(), async move { Outcome::Admitted(shared.devices.admit(&pod).await) })
             }
             Action::PrepareVolumes => self.prepare(ips),
-            Action::CreateSandbox { attempt } => {
-                self.plain(op.clone(), async move { act::create_sandbox(&shared, &pod, attempt).await });
-            }
+            Action::CreateSandbox { attempt } => self.create_sandbox(attempt),
             Action::StopSandboxes { ids } => {
                 self.ops.start(op.clone(), async move {
                     let result = act::stop_sandboxes(&shared, &ids).await;
@@ -187,6 +188,19 @@ impl Worker {
         self.ops.start(op, async move { Outcome::Plain(future.await) });
     }
 
+    fn create_sandbox(&mut self, attempt: u32) {
+        let (shared, pod) = (self.shared.clone(), self.granted.clone());
+        self.ops.start(Op::Sandbox, async move {
+            match PodIsolation::resolve(&shared, &pod, None).await {
+                Ok(isolation) => {
+                    Outcome::Plain(act::create_sandbox(&shared, &pod, attempt, &isolation).await)
+                }
+                Err(IsolationError::Rejected { reason, message }) => Outcome::Rejected(reason, message),
+                Err(IsolationError::Failed(error)) => Outcome::Plain(Err(error)),
+            }
+        });
+    }
+
     fn prepare(&mut self, ips: Vec<String>) {
         let (shared, pod) = (self.shared.clone(), self.granted.clone());
         self.refresh_at = None;
@@ -229,6 +243,7 @@ impl Worker {
         let now = self.now();
         match (&op, outcome) {
             (_, Outcome::Admitted(result)) => self.admitted(result),
+            (_, Outcome::Rejected(reason, message)) => self.reject(reason, message),
             (_, Outcome::Volumes(Ok(refresh))) => {
                 self.memory.volumes_ready = true;
                 self.refresh_at = self.refresh_at.into_iter().chain(refresh).min();

@@ -65,10 +65,14 @@ impl Worker {
     pub(super) fn admitted(&mut self, result: Result<(), String>) {
         self.memory.awaits_devices = false;
         let Err(words) = result else { return };
-        let words = format!("Allocate failed due to {words}, which is unexpected");
-        self.shared.pod_event(&self.pod, EventType::Warning, UNEXPECTED, words.as_str());
-        let message = format!("{REJECTED}{words}");
+        self.reject(UNEXPECTED, &format!("Allocate failed due to {words}, which is unexpected"));
+    }
+
+    /// Fails a pod that this node cannot run.
+    pub(super) fn reject(&mut self, reason: &'static str, message: &str) {
+        self.shared.pod_event(&self.pod, EventType::Warning, reason, message);
+        let message = format!("{REJECTED}{message}");
         let grace = Duration::from_secs(1);
-        self.refused = Some(Eviction { reason: UNEXPECTED, message, grace, for_the_node: false });
+        self.refused = Some(Eviction { reason, message, grace, for_the_node: false });
     }
 }

@@ -47,6 +47,7 @@ struct State {
     /// Whether it says what images consist of.
     layers: bool,
     made: u32,
+    last_created: Option<CreateContainerRequest>,
 }
 
 pub(crate) struct FakeRuntime {
@@ -111,6 +112,11 @@ impl FakeRuntime {
         self.lock().relists
     }
 
+    /// The request that created the newest container.
+    pub fn last_created(&self) -> CreateContainerRequest {
+        self.lock().last_created.clone().expect("a container was created")
+    }
+
     /// Calls whose text begins so, as `SECONDS TEXT`, seconds since the test began.
     pub fn calls(&self, prefix: &str) -> Vec<String> {
         let state = self.lock();
@@ -173,9 +179,9 @@ impl Runtime for FakeRuntime {
         Ok(VersionResponse { runtime_name: "fake".to_owned(), ..VersionResponse::default() })
     }
 
-    async fn status(&self) -> Result<RuntimeStatus, Error> {
+    async fn status(&self, _: bool) -> Result<StatusResponse, Error> {
         drop(self.look()?);
-        Ok(RuntimeStatus::default())
+        Ok(StatusResponse::default())
     }
 
     async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, Error> {
@@ -230,6 +236,7 @@ impl Runtime for FakeRuntime {
 
     async fn create_container(&self, request: CreateContainerRequest) -> Result<String, Error> {
         let mut state = self.call("create")?;
+        state.last_created = Some(request.clone());
         let config = request.config.unwrap_or_default();
         for mount in &config.mounts {
             if let Some(image) = &mount.image {

@@ -33,6 +33,7 @@ use crate::tokens::Tokens;
 
 mod evictions;
 mod pleg;
+mod isolation;
 mod shutdown;
 mod volumes;
 
@@ -40,6 +41,10 @@ struct NoMounts;
 
 impl host::mount::Mounts for NoMounts {
     fn tmpfs(&self, _: &Path, _: Option<u64>) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    fn hugetlbfs(&self, _: &Path, _: u64, _: u64) -> std::io::Result<()> {
         Ok(())
     }
 
@@ -68,6 +73,7 @@ struct Node {
     pressure: watch::Sender<Conditions>,
     ending: watch::Sender<bool>,
     begun: tokio::time::Instant,
+    facts: NodeFacts,
     _data: tempfile::TempDir,
 }
 
@@ -88,7 +94,17 @@ impl Node {
         let (workers, pressure, ending) =
             (Workers::default(), watch::Sender::default(), watch::Sender::default());
         let begun = tokio::time::Instant::now();
-        Self { api, runtime, context, workers, pressure, ending, begun, _data: data }
+        Self {
+            api,
+            runtime,
+            context,
+            workers,
+            pressure,
+            ending,
+            begun,
+            facts: NodeFacts::default(),
+            _data: data,
+        }
     }
 
     fn start(&self, config: &Config) {
@@ -102,7 +118,8 @@ impl Node {
             changed: Box::new(move |uid| one.raise(uid, Signal::Runtime)),
             back: Box::new(move || all.raise_all(Signal::RuntimeBack)),
         };
-        context.tasks.spawn(changes::follow(context.clone(), self.runtime.clone(), listener));
+        let follow = changes::follow(context.clone(), self.runtime.clone(), listener);
+        context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(follow));
         let everything = Api::all(context.client.clone());
         let services =
             Informer::start(&context.tasks, context.shutdown.clone(), everything, Selection::default());
@@ -136,7 +153,7 @@ impl Node {
             node: NodeFacts {
                 addresses: vec!["192.0.2.1".to_owned()],
                 runtime_name: "fake".to_owned(),
-                ..NodeFacts::default()
+                ..self.facts.clone()
             },
             resources: NodeResources::default(),
             probed: crate::probes::Counts::default(),

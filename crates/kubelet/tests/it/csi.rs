@@ -149,7 +149,10 @@ async fn begin(data: &Path) -> (Machine, Driver, JoinSet<()>) {
     within(machine.api.until("csinodes/node-1", "the driver", known), "the driver").await;
     let source =
         json!({"driver": DRIVER, "volumeHandle": "v1", "volumeAttributes": {"words": "from the driver"}});
-    machine.api.put(&format!("csidrivers/{DRIVER}"), json!({"spec": {"podInfoOnMount": true}}));
+    machine.api.put(
+        &format!("csidrivers/{DRIVER}"),
+        json!({"spec": {"podInfoOnMount": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"]}}),
+    );
     machine.api.put(
         "persistentvolumes/pv",
         json!({"spec": {"csi": source, "accessModes": ["ReadWriteOnce"],

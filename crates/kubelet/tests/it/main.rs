@@ -8,6 +8,7 @@ mod containerd;
 mod csi;
 mod devices;
 mod features;
+mod isolation;
 mod machine;
 mod plugin;
 mod pods;

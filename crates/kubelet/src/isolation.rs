@@ -1,0 +1,157 @@
+//! Security settings that depend on the runtime or the host. Runtimes ignore CRI fields that they do not know, so support is
+//! checked before every sandbox and every container is created. Running containers are not affected.
+
+use component::events::EventType;
+use cri::messages::{
+    ContainerConfig, IdMapping, NamespaceMode, NamespaceOption, PodSandboxConfig, ProfileType, SeLinuxOption,
+    StatusResponse, UserNamespace,
+};
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use crate::lifecycle::{NodeFacts, uid};
+use crate::podspec::{all_containers, app_armor_profile, selinux_options, spec};
+use crate::shared::Shared;
+use crate::{act, user_namespaces};
+
+/// Why a sandbox or container is not created.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum IsolationError {
+    /// The node does not admit the pod.
+    #[error("{message}")]
+    Rejected { reason: &'static str, message: &'static str },
+    /// To be retried.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// How a pod is isolated on this node.
+#[derive(Debug)]
+pub(crate) struct PodIsolation {
+    /// The mapping of user and group IDs; empty in the host's user namespace.
+    pub id_mappings: Vec<IdMapping>,
+    /// The pod's runtime handler supports recursively read-only mounts.
+    pub recursive_read_only: bool,
+    /// Volumes get the pod's SELinux label.
+    pub relabel: bool,
+    /// The SELinux label where the spec has none.
+    default_label: Option<SeLinuxOption>,
+}
+
+impl PodIsolation {
+    /// Checks what one container needs, or with `None` the whole pod.
+    pub async fn resolve(
+        shared: &Shared,
+        pod: &Pod,
+        container: Option<&Container>,
+    ) -> Result<Self, IsolationError> {
+        let containers: Vec<_> = container.map_or_else(|| all_containers(pod).collect(), |one| vec![one]);
+        let has_label = |container: &Container| selinux_options(pod, Some(container)).is_some();
+        let labelled = container.is_some_and(has_label);
+        let own_users = spec(pod).host_users == Some(false);
+        let mut mounts =
+            container.and_then(|container| container.volume_mounts.as_deref()).unwrap_or_default().iter();
+        let needs_handler = own_users || mounts.any(|mount| mount.recursive_read_only.is_some());
+        let mut status = StatusResponse::default();
+        if needs_handler || labelled || has_strict_groups(pod) {
+            status = shared
+                .runtime
+                .status(labelled)
+                .await
+                .map_err(|error| IsolationError::Failed(error.to_string()))?;
+        }
+        admit(pod, &containers, &shared.node, &status)?;
+        if labelled && (!shared.node.selinux || disables_selinux(&status)) {
+            let note = "seLinuxOptions have no effect: SELinux is not enabled for containers on this node";
+            shared.pod_event(pod, EventType::Warning, "SELinuxNotEnabled", note);
+        }
+        let mut handler = String::new();
+        if needs_handler {
+            handler = act::runtime_handler(shared, pod).await.map_err(IsolationError::Failed)?;
+        }
+        let features = status.runtime_handlers.iter().find(|found| found.name == handler);
+        let features = features.and_then(|found| found.features).unwrap_or_default();
+        let mapping = own_users.then(|| id_mapping(shared, pod, &handler, features.user_namespaces));
+        // Skiff's own containerd confines only pods that ask for a label: the others may rely on unlabelled host paths.
+        let confined = shared.config.runtime_endpoint.is_some()
+            || selinux_options(pod, None).is_some()
+            || all_containers(pod).any(has_label);
+        let unconfined = SeLinuxOption { r#type: "spc_t".to_owned(), ..SeLinuxOption::default() };
+        Ok(Self {
+            id_mappings: mapping.transpose().map_err(IsolationError::Failed)?.into_iter().collect(),
+            recursive_read_only: features.recursive_read_only_mounts,
+            relabel: shared.node.selinux && confined,
+            default_label: (shared.node.selinux && !confined).then_some(unconfined),
+        })
+    }
+
+    /// Completes a sandbox's configuration.
+    pub fn apply_to_sandbox(&self, config: &mut PodSandboxConfig) {
+        let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+        self.apply(context.namespace_options.get_or_insert_default(), &mut context.selinux_options);
+    }
+
+    /// Completes a container's configuration, except for its mounts.
+    pub fn apply_to_container(&self, config: &mut ContainerConfig) {
+        let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+        self.apply(context.namespace_options.get_or_insert_default(), &mut context.selinux_options);
+    }
+
+    fn apply(&self, namespaces: &mut NamespaceOption, label: &mut Option<SeLinuxOption>) {
+        if !self.id_mappings.is_empty() {
+            let (uids, gids) = (self.id_mappings.clone(), self.id_mappings.clone());
+            namespaces.userns_options = Some(UserNamespace { mode: NamespaceMode::Pod.into(), uids, gids });
+        }
+        if label.is_none() {
+            label.clone_from(&self.default_label);
+        }
+    }
+}
+
+fn has_strict_groups(pod: &Pod) -> bool {
+    let context = spec(pod).security_context.as_ref();
+    context.is_some_and(|context| context.supplemental_groups_policy.as_deref() == Some("Strict"))
+}
+
+/// Whether containerd's verbose status shows that it drops SELinux labels.
+fn disables_selinux(status: &StatusResponse) -> bool {
+    status.info.get("config").is_some_and(|config| config.contains("\"enableSelinux\":false"))
+}
+
+/// Upstream's admission checks, with its reasons and messages.
+fn admit(
+    pod: &Pod,
+    containers: &[&Container],
+    node: &NodeFacts,
+    runtime: &StatusResponse,
+) -> Result<(), IsolationError> {
+    let mut profiles = containers.iter().filter_map(|container| app_armor_profile(pod, container));
+    let (reason, message) = if spec(pod).os.as_ref().is_some_and(|os| os.name != "linux") {
+        ("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS")
+    } else if !node.app_armor && profiles.any(|profile| profile.profile_type() != ProfileType::Unconfined) {
+        ("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host")
+    } else if has_strict_groups(pod) && !runtime.features.unwrap_or_default().supplemental_groups_policy {
+        (
+            "SupplementalGroupsPolicyNotSupported",
+            "SupplementalGroupsPolicy=Strict is not supported in this node",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(IsolationError::Rejected { reason, message })
+}
+
+fn id_mapping(shared: &Shared, pod: &Pod, handler: &str, supported: bool) -> Result<IdMapping, String> {
+    if !supported {
+        let runtime = if handler.is_empty() {
+            "runtime".to_owned()
+        } else {
+            format!("RuntimeClass handler {handler:?}")
+        };
+        return Err(format!("can't set `spec.hostUsers: false`, {runtime} does not support user namespaces"));
+    }
+    let failed = |error| format!("create user namespace: {error}");
+    if shared.config.runtime_endpoint.is_none() {
+        user_namespaces::allow_traversal(&shared.config.data_dir).map_err(failed)?;
+    }
+    user_namespaces::mapping(&shared.config.pods_dir(), uid(pod)).map_err(failed)
+}

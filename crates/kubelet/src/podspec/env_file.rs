@@ -1,0 +1,69 @@
+//! The format of the files that `fileKeyRef` reads: `NAME='value'` lines, a subset of the POSIX shell's syntax.
+
+const BLANKS: [char; 3] = [' ', '\t', '\r'];
+
+/// The first value of `key`. Errors name a line but never quote it: the file may hold secrets.
+pub(super) fn lookup<'a>(text: &'a str, key: &str) -> Result<Option<&'a str>, String> {
+    let mut rest = text.trim_start();
+    while !rest.is_empty() {
+        if !rest.starts_with('#') {
+            let (name, value, after) = assignment(rest).map_err(|reason| {
+                let line = text[..text.len() - rest.len()].matches('\n').count() + 1;
+                format!("invalid environment variable format at line {line}: {reason}")
+            })?;
+            if name == key {
+                return Ok(Some(value));
+            }
+            rest = after;
+        }
+        rest = rest[first_line(rest).len()..].trim_start();
+    }
+    Ok(None)
+}
+
+fn first_line(text: &str) -> &str {
+    text.split_once('\n').map_or(text, |(line, _)| line)
+}
+
+/// The name and value at the start of `text`, and what follows the value.
+fn assignment(text: &str) -> Result<(&str, &str, &str), &'static str> {
+    let (name, raw) = first_line(text).split_once('=').ok_or("missing '='")?;
+    if name.is_empty() {
+        return Err("empty variable name");
+    }
+    if name.ends_with(BLANKS) {
+        return Err("whitespace before '=' is not allowed");
+    }
+    let rest = &text[name.len() + 1..];
+    if let Some(quoted) = rest.strip_prefix('\'') {
+        let (value, after) = quoted.split_once('\'').ok_or("unclosed single quote")?;
+        return match first_line(after).trim_start().chars().next() {
+            None | Some('#') => Ok((name, value, after)),
+            Some(_) => Err("unexpected content after closing quote"),
+        };
+    }
+    // Kubernetes 1.34 had no quotes. Such values are accepted where a shell reads them the same way.
+    let value = if raw.starts_with(BLANKS) { "" } else { raw.trim_end() };
+    if !value.chars().all(|letter| letter.is_alphanumeric() || "_-+=.,:/@%".contains(letter)) {
+        return Err("value must be enclosed in single quotes");
+    }
+    Ok((name, value, rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_literal_and_errors_do_not_quote_them() {
+        let text = "# A='no'\n\n  A='$x \\ y' # note\r\nB='1\nC=2'\nD=host:80\nE= 'x'\nA='later'";
+        let values = ["A", "B", "C", "D", "E"].map(|key| lookup(text, key).expect("well-formed"));
+        assert_eq!(values, [Some("$x \\ y"), Some("1\nC=2"), None, Some("host:80"), Some("")]);
+        for line in
+            ["secret", "='secret'", "K ='secret'", "K='secret", "K='a'secret", "K=\"secret\"", "K=a secret"]
+        {
+            let error = lookup(&format!("A='\n'\n{line}"), "K").expect_err(line);
+            assert!(error.contains("at line 3") && !error.contains("secret"), "{error}");
+        }
+    }
+}

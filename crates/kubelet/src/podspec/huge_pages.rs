@@ -1,0 +1,53 @@
+//! The `hugepages-<size>` resources of a pod, as cgroup limits and as the size of an emptyDir.
+
+use std::collections::BTreeMap;
+
+use api_machinery::quantity::Quantity;
+use cri::messages::HugepageLimit;
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+
+use super::{all_containers, spec};
+
+fn bytes(text: &str) -> Option<u64> {
+    u64::try_from(Quantity::parse(text).ok()?.units()).ok()
+}
+
+/// Page sizes and limits in bytes. Requests for huge pages always equal their limits.
+fn limits(resources: Option<&ResourceRequirements>) -> impl Iterator<Item = (u64, u64)> {
+    let limits = resources.and_then(|resources| resources.limits.as_ref()).into_iter().flatten();
+    limits.filter_map(|(name, amount)| bytes(name.strip_prefix("hugepages-")?).zip(bytes(&amount.0)))
+}
+
+/// A container's own limits, and the pod-level ones for other page sizes.
+pub(super) fn container_limits(pod: &Pod, container: &Container) -> Vec<HugepageLimit> {
+    let mut all: BTreeMap<_, _> = limits(spec(pod).resources.as_ref()).collect();
+    all.extend(limits(container.resources.as_ref()));
+    let cgroup_name = |size: u64| match size.trailing_zeros() {
+        30.. => format!("{}GB", size >> 30),
+        20.. => format!("{}MB", size >> 20),
+        _ => format!("{}KB", size >> 10),
+    };
+    all.into_iter().map(|(size, limit)| HugepageLimit { page_size: cgroup_name(size), limit }).collect()
+}
+
+/// The page size and capacity of an emptyDir whose medium is `HugePages` or `HugePages-<size>`.
+pub(crate) fn volume_size(pod: &Pod, medium: &str) -> Result<(u64, u64), String> {
+    let mut totals = BTreeMap::<u64, u64>::new();
+    for (size, limit) in all_containers(pod).flat_map(|container| limits(container.resources.as_ref())) {
+        let total = totals.entry(size).or_default();
+        *total = total.saturating_add(limit);
+    }
+    totals.extend(limits(spec(pod).resources.as_ref()));
+    if let Some(named) = medium.strip_prefix("HugePages-") {
+        let named = bytes(named).ok_or_else(|| format!("invalid page size in medium {medium:?}"))?;
+        totals.retain(|size, _| *size == named);
+    }
+    if totals.len() > 1 {
+        return Err(format!("medium: {medium} can't be used if container requests multiple huge page sizes"));
+    }
+    totals.pop_first().ok_or_else(|| {
+        format!(
+            "medium {medium}: hugePages storage requested, but there is no resource request for huge pages"
+        )
+    })
+}

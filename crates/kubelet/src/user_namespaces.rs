@@ -1,0 +1,178 @@
+//! Host ID ranges for pods with `hostUsers: false`. A file in the pod's directory is the only record of its range, so
+//! allocations survive restarts and go away with the directory.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Mutex, PoisonError};
+
+use cri::messages::IdMapping;
+use serde::{Deserialize, Serialize};
+
+use crate::containerd::Layout;
+
+const FILE: &str = "userns.json";
+const FORMAT_VERSION: u32 = 1;
+const IDS_PER_POD: u32 = 1 << 16;
+/// The user whose subordinate IDs are meant for pods.
+const POOL_OWNER: &str = "kubelet";
+
+/// Held from listing the ranges in use until the new one is on disk.
+static ALLOCATING: Mutex<()> = Mutex::new(());
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RangeRecord {
+    version: u32,
+    host_id: u32,
+}
+
+/// The pod's mapping of user and group IDs, allocated on first use.
+pub(crate) fn mapping(pods_dir: &Path, uid: &str) -> io::Result<IdMapping> {
+    let mut subordinate = String::new();
+    for path in ["/etc/subuid", "/etc/subgid"] {
+        subordinate.extend([read_optional(Path::new(path))?.unwrap_or_default().as_str(), "\n"]);
+    }
+    Ok(IdMapping { host_id: allocate(pods_dir, uid, &subordinate)?, container_id: 0, length: IDS_PER_POD })
+}
+
+/// Releases the range of a pod whose containers and volumes are gone.
+pub(crate) fn release(pod_dir: &Path) -> io::Result<()> {
+    match std::fs::remove_file(pod_dir.join(FILE)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
+    let _allocating = ALLOCATING.lock().unwrap_or_else(PoisonError::into_inner);
+    let pod_dir = pods_dir.join(uid);
+    if let Some(host_id) = recorded(&pod_dir)? {
+        return Ok(host_id);
+    }
+    let mut used = BTreeSet::new();
+    for entry in std::fs::read_dir(pods_dir)? {
+        used.extend(recorded(&entry?.path())?);
+    }
+    let host_id = pool(subordinate).find(|start| !used.contains(start));
+    let host_id =
+        host_id.ok_or_else(|| io::Error::other("no free range of 65536 host IDs; see /etc/subuid"))?;
+    host::files::make_dir(&pod_dir, 0o750)?;
+    let record = serde_json::to_vec(&RangeRecord { version: FORMAT_VERSION, host_id })?;
+    host::files::write_atomic(&pod_dir.join(FILE), &record, 0o600)?;
+    Ok(host_id)
+}
+
+/// An unreadable record is an error, never a free range.
+fn recorded(pod_dir: &Path) -> io::Result<Option<u32>> {
+    let path = pod_dir.join(FILE);
+    let Some(text) = read_optional(&path)? else { return Ok(None) };
+    match serde_json::from_str(&text) {
+        Ok(RangeRecord { version: FORMAT_VERSION, host_id }) if host_id >= IDS_PER_POD => Ok(Some(host_id)),
+        _ => Err(io::Error::other(format!(
+            "{} is damaged or of a newer format; delete that pod",
+            path.display()
+        ))),
+    }
+}
+
+fn read_optional(path: &Path) -> io::Result<Option<String>> {
+    match std::fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(None)
+        }
+        Err(error) => Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+    }
+}
+
+/// The first IDs of the usable ranges: within those of [`POOL_OWNER`] if it has any, and outside those of other users.
+fn pool(subordinate: &str) -> impl Iterator<Item = u32> {
+    let entries = subordinate.lines().filter_map(|line| {
+        let (owner, range) = line.trim().split_once(':')?;
+        let (start, count) = range.split_once(':')?;
+        let start: u64 = start.parse().ok()?;
+        Some((owner, start..start.saturating_add(count.parse().ok()?)))
+    });
+    let (ours, others): (Vec<(&str, Range<u64>)>, Vec<_>) =
+        entries.partition(|(owner, _)| *owner == POOL_OWNER);
+    // The first range is the host's own, and the last one contains the invalid ID.
+    (1..u32::MAX / IDS_PER_POD).map(|index| index * IDS_PER_POD).filter(move |start| {
+        let (start, end) = (u64::from(*start), u64::from(start + IDS_PER_POD));
+        (ours.is_empty() || ours.iter().any(|(_, range)| range.start <= start && end <= range.end))
+            && others.iter().all(|(_, range)| end <= range.start || range.end <= start)
+    })
+}
+
+/// Lets a pod's root, an unprivileged user on the host, reach its root file system in the state directory of Skiff's own
+/// containerd. What the mode of the directories on the way protected is made private first.
+pub(crate) fn allow_traversal(data_dir: &Path) -> io::Result<()> {
+    let data_dir = data_dir.canonicalize()?;
+    for above in data_dir.ancestors().skip(1) {
+        if above.metadata()?.mode() & 0o001 == 0 {
+            return Err(io::Error::other(format!(
+                "{} must be searchable by all users (chmod o+x)",
+                above.display()
+            )));
+        }
+    }
+    let state = Layout::under(&data_dir).directory.join("state");
+    for plugin in ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"] {
+        host::files::make_dir(&state.join(plugin), 0o700)?;
+    }
+    let mut is_closed = false;
+    let mut path: Vec<_> = state.ancestors().skip(1).take_while(|path| path.starts_with(&data_dir)).collect();
+    path.reverse();
+    for directory in &path {
+        is_closed |= directory.metadata()?.mode() & 0o001 == 0;
+        if is_closed {
+            make_entries_private(directory, &state)?;
+        }
+    }
+    path.iter().try_for_each(|directory| {
+        host::files::set_mode(directory, (directory.metadata()?.mode() & 0o7777) | 0o001)
+    })
+}
+
+/// Removes other users' access to the entries of `directory`, except the one that leads to `keep`.
+fn make_entries_private(directory: &Path, keep: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(directory)? {
+        let entry = entry?;
+        let found = entry.metadata()?;
+        if !found.is_symlink() && !keep.starts_with(entry.path()) {
+            host::files::set_mode(&entry.path(), found.mode() & 0o7770)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_are_distinct_stable_and_reused_only_after_release() {
+        let pods = tempfile::tempdir().expect("a temporary directory");
+        let record = pods.path().join("old").join(FILE);
+        std::fs::create_dir(pods.path().join("old")).expect("a directory");
+        // The fixture of format 1.
+        std::fs::write(&record, r#"{"version":1,"hostId":65536}"#).expect("a record");
+        let get = |uid| allocate(pods.path(), uid, "kubelet:0:196608").map_err(|error| error.to_string());
+        assert_eq!(["a", "old", "a"].map(get), [131_072, 65_536, 131_072].map(Ok));
+        assert!(get("b").expect_err("exhausted").contains("no free range"));
+        release(&pods.path().join("a")).expect("released");
+        assert_eq!(get("b"), Ok(131_072));
+        std::fs::write(&record, r#"{"version":1,"hostId":0}"#).expect("a record");
+        for uid in ["old", "c"] {
+            assert!(get(uid).expect_err("an unknown range is in use").contains("damaged"));
+        }
+    }
+
+    #[test]
+    fn subordinate_ids_of_other_users_are_avoided() {
+        assert_eq!(pool("").next(), Some(65_536));
+        assert_eq!(pool("alice:100000:65536\n").next(), Some(196_608));
+    }
+}

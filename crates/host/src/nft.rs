@@ -48,7 +48,7 @@ pub trait Nft: Send + Sync {
     /// The table of the `ip` family as `nft --json` prints it, or `None` if there is no such table.
     async fn list(&self, table: &str) -> Result<Option<Value>, NftError>;
 
-    /// A message whenever somebody else changed one of these tables of the `ip` family. Bursts are merged; none is
+    /// A message whenever somebody else changed one of these tables of the `ip` or `inet` family. Bursts are merged; none is
     /// lost. When this method returns, the monitor listens.
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError>;
 }

@@ -129,6 +129,9 @@ pub(crate) async fn start(shared: &Shared, pod: &Pod, start: &Start) -> Result<(
 }
 
 async fn try_start(shared: &Shared, pod: &Pod, container: &Container, start: &Start) -> Result<(), Waiting> {
+    if let Some(gate) = &shared.config.network_gate {
+        gate.wait(pod, &start.pod_ips).await.map_err(|message| waiting("NetworkNotReady", message))?;
+    }
     let log_dir = shared.log_dir(pod);
     let mut sandbox = sandbox_config(pod, 0, &shared.cluster, &shared.resolver(), &log_dir.to_string_lossy());
     let by_runtime = volumes::provide_images(shared, pod, container, &sandbox).await?;

@@ -97,6 +97,8 @@ pub struct Config {
     pub pod_cidr: Option<String>,
     /// The most bytes of a pod's packet; by default what the system thinks right.
     pub pod_mtu: Option<u32>,
+    /// What containers wait for once their sandbox has an address.
+    pub network_gate: Option<Arc<dyn crate::network_gate::NetworkGate>>,
     /// A cloud controller manager says what the node is. Until then the node has a taint that keeps pods away, and its
     /// addresses are the cloud's to say.
     pub external_cloud: bool,
@@ -144,6 +146,7 @@ impl Config {
             version: api_machinery::VERSION.to_owned(),
             pod_cidr: None,
             pod_mtu: None,
+            network_gate: None,
             external_cloud: false,
             provider_id: None,
             pressure: Settings::default(),

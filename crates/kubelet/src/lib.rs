@@ -26,6 +26,7 @@ pub mod lifecycle;
 mod local_path;
 mod metrics;
 pub mod network;
+pub mod network_gate;
 mod node;
 mod objects;
 mod own_runtime;

@@ -221,6 +221,8 @@ impl Pods {
                     self.statics.insert(key, pod.clone());
                     self.start(View { pod, gone: false });
                     shown.into_iter().for_each(|pod| self.take(View { pod, gone: false }));
+                    // The next pass creates its mirror pod; on a quiet node nothing else would trigger one.
+                    self.inbox.0.1.notify_one();
                 }
                 Step::End(pod) => {
                     if let Some(handle) = self.workers.lock().get(uid(&pod)) {

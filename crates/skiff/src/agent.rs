@@ -58,9 +58,15 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let mut parts: JoinSet<Result<()>> = JoinSet::new();
     let network = network_config(&flags.node).await?;
     let mtu = pod_network::pod_mtu(network.mode, &network.underlay);
-    let kubelet = kubelet_config(&flags.node, credentials.tls, mtu)?;
+    let mut kubelet = kubelet_config(&flags.node, credentials.tls, mtu)?;
     let (kubelet_context, proxy_context) =
         (base.context(credentials.kubelet), base.context(credentials.proxy));
+    let marker = Some(flags.node.data_dir.join("agent/network-policy-active"));
+    kubelet.network_gate = flags
+        .node
+        .network_policy
+        .start(&mut parts, proxy_context.clone(), flags.node.name()?, marker)
+        .await?;
     let link = network.underlay.link.clone();
     parts.spawn(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
     // All nodes are the proxy's to read, its own node the kubelet's to annotate.

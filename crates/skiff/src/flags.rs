@@ -27,6 +27,7 @@ use crate::datastore::DatastoreFlags;
 use crate::install::InstallFlags;
 use crate::join::JoinFlags;
 use crate::load_balancers::LoadBalancerFlags;
+use crate::policy_enforcement::{self, NetworkPolicyFlags};
 use crate::token::TokenFlags;
 use crate::uninstall::UninstallFlags;
 use crate::upgrade::UpgradeFlags;
@@ -219,6 +220,8 @@ pub struct NodeFlags {
     pub cloud: CloudNode,
     #[command(flatten)]
     pub credentials: CredentialFlags,
+    #[command(flatten)]
+    pub network_policy: NetworkPolicyFlags,
 }
 
 impl NodeFlags {
@@ -360,6 +363,9 @@ impl AgentFlags {
         if let Some(directory) = &node.credentials.image_credential_provider_bin_dir {
             add("--image-credential-provider-bin-dir", directory.into());
         }
+        if node.network_policy.disable_network_policy {
+            arguments.push(policy_enforcement::DISABLE_FLAG.into());
+        }
         arguments
     }
 }
@@ -429,6 +435,7 @@ mod tests {
             "/p.yaml",
             "--image-credential-provider-bin-dir",
             "/p",
+            "--disable-network-policy",
         ];
         let Command::Server(server) = Flags::parse_from(given).command else {
             panic!("a server was asked for")

@@ -14,7 +14,9 @@ mod install_secrets;
 mod join;
 mod load_balancers;
 mod local_storage;
+mod log_output;
 mod node_process;
+mod policy_enforcement;
 mod server;
 mod server_certificates;
 mod token;
@@ -44,7 +46,7 @@ fn main() -> ExitCode {
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!("{error:#}");
+            log_output::fatal(&error);
             ExitCode::FAILURE
         }
     }
@@ -52,7 +54,11 @@ fn main() -> ExitCode {
 
 fn log(level: &str) {
     let filter = EnvFilter::try_new(level).unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_target(true).init();
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(|| log_output::EscapedStderr)
+        .with_target(true)
+        .init();
 }
 
 fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {

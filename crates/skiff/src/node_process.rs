@@ -26,6 +26,7 @@ pub async fn keep(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> 
     let folder = flags.node.data_dir.join("agent");
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
     let lock = folder.join("agent.lock");
+    flags.node.network_policy.stop_outdated_agent(&lock).await?;
     let mut delay = RESTART_FIRST;
     loop {
         let waited = tokio::time::Instant::now();

@@ -80,6 +80,7 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
             let secret = secret(&token, expiration, &description)?;
             secrets.create(&PostParams::default(), &secret).await.context("cannot make the token")?;
             let (server, authority) = cluster(&client).await?;
+            let server = why::terminal::escape(&server);
             println!("skiff agent --server {server} --token {}", JoinToken::full(&token, &authority));
         }
         TokenCommand::List => {
@@ -150,7 +151,7 @@ fn table(tokens: &[Secret]) -> String {
     for token in tokens {
         let entry = |key: &str| {
             let bytes = token.data.as_ref().and_then(|data| data.get(key));
-            bytes.map(|bytes| String::from_utf8_lossy(&bytes.0).into_owned()).unwrap_or_default()
+            bytes.map(|bytes| why::terminal::escape(&String::from_utf8_lossy(&bytes.0))).unwrap_or_default()
         };
         let or = |text: String, other: &str| if text.is_empty() { other.to_owned() } else { text };
         let usages: Vec<&str> = ["authentication", "signing"]

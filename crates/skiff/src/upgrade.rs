@@ -92,7 +92,7 @@ async fn replace(machine: &impl Machine, installed: &Path, new: &Path, from: &st
     if let Err(error) = machine.restart(to).await {
         std::fs::rename(&previous, installed)
             .with_context(|| format!("{error:#}; and then {} cannot be put back", previous.display()))?;
-        println!("putting the old one back: {error:#}");
+        println!("putting the old one back: {}", why::terminal::escape(&format!("{error:#}")));
         machine.restart(from).await.with_context(|| {
             format!("{error:#}; the old one, {from}, was put back and does not become ready either")
         })?;

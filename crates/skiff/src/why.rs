@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::{Value, json};
-use why::{Error, Question, ask, troubled};
+use why::{Error, Question, ask, terminal, troubled};
 
 /// What `skiff why` is told.
 #[derive(Args, Clone, Debug)]
@@ -49,11 +49,11 @@ pub async fn run(flags: WhyFlags) -> Result<()> {
     };
     match flags.output {
         Output::Json if flags.object.is_some() => {
-            found.iter().for_each(|explanation| println!("{:#}", explanation.to_object(&flags.namespace)));
+            found.iter().for_each(|one| println!("{}", terminal::json(&one.to_object(&flags.namespace))));
         }
         Output::Json => {
             let items: Vec<Value> = found.iter().map(|one| one.to_object(&flags.namespace)).collect();
-            println!("{:#}", json!({"apiVersion": "v1", "kind": "List", "items": items}));
+            println!("{}", terminal::json(&json!({"apiVersion": "v1", "kind": "List", "items": items})));
         }
         Output::Text if found.is_empty() => {
             println!("Nothing in namespace {} is in trouble.", flags.namespace)

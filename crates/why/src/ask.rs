@@ -13,7 +13,7 @@ use kube::core::NamespaceResourceScope;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use crate::{Explanation, World, explain};
+use crate::{Explanation, NetworkView, World, explain};
 
 /// Why there is no explanation.
 #[derive(Debug, thiserror::Error)]
@@ -93,6 +93,9 @@ pub async fn ask(client: &Client, namespace: &str, question: &Question) -> Resul
     };
     let mut world = look(client, Some(about)).await;
     look_at_nodes(client, Some(about), &mut world).await;
+    if object["apiVersion"] == "v1" && matches!(object["kind"].as_str(), Some("Pod" | "Service")) {
+        world.network = read_network(client, about, &mut world.unseen).await;
+    }
     Ok(explain(&world, &object))
 }
 
@@ -229,6 +232,34 @@ async fn look(client: &Client, namespace: Option<&str>) -> World {
         nodes: shared(list(Api::all(client.clone()), "nodes", &mut unseen).await),
         unseen,
         ..World::default()
+    }
+}
+
+/// Objects of all namespaces or, failing that, of one.
+async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> Vec<K>
+where
+    K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+{
+    let (plural, before) = (K::plural(&()), unseen.len());
+    let all = list(Api::all(client.clone()), &format!("{plural} of other namespaces"), unseen).await;
+    if unseen.len() == before {
+        return all;
+    }
+    list(Api::namespaced(client.clone(), namespace), &plural, unseen).await
+}
+
+/// NetworkPolicies and, if there are any, what they refer to.
+async fn read_network(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> NetworkView {
+    let policies = list_widest(client, namespace, unseen).await;
+    if policies.is_empty() {
+        return NetworkView::default();
+    }
+    NetworkView {
+        policies,
+        pods: list_widest(client, namespace, unseen).await,
+        services: list_widest(client, namespace, unseen).await,
+        slices: list_widest(client, namespace, unseen).await,
+        namespaces: list(Api::all(client.clone()), "namespaces", unseen).await,
     }
 }
 

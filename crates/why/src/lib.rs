@@ -9,10 +9,12 @@ mod ask;
 mod claims;
 mod containers;
 mod endings;
+mod network_policies;
 mod placement;
 mod pods;
 mod refusals;
 mod services;
+pub mod terminal;
 mod text;
 mod workloads;
 mod world;
@@ -21,6 +23,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 pub use ask::{Error, Question, ask, troubled};
+pub use network_policies::NetworkView;
 pub use world::World;
 
 /// Something that stands in an object's way.
@@ -111,10 +114,11 @@ impl Explanation {
 /// Explains an object.
 pub fn explain(world: &World, object: &Value) -> Explanation {
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let (state, causes) = match endings::of(world, object) {
+    let (state, mut causes) = match endings::of(world, object) {
         Some(ending) => ("is being deleted".to_owned(), vec![ending]),
         None => by_kind(world, object),
     };
+    causes.extend(network_policies::causes(&world.network, object));
     Explanation {
         api_version: text("/apiVersion"),
         kind: text("/kind"),

@@ -2,6 +2,7 @@
 
 use std::fmt::{Formatter, Result};
 
+use crate::terminal::escape;
 use crate::{Cause, Explanation};
 
 /// More objects than this are only counted.
@@ -10,12 +11,12 @@ const NAMED: usize = 3;
 pub fn write(explanation: &Explanation, out: &mut Formatter<'_>) -> Result {
     let Explanation { kind, namespace, name, state, causes, unseen, .. } = explanation;
     let place = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
-    writeln!(out, "{kind} {place}{name} {state}.")?;
+    writeln!(out, "{}", escape(&format!("{kind} {place}{name} {state}.")))?;
     for cause in causes {
         line(cause, 1, out)?;
     }
     for unseen in unseen {
-        writeln!(out, "You may not see {unseen}; there may be more to say.")?;
+        writeln!(out, "You may not see {}; there may be more to say.", escape(unseen))?;
     }
     Ok(())
 }
@@ -24,10 +25,10 @@ fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
     let indent = "  ".repeat(depth);
     write!(out, "{indent}")?;
     if !cause.objects.is_empty() {
-        write!(out, "{}: ", listed(&cause.objects))?;
+        write!(out, "{}: ", escape(&listed(&cause.objects)))?;
     }
     // Messages of others may have several lines; a few are enough.
-    let mut lines = cause.what.lines();
+    let mut lines = cause.what.lines().map(escape);
     writeln!(out, "{}", lines.next().unwrap_or_default())?;
     for more in lines.take(5) {
         writeln!(out, "{indent}  {more}")?;
@@ -36,7 +37,7 @@ fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
         line(because, depth + 1, out)?;
     }
     if let Some(fix) = &cause.fix {
-        writeln!(out, "{indent}-> {fix}")?;
+        writeln!(out, "{indent}-> {}", escape(fix))?;
     }
     Ok(())
 }

@@ -42,6 +42,8 @@ pub struct World {
     pub volumes: Vec<Arc<PersistentVolume>>,
     /// All classes of volumes.
     pub classes: Vec<Arc<StorageClass>>,
+    /// NetworkPolicies and what they refer to.
+    pub network: crate::NetworkView,
     /// What the asker may not see.
     pub unseen: Vec<String>,
 }

@@ -20,7 +20,7 @@ use clap::Args;
 use root::Root;
 
 /// Packages whose kernel tests run when none is named.
-const PACKAGES: [&str; 2] = ["host", "kube-proxy"];
+const PACKAGES: [&str; 3] = ["host", "kube-proxy", "network-policy"];
 
 /// Tests that are too large for emulation. A filter that names one still does not run it.
 const SKIPPED: [&str; 1] = ["scale::"];

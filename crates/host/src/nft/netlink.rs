@@ -49,6 +49,7 @@ pub enum Verdict {
     Jump(String),
 }
 
+const INET: u8 = 1;
 const IPV4: u8 = 2;
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
@@ -156,7 +157,7 @@ fn message(
 pub struct Touch {
     /// Who: a [`Connection::port`], or the number of the process, for a program that opens one connection.
     pub by: u32,
-    /// The table of the `ip` family.
+    /// The table of the `ip` or `inet` family.
     pub table: String,
 }
 
@@ -173,7 +174,7 @@ impl Monitor {
         Ok(Self { socket: crate::process::watch(socket)?, buffer: vec![0; 1 << 17] })
     }
 
-    /// The next changes of tables of the `ip` family; `None` when some were lost.
+    /// The next changes of tables of the `ip` or `inet` family; `None` when some were lost.
     pub async fn next(&mut self) -> io::Result<Option<Vec<Touch>>> {
         let Self { socket, buffer } = self;
         let mut read = |socket: &OwnedFd| Ok(rustix::net::recv(socket, &mut *buffer, RecvFlags::DONTWAIT)?.0);
@@ -191,7 +192,7 @@ fn touches(bytes: &[u8]) -> Vec<Touch> {
         let (general, rest) = message.body.split_first_chunk::<4>()?;
         let (kind, name) = attributes(rest).next()?;
         let about_elements_or_rules = message.kind >> 8 == SUBSYSTEM && message.kind != SUBSYSTEM << 8 | 15;
-        if kind != 1 || general[0] != IPV4 || !about_elements_or_rules {
+        if kind != 1 || ![IPV4, INET].contains(&general[0]) || !about_elements_or_rules {
             return None;
         }
         let name = name.split(|byte| *byte == 0).next()?;

@@ -163,7 +163,7 @@ fn tell_logs(layout: &Layout) {
         let text = std::fs::read_to_string(layout.data_dir(&node).join(nodes::LOG)).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         for line in &lines[lines.len().saturating_sub(5)..] {
-            eprintln!("{node}: {line}");
+            eprintln!("{node}: {}", why::terminal::escape(line));
         }
     }
 }

@@ -160,6 +160,7 @@ impl KubeletFlags {
         config.static_pod_path = self.pod_manifest_path.clone().or(config.static_pod_path);
         config.pod_cidr = self.pod_cidr.clone().or(config.pod_cidr);
         config.pod_mtu = self.network_plugin_mtu;
+        config.network_gate = Some(crate::policy_enforcement::standalone_gate());
         config.labels = self.node_labels.iter().cloned().collect::<BTreeMap<_, _>>();
         self.room.apply(file, &mut config)?;
         self.cloud.apply(&mut config);

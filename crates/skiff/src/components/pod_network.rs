@@ -1,5 +1,5 @@
 //! `skiff pod-network`: the way of one node's pods to those of other nodes. Upstream has no such component; its place there is
-//! a network plugin's daemon.
+//! a network plugin's daemon. It also enforces NetworkPolicy.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,6 +9,7 @@ use clap::Args;
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::PodNetwork;
+use crate::policy_enforcement::NetworkPolicyFlags;
 
 /// What the pod network is told. The kubelets' pods have to fit: see the kubelet's `--network-plugin-mtu`.
 #[derive(Args, Clone, Debug)]
@@ -28,6 +29,8 @@ pub struct PodNetworkFlags {
     /// How pods reach pods on other nodes
     #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
     pub pod_network: PodNetwork,
+    #[command(flatten)]
+    pub network_policy: NetworkPolicyFlags,
 }
 
 /// Runs until shutdown. Routes stay behind.
@@ -42,8 +45,11 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     };
     let mtu = pod_network::pod_mtu(config.mode, &config.underlay);
     tracing::info!(mtu, "pods must send packets of at most this size");
-    let outcome = pod_network::run(context.clone(), own, config).await.context("pod network");
-    shutdown.cancel();
+    let mut parts = tokio::task::JoinSet::new();
+    flags.network_policy.start(&mut parts, context.clone(), config.node_name.clone(), None).await?;
+    let network = pod_network::run(context.clone(), own, config);
+    parts.spawn(async move { network.await.context("pod network") });
+    let outcome = crate::together(parts, &shutdown).await;
     super::ended(&context).await;
     outcome
 }

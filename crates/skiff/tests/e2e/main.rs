@@ -27,6 +27,7 @@ mod load_balancers;
 mod machine;
 mod mixed;
 mod neighbour;
+mod network_policy;
 mod operators;
 mod outages;
 mod pods;

@@ -1,13 +1,14 @@
 //! Stories: what there is in a cluster, and what is said about one object of it.
 
 mod asking;
+mod terminal;
 
 use std::sync::Arc;
 
 use component::api::Decode;
 use serde::Deserialize;
 use serde_json::Value;
-use why::{World, explain};
+use why::{NetworkView, World, explain};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -39,6 +40,13 @@ fn world(objects: &[Value]) -> World {
         namespaces: shared(objects, "Namespace"),
         volumes: shared(objects, "PersistentVolume"),
         classes: shared(objects, "StorageClass"),
+        network: NetworkView {
+            policies: typed(objects, "NetworkPolicy"),
+            pods: typed(objects, "Pod"),
+            services: typed(objects, "Service"),
+            slices: typed(objects, "EndpointSlice"),
+            namespaces: typed(objects, "Namespace"),
+        },
         ..World::default()
     }
 }

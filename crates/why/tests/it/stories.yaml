@@ -380,3 +380,41 @@ says: |
     Container c: it waits for its image: Pulling image "r/large:1": 40% of 900 bytes
     Container d: its image r/broken:1 is not there: failed to extract layer sha256:1: unexpected EOF
     -> What the registry has is broken, or no image: build it and push it again.
+---
+# A NetworkPolicy admits one client of a Service and blocks the other.
+objects:
+- {apiVersion: v1, kind: Service, metadata: {name: db, namespace: shop}, spec: {selector: {app: db}}}
+- kind: EndpointSlice
+  metadata: {name: db-1, namespace: shop, labels: {kubernetes.io/service-name: db}}
+  addressType: IPv4
+  ports: [{port: 5432}]
+  endpoints: [{addresses: [10.42.0.2]}]
+- {kind: Pod, metadata: {name: db, namespace: shop, labels: {app: db}}, status: {podIP: 10.42.0.2}}
+- {kind: Pod, metadata: {name: web, namespace: shop, labels: {app: web}}, status: {podIP: 10.42.0.3}}
+- {kind: Pod, metadata: {name: web, namespace: blog, labels: {app: web}}, status: {podIP: 10.42.0.4}}
+- kind: NetworkPolicy
+  metadata: {name: only-web, namespace: shop}
+  spec: {podSelector: {matchLabels: {app: db}}, ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}
+says: |
+  Service shop/db leads to 1 pods.
+    Pod blog/web: ingress to target port 5432/TCP is blocked by NetworkPolicy shop/only-web
+    -> If that is not intended, add an ingress rule for the client pod and that port.
+---
+# An egress policy forgets that DNS uses UDP.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: web, namespace: shop}
+  spec: {nodeName: a, containers: [{name: c}]}
+  status: {phase: Running, podIP: 10.42.0.3, conditions: [{type: Ready, status: "True"}]}
+- {kind: Namespace, metadata: {name: kube-system}}
+- {kind: Service, metadata: {name: kube-dns, namespace: kube-system}, spec: {clusterIP: 10.43.0.10}}
+- kind: NetworkPolicy
+  metadata: {name: dns, namespace: shop}
+  spec:
+    policyTypes: [Egress]
+    egress: [{to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], ports: [{port: 53}]}]
+says: |
+  Pod shop/web runs and is ready.
+    Service kube-system/kube-dns: egress to target port 53/UDP is blocked by NetworkPolicy shop/dns
+    -> If that is not intended, add an egress rule for the Service's endpoints and that port.

@@ -204,7 +204,12 @@ async fn the_network_of_a_node_reads_what_a_kubelet_may_not() {
     for path in ["/api/v1/nodes", "/api/v1/services", "/apis/discovery.k8s.io/v1/endpointslices"] {
         cluster.must(&network, "GET", path, None).await;
     }
-    for path in ["/api/v1/secrets", "/api/v1/pods", "/api/v1/configmaps"] {
+    let proxy = UserInfo::new("system:kube-proxy", &["system:authenticated"]);
+    for path in ["/api/v1/pods", "/api/v1/namespaces", "/apis/networking.k8s.io/v1/networkpolicies"] {
+        cluster.must(&network, "GET", path, None).await;
+        cluster.must(&proxy, "GET", path, None).await;
+    }
+    for path in ["/api/v1/secrets", "/api/v1/namespaces/default/pods/a/log", "/api/v1/configmaps"] {
         cluster.refused(&network, 403, "GET", path, None).await;
     }
 }

@@ -1,0 +1,264 @@
+//! The control loop. Without policies it costs one watch and creates no table. Until the API server has been read, the
+//! rules of the previous process stay as they are.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::events::{EventType, Recorder, reference};
+use component::informer::Informer;
+use component::{Api, Context};
+use host::nft::{Nft, NftProgram};
+use k8s_openapi::api::core::v1::ObjectReference;
+use kube::api::ListParams;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{sleep, timeout};
+
+use crate::gate::{EnforcementStatus, StartGate};
+use crate::kernel::{self, Error, PolicyTable};
+use crate::plan::{self, Plan};
+use crate::policy::Policy;
+use crate::script::{AddressOwners, TABLE};
+use crate::sources::{self, PeerInformers};
+
+/// Changes within this time are applied together.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the bridge sysctls are checked while there are rules, and permissions while policies are unknown.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most characters of an error that are reported: `nft` repeats the rejected rules.
+const ERROR_LIMIT: usize = 500;
+
+/// The controller's settings.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The node whose pods are filtered.
+    pub node_name: String,
+    /// The bridge that the kubelet attaches pods to.
+    pub bridge: &'static str,
+    /// Normally [`crate::BRIDGE_SYSCTLS`].
+    pub bridge_sysctls: PathBuf,
+    /// An empty file that exists while the cluster has policies. After a reboot it keeps containers from starting
+    /// before the rules are back.
+    pub marker: Option<PathBuf>,
+}
+
+/// Keeps one node's rules up to date.
+pub struct Controller {
+    context: Context,
+    config: Config,
+    table: PolicyTable,
+    /// Reports changes to the table by other programs; open only while there is a table.
+    monitor: Option<mpsc::Receiver<()>>,
+    needs_repair: bool,
+    needs_plan: bool,
+    plan: Option<(u64, Plan)>,
+    peers: Option<PeerInformers>,
+    changed: Arc<Notify>,
+    status: watch::Sender<EnforcementStatus>,
+    recorder: Recorder,
+    /// The warnings of the previous pass, by object UID. They are not repeated.
+    reported: BTreeSet<(Option<String>, String)>,
+    warnings: Vec<(ObjectReference, String)>,
+}
+
+impl Controller {
+    /// Adopts the rules that the kernel has.
+    ///
+    /// # Errors
+    /// They cannot be read.
+    pub async fn new(context: Context, config: Config) -> Result<Self, Error> {
+        let table = PolicyTable::adopt(NftProgram::new(context.tasks.clone())).await?;
+        let had_policies = config.marker.as_ref().is_some_and(|marker| marker.exists());
+        let owners = table.owners.clone().or(had_policies.then(AddressOwners::new));
+        Ok(Self {
+            status: watch::Sender::new(EnforcementStatus { policy_revision: 0, owners, error: None }),
+            recorder: Recorder::new(&context, "network-policy", Some(config.node_name.clone())),
+            needs_repair: table.owners.is_some(),
+            needs_plan: true,
+            context,
+            config,
+            table,
+            monitor: None,
+            plan: None,
+            peers: None,
+            changed: Arc::default(),
+            reported: BTreeSet::new(),
+            warnings: Vec::new(),
+        })
+    }
+
+    /// The gate for a kubelet in this process.
+    pub fn gate(&self) -> StartGate {
+        StartGate { controller: Some((self.context.client.clone(), self.status.subscribe())) }
+    }
+
+    /// Removes all rules.
+    ///
+    /// # Errors
+    /// The table or the marker file cannot be removed.
+    pub async fn remove_rules(&mut self) -> Result<(), Error> {
+        (self.peers, self.plan) = (None, None);
+        self.table.remove().await?;
+        self.monitor = None;
+        self.set_marker(false)
+    }
+
+    /// Runs until shutdown, and leaves the rules in force. Failures are reported and retried.
+    pub async fn run(mut self) {
+        let policies: Informer<Policy> = sources::watch(&self.context, None, &self.changed, |_, _| false);
+        while !self.context.shutdown.is_cancelled() {
+            let error = self.reconcile(&policies).await.err();
+            let error: Option<String> =
+                error.map(|error| error.to_string().chars().take(ERROR_LIMIT).collect());
+            if let Some(error) = &error {
+                self.warn(format!("failed to apply NetworkPolicy rules; new pods do not start: {error}"));
+            }
+            self.report_warnings();
+            let interval = if error.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL };
+            let idle = error.is_none() && policies.has_synced() && self.peers.is_none();
+            self.status.send_modify(|status| status.error = error);
+            tokio::select! {
+                () = self.context.shutdown.cancelled() => {}
+                () = self.changed.notified() => {
+                    self.needs_plan = true;
+                    sleep(BATCH_INTERVAL).await;
+                }
+                () = table_changed(&mut self.monitor) => self.needs_repair = true,
+                () = sleep(interval), if !idle => {}
+            }
+        }
+    }
+
+    async fn reconcile(&mut self, policies: &Informer<Policy>) -> Result<(), Error> {
+        // A failed repair must not keep newer rules from being applied.
+        let repaired = self.repair().await;
+        if !policies.has_synced() {
+            self.check_access().await;
+            return repaired;
+        }
+        // In this order, the list is at least as new as the revision.
+        let (revision, policies) = (policies.revision(), policies.list());
+        if policies.is_empty() {
+            self.remove_rules().await?;
+            self.publish(revision);
+            return Ok(());
+        }
+        self.status.send_modify(|status| status.owners = Some(status.owners.take().unwrap_or_default()));
+        // Nor must a full disk.
+        if let Err(error) = self.set_marker(true) {
+            self.warn(format!("after a reboot, pods may start before their NetworkPolicy rules: {error}"));
+        }
+        self.start_monitor()?;
+        let node = &self.config.node_name;
+        let peers =
+            self.peers.get_or_insert_with(|| PeerInformers::start(&self.context, node, &self.changed));
+        if self.needs_plan
+            && let Some(snapshot) = peers.snapshot(node, policies)
+        {
+            self.plan = Some((revision, tokio::task::spawn_blocking(move || plan::plan(&snapshot)).await?));
+            self.needs_plan = false;
+        }
+        self.apply().await.and(repaired)
+    }
+
+    async fn apply(&mut self) -> Result<(), Error> {
+        let bridge_filtering = kernel::enable_bridge_filtering(&self.config.bridge_sysctls).await;
+        if let Err(error) = &bridge_filtering {
+            self.warn(format!(
+                "br_netfilter is unavailable, so isolated pods are cut off from all other pods of this node: {error}"
+            ));
+        }
+        let Some((revision, plan)) = &self.plan else { return Ok(()) };
+        self.warnings.extend(plan.warnings.iter().map(|(policy, text)| (reference(&**policy), text.clone())));
+        self.table.apply(plan, self.config.bridge, bridge_filtering.is_err()).await?;
+        self.publish(*revision);
+        Ok(())
+    }
+
+    async fn repair(&mut self) -> Result<(), Error> {
+        if self.needs_repair {
+            self.start_monitor()?;
+            self.table.repair().await?;
+            self.needs_repair = false;
+        }
+        Ok(())
+    }
+
+    fn start_monitor(&mut self) -> Result<(), Error> {
+        if self.monitor.is_none() {
+            self.monitor = Some(self.table.nft.monitor(&[TABLE])?);
+        }
+        Ok(())
+    }
+
+    fn publish(&self, policy_revision: u64) {
+        self.status.send_replace(EnforcementStatus {
+            policy_revision,
+            owners: self.table.owners.clone(),
+            error: None,
+        });
+    }
+
+    fn set_marker(&self, present: bool) -> Result<(), Error> {
+        let Some(path) = self.config.marker.as_ref().filter(|path| path.exists() != present) else {
+            return Ok(());
+        };
+        let result =
+            if present { host::files::write_atomic(path, b"", 0o600) } else { std::fs::remove_file(path) };
+        result.map_err(|error| Error::Marker(path.clone(), error))
+    }
+
+    /// Older servers and other distributions do not let nodes read policies. The informer logs all other failures.
+    async fn check_access(&mut self) {
+        let (api, one) = (Api::<Policy>::all(self.context.client.clone()), ListParams::default().limit(1));
+        let response = tokio::select! {
+            response = timeout(ACCESS_TIMEOUT, api.list(&one)) => response,
+            () = self.context.shutdown.cancelled() => return,
+        };
+        if let Ok(Err(kube::Error::Api(status))) = response
+            && status.code == 403
+        {
+            self.warn(format!(
+                "NetworkPolicies cannot be read and are not enforced on this node. Upgrade the servers, or allow it \
+                 to list and watch networkpolicies, pods and namespaces: {}",
+                status.message
+            ));
+        }
+    }
+
+    fn warn(&mut self, message: String) {
+        let name = Some(self.config.node_name.clone());
+        let node =
+            ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
+        self.warnings.push((node, message));
+    }
+
+    fn report_warnings(&mut self) {
+        let before = std::mem::take(&mut self.reported);
+        for (object, message) in self.warnings.drain(..) {
+            let key = (object.uid.clone(), message.clone());
+            if !before.contains(&key) && !self.reported.contains(&key) {
+                tracing::error!(
+                    kind = object.kind,
+                    namespace = object.namespace,
+                    name = object.name,
+                    "{message}"
+                );
+                self.recorder.event(&object, EventType::Warning, "NetworkPolicyDegraded", message);
+            }
+            self.reported.insert(key);
+        }
+    }
+}
+
+/// Returns when the table may have changed. A monitor that has failed is dropped, and the repair starts another.
+async fn table_changed(monitor: &mut Option<mpsc::Receiver<()>>) {
+    let Some(changes) = monitor else { return std::future::pending().await };
+    if changes.recv().await.is_none() {
+        sleep(RETRY_INTERVAL).await;
+        *monitor = None;
+    }
+}

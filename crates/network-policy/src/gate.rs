@@ -1,0 +1,104 @@
+//! Delays the start of containers until the kernel has the rules for their pod at its current address.
+
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use component::Api;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::policy::Policy;
+use crate::script::{AddressOwners, TABLE};
+use crate::{kernel, pod};
+
+/// After this time without a response, the cached policies count as current.
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a kubelet without a controller in its process reads the table.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What the controller has applied.
+#[derive(Clone, Debug)]
+pub(crate) struct EnforcementStatus {
+    /// The rules reflect all policies up to this resourceVersion.
+    pub policy_revision: u64,
+    /// The pods that have rules; `None` if the cluster has no policy.
+    pub owners: Option<AddressOwners>,
+    pub error: Option<String>,
+}
+
+/// Tells the kubelet when a pod's containers may start.
+#[derive(Clone)]
+pub struct StartGate {
+    pub(crate) controller: Option<(kube::Client, watch::Receiver<EnforcementStatus>)>,
+}
+
+impl std::fmt::Debug for StartGate {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("StartGate").finish_non_exhaustive()
+    }
+}
+
+impl StartGate {
+    /// For a kubelet whose node may run the controller in another process. It is open while there is no table.
+    pub fn standalone() -> Self {
+        Self { controller: None }
+    }
+
+    /// Returns when the pod's rules are in force for the addresses of its sandbox.
+    ///
+    /// # Errors
+    /// They are not within `limit`. The message is meant for the container's status.
+    pub async fn wait(&self, pod: &Pod, addresses: &[String], limit: Duration) -> Result<(), String> {
+        if pod::is_host_network(pod) {
+            return Ok(());
+        }
+        let identity = pod::identity(pod);
+        let address: Option<Ipv4Addr> = addresses.iter().find_map(|address| address.parse().ok());
+        let covers = |owners: &Option<AddressOwners>| {
+            owners
+                .as_ref()
+                .zip(address)
+                .is_none_or(|(owners, address)| owners.get(&address) == Some(&identity))
+        };
+        let failure = |cause: &str| format!("NetworkPolicy rules for the pod are not in force yet: {cause}");
+        let Some((client, mut status)) = self.controller.clone() else {
+            let deadline = Instant::now() + limit;
+            while !covers(&kernel::read_owners().await.map_err(|error| failure(&error.to_string()))?) {
+                if Instant::now() >= deadline {
+                    return Err(failure(&format!(
+                        "skiff pod-network has not updated the nftables table {TABLE}"
+                    )));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            return Ok(());
+        };
+        let revision = newest_policy(client, pod.metadata.namespace.as_deref().unwrap_or_default()).await;
+        let ready = status.wait_for(|status| status.policy_revision >= revision && covers(&status.owners));
+        if timeout(limit, ready).await.is_ok_and(|ready| ready.is_ok()) {
+            return Ok(());
+        }
+        let error = status.borrow().error.clone();
+        Err(failure(
+            error.as_deref().unwrap_or("waiting for policies and the pod's address from the API server"),
+        ))
+    }
+}
+
+/// The resourceVersion that the controller must reach: its watch may lag behind the one that delivered the pod.
+async fn newest_policy(client: kube::Client, namespace: &str) -> u64 {
+    let api = Api::<Policy>::namespaced(client, namespace);
+    let error = match timeout(LIST_TIMEOUT, api.list(&ListParams::default())).await {
+        Ok(Ok(list)) => {
+            let versions = list.items.iter().filter_map(|policy| policy.metadata.resource_version.as_ref());
+            return versions.filter_map(|version| version.parse().ok()).max().unwrap_or(0);
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
+    };
+    // Containers must be able to restart while the API server is unreachable.
+    tracing::debug!(namespace, error, "failed to list NetworkPolicies; relying on the last known rules");
+    0
+}

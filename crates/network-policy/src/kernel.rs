@@ -1,0 +1,172 @@
+//! Reads and writes the kernel's state: the table, conntrack entries of reused addresses, and the bridge sysctls.
+
+use std::io::{self, ErrorKind};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use host::nft::{Nft, NftError, NftProgram};
+use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
+
+use crate::plan::Plan;
+use crate::script::{self, AddressOwners, OWNERS_CHAIN, TABLE};
+
+/// Where `br_netfilter` has its sysctls.
+pub const BRIDGE_SYSCTLS: &str = "/proc/sys/net/bridge";
+/// The most bytes read from `nft list`.
+const LISTING_LIMIT: usize = 256 << 20;
+
+/// Why rules could not be read or applied.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// nftables rejected the rules, or cannot be monitored.
+    #[error(transparent)]
+    Nftables(#[from] NftError),
+    /// `nft` or `conntrack` failed.
+    #[error(transparent)]
+    Program(#[from] ProcessError),
+    /// The marker file could not be created or removed.
+    #[error("failed to update {0}: {1}")]
+    Marker(PathBuf, io::Error),
+    /// Computing the rules panicked.
+    #[error("failed to compute the rules: {0}")]
+    Plan(#[from] tokio::task::JoinError),
+}
+
+/// Runs `nft list`; `None` if the object does not exist, which includes machines without nftables.
+async fn list(what: &[&str]) -> Result<Option<String>, Error> {
+    const ABSENT: [&str; 2] = ["No such file or directory", "not supported"];
+    let command = Command::new("nft").args(["list"].iter().chain(what).copied());
+    let mut command = Command { output_limit: LISTING_LIMIT, ..command };
+    command.env.insert("LC_ALL".into(), "C".into());
+    match LinuxRunner.run(&command).await {
+        Ok(output) => Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned())),
+        Err(ProcessError::Failed { stderr, .. }) if ABSENT.iter().any(|text| stderr.contains(text)) => {
+            Ok(None)
+        }
+        Err(ProcessError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The pods that the kernel has rules for; `None` without a table.
+pub(crate) async fn read_owners() -> Result<Option<AddressOwners>, Error> {
+    Ok(list(&["chain", "inet", TABLE, OWNERS_CHAIN]).await?.as_deref().map(script::parse_owners))
+}
+
+/// Makes bridged packets traverse the IP hooks.
+pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> Result<(), String> {
+    if !sysctls.exists() {
+        process::run("modprobe", &["br_netfilter"]).await.map_err(|error| error.to_string())?;
+    }
+    for name in ["bridge-nf-call-iptables", "bridge-nf-call-ip6tables"] {
+        let path = sysctls.join(name);
+        let failed = |error: io::Error| format!("{}: {error}", path.display());
+        if std::fs::read_to_string(&path).map_err(failed)?.trim() != "1" {
+            std::fs::write(&path, "1").map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps a pod from inheriting the established connections of the previous owner of its address.
+async fn delete_conntrack_entries(address: Ipv4Addr) -> Result<(), Error> {
+    for role in ["--orig-src", "--reply-src"] {
+        match process::run("conntrack", &["-D", role, &address.to_string()]).await {
+            Ok(_) => {}
+            Err(ProcessError::Failed { stderr, .. }) if stderr.contains(" 0 flow entries") => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+/// The table, and what was last written to it.
+pub(crate) struct PolicyTable {
+    pub nft: NftProgram,
+    /// `None` while there is no table.
+    pub owners: Option<AddressOwners>,
+    /// Recreates the table; empty while there is none.
+    script: String,
+    /// The listing after the last repair.
+    repaired: Option<String>,
+    has_fallback: bool,
+}
+
+impl PolicyTable {
+    /// Takes over what an earlier process left, without changing it.
+    pub async fn adopt(nft: NftProgram) -> Result<Self, Error> {
+        let mut table =
+            Self { nft, owners: None, script: String::new(), repaired: None, has_fallback: false };
+        // `nft list tables` would read all of kube-proxy's sets.
+        for family in ["inet", "bridge"] {
+            if let Some(listing) = list(&["table", family, TABLE]).await? {
+                table.script += &(script::flush(family) + &listing);
+                table.owners.get_or_insert_default().extend(script::parse_owners(&listing));
+                table.has_fallback = family == "bridge";
+            }
+        }
+        Ok(table)
+    }
+
+    /// Applies a plan, unless the kernel has it already.
+    pub async fn apply(&mut self, plan: &Plan, bridge: &str, fallback: bool) -> Result<(), Error> {
+        let mut rules = script::rules(plan, bridge);
+        if fallback {
+            rules += &script::bridge_fallback(plan);
+        }
+        let owners = plan.local_pods.iter().map(|(address, pod)| (*address, pod.network.identity.clone()));
+        let owners: AddressOwners = owners.collect();
+        let complete = rules.clone() + &script::add_owners(&owners);
+        if complete == self.script {
+            return Ok(());
+        }
+        let (new, kept): (AddressOwners, AddressOwners) =
+            owners.clone().into_iter().partition(|(address, pod)| match &self.owners {
+                Some(before) => before.get(address) != Some(pod),
+                // The first policy must not cut the connections of running pods.
+                None => plan.is_isolated(address) && !plan.local_pods[address].network.started,
+            });
+        if self.has_fallback && !fallback {
+            rules += &delete("bridge");
+        }
+        rules += &script::add_owners(&kept);
+        self.nft.apply(&rules).await?;
+        (self.script, self.owners, self.repaired, self.has_fallback) = (rules, Some(kept), None, fallback);
+        // Recording an owner lets its containers start, so that comes last.
+        for address in new.keys() {
+            delete_conntrack_entries(*address).await?;
+        }
+        if !new.is_empty() {
+            self.nft.apply(&script::add_owners(&new)).await?;
+        }
+        (self.script, self.owners) = (complete, Some(owners));
+        Ok(())
+    }
+
+    /// Restores the table after another program may have changed it.
+    pub async fn repair(&mut self) -> Result<(), Error> {
+        let listing = || list(&["table", "inet", TABLE]);
+        // A large transaction of our own overflows the monitor, which then reports a change: do not repair for ever.
+        if self.script.is_empty() || (self.repaired.is_some() && listing().await? == self.repaired) {
+            return Ok(());
+        }
+        self.nft.apply(&self.script).await?;
+        // If the table was flushed again meanwhile, its listing is no reference.
+        self.repaired = listing().await?.filter(|listing| listing.contains(" drop"));
+        Ok(())
+    }
+
+    pub async fn remove(&mut self) -> Result<(), Error> {
+        if self.owners.is_some() {
+            let fallback = if self.has_fallback { delete("bridge") } else { String::new() };
+            self.nft.apply(&(delete("inet") + &fallback)).await?;
+            (self.script, self.owners, self.repaired, self.has_fallback) = (String::new(), None, None, false);
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the table of a family, whether or not it exists.
+fn delete(family: &str) -> String {
+    format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n")
+}

@@ -1,0 +1,217 @@
+//! Resolves policies to the addresses and ports that one node allows. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+
+use crate::intervals::Intervals;
+use crate::pod::{DNS_PORT, PolicyPod};
+use crate::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol, Rule};
+
+/// Limits for one namespace and direction on a node, so that one tenant cannot keep the table from loading.
+const MAX_RULES: usize = 10_000;
+const MAX_INTERVALS: usize = 200_000;
+
+/// The kernel loads sets in time quadratic in their number. So up to this many combinations of pod, peer and port
+/// ranges become a rule each. More become one rule with sets, which counts as this many rules.
+pub(crate) const MAX_COMBINATIONS: usize = 24;
+
+/// What a plan is computed from.
+pub(crate) struct ClusterSnapshot {
+    pub node_name: String,
+    pub pod_cidr: Intervals,
+    pub cluster_dns: Option<Ipv4Addr>,
+    pub policies: Vec<Arc<Policy>>,
+    pub pods: Vec<Arc<PolicyPod>>,
+    pub namespaces: NamespaceLabels,
+}
+
+/// What the node enforces.
+pub(crate) struct Plan {
+    pub local_pods: BTreeMap<Ipv4Addr, Arc<PolicyPod>>,
+    /// Addresses that are denied unless allowed: those of local pods, and those that the next local pods may get.
+    pub guarded: Intervals,
+    pub ingress: Filter,
+    pub egress: Filter,
+    /// Policies that allow less than they say, and why.
+    pub warnings: Vec<(Arc<Policy>, String)>,
+}
+
+impl Plan {
+    pub fn is_isolated(&self, address: &Ipv4Addr) -> bool {
+        self.ingress.isolated.contains(address) || self.egress.isolated.contains(address)
+    }
+}
+
+/// One direction of a plan.
+#[derive(Default)]
+pub(crate) struct Filter {
+    pub isolated: BTreeSet<Ipv4Addr>,
+    pub isolated_ipv6: BTreeSet<Ipv6Addr>,
+    /// Traffic, and the local pods for which it is allowed.
+    pub allowed: BTreeMap<Traffic, Intervals>,
+}
+
+/// `None` matches everything.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Traffic {
+    pub peers: Option<Intervals>,
+    pub ports: Option<(Protocol, Intervals)>,
+}
+
+impl Traffic {
+    fn single_port(peers: Option<Intervals>, (protocol, port): (Protocol, u16)) -> Self {
+        Self { peers, ports: Some((protocol, Intervals::from_iter([(u32::from(port), u32::from(port))]))) }
+    }
+
+    pub fn combinations(&self, pods: &Intervals) -> usize {
+        self.sets().map(Intervals::len).fold(pods.len(), usize::saturating_mul)
+    }
+
+    fn sets(&self) -> impl Iterator<Item = &Intervals> {
+        self.peers.iter().chain(self.ports.iter().map(|(_, numbers)| numbers))
+    }
+}
+
+/// How much of the limits a namespace has used.
+#[derive(Clone, Copy, Default)]
+struct Usage {
+    rules: usize,
+    intervals: usize,
+}
+
+fn addresses(pods: &[&PolicyPod]) -> Intervals {
+    pods.iter().filter_map(|pod| pod.address()).collect()
+}
+
+pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
+    let is_local = |pod: &PolicyPod| pod.network.node == cluster.node_name;
+    let mut pods: Vec<_> = cluster.pods.iter().collect();
+    // Of several pods that show one address, the last replaces the others.
+    pods.sort_by_key(|pod| (is_local(pod), pod.network.precedence.clone()));
+    let mut owners = BTreeMap::new();
+    owners.extend(pods.iter().filter_map(|pod| Some((pod.address()?, Arc::clone(pod)))));
+    let (local_pods, remote): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        owners.clone().into_iter().partition(|(_, pod)| is_local(pod));
+    let guarded = cluster.pod_cidr.without(&remote.into_keys().collect());
+    let guarded = guarded.union(&local_pods.keys().copied().collect());
+    let ipv6_only =
+        pods.into_iter().filter(|pod| is_local(pod) && pod.address().is_none() && pod.network.ipv6.is_some());
+    let local = local_pods.values().chain(ipv6_only).cloned().collect();
+    let planner = Planner { cluster, owners, local };
+    let mut warnings = Vec::new();
+    let ingress = planner.filter(Direction::Ingress, &mut warnings);
+    let egress = planner.filter(Direction::Egress, &mut warnings);
+    Plan { local_pods, guarded, ingress, egress, warnings }
+}
+
+struct Planner<'a> {
+    cluster: &'a ClusterSnapshot,
+    owners: BTreeMap<Ipv4Addr, Arc<PolicyPod>>,
+    local: Vec<Arc<PolicyPod>>,
+}
+
+impl Planner<'_> {
+    fn filter(&self, direction: Direction, warnings: &mut Vec<(Arc<Policy>, String)>) -> Filter {
+        let mut filter = Filter::default();
+        let mut usage = BTreeMap::<&str, Usage>::new();
+        for policy in &self.cluster.policies {
+            let selected: Vec<&PolicyPod> =
+                self.local.iter().map(Arc::as_ref).filter(|pod| policy.isolates(pod, direction)).collect();
+            if selected.is_empty() {
+                continue;
+            }
+            filter.isolated.extend(selected.iter().filter_map(|pod| pod.address()));
+            filter.isolated_ipv6.extend(selected.iter().filter_map(|pod| pod.network.ipv6));
+            if selected.iter().any(|pod| pod.network.ipv6.is_some()) {
+                let message = "rules apply to IPv4 only: IPv6 connections of the selected pods are denied";
+                warnings.push((policy.clone(), message.to_owned()));
+            }
+            let usage = usage.entry(policy.namespace()).or_default();
+            let Some(allowed) = self.expand_policy(policy, direction, &selected, usage) else {
+                let message = format!(
+                    "the policy isolates its pods and allows no {direction:?}: its namespace needs more than \
+                     {MAX_RULES} packet rules or {MAX_INTERVALS} address and port ranges on this node"
+                );
+                warnings.push((policy.clone(), message));
+                continue;
+            };
+            for (traffic, pods) in allowed {
+                let known = filter.allowed.entry(traffic).or_default();
+                *known = known.union(&pods);
+            }
+        }
+        filter
+    }
+
+    /// What a policy allows; `None` if that exceeds the limits.
+    fn expand_policy(
+        &self,
+        policy: &Policy,
+        direction: Direction,
+        selected: &[&PolicyPod],
+        usage: &mut Usage,
+    ) -> Option<Vec<(Traffic, Intervals)>> {
+        let rules = policy.rules(direction).into_iter().flatten();
+        let expanded = rules.flat_map(|rule| self.expand_rule(policy, rule, direction, selected));
+        let dns = if direction == Direction::Egress { self.dns_traffic(policy) } else { Vec::new() };
+        let (mut allowed, mut used) = (Vec::new(), *usage);
+        for (traffic, pods) in expanded.chain(dns.into_iter().map(|traffic| (traffic, addresses(selected)))) {
+            used.rules += traffic.combinations(&pods).clamp(1, MAX_COMBINATIONS);
+            used.intervals += traffic.sets().map(Intervals::len).sum::<usize>();
+            if used.rules > MAX_RULES || used.intervals > MAX_INTERVALS {
+                return None;
+            }
+            if !pods.is_empty() && !traffic.sets().any(Intervals::is_empty) {
+                allowed.push((traffic, pods));
+            }
+        }
+        *usage = used;
+        Some(allowed)
+    }
+
+    fn expand_rule(
+        &self,
+        policy: &Policy,
+        rule: &Rule,
+        direction: Direction,
+        selected: &[&PolicyPod],
+    ) -> Vec<(Traffic, Intervals)> {
+        let all = self.owners.iter().map(|(address, pod)| Endpoint { address: *address, pod: Some(pod) });
+        let matching =
+            all.filter(|peer| rule.matches_peer(policy.namespace(), *peer, &self.cluster.namespaces));
+        let peer_pods: Vec<&PolicyPod> = matching.filter_map(|peer| peer.pod).collect();
+        let peers = rule.peers.as_ref().map(|peers| peers.ip_blocks.union(&addresses(&peer_pods)));
+        let Some(ports) = &rule.ports else {
+            return vec![(Traffic { peers, ports: None }, addresses(selected))];
+        };
+        let numbered = ports.numbered.clone().into_iter();
+        let numbered =
+            numbered.map(|ports| (Traffic { peers: peers.clone(), ports: Some(ports) }, addresses(selected)));
+        // A named port can have a different number in each destination pod.
+        let mut destinations = BTreeMap::<_, Vec<&PolicyPod>>::new();
+        for pod in if direction == Direction::Ingress { selected } else { &peer_pods } {
+            ports.resolve(pod).for_each(|port| destinations.entry(port).or_default().push(pod));
+        }
+        let named = destinations.into_iter().map(|(port, pods)| match direction {
+            Direction::Ingress => (Traffic::single_port(peers.clone(), port), addresses(&pods)),
+            Direction::Egress => (Traffic::single_port(Some(addresses(&pods)), port), addresses(selected)),
+        });
+        numbered.chain(named).take(MAX_RULES + 1).collect()
+    }
+
+    /// The DNS address belongs to the node, so selecting the DNS "pod" must open no other port there.
+    fn dns_traffic(&self, policy: &Policy) -> Vec<Traffic> {
+        let Some(address) = self.cluster.cluster_dns else { return Vec::new() };
+        let dns = PolicyPod::cluster_dns(address);
+        let from = Endpoint { address: Ipv4Addr::UNSPECIFIED, pod: None };
+        let to = Endpoint { address, pod: Some(&dns) };
+        [(Protocol::Udp, DNS_PORT), (Protocol::Tcp, DNS_PORT)]
+            .into_iter()
+            .filter(|&port| {
+                policy.allows(Direction::Egress, &Connection { from, to, port }, &self.cluster.namespaces)
+            })
+            .map(|port| Traffic::single_port(Some(addresses(&[&dns])), port))
+            .collect()
+    }
+}

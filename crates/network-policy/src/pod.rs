@@ -1,0 +1,128 @@
+//! The part of a pod that NetworkPolicy depends on.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::status;
+use sha2::{Digest, Sha256};
+
+use crate::policy::Protocol;
+
+/// Namespace of the cluster DNS Service.
+pub const DNS_NAMESPACE: &str = "kube-system";
+/// Name of the cluster DNS Service, and the `k8s-app` label of its pods upstream.
+pub const DNS_NAME: &str = "kube-dns";
+/// Port of the cluster DNS.
+pub const DNS_PORT: u16 = 53;
+/// A static pod and its mirror pod have different UIDs, but share this annotation.
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+
+/// A pod's labels, addresses and named ports.
+#[derive(Clone, Debug, Default)]
+pub struct PolicyPod {
+    /// Name, namespace, UID, resourceVersion and labels.
+    pub metadata: ObjectMeta,
+    pub(crate) network: PodNetworkState,
+}
+
+/// Everything besides labels that affects the rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PodNetworkState {
+    /// See [`identity`].
+    pub identity: String,
+    pub node: String,
+    pub ipv4: Option<Ipv4Addr>,
+    pub ipv6: Option<Ipv6Addr>,
+    pub named_ports: Vec<(String, Protocol, u16)>,
+    /// Whether a container has been created, and so may have connections.
+    pub started: bool,
+    pub precedence: AddressPrecedence,
+}
+
+/// A stale status can show an address that another pod has since been given. The greater value owns the address.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct AddressPrecedence {
+    has_sandbox: bool,
+    not_deleting: bool,
+    since: Option<Timestamp>,
+}
+
+/// Identifies a pod in the rules. It is a digest, so no text from an object reaches nftables.
+pub(crate) fn identity(pod: &Pod) -> String {
+    let ObjectMeta { namespace, name, uid, annotations, .. } = &pod.metadata;
+    let uid = annotations.as_ref().and_then(|all| all.get(MIRROR_ANNOTATION)).or(uid.as_ref());
+    let parts = [namespace.as_ref(), name.as_ref(), uid].map(|part| part.map_or("", String::as_str));
+    Sha256::digest(parts.join("/")).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(crate) fn is_host_network(pod: &Pod) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))
+}
+
+fn named_ports(pod: &Pod) -> Vec<(String, Protocol, u16)> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let init = spec.init_containers.iter().flatten();
+    let sidecars = init.filter(|container| container.restart_policy.as_deref() == Some("Always"));
+    let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
+    let named = ports.filter_map(|port| {
+        let protocol = Protocol::parse(port.protocol.as_deref())?;
+        Some((port.name.clone()?, protocol, u16::try_from(port.container_port).ok()?))
+    });
+    named.collect()
+}
+
+impl From<&Pod> for PolicyPod {
+    fn from(pod: &Pod) -> Self {
+        let metadata = crate::partial::metadata(&pod.metadata);
+        let on_pod_network = !is_host_network(pod) && !status::is_terminal(pod);
+        let Some(state) = pod.status.as_ref().filter(|_| on_pod_network) else {
+            return Self { metadata, ..Self::default() };
+        };
+        let addresses = || state.pod_ip.iter().chain(state.pod_ips.iter().flatten().map(|entry| &entry.ip));
+        let mut containers = state.init_container_statuses.iter().chain(&state.container_statuses).flatten();
+        let sandbox = status::condition(pod, "PodReadyToStartContainers");
+        let since = sandbox.and_then(|condition| condition.last_transition_time.as_ref());
+        let network = PodNetworkState {
+            identity: identity(pod),
+            node: status::node_name(pod).to_owned(),
+            ipv4: addresses().find_map(|address| address.parse().ok()),
+            ipv6: addresses().find_map(|address| address.parse().ok()),
+            named_ports: named_ports(pod),
+            started: status::phase(pod) == "Running" || containers.any(|one| one.container_id.is_some()),
+            precedence: AddressPrecedence {
+                has_sandbox: sandbox.is_none_or(|condition| condition.status != "False"),
+                not_deleting: !status::is_deleting(pod),
+                since: since.or(pod.metadata.creation_timestamp.as_ref()).map(|time| time.0),
+            },
+        };
+        Self { metadata, network }
+    }
+}
+
+impl PolicyPod {
+    /// Skiff's DNS server runs in the node process. Egress rules see it as the pod that it is upstream.
+    pub fn cluster_dns(address: Ipv4Addr) -> Self {
+        let metadata = ObjectMeta {
+            namespace: Some(DNS_NAMESPACE.to_owned()),
+            labels: Some([("k8s-app".to_owned(), DNS_NAME.to_owned())].into()),
+            ..ObjectMeta::default()
+        };
+        let named_ports = vec![
+            ("dns".to_owned(), Protocol::Udp, DNS_PORT),
+            ("dns-tcp".to_owned(), Protocol::Tcp, DNS_PORT),
+        ];
+        Self { metadata, network: PodNetworkState { ipv4: Some(address), named_ports, ..Default::default() } }
+    }
+
+    /// The pod's namespace.
+    pub fn namespace(&self) -> &str {
+        self.metadata.namespace.as_deref().unwrap_or_default()
+    }
+
+    /// Its IPv4 address on the pod network. Terminated and `hostNetwork` pods have none.
+    pub fn address(&self) -> Option<Ipv4Addr> {
+        self.network.ipv4
+    }
+}

@@ -1,0 +1,260 @@
+//! A NetworkPolicy with compiled selectors, and what it allows. Pure. A peer or port that cannot be interpreted allows
+//! nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use api_machinery::selector::LabelSelector;
+use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as meta, ObjectMeta};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pod_rules::labels::{self, Labels};
+
+use crate::intervals::Intervals;
+use crate::pod::PolicyPod;
+
+/// Labels by namespace name.
+pub type NamespaceLabels = BTreeMap<String, Labels>;
+
+/// A policy type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// Connections to a selected pod.
+    Ingress,
+    /// Connections from a selected pod.
+    Egress,
+}
+
+/// A protocol that has ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+}
+
+impl Protocol {
+    /// Parses a `protocol` field, which defaults to TCP.
+    pub fn parse(name: Option<&str>) -> Option<Self> {
+        let name = name.unwrap_or("TCP");
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| protocol.name() == name)
+    }
+
+    /// Its name in the API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "TCP",
+            Self::Udp => "UDP",
+            Self::Sctp => "SCTP",
+        }
+    }
+}
+
+/// A compiled NetworkPolicy.
+#[derive(Clone, Debug)]
+pub struct Policy {
+    /// Name, namespace, UID, resourceVersion and labels.
+    pub metadata: ObjectMeta,
+    pods: LabelSelector,
+    /// `None` if the policy does not isolate in this direction.
+    ingress: Option<Vec<Rule>>,
+    egress: Option<Vec<Rule>>,
+}
+
+/// An ingress or egress rule. `None` stands for all peers or all traffic.
+#[derive(Clone, Debug)]
+pub(crate) struct Rule {
+    pub peers: Option<Peers>,
+    pub ports: Option<Ports>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Peers {
+    pub ip_blocks: Intervals,
+    selectors: Vec<PeerSelector>,
+}
+
+#[derive(Clone, Debug)]
+struct PeerSelector {
+    /// `None` stands for the policy's own namespace.
+    namespaces: Option<LabelSelector>,
+    pods: LabelSelector,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Ports {
+    pub numbered: BTreeMap<Protocol, Intervals>,
+    named: BTreeMap<Protocol, BTreeSet<String>>,
+}
+
+/// One end of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Endpoint<'a> {
+    /// Its address, after Service translation.
+    pub address: Ipv4Addr,
+    /// The pod that has the address, if any.
+    pub pod: Option<&'a PolicyPod>,
+}
+
+/// A connection attempt.
+#[derive(Clone, Copy, Debug)]
+pub struct Connection<'a> {
+    /// The client.
+    pub from: Endpoint<'a>,
+    /// The server.
+    pub to: Endpoint<'a>,
+    /// Protocol and destination port.
+    pub port: (Protocol, u16),
+}
+
+/// An absent selector selects everything; an invalid one gives `None`.
+fn selector(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
+    selector.map_or(Some(LabelSelector::everything()), |selector| labels::compile(Some(selector)).ok())
+}
+
+impl From<&NetworkPolicy> for Policy {
+    fn from(policy: &NetworkPolicy) -> Self {
+        let spec = policy.spec.clone().unwrap_or_default();
+        let ingress = spec.ingress.into_iter().flatten().map(|rule| Rule::new(rule.from, rule.ports));
+        let egress: Vec<_> =
+            spec.egress.into_iter().flatten().map(|rule| Rule::new(rule.to, rule.ports)).collect();
+        let types = spec.policy_types.unwrap_or_default();
+        let has_type = |name: &str, default| {
+            if types.is_empty() { default } else { types.iter().any(|one| one == name) }
+        };
+        let mut ingress: Option<Vec<_>> = has_type("Ingress", true).then(|| ingress.collect());
+        let mut egress = has_type("Egress", !egress.is_empty()).then_some(egress);
+        let pods = selector(spec.pod_selector.as_ref()).unwrap_or_else(|| {
+            // Which pods were meant is unknown: isolate all, and allow nothing.
+            ingress.iter_mut().chain(&mut egress).for_each(Vec::clear);
+            LabelSelector::everything()
+        });
+        Self { metadata: crate::partial::metadata(&policy.metadata), pods, ingress, egress }
+    }
+}
+
+impl Policy {
+    /// The policy's namespace.
+    pub fn namespace(&self) -> &str {
+        self.metadata.namespace.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn rules(&self, direction: Direction) -> Option<&[Rule]> {
+        match direction {
+            Direction::Ingress => self.ingress.as_deref(),
+            Direction::Egress => self.egress.as_deref(),
+        }
+    }
+
+    /// Whether the policy selects the pod and has this policy type.
+    pub fn isolates(&self, pod: &PolicyPod, direction: Direction) -> bool {
+        self.rules(direction).is_some()
+            && self.namespace() == pod.namespace()
+            && labels::matches(&self.pods, pod.metadata.labels.as_ref())
+    }
+
+    /// Whether evaluating the policy needs the labels of namespaces.
+    pub fn has_namespace_selector(&self, direction: Direction) -> bool {
+        let peers = self.rules(direction).into_iter().flatten().filter_map(|rule| rule.peers.as_ref());
+        peers.flat_map(|peers| &peers.selectors).any(|peer| peer.namespaces.is_some())
+    }
+
+    /// Whether a rule allows a connection of a pod that the policy isolates.
+    pub fn allows(
+        &self,
+        direction: Direction,
+        connection: &Connection<'_>,
+        namespaces: &NamespaceLabels,
+    ) -> bool {
+        let peer = if direction == Direction::Ingress { connection.from } else { connection.to };
+        self.rules(direction).into_iter().flatten().any(|rule| {
+            rule.matches_peer(self.namespace(), peer, namespaces)
+                && rule.ports.as_ref().is_none_or(|ports| ports.contains(connection.port, connection.to.pod))
+        })
+    }
+}
+
+impl Rule {
+    fn new(peers: Option<Vec<NetworkPolicyPeer>>, ports: Option<Vec<NetworkPolicyPort>>) -> Self {
+        Self {
+            peers: peers.filter(|all| !all.is_empty()).map(|all| Peers::new(&all)),
+            ports: ports.filter(|all| !all.is_empty()).map(Ports::new),
+        }
+    }
+
+    pub fn matches_peer(
+        &self,
+        own_namespace: &str,
+        peer: Endpoint<'_>,
+        namespaces: &NamespaceLabels,
+    ) -> bool {
+        let Some(peers) = &self.peers else { return true };
+        let selects = |selector: &PeerSelector, pod: &PolicyPod| {
+            let in_namespace = match &selector.namespaces {
+                None => pod.namespace() == own_namespace,
+                Some(wanted) => {
+                    namespaces.get(pod.namespace()).is_some_and(|has| labels::matches(wanted, Some(has)))
+                }
+            };
+            in_namespace && labels::matches(&selector.pods, pod.metadata.labels.as_ref())
+        };
+        peers.ip_blocks.contains(peer.address.to_bits())
+            || peer.pod.is_some_and(|pod| peers.selectors.iter().any(|selector| selects(selector, pod)))
+    }
+}
+
+impl Peers {
+    fn new(peers: &[NetworkPolicyPeer]) -> Self {
+        let addresses = |block: &IPBlock| {
+            let except = Intervals::from_cidrs(block.except.iter().flatten())?;
+            Some(Intervals::from_cidrs([&block.cidr])?.without(&except))
+        };
+        let blocks: Vec<_> = peers.iter().filter_map(|peer| addresses(peer.ip_block.as_ref()?)).collect();
+        let selectors = peers.iter().filter_map(|peer| {
+            let namespaces = match (&peer.namespace_selector, &peer.pod_selector) {
+                (None, None) => return None,
+                (None, Some(_)) => None,
+                (namespaces, _) => Some(selector(namespaces.as_ref())?),
+            };
+            Some(PeerSelector { namespaces, pods: selector(peer.pod_selector.as_ref())? })
+        });
+        Self { ip_blocks: blocks.iter().flat_map(Intervals::iter).collect(), selectors: selectors.collect() }
+    }
+}
+
+impl Ports {
+    fn new(ports: Vec<NetworkPolicyPort>) -> Self {
+        let mut ranges = BTreeMap::<Protocol, Vec<(u32, u32)>>::new();
+        let mut named = BTreeMap::<Protocol, BTreeSet<String>>::new();
+        for port in ports {
+            let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
+            let number = |number: i32| u16::try_from(number).ok().map(u32::from);
+            let range = match port.port {
+                None => Some((0, u16::MAX.into())),
+                Some(IntOrString::Int(first)) => number(first).zip(number(port.end_port.unwrap_or(first))),
+                Some(IntOrString::String(name)) => {
+                    named.entry(protocol).or_default().insert(name);
+                    continue;
+                }
+            };
+            ranges.entry(protocol).or_default().extend(range);
+        }
+        let numbered = ranges.into_iter().map(|(protocol, ranges)| (protocol, Intervals::from_iter(ranges)));
+        Self { numbered: numbered.collect(), named }
+    }
+
+    /// The numbers that the named ports have in a destination pod.
+    pub fn resolve(&self, pod: &PolicyPod) -> impl Iterator<Item = (Protocol, u16)> {
+        pod.network.named_ports.iter().filter_map(|(name, protocol, number)| {
+            self.named.get(protocol)?.contains(name).then_some((*protocol, *number))
+        })
+    }
+
+    fn contains(&self, port: (Protocol, u16), destination: Option<&PolicyPod>) -> bool {
+        self.numbered.get(&port.0).is_some_and(|numbers| numbers.contains(port.1.into()))
+            || destination.is_some_and(|pod| self.resolve(pod).any(|named| named == port))
+    }
+}

@@ -1,0 +1,87 @@
+//! Wires NetworkPolicy enforcement into the agent, `skiff pod-network` and the kubelet.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use component::Context;
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::Pod;
+use kubelet::network_gate::NetworkGate;
+use network_policy::{BRIDGE_SYSCTLS, Config, Controller, StartGate};
+use tokio::task::JoinSet;
+
+/// The flag as it appears on a command line.
+pub const DISABLE_FLAG: &str = "--disable-network-policy";
+/// How long a container waits for its pod's rules before its status says so.
+const GATE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Whether a node enforces NetworkPolicy.
+#[derive(Args, Clone, Debug)]
+pub struct NetworkPolicyFlags {
+    /// Do not enforce NetworkPolicy on this node, and remove its existing rules
+    #[arg(long)]
+    pub disable_network_policy: bool,
+}
+
+impl NetworkPolicyFlags {
+    /// Starts the controller and returns its gate, or removes the rules if enforcement is disabled.
+    pub async fn start(
+        &self,
+        parts: &mut JoinSet<Result<()>>,
+        context: Context,
+        node_name: String,
+        marker: Option<PathBuf>,
+    ) -> Result<Option<Arc<dyn NetworkGate>>> {
+        let config = Config {
+            node_name,
+            bridge: kubelet::network::BRIDGE,
+            bridge_sysctls: BRIDGE_SYSCTLS.into(),
+            marker,
+        };
+        let mut controller =
+            Controller::new(context, config).await.context("failed to read NetworkPolicy rules")?;
+        if self.disable_network_policy {
+            tracing::warn!("{DISABLE_FLAG}: NetworkPolicy is not enforced on this node");
+            controller.remove_rules().await.context("failed to remove NetworkPolicy rules")?;
+            return Ok(None);
+        }
+        let gate = PolicyGate(controller.gate());
+        parts.spawn(async move {
+            controller.run().await;
+            Ok(())
+        });
+        Ok(Some(Arc::new(gate)))
+    }
+
+    /// A restarted server adopts its running agent, which has `lock` as its standard input. Stops that agent if it was
+    /// started with the opposite setting, so that the server replaces it.
+    pub async fn stop_outdated_agent(&self, lock: &Path) -> Result<()> {
+        let file_id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+        let Some(lock) = file_id(lock) else { return Ok(()) };
+        crate::uninstall::end(|process| {
+            let arguments = process.arguments();
+            arguments.get(1).is_some_and(|command| command == "agent")
+                && arguments.iter().any(|argument| argument == DISABLE_FLAG) != self.disable_network_policy
+                && file_id(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(lock)
+        })
+        .await
+    }
+}
+
+/// The gate of `skiff kubelet`, which waits for `skiff pod-network`.
+pub fn standalone_gate() -> Arc<dyn NetworkGate> {
+    Arc::new(PolicyGate(StartGate::standalone()))
+}
+
+#[derive(Debug)]
+struct PolicyGate(StartGate);
+
+impl NetworkGate for PolicyGate {
+    fn wait<'a>(&'a self, pod: &'a Pod, pod_ips: &'a [String]) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(self.0.wait(pod, pod_ips, GATE_TIMEOUT))
+    }
+}

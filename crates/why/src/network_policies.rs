@@ -1,0 +1,180 @@
+//! Which NetworkPolicies block a pod from a Service. Evaluates the same compiled policies that nodes enforce.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use k8s_openapi::api::core::v1::{Namespace, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use network_policy::pod::{DNS_NAME, DNS_NAMESPACE, DNS_PORT, PolicyPod};
+use network_policy::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol};
+use serde_json::Value;
+
+use crate::Cause;
+
+/// The most endpoints of one Service that are evaluated, counting each port.
+const MAX_BACKENDS: usize = 256;
+
+/// Policies and what they refer to, from all namespaces that the user may read. Empty unless one pod or Service is
+/// explained: blocking is what policies are for, so lists of troubled objects leave it out.
+#[derive(Clone, Debug, Default)]
+pub struct NetworkView {
+    /// NetworkPolicies.
+    pub policies: Vec<Policy>,
+    /// Pods.
+    pub pods: Vec<PolicyPod>,
+    /// Services.
+    pub services: Vec<Service>,
+    /// EndpointSlices.
+    pub slices: Vec<EndpointSlice>,
+    /// Namespaces.
+    pub namespaces: Vec<Namespace>,
+}
+
+/// A port of one endpoint of a Service.
+struct Backend<'a> {
+    endpoint: Endpoint<'a>,
+    port: (Protocol, u16),
+    ingress_policies: Vec<&'a Policy>,
+}
+
+struct Evaluator<'a> {
+    view: &'a NetworkView,
+    namespaces: NamespaceLabels,
+    pods: BTreeMap<Ipv4Addr, &'a PolicyPod>,
+    dns: PolicyPod,
+}
+
+fn key(metadata: &ObjectMeta) -> (&str, &str) {
+    (metadata.namespace.as_deref().unwrap_or_default(), metadata.name.as_deref().unwrap_or_default())
+}
+
+fn full_name(metadata: &ObjectMeta) -> String {
+    let (namespace, name) = key(metadata);
+    format!("{namespace}/{name}")
+}
+
+/// For a pod, the Services that it is blocked from; for a Service, the pods that are blocked from it.
+pub(crate) fn causes(view: &NetworkView, object: &Value) -> Vec<Cause> {
+    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let own = (text("/metadata/namespace"), text("/metadata/name"));
+    let is_pod = match text("/kind") {
+        "Pod" => true,
+        "Service" => false,
+        _ => return Vec::new(),
+    };
+    let labels = view.namespaces.iter().map(|namespace| {
+        (key(&namespace.metadata).1.to_owned(), namespace.metadata.labels.clone().unwrap_or_default())
+    });
+    let evaluator = Evaluator {
+        view,
+        namespaces: labels.collect(),
+        pods: view.pods.iter().filter_map(|pod| Some((pod.address()?, pod))).collect(),
+        dns: PolicyPod::cluster_dns(Ipv4Addr::UNSPECIFIED),
+    };
+    let mut clients: Vec<_> = view.pods.iter().filter(|pod| !is_pod || key(&pod.metadata) == own).collect();
+    let mut services: Vec<_> =
+        view.services.iter().filter(|one| is_pod || key(&one.metadata) == own).collect();
+    // The text names only the first few objects of a cause: start with the object's own namespace.
+    clients.sort_by_key(|pod| pod.namespace() != own.0);
+    services.sort_by_key(|service| key(&service.metadata).0 != own.0);
+    let mut causes = Vec::new();
+    for service in services {
+        let backends = evaluator.backends(service);
+        for client in &clients {
+            let other = match is_pod {
+                true => format!("Service {}", full_name(&service.metadata)),
+                false => format!("Pod {}", full_name(&client.metadata)),
+            };
+            for direction in [Direction::Egress, Direction::Ingress] {
+                causes
+                    .extend(evaluator.blocked(client, &backends, direction).map(|cause| cause.about(&other)));
+            }
+        }
+    }
+    causes
+}
+
+impl Evaluator<'_> {
+    fn isolating(&self, pod: &PolicyPod, direction: Direction) -> Vec<&Policy> {
+        self.view.policies.iter().filter(|policy| policy.isolates(pod, direction)).collect()
+    }
+
+    fn backends(&self, service: &Service) -> Vec<Backend<'_>> {
+        let (namespace, name) = key(&service.metadata);
+        if (namespace, name) == (DNS_NAMESPACE, DNS_NAME)
+            && let Some(spec) = service.spec.as_ref().filter(|spec| spec.selector.is_none())
+            && let Some(address) = spec.cluster_ip.as_ref().and_then(|address| address.parse().ok())
+        {
+            let endpoint = Endpoint { address, pod: Some(&self.dns) };
+            let backend =
+                |protocol| Backend { endpoint, port: (protocol, DNS_PORT), ingress_policies: Vec::new() };
+            return [Protocol::Udp, Protocol::Tcp].map(backend).into();
+        }
+        let slices = self.view.slices.iter().filter(|slice| {
+            let owner = slice.metadata.labels.as_ref().and_then(|all| all.get("kubernetes.io/service-name"));
+            key(&slice.metadata).0 == namespace && owner.is_some_and(|owner| owner == name)
+        });
+        let endpoints =
+            slices.flat_map(|slice| slice.endpoints.iter().flatten().map(move |one| (slice, one)));
+        let ready = endpoints
+            .filter(|(_, one)| one.conditions.as_ref().is_none_or(|state| state.ready != Some(false)));
+        let ports = ready.flat_map(|(slice, one)| slice.ports.iter().flatten().map(move |port| (one, port)));
+        let backends = ports.filter_map(|(endpoint, port)| {
+            let address: Ipv4Addr = endpoint.addresses.first()?.parse().ok()?;
+            let pod = self.pods.get(&address).copied();
+            // Without the pods of that namespace, selectors cannot be evaluated.
+            if pod.is_none()
+                && endpoint.target_ref.is_some()
+                && !self.view.pods.iter().any(|pod| pod.namespace() == namespace)
+            {
+                return None;
+            }
+            Some(Backend {
+                endpoint: Endpoint { address, pod },
+                port: (Protocol::parse(port.protocol.as_deref())?, u16::try_from(port.port?).ok()?),
+                ingress_policies: pod.map(|pod| self.isolating(pod, Direction::Ingress)).unwrap_or_default(),
+            })
+        });
+        backends.take(MAX_BACKENDS).collect()
+    }
+
+    fn blocked(&self, client: &PolicyPod, backends: &[Backend<'_>], direction: Direction) -> Option<Cause> {
+        let from = Endpoint { address: client.address()?, pod: Some(client) };
+        let egress_policies = self.isolating(client, Direction::Egress);
+        let (mut names, mut blocked, mut open) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut uncertain = false;
+        for backend in backends.iter().filter(|backend| backend.endpoint.address != from.address) {
+            let policies =
+                if direction == Direction::Egress { &egress_policies } else { &backend.ingress_policies };
+            let connection = Connection { from, to: backend.endpoint, port: backend.port };
+            if policies.is_empty()
+                || policies.iter().any(|one| one.allows(direction, &connection, &self.namespaces))
+            {
+                open.insert(backend.port);
+                continue;
+            }
+            uncertain |= self.namespaces.is_empty()
+                && policies.iter().any(|one| one.has_namespace_selector(direction));
+            names.extend(policies.iter().map(|policy| key(&policy.metadata)));
+            blocked.insert(backend.port);
+        }
+        if blocked.is_empty() {
+            return None;
+        }
+        let names: Vec<_> = names.iter().map(|(namespace, name)| format!("{namespace}/{name}")).collect();
+        let ports: Vec<_> =
+            blocked.iter().map(|(protocol, port)| format!("{port}/{}", protocol.name())).collect();
+        let (names, ports) = (names.join(", "), ports.join(", "));
+        let extent = if blocked.is_disjoint(&open) { "" } else { " of some endpoints" };
+        let verb = if uncertain { "may be" } else { "is" };
+        let (kind, peer) = match direction {
+            Direction::Ingress => ("ingress", "the client pod"),
+            Direction::Egress => ("egress", "the Service's endpoints"),
+        };
+        let cause = Cause::new(format!(
+            "{kind} to target port {ports}{extent} {verb} blocked by NetworkPolicy {names}"
+        ));
+        Some(cause.fix(format!("If that is not intended, add an {kind} rule for {peer} and that port.")))
+    }
+}

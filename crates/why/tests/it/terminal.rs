@@ -1,0 +1,26 @@
+//! Text from objects cannot drive the terminal.
+
+use serde_json::Value;
+use why::{Cause, Explanation, terminal};
+
+#[test]
+fn every_field_is_escaped_in_text_and_json() {
+    let text = || "é\u{1b}[2J\u{7}\r\u{8}\u{7f}\u{9b}\u{202e}\nforged".to_owned();
+    let cause = Cause { objects: vec![text()], what: text(), fix: Some(text()), because: Vec::new() };
+    let explanation = Explanation {
+        api_version: text(),
+        kind: text(),
+        namespace: text(),
+        name: text(),
+        state: text(),
+        causes: vec![Cause { because: vec![cause.clone()], ..cause }],
+        unseen: vec![text()],
+    };
+    let object = explanation.to_object("default");
+    for printed in [explanation.to_string(), terminal::json(&object)] {
+        assert!(printed.chars().all(|character| matches!(character, ' '..='~' | '\n' | 'é')), "{printed:?}");
+        assert!(!printed.contains("\nforged"), "{printed:?}");
+    }
+    assert!(explanation.to_string().starts_with(r"é\u{1b}[2J"));
+    assert_eq!(serde_json::from_str::<Value>(&terminal::json(&object)).unwrap(), object);
+}

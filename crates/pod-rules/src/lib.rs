@@ -12,6 +12,7 @@ pub mod ports;
 pub mod qos;
 pub mod quota;
 pub mod resources;
+pub mod source_ranges;
 pub mod status;
 pub mod taints;
 pub mod volumes;

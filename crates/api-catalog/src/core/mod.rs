@@ -348,6 +348,7 @@ fn service(v1: &Family) -> Resource {
         rules: Rules {
             default: service::default,
             validate: service::validate,
+            validate_create: service::source_ranges::validate,
             validate_update: service::validate_update,
             prepare_create: service::prepare_create,
             prepare_update: service::prepare_update,

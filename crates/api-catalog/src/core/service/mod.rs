@@ -3,6 +3,7 @@
 //! Addresses and node ports are given out by the API server, which looks at what this module leaves open.
 
 mod families;
+pub(crate) mod source_ranges;
 #[cfg(test)]
 mod tests;
 
@@ -347,6 +348,7 @@ fn policies(spec: &At, kind: &str, e: &mut Errors) {
 }
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+    source_ranges::validate_update(new, old, e);
     let (new, old) = (At::root(new), At::root(old));
     let (spec, before) = (new.get("spec"), old.get("spec"));
     families::validate_change(&spec, &before, e);

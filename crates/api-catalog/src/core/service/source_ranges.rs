@@ -1,0 +1,41 @@
+//! Validates `loadBalancerSourceRanges` and its annotation, so that a restriction is never stored without effect.
+
+use serde_json::Value;
+
+use super::{Errors, LOAD_BALANCER};
+use crate::at::At;
+use crate::check;
+
+const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+fn inputs(service: &Value) -> [&Value; 3] {
+    let spec = &service["spec"];
+    [&spec["type"], &spec["loadBalancerSourceRanges"], &service["metadata"]["annotations"][ANNOTATION]]
+}
+
+/// Stored Services stay updatable as long as their ranges and type do not change.
+pub(super) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
+    if inputs(new) != inputs(old) {
+        validate(new, e);
+    }
+}
+
+pub(crate) fn validate(service: &Value, e: &mut Errors) {
+    let root = At::root(service);
+    let (spec, metadata) = (root.get("spec"), root.get("metadata"));
+    let annotations = metadata.get("annotations");
+    // Upstream's message spells the field with a capital letter.
+    let field = spec.at("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value());
+    let used = if field.is_empty() { annotations.key(ANNOTATION) } else { field };
+    if used.is_set() && spec.get("type").text() != LOAD_BALANCER {
+        used.forbidden(e, "may only be used when `type` is 'LoadBalancer'");
+    }
+    let annotation = used.text().trim();
+    if annotation.is_empty() {
+        return;
+    }
+    if let Some(range) = annotation.split(',').map(str::trim).find(|range| check::parse_cidr(range).is_none())
+    {
+        used.invalid_as(e, range, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
+    }
+}

@@ -136,6 +136,11 @@ pub(super) fn claim(
     if spec.selector.is_some() {
         return Err(ProviderError::Permanent("claim Selector is not supported".to_owned()));
     }
+    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        return Err(ProviderError::Permanent(
+            "dataSource is not supported: the volume would be empty".to_owned(),
+        ));
+    }
     if let Some(mode) = spec.access_modes.iter().flatten().find(|mode| !mode.starts_with("ReadWriteOnce")) {
         return Err(ProviderError::Permanent(format!(
             "access mode {mode} is not supported: one node has a volume"

@@ -57,6 +57,8 @@ fn what_a_claim_needs() {
         "CleanUp"
     );
     assert_eq!(step(json!({"spec": {"selector": {}}}), &now, None), "claim Selector is not supported");
+    let cloned = json!({"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "a"}}});
+    assert!(step(cloned, &now, None).starts_with("dataSource is not supported"));
     let many = step(json!({"spec": {"accessModes": ["ReadWriteMany"]}}), &now, None);
     assert_eq!(many, "access mode ReadWriteMany is not supported: one node has a volume");
 }

@@ -67,6 +67,9 @@ pub(super) fn claim(
     if spec.selector.is_some() {
         return ClaimStep::Refuse("claim.Spec.Selector is not supported");
     }
+    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        return ClaimStep::Refuse("dataSource is not supported: the volume would be empty");
+    }
     if spec.volume_mode.as_deref() == Some("Block") {
         return ClaimStep::Refuse("volumeMode Block is not supported: volumes are folders");
     }

@@ -59,6 +59,7 @@ fn a_claim_gets_a_folder_of_the_chosen_node() {
     for refused in [
         (json!({"accessModes": ["ReadWriteMany"]}), json!({})),
         (json!({"volumeMode": "Block"}), json!({})),
+        (json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "a"}}), json!({})),
         (json!({"selector": {}}), json!({})),
         (json!({}), json!({"volume.kubernetes.io/selected-node": null})),
     ] {

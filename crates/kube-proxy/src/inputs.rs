@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use component::informer::{Change, Informer};
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::Notify;
 
@@ -29,6 +29,7 @@ pub struct Inputs {
 
 #[derive(Default)]
 struct Known {
+    zone: Option<String>,
     services: BTreeMap<ServiceName, Arc<Service>>,
     slices: BTreeMap<ServiceName, BTreeMap<String, Arc<EndpointSlice>>>,
     changed: BTreeSet<ServiceName>,
@@ -41,6 +42,26 @@ impl Inputs {
         services.on_change(move |change| this.service(&change));
         let this = self.clone();
         slices.on_change(move |change| this.slice(&change));
+    }
+
+    /// Follows the zone of this proxy's node. A new zone changes which hints apply, so every Service is planned again.
+    pub fn follow_zone(&self, own_node: &Informer<Node>) {
+        let this = self.clone();
+        own_node.on_change(move |change| {
+            let zone =
+                change.new.and_then(|node| node.metadata.labels.as_ref()?.get("topology.kubernetes.io/zone"));
+            let known = &mut *this.known();
+            if known.zone.as_ref() != zone {
+                known.zone = zone.cloned();
+                known.changed.extend(known.services.keys().cloned());
+                this.changed.notify_one();
+            }
+        });
+    }
+
+    /// The node's zone. Read it after [`Self::take`], so that it is at least as new as the changes.
+    pub fn zone(&self) -> Option<String> {
+        self.known().zone.clone()
     }
 
     /// Returns when something may have changed.

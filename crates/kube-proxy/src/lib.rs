@@ -111,14 +111,18 @@ pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Resu
 
 /// The same with a mode of the caller's.
 pub async fn run_with(context: Context, config: Config, mode: Box<dyn Mode>) -> Result<(), Error> {
-    let services: Informer<Service> = start(&context);
-    let slices: Informer<EndpointSlice> = start(&context);
+    let services: Informer<Service> = start(&context, Selection::default());
+    let slices: Informer<EndpointSlice> = start(&context, Selection::default());
     let inputs = Inputs::default();
     inputs.follow(&services, &slices);
+    // Rules do not wait for the Node: without its zone, traffic goes to every zone.
+    let fields = Some(format!("metadata.name={}", config.node_name));
+    let own_node = start(&context, Selection { fields, ..Selection::default() });
+    inputs.follow_zone(&own_node);
 
     let mut monitor = mode.monitor().map_err(Error::Monitor)?;
     let health = health::Server::new(context.tasks.clone(), context.shutdown.clone());
-    let node = Node { name: config.node_name, answered: config.local_addresses };
+    let node = Node { name: config.node_name, zone: None, answered: config.local_addresses };
     let mut proxy = Proxy {
         mode,
         node,
@@ -200,7 +204,9 @@ impl Proxy {
 
     fn take(&mut self, inputs: &Inputs) -> Changes {
         let mut all = Changes::new();
-        for changed in inputs.take() {
+        let services = inputs.take();
+        self.node.zone = inputs.zone();
+        for changed in services {
             let part = match &changed.service {
                 Some(service) => plan::plan(service, &changed.slices, &self.node),
                 None => ServicePlan::default(),
@@ -232,14 +238,9 @@ fn drain(monitor: &mut mpsc::Receiver<()>) {
     while monitor.try_recv().is_ok() {}
 }
 
-fn start<K>(context: &Context) -> Informer<K>
+fn start<K>(context: &Context, selection: Selection) -> Informer<K>
 where
     K: kube::Resource<DynamicType = ()> + component::api::Object,
 {
-    Informer::start(
-        &context.tasks,
-        context.shutdown.clone(),
-        Api::all(context.client.clone()),
-        Selection::default(),
-    )
+    Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
 }

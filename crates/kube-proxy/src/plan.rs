@@ -4,6 +4,7 @@
 mod service;
 #[cfg(test)]
 mod tests;
+mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,6 +27,8 @@ pub struct Ranges {
 pub struct Node {
     /// Its name, by which endpoints say that they are on it.
     pub name: String,
+    /// Its `topology.kubernetes.io/zone` label, which zone hints are matched against.
+    pub zone: Option<String>,
     /// Cluster IPs that are answered on the node itself and get no rules.
     pub answered: Vec<Ipv4Addr>,
 }
@@ -128,6 +131,9 @@ pub struct Network {
 }
 
 impl Network {
+    /// Matches no client: the broadcast address is never a valid source.
+    const NO_CLIENT: Self = Self { address: Ipv4Addr::BROADCAST, length: 32 };
+
     /// From CIDR notation; bits of the host are cleared. `None` for anything else, IPv6 included.
     pub fn parse(text: &str) -> Option<Self> {
         let (address, length) = text.trim().split_once('/')?;
@@ -178,9 +184,9 @@ pub type Backend = (Ipv4Addr, u16);
 pub struct PortPlan {
     /// Its addresses.
     pub frontends: BTreeMap<Frontend, Access>,
-    /// All backends that may answer, in order.
+    /// The backends for traffic policy Cluster, narrowed by topology hints, in order.
     pub cluster: Vec<Backend>,
-    /// Those on this node, in order.
+    /// The backends on this node, whatever their hints, in order.
     pub local: Vec<Backend>,
     /// How long a client stays with its backend after its last connection (`sessionAffinity: ClientIP`).
     pub affinity: Option<Duration>,

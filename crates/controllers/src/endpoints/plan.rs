@@ -56,6 +56,7 @@ pub(crate) fn plan(service: &Service, pods: &[Arc<Pod>], before: Option<&Endpoin
 
 fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
+    labels.remove(services::HEADLESS_LABEL);
     labels.insert(MANAGER_LABEL.to_owned(), MANAGER.to_owned());
     if services::is_headless(service) {
         labels.insert(services::HEADLESS_LABEL.to_owned(), String::new());

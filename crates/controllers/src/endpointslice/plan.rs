@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Pod, Service};
-use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlice};
+use k8s_openapi::api::discovery::v1::{
+    Endpoint, EndpointConditions, EndpointHints, EndpointSlice, ForNode, ForZone,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::status;
 
@@ -100,12 +102,25 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, zone: Option<String>) ->
             serving: Some(serving),
             terminating: Some(terminating),
         }),
+        hints: if ready { hints(service, status::node_name(pod), zone.as_deref()) } else { None },
         hostname: services::hostname(service, pod),
         node_name: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
         target_ref: Some(services::reference(pod)),
         zone,
         ..Endpoint::default()
     })
+}
+
+/// The topology hints that `spec.trafficDistribution` gives a ready endpoint.
+fn hints(service: &Service, node: &str, zone: Option<&str>) -> Option<EndpointHints> {
+    let same_node = match service.spec.as_ref()?.traffic_distribution.as_deref()? {
+        "PreferSameNode" => true,
+        "PreferSameZone" | "PreferClose" => false,
+        _ => return None,
+    };
+    let for_zones = zone.filter(|zone| !zone.is_empty()).map(|zone| vec![ForZone { name: zone.to_owned() }]);
+    let for_nodes = (same_node && !node.is_empty()).then(|| vec![ForNode { name: node.to_owned() }]);
+    (for_zones.is_some() || for_nodes.is_some()).then_some(EndpointHints { for_nodes, for_zones })
 }
 
 fn identity(endpoint: &Endpoint) -> (String, String) {

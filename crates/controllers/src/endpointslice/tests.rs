@@ -275,3 +275,28 @@ fn every_pod_is_in_one_slice() {
         );
     }
 }
+
+#[test]
+fn hints_follow_traffic_distribution() {
+    let pods = [
+        pod("a", "10.42.0.1", json!({})),
+        pod("b", "10.42.0.2", json!({"spec": {"nodeName": "n2"}})),
+        pod("c", "10.42.0.3", json!({"status": {"conditions": []}})),
+    ];
+    let named = |name: &str| json!([{"name": name}]);
+    let by_zone = json!([{"forZones": named("east")}, null, null]);
+    let by_node =
+        json!([{"forZones": named("east"), "forNodes": named("n1")}, {"forNodes": named("n2")}, null]);
+    let mut store = Store::default();
+    for (distribution, expected) in [
+        (Some("PreferClose"), by_zone.clone()),
+        (Some("PreferSameNode"), by_node),
+        (Some("PreferSameZone"), by_zone),
+        (None, json!([null, null, null])),
+    ] {
+        store.follow(&service(json!({"spec": {"trafficDistribution": distribution}})), &pods);
+        let slice = store.only();
+        let hints: Value = (0..3).map(|index| slice["endpoints"][index]["hints"].clone()).collect();
+        assert_eq!(hints, expected, "{distribution:?}");
+    }
+}

@@ -5,15 +5,25 @@ use std::net::Ipv4Addr;
 use std::ops::Deref;
 use std::time::Duration;
 
+use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use super::topology::HintedBackends;
 use super::{
     Access, Backend, Frontend, HealthCheck, Network, Node, PortName, PortPlan, Protocol, Reach, ServicePlan,
 };
 
 /// How long a client stays with its backend when the Service does not say.
 const AFFINITY: i32 = 10_800;
+
+/// Services and EndpointSlices with one of these labels get no rules, whatever the label's value.
+const SKIP_LABELS: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
+
+fn is_skipped(metadata: &ObjectMeta) -> bool {
+    metadata.labels.as_ref().is_some_and(|labels| SKIP_LABELS.iter().any(|label| labels.contains_key(*label)))
+}
 
 /// Plans one Service. Empty for a Service without addresses (headless, ExternalName) and for one whose address the node
 /// answers itself.
@@ -28,12 +38,16 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
     let Some(address) = addresses.into_iter().find_map(|address| address.parse::<Ipv4Addr>().ok()) else {
         return ServicePlan::default();
     };
-    if node.answered.contains(&address) {
+    if node.answered.contains(&address) || is_skipped(&service.metadata) {
         return ServicePlan::default();
     }
-    let slices: Vec<&EndpointSlice> =
-        slices.iter().map(Deref::deref).filter(|slice| slice.address_type == "IPv4").collect();
+    let slices: Vec<&EndpointSlice> = slices
+        .iter()
+        .map(Deref::deref)
+        .filter(|slice| slice.address_type == "IPv4" && !is_skipped(&slice.metadata))
+        .collect();
     let balancers = balancers(service);
+    let sources = sources(service);
     let mut ports = BTreeMap::new();
     for port in spec.ports.as_deref().unwrap_or_default() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
@@ -43,10 +57,10 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
             port: port.name.clone().unwrap_or_default(),
             protocol,
         };
-        let backends = Backends::of(&slices, &name.port, protocol, &node.name);
+        let backends = Backends::of(&slices, &name.port, protocol, node);
         let plan = PortPlan {
-            frontends: frontends(spec, address, &balancers, port, protocol),
-            cluster: backends.cluster.chosen(),
+            frontends: frontends(spec, address, &balancers, &sources, port, protocol),
+            cluster: backends.hinted.preferred().unwrap_or_else(|| backends.cluster.chosen()),
             local: backends.local.chosen(),
             affinity: affinity(spec),
         };
@@ -67,6 +81,7 @@ fn frontends(
     spec: &ServiceSpec,
     address: Ipv4Addr,
     balancers: &[Ipv4Addr],
+    sources: &[Network],
     port: &ServicePort,
     protocol: Protocol,
 ) -> BTreeMap<Frontend, Access> {
@@ -79,7 +94,7 @@ fn frontends(
     }
     let Some(number) = number(Some(port.port)) else { return frontends };
     for balancer in balancers {
-        let access = Access { sources: sources(spec), ..access(Reach::LoadBalancer, external) };
+        let access = Access { sources: sources.to_vec(), ..access(Reach::LoadBalancer, external) };
         frontends.insert(Frontend::Address(*balancer, protocol, number), access);
     }
     let others = spec.external_ips.as_deref().unwrap_or_default();
@@ -92,9 +107,13 @@ fn frontends(
 }
 
 /// Whom load balancers' addresses answer. A range that is everything is no restriction, nor are ranges of IPv6 alone.
-fn sources(spec: &ServiceSpec) -> Vec<Network> {
-    let ranges = spec.load_balancer_source_ranges.as_deref().unwrap_or_default();
-    let ranges: BTreeSet<Network> = ranges.iter().filter_map(|range| Network::parse(range)).collect();
+fn sources(service: &Service) -> Vec<Network> {
+    let parse = |text: &str| match text.parse::<Range>() {
+        Ok(_) => Network::parse(text),
+        Err(_) => Some(Network::NO_CLIENT),
+    };
+    let ranges: BTreeSet<Network> =
+        pod_rules::source_ranges::of(service).into_iter().filter_map(parse).collect();
     match ranges.iter().any(|range| range.is_everything()) {
         true => Vec::new(),
         false => ranges.into_iter().collect(),
@@ -143,10 +162,11 @@ impl Pool {
 struct Backends {
     cluster: Pool,
     local: Pool,
+    hinted: HintedBackends,
 }
 
 impl Backends {
-    fn of(slices: &[&EndpointSlice], port: &str, protocol: Protocol, node: &str) -> Self {
+    fn of(slices: &[&EndpointSlice], port: &str, protocol: Protocol, node: &Node) -> Self {
         let mut backends = Self::default();
         for slice in slices {
             let Some(number) = port_number(slice, port, protocol) else { continue };
@@ -155,7 +175,10 @@ impl Backends {
                 else {
                     continue;
                 };
-                backends.add((address, number), state(endpoint), on(endpoint, node));
+                backends.add((address, number), state(endpoint), on(endpoint, &node.name));
+                if matches!(state(endpoint), State::Ready) {
+                    backends.hinted.add((address, number), endpoint, node);
+                }
             }
         }
         backends

@@ -6,7 +6,11 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::serde_json::{Value, from_value, json};
 
 fn node() -> Node {
-    Node { name: "here".to_owned(), answered: vec![Ipv4Addr::new(10, 43, 0, 10)] }
+    Node {
+        name: "here".to_owned(),
+        zone: Some("east".to_owned()),
+        answered: vec![Ipv4Addr::new(10, 43, 0, 10)],
+    }
 }
 
 fn service(spec: &Value, status: &Value) -> Service {
@@ -227,4 +231,63 @@ fn networks_are_read_as_they_are_meant() {
     }
     let network = Network::parse("10.0.0.0/8").unwrap();
     assert!(network.contains(Ipv4Addr::new(10, 9, 9, 9)) && !network.contains(Ipv4Addr::new(11, 0, 0, 0)));
+}
+
+#[test]
+fn hints_prefer_the_node_then_the_zone_unless_they_are_incomplete() {
+    let hinted = |last, node: &str, zone: &str| {
+        let names = |name: &str| if name.is_empty() { json!([]) } else { json!([{"name": name}]) };
+        let mut endpoint = ready(last);
+        endpoint["hints"] = json!({"forNodes": names(node), "forZones": names(zone)});
+        endpoint
+    };
+    let (here, east, west) =
+        (hinted(2, "here", "east"), hinted(3, "there", "east"), hinted(5, "there", "west"));
+    let mut unready = here.clone();
+    unready["conditions"] = json!({"ready": false});
+    for (policy, endpoints, expected) in [
+        ("Cluster", json!([here, east, west]), vec![2]),
+        ("Cluster", json!([unready, east, west]), vec![3]),
+        ("Cluster", json!([west]), vec![5]),
+        ("Cluster", json!([here, hinted(3, "", "east"), west]), vec![2, 3]),
+        ("Cluster", json!([here, ready(3), west]), vec![2, 3, 5]),
+        ("Cluster", json!([here, endpoint(3, false, true, true), west]), vec![2]),
+        ("Local", json!([hinted(2, "", "west"), east]), vec![2]),
+    ] {
+        let spec =
+            json!({"clusterIP": "10.43.0.9", "internalTrafficPolicy": policy, "ports": [{"port": 80}]});
+        let expected: Vec<String> = expected.iter().map(|last| format!("10.42.0.{last}:80")).collect();
+        let found = lines(spec, json!({}), json!([{"port": 80}]), endpoints.clone());
+        assert_eq!(found, [format!("tcp 10.43.0.9:80 -> {}", expected.join(" "))], "{endpoints}");
+    }
+}
+
+#[test]
+fn proxy_name_and_headless_labels_exclude_services_and_slices() {
+    for label in ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"] {
+        let mut web = service(&json!({"clusterIP": "10.43.0.9", "ports": [{"port": 80}]}), &json!({}));
+        let mut slices = [2, 3].map(|last| slice(json!([{"port": 80}]), json!([ready(last)])));
+        slices[0].metadata.labels.get_or_insert_default().insert(label.to_owned(), String::new());
+        assert_eq!(print(&plan(&web, &slices, &node())), ["tcp 10.43.0.9:80 -> 10.42.0.3:80"], "{label}");
+        web.metadata.labels.get_or_insert_default().insert(label.to_owned(), "other".to_owned());
+        assert_eq!(plan(&web, &slices, &node()), ServicePlan::default(), "{label}");
+    }
+}
+
+#[test]
+fn the_source_ranges_annotation_applies_without_the_field_and_fails_closed() {
+    for (field, annotation, expected) in [
+        (json!([]), "10.0.0.0/8, 203.0.113.0/24", " for 10.0.0.0/8 for 203.0.113.0/24"),
+        (json!(["172.16.0.0/12"]), "10.0.0.0/8", " for 172.16.0.0/12"),
+        (json!(null), " ", ""),
+        (json!(null), "10.0.0.1", " for 255.255.255.255/32"),
+    ] {
+        let spec =
+            json!({"clusterIP": "10.43.0.9", "loadBalancerSourceRanges": field, "ports": [{"port": 80}]});
+        let mut web = service(&spec, &json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.10"}]}}));
+        web.metadata.annotations =
+            Some([(pod_rules::source_ranges::ANNOTATION.to_owned(), annotation.to_owned())].into());
+        let found = print(&plan(&web, &[slice(json!([]), json!([]))], &node()));
+        assert_eq!(found[1], format!("tcp 192.0.2.10:80 ->{expected}"), "{annotation}");
+    }
 }

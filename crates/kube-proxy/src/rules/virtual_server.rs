@@ -49,6 +49,10 @@ impl Fragment {
             self.elements.insert((MapName::Served, key), Value::Nothing);
         }
         self.hairpin(&plan.cluster);
+        // Hints can exclude local backends from the cluster-wide ones.
+        if access.local_only {
+            self.hairpin(here);
+        }
         if access.reach == Reach::ClusterIp {
             return;
         }

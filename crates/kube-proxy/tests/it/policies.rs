@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 
 use kube_proxy::ProxyMode;
-use kube_proxy::plan::{Frontend, Network, PortPlan, Protocol};
+use kube_proxy::plan::{Frontend, Network, Node, PortPlan, Protocol};
+use serde_json::{from_value, json};
 use tokio::time::timeout;
 
 use crate::pods::{
@@ -104,4 +105,23 @@ async fn internal_traffic_that_stays_on_its_node_reaches_only_its_pods(mut world
     assert_eq!(seen_by(&site.pods[0], at(SERVICE, 80), 10).await, [2].into());
     world.apply(&local(&[])).await;
     assert!(silent(&site.pods[0], SERVICE).await, "none is here, but the Service is not gone");
+}
+
+every_mode!(hints_steer_cluster_traffic_and_leave_local_traffic_alone);
+async fn hints_steer_cluster_traffic_and_leave_local_traffic_alone(mut world: World) {
+    let site = routed().await;
+    let spec = json!({"clusterIP": SERVICE, "externalTrafficPolicy": "Local", "ports": [{"port": 80, "nodePort": 30080}]});
+    let service =
+        from_value(json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": spec})).unwrap();
+    let endpoints = [(1, "here", "east"), (2, "there", "west")].map(|(number, node, zone)| {
+        json!({"addresses": [pod(number)], "nodeName": node, "hints": {"forZones": [{"name": zone}]}})
+    });
+    let slice = json!({"addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": endpoints});
+    let slices = [Box::new(from_value(slice).unwrap())];
+    for (zone, expected) in [("east", vec![1]), ("west", vec![2]), ("north", vec![1, 2])] {
+        let node = Node { name: "here".to_owned(), zone: Some(zone.to_owned()), answered: Vec::new() };
+        world.apply(&plan(kube_proxy::plan::plan(&service, &slices, &node).ports.into_values())).await;
+        assert_eq!(Vec::from_iter(seen_by(&site.pods[0], at(SERVICE, 80), 40).await), expected, "{zone}");
+        assert_eq!(seen_by(&site.outside, at(NODE, 30080), 10).await, [1].into(), "{zone}");
+    }
 }

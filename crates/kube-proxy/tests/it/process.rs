@@ -72,6 +72,7 @@ fn client(answers: watch::Receiver<bool>) -> kube::Client {
             let item = match request.uri().path().ends_with("/services") {
                 true => json!({"metadata": {"name": "web", "namespace": "shop"},
                                "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 80}]}}),
+                false if request.uri().path().ends_with("/nodes") => json!({"metadata": {"name": "here"}}),
                 false => json!({"metadata": {"name": "web-1", "namespace": "shop",
                                              "labels": {"kubernetes.io/service-name": "web"}},
                                 "addressType": "IPv4", "ports": [{"port": 8080}],

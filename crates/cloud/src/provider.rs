@@ -115,7 +115,7 @@ pub struct LoadBalancerPort {
     pub protocol: String,
     /// The port that clients use.
     pub port: u16,
-    /// The port on every node.
+    /// The port on every node; 0 if none is allocated.
     pub node_port: u16,
 }
 
@@ -132,6 +132,10 @@ pub struct LoadBalancerSpec {
     pub health_check_port: Option<u16>,
     /// `spec.loadBalancerIP`.
     pub requested_address: Option<String>,
+    /// The client ranges to admit; empty for all clients. An invalid entry admits no client.
+    pub source_ranges: Vec<String>,
+    /// Whether `spec.sessionAffinity` is `ClientIP`.
+    pub client_affinity: bool,
     /// The Service's annotations: a provider documents its own.
     pub annotations: BTreeMap<String, String>,
 }
@@ -151,6 +155,10 @@ pub trait LoadBalancers: Send + Sync {
     /// Tells, once and before all other calls, what Services had according to their statuses. For providers whose only
     /// memory that is.
     fn restore(&self, held: &[(ServiceId, Vec<Ingress>)]);
+    /// One message for each setting that the provider does not apply as written. They become events on the Service.
+    fn warnings(&self, _spec: &LoadBalancerSpec) -> Vec<String> {
+        Vec::new()
+    }
     /// Makes, or changes, the load balancer to be as described. Returns its addresses.
     async fn ensure(&self, spec: &LoadBalancerSpec) -> Answer<Vec<Ingress>>;
     /// The nodes are others; all else is as it was.

@@ -3,7 +3,7 @@
 //! Everything is found by names that derive from the cluster and the Service's UID; nothing is remembered. What is there is
 //! compared with what should be, and only the difference is sent.
 //!
-//! Annotation: `service.beta.kubernetes.io/aws-load-balancer-scheme: internal` keeps a load balancer inside the VPC.
+//! Access is narrowed before anything else can fail, so an error leaves a load balancer unreachable rather than exposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,13 @@ use sha2::{Digest, Sha256};
 
 use super::Aws;
 use super::client::Parameters;
+use super::exposure::{self, INTERNAL, allowed_ranges, scheme};
 use super::sign::hexadecimal;
 use super::targets::{TargetGroup, target_group_name};
 use super::xml::{items, text};
 use crate::provider::{
     Answer, Ingress, LoadBalancerPort, LoadBalancerSpec, LoadBalancers, ProviderError, ServiceId,
 };
-
-const SCHEME: &str = "service.beta.kubernetes.io/aws-load-balancer-scheme";
 
 /// A load balancer, as ELB describes it.
 #[derive(Debug)]
@@ -29,6 +28,14 @@ struct Balancer {
     hostname: String,
     scheme: String,
     state: String,
+    security_groups: Vec<String>,
+}
+
+impl Balancer {
+    /// Whether the properties that are fixed at creation suit the Service.
+    fn can_serve(&self, spec: &LoadBalancerSpec) -> bool {
+        self.scheme == scheme(spec) && (allowed_ranges(spec).is_none() || !self.security_groups.is_empty())
+    }
 }
 
 /// A listener, as ELB describes it.
@@ -46,6 +53,10 @@ fn read_balancer(node: Node<'_, '_>) -> Balancer {
         hostname: text(node, &["DNSName"]).to_owned(),
         scheme: text(node, &["Scheme"]).to_owned(),
         state: text(node, &["State", "Code"]).to_owned(),
+        security_groups: items(node, &["SecurityGroups"])
+            .into_iter()
+            .map(|group| text(group, &[]).to_owned())
+            .collect(),
     }
 }
 
@@ -75,19 +86,15 @@ fn check_ports(ports: &[LoadBalancerPort]) -> Answer<()> {
                 port.protocol
             )));
         }
+        if port.node_port == 0 {
+            return Err(ProviderError::Permanent(format!("port {} has no node port", port.port)));
+        }
         if !seen.insert(port.port) {
             let what = format!("port {} is used twice: a network load balancer takes TCP or UDP", port.port);
             return Err(ProviderError::Permanent(what));
         }
     }
     Ok(())
-}
-
-fn scheme(spec: &LoadBalancerSpec) -> &'static str {
-    match spec.annotations.get(SCHEME).map(String::as_str) {
-        Some("internal") => "internal",
-        _ => "internet-facing",
-    }
 }
 
 impl Aws {
@@ -128,7 +135,7 @@ impl Aws {
         if !self.config.subnets.is_empty() {
             return Ok(self.config.subnets.clone());
         }
-        let role = if scheme == "internal" { "internal-elb" } else { "elb" };
+        let role = if scheme == INTERNAL { "internal-elb" } else { "elb" };
         let role = format!("kubernetes.io/role/{role}");
         let parameters =
             Parameters::default().filter(1, "vpc-id", &[&self.config.vpc]).filter(2, "tag-key", &[&role]);
@@ -175,21 +182,59 @@ impl Aws {
         for (index, subnet) in subnets.iter().enumerate() {
             parameters = parameters.with(format!("Subnets.member.{}", index + 1), subnet);
         }
+        if allowed_ranges(spec).is_some() {
+            let group = self.narrow_security_group(name, spec).await?;
+            self.admit_clients(&group, spec).await?;
+            parameters = parameters.with("SecurityGroups.member.1", group.id);
+        }
         let parameters = self.elb_tags(parameters, &spec.service);
         self.client.create(&self.elb, "CreateLoadBalancer", &parameters).await?;
-        let made = self.balancers(name).await?.into_iter().next();
+        let made = self.balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
         made.ok_or_else(|| {
             ProviderError::Transient(format!("load balancer {name} was made and is not there yet"))
         })
     }
 
-    async fn ensure_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> Answer<Balancer> {
-        match self.balancers(name).await?.into_iter().next() {
-            Some(found) if found.state == "failed" || found.scheme != scheme(spec) => {
-                self.delete_balancer(&found.arn).await?;
-                self.create_balancer(name, spec).await
+    /// The existing load balancer, unless it had to be deleted: ELB can neither change a scheme nor give a network load
+    /// balancer its first security group.
+    async fn reusable_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> Answer<Option<Balancer>> {
+        let Some(found) = self.balancers(name).await?.into_iter().next() else { return Ok(None) };
+        if found.state != "failed" && found.can_serve(spec) {
+            return Ok(Some(found));
+        }
+        tracing::warn!(service = %spec.service.key, name, "replacing the load balancer; its DNS name changes");
+        self.delete_balancer(&found.arn).await?;
+        Ok(None)
+    }
+
+    /// Applies the source ranges to a load balancer that has security groups. If EC2 or ELB refuses to narrow access, the
+    /// listeners are deleted until a later sync succeeds.
+    async fn update_access(&self, name: &str, balancer: &Balancer, spec: &LoadBalancerSpec) -> Answer<()> {
+        let narrowed = async {
+            let group = self.narrow_security_group(name, spec).await?;
+            if balancer.security_groups != [group.id.as_str()] {
+                let parameters = Parameters::default()
+                    .with("LoadBalancerArn", &balancer.arn)
+                    .with("SecurityGroups.member.1", &group.id);
+                self.client.call(&self.elb, "SetSecurityGroups", &parameters).await?;
             }
-            Some(found) => Ok(found),
+            Ok(group)
+        };
+        let narrowed: Answer<_> = narrowed.await;
+        if matches!(narrowed, Err(ProviderError::Permanent(_))) && allowed_ranges(spec).is_some() {
+            self.ensure_listeners(balancer, &[], &BTreeMap::new()).await?;
+        }
+        self.admit_clients(&narrowed?, spec).await
+    }
+
+    async fn ensure_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> Answer<Balancer> {
+        let existing = self.reusable_balancer(name, spec).await?;
+        if let Some(balancer) = existing.as_ref().filter(|found| !found.security_groups.is_empty()) {
+            self.update_access(name, balancer, spec).await?;
+        }
+        check_ports(&spec.ports)?;
+        match existing {
+            Some(balancer) => Ok(balancer),
             None => self.create_balancer(name, spec).await,
         }
     }
@@ -270,8 +315,11 @@ impl LoadBalancers for Aws {
         // The cloud remembers.
     }
 
+    fn warnings(&self, spec: &LoadBalancerSpec) -> Vec<String> {
+        exposure::warnings(spec)
+    }
+
     async fn ensure(&self, spec: &LoadBalancerSpec) -> Answer<Vec<Ingress>> {
-        check_ports(&spec.ports)?;
         let name = base_name(&self.cluster, &spec.service);
         let balancer = self.ensure_balancer(&name, spec).await?;
         let groups = self.ensure_groups(&name, spec).await?;
@@ -311,7 +359,7 @@ impl LoadBalancers for Aws {
         // What was answered is checked: the Service is let go after this, and nobody would look again.
         match self.balancers(&name).await?.is_empty() {
             false => Err(ProviderError::Transient(format!("load balancer {name} is still there"))),
-            true => Ok(()),
+            true => self.delete_security_group(&name).await,
         }
     }
 }

@@ -3,13 +3,15 @@
 //! What it makes is tagged `kubernetes.io/cluster/NAME = owned`. The security groups of nodes must admit node ports and
 //! health checks: they are not changed.
 //!
-//! Deliberately absent: classic and application load balancers, security groups, IPv6, and the generated SDK.
+//! Deliberately absent: classic and application load balancers, IPv6, and the generated SDK.
 
 pub mod client;
 pub mod connect;
+mod exposure;
 mod instances;
 mod load_balancers;
 mod routes;
+mod security_groups;
 pub mod sign;
 mod targets;
 mod volumes;

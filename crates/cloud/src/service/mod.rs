@@ -31,6 +31,8 @@ use crate::provider::{Answer, LoadBalancerSpec, LoadBalancers, Provider, Provide
 use plan::Step;
 
 const WORKERS: usize = 4;
+/// The most events about unsupported settings in one sync.
+const MAX_WARNINGS: usize = 20;
 
 struct Controller {
     client: kube::Client,
@@ -182,6 +184,9 @@ impl Controller {
         if spec.nodes.is_empty() {
             let note = "There are no available nodes for LoadBalancer".to_owned();
             self.event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
+        }
+        for note in self.balancers()?.warnings(&spec).into_iter().take(MAX_WARNINGS) {
+            self.event(service, EventType::Warning, "UnsupportedLoadBalancerSetting", note);
         }
         let ingress = match self.balancers()?.ensure(&spec).await {
             Ok(ingress) => ingress,

@@ -108,10 +108,10 @@ fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, Pr
     };
     let mut ports = Vec::new();
     for port in spec.ports.iter().flatten() {
-        let (Some(listen), Some(node_port)) = (number(Some(port.port)), number(port.node_port)) else {
-            let what = format!("port {} has no node port", port.port);
-            return Err(ProviderError::Permanent(what));
+        let Some(listen) = number(Some(port.port)) else {
+            return Err(ProviderError::Permanent(format!("invalid port {}", port.port)));
         };
+        let node_port = number(port.node_port).unwrap_or(0);
         let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
         ports.push(LoadBalancerPort { protocol, port: listen, node_port });
     }
@@ -127,6 +127,8 @@ fn wanted(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, Pr
         nodes,
         health_check_port: number(spec.health_check_node_port).filter(|_| local),
         requested_address: spec.load_balancer_ip.filter(|address| !address.is_empty()),
+        source_ranges: pod_rules::source_ranges::of(service).into_iter().map(str::to_owned).collect(),
+        client_affinity: spec.session_affinity.as_deref() == Some("ClientIP"),
         annotations,
     })
 }

@@ -94,7 +94,8 @@ fn what_cannot_be_served_is_said() {
     let refused = |changes: Value| plan(&service(&changes), &[], None).expect_err("refused").to_string();
     assert_eq!(refused(json!({"spec": {"ports": []}})), "no ports provided to load balancer");
     let without = json!({"spec": {"ports": [{"port": 80}]}});
-    assert_eq!(refused(without), "port 80 has no node port");
+    let step = plan(&service(&without), &[], None).expect("only some providers need node ports");
+    assert!(matches!(step, Step::Ensure(spec) if spec.ports[0].node_port == 0));
 }
 
 #[test]

@@ -33,6 +33,8 @@ pub fn spec(uid: &str, ports: &[(&str, u16, u16)], nodes: &[&str]) -> LoadBalanc
         nodes: nodes.iter().map(node).collect(),
         health_check_port: None,
         requested_address: None,
+        source_ranges: Vec::new(),
+        client_affinity: false,
         annotations: BTreeMap::new(),
     }
 }

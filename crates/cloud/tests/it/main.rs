@@ -4,5 +4,6 @@
 
 mod cluster;
 mod controllers;
+mod exposure;
 mod faults;
 mod moto;

@@ -1,0 +1,74 @@
+//! Decides which clients may reach a load balancer, from its Service. Unclear settings select the more private choice. Pure.
+
+use std::collections::BTreeSet;
+
+use api_machinery::range::Range;
+
+use crate::provider::LoadBalancerSpec;
+
+const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
+const PUBLIC: &str = "internet-facing";
+/// The scheme of a load balancer that has private addresses only.
+pub(super) const INTERNAL: &str = "internal";
+/// Unsupported annotations whose purpose is to restrict clients.
+const FIREWALL_ANNOTATIONS: [&str; 2] = ["security-groups", "security-group-prefix-lists"];
+
+fn annotation<'a>(spec: &'a LoadBalancerSpec, suffix: &str) -> Option<&'a str> {
+    spec.annotations
+        .get(&format!("{PREFIX}{suffix}"))
+        .map(|value| value.trim())
+        .filter(|value| !value.is_empty())
+}
+
+/// The ELB scheme. Any value of the `internal` annotation but `false` counts: old manifests set it to `0.0.0.0/0`.
+pub(super) fn scheme(spec: &LoadBalancerSpec) -> &'static str {
+    let differs =
+        |suffix, public| annotation(spec, suffix).is_some_and(|value| !value.eq_ignore_ascii_case(public));
+    if differs("internal", "false") || differs("scheme", PUBLIC) { INTERNAL } else { PUBLIC }
+}
+
+fn ipv4_range(text: &str) -> Option<Range> {
+    text.parse().ok().filter(Range::is_v4)
+}
+
+/// The ranges to admit, in canonical form. `None` admits every client; an empty set admits none.
+pub(super) fn allowed_ranges(spec: &LoadBalancerSpec) -> Option<BTreeSet<String>> {
+    if spec.source_ranges.is_empty() {
+        return FIREWALL_ANNOTATIONS
+            .iter()
+            .any(|suffix| annotation(spec, suffix).is_some())
+            .then(BTreeSet::new);
+    }
+    let ranges = spec.source_ranges.iter().filter_map(|text| ipv4_range(text));
+    ranges.map(|range| (range.prefix() > 0).then(|| range.to_string())).collect()
+}
+
+/// Describes the settings that are not applied as written.
+pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
+    let (mut warnings, mut ignored) = (Vec::new(), Vec::new());
+    for suffix in spec.annotations.keys().filter_map(|name| name.strip_prefix(PREFIX)) {
+        let Some(value) = annotation(spec, suffix) else { continue };
+        match (suffix, value) {
+            ("internal", _) | ("type", "nlb") | ("nlb-target-type", "instance") | ("ip-address-type", "ipv4") => {}
+            ("scheme", _) if value.eq_ignore_ascii_case(scheme(spec)) => {}
+            ("scheme", _) => warnings.push(format!(
+                "{PREFIX}scheme is invalid or contradicts {PREFIX}internal: the load balancer is internal"
+            )),
+            _ if FIREWALL_ANNOTATIONS.contains(&suffix) => warnings.push(format!(
+                "{PREFIX}{suffix} is not supported: only clients in spec.loadBalancerSourceRanges are admitted"
+            )),
+            _ => ignored.push(format!("{PREFIX}{suffix}")),
+        }
+    }
+    if let Some(range) = spec.source_ranges.iter().find(|text| ipv4_range(text).is_none()) {
+        let range: String = range.chars().take(64).collect();
+        warnings.push(format!("Source range {range:?} is not an IPv4 CIDR and admits no client"));
+    }
+    ignored.extend(spec.requested_address.is_some().then(|| "spec.loadBalancerIP".to_owned()));
+    ignored.extend(spec.client_affinity.then(|| "spec.sessionAffinity".to_owned()));
+    // Several names share a message, because the recorder combines many similar events into one.
+    let describe =
+        |names: &[String]| format!("Not supported, and ignored by the load balancer: {}", names.join(", "));
+    warnings.extend(ignored.chunks(8).map(describe));
+    warnings
+}

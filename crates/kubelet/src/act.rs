@@ -50,7 +50,10 @@ pub(crate) async fn prepare(
     host::files::make_dir(&shared.pod_dir(uid(pod)).join("volumes"), 0o750).map_err(text)?;
     host::files::make_dir(&shared.log_dir(pod), 0o755).map_err(text)?;
     if let Some(cgroups) = &shared.cgroups {
-        cgroups.apply(&shared.cluster.groups.of(pod), limits).await.map_err(text)?;
+        cgroups
+            .apply(&shared.cluster.groups.of(pod), &shared.config.enforced(*limits))
+            .await
+            .map_err(text)?;
     }
     volumes::prepare(shared, pod, pod_ips).await.map_err(|error| error.to_string())
 }
@@ -70,7 +73,8 @@ pub(crate) async fn create_sandbox(
     host::files::make_dir(&log_dir, 0o755).map_err(|error| error.to_string())?;
     if let Some(cgroups) = &shared.cgroups {
         let group = shared.cluster.groups.of(pod);
-        cgroups.apply(&group, &pod_limits(pod)).await.map_err(|error| error.to_string())?;
+        let limits = shared.config.enforced(pod_limits(pod));
+        cgroups.apply(&group, &limits).await.map_err(|error| error.to_string())?;
     }
     let mut config =
         sandbox_config(pod, attempt, &shared.cluster, &shared.resolver(), &log_dir.to_string_lossy());
@@ -337,7 +341,9 @@ pub(crate) async fn resize(
     let after = pod_limits(pod);
     let group = shared.cluster.groups.of(pod);
     let limit = async |limits: &Limits| match &shared.cgroups {
-        Some(cgroups) => cgroups.apply(&group, limits).await.map_err(|error| error.to_string()),
+        Some(cgroups) => {
+            cgroups.apply(&group, &shared.config.enforced(*limits)).await.map_err(|error| error.to_string())
+        }
         None => Ok(()),
     };
     let mut updates = Vec::new();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use component::identity::Identity;
-use host::cgroup::Driver;
+use host::cgroup::{Driver, Limits};
 use k8s_openapi::api::core::v1::Taint;
 
 use crate::collectors;
@@ -14,6 +14,7 @@ use crate::credentials::Provider;
 use crate::image_gc::ImageSettings;
 use crate::podspec::PodGroups;
 use crate::pressure::Settings;
+pub use crate::server::endpoints::EnabledEndpoints;
 use crate::shutdown;
 
 /// Certificates of the kubelet's server.
@@ -85,6 +86,12 @@ pub struct Config {
     pub cgroup_driver: Driver,
     /// Where the kubelet's server listens, and its certificates. Without it there is no server.
     pub server: Option<(SocketAddr, ServerTls)>,
+    /// Which endpoints of that server are enabled.
+    pub endpoints: EnabledEndpoints,
+    /// `cpuCFSQuota`: whether CPU limits are enforced.
+    pub cpu_cfs_quota: bool,
+    /// `resolvConf`: the resolver configuration that pods inherit; empty for none.
+    pub resolv_conf: PathBuf,
     /// Labels that the node registers with, beside the usual ones.
     pub labels: BTreeMap<String, String>,
     /// Taints that the node registers with.
@@ -140,6 +147,9 @@ impl Config {
             cgroup_root: "/".to_owned(),
             cgroup_driver: Driver::default(),
             server: None,
+            endpoints: EnabledEndpoints { server: true, debugging: true, system_logs: true },
+            cpu_cfs_quota: true,
+            resolv_conf: "/etc/resolv.conf".into(),
             labels: BTreeMap::new(),
             taints: Vec::new(),
             max_pods: 110,
@@ -170,6 +180,12 @@ impl Config {
         PodGroups::new(&self.cgroup_root, self.cgroup_driver)
     }
 
+    /// The part of a pod's limits that is written to its cgroup.
+    pub(crate) fn enforced(&self, mut limits: Limits) -> Limits {
+        limits.cpu_quota = limits.cpu_quota.filter(|_| self.cpu_cfs_quota);
+        limits
+    }
+
     /// The configuration under the names of upstream's KubeletConfiguration.
     pub(crate) fn published(&self) -> serde_json::Value {
         let address = self.server.as_ref().map(|(address, _)| *address);
@@ -190,6 +206,10 @@ impl Config {
             "clusterDNS": self.cluster_dns,
             "clusterDomain": self.cluster_domain,
             "containerRuntimeEndpoint": endpoint,
+            "cpuCFSQuota": self.cpu_cfs_quota,
+            "enableDebuggingHandlers": self.endpoints.debugging,
+            "enableSystemLogHandler": self.endpoints.system_logs,
+            "resolvConf": self.resolv_conf,
             "maxPods": self.max_pods,
             "podCIDR": self.pod_cidr,
             "podLogsDir": self.logs_dir(),

@@ -81,7 +81,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
         let fail = |source| Error::File { path: directory.clone(), source };
         host::files::make_dir_if_missing(&directory, mode).map_err(fail)?;
     }
-    let bound = match &config.server {
+    let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
         Some((address, tls)) => Some((server::bind(*address, tls).await?, tls.clients.clone())),
         None => None,
     };
@@ -293,6 +293,7 @@ impl Parts {
             workers: self.workers.clone(),
             access: Arc::new(Access::new(self.context.client.clone(), &self.config.node_name, clients)),
             runtime: self.runtime.clone(),
+            endpoints: self.config.endpoints,
             streams: server::streams::places(),
             stats,
             beats,

@@ -82,7 +82,7 @@ impl Shared {
 
     /// The node's resolver, read anew for each sandbox.
     pub fn resolver(&self) -> Resolver {
-        Resolver::parse(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+        Resolver::parse(&std::fs::read_to_string(&self.config.resolv_conf).unwrap_or_default())
     }
 
     /// Records an event about the pod.

@@ -21,6 +21,8 @@ const CRITICAL: i32 = 2_000_000_000;
 pub struct NodeResources {
     /// Thousandths of CPUs that pods may use.
     pub cpu_millis: i64,
+    /// CPU limits are not enforced (`cpuCFSQuota: false`).
+    pub cpu_quota_disabled: bool,
     /// Bytes of memory that pods may use.
     pub memory: i64,
     /// Bytes of memory in the machine.
@@ -132,7 +134,7 @@ pub fn container_resources(
     }
     LinuxContainerResources {
         cpu_period: i64::try_from(PERIOD).expect("a small constant"),
-        cpu_quota: if cpu > 0 { quota(cpu) } else { 0 },
+        cpu_quota: if cpu > 0 && !node.cpu_quota_disabled { quota(cpu) } else { 0 },
         cpu_shares: shares(requested),
         memory_limit_in_bytes: limit(container, "memory").map_or(0, Quantity::units),
         oom_score_adj: oom_score(pod, container, node),

@@ -33,6 +33,7 @@ fn main(pod: &Pod) -> &Container {
 
 const NODE: NodeResources = NodeResources {
     cpu_millis: 4000,
+    cpu_quota_disabled: false,
     memory: 8 << 30,
     memory_capacity: 8 << 30,
     ephemeral_storage: 100 << 30,

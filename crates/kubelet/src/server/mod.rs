@@ -2,6 +2,7 @@
 //! (401), and everybody else what the API server allows (403). There is no read-only port here.
 
 pub(crate) mod access;
+pub(crate) mod endpoints;
 pub(crate) mod logs;
 mod pages;
 pub(crate) mod streams;
@@ -76,6 +77,7 @@ pub(crate) struct Source {
     pub pods: Informer<Pod>,
     pub workers: Workers,
     pub access: Arc<Access>,
+    pub endpoints: endpoints::EnabledEndpoints,
     pub runtime: Arc<dyn Runtime>,
     pub streams: Arc<Semaphore>,
     pub stats: Arc<Stats>,
@@ -195,6 +197,9 @@ async fn answer(source: &Source, client: Option<&UserInfo>, request: Request<Inc
         source.access.check(client, request.headers(), request.method(), &path).await
     {
         return text(status, words);
+    }
+    if let Some(message) = source.endpoints.disabled_message(&path) {
+        return text(StatusCode::METHOD_NOT_ALLOWED, message);
     }
     if let Some(wanted) = streams::Wanted::of(&path) {
         return streams::serve(source, wanted, request).await;

@@ -29,6 +29,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::components::config_file::{ConfigFile as _, KubeSchedulerConfiguration};
 use crate::data_dir::{self, RoleLock};
+use crate::components::kubelet_config::KubeletConfiguration;
 use crate::datastore::{self, Datastore, run_while_leading};
 use crate::flags::{AgentFlags, Packaged, ServerFlags};
 use crate::install_secrets::refuse_url_credentials;
@@ -114,6 +115,13 @@ impl Plan {
         flags.node.check_ranges(&flags.service_cidr)?;
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
             .context("--control-plane-endpoint")?;
+        match &flags.node.kubelet_arg {
+            Some(_) if flags.disable_agent => {
+                tracing::warn!("--kubelet-arg has no effect with --disable-agent")
+            }
+            Some(path) => KubeletConfiguration::check_for_agent(path)?,
+            None => {}
+        }
         let address = flags.node.address();
         let elects = !flags.datastore.datastore_endpoint.is_empty();
         let config = apiserver::Config {

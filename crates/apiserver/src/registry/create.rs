@@ -192,6 +192,7 @@ async fn create_named(
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
     warnings.extend((call.stored.rules.warnings)(object, None));
+    warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, object));
     let name = meta::name(object).to_owned();
     // What somebody else was faster to claim is chosen anew.
     let unclaimed = allocation::holds(&call.stored).then(|| object.clone());

@@ -282,6 +282,9 @@ impl Change<'_> {
         validate::updated(call, self.lens, &new, old)?;
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend((call.stored.rules.warnings)(&new, Some(old)));
+        if matches!(self.lens, Lens::Main | Lens::Part(_)) {
+            warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, &new));
+        }
         let claims = allocation::plan(server, call, Some(old), Some(&mut new)).await?;
         let mut charge = Charge::nothing();
         if self.admit {

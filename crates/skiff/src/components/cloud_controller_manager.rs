@@ -10,8 +10,8 @@ use cloud::aws::sign::Credentials;
 use component::Context;
 use tokio_util::sync::CancellationToken;
 
-use super::duration;
 use super::election::{LeaderElection, run_as_leader};
+use super::interval;
 use super::secure_serving::SecureServing;
 
 /// The name of the component and of its Lease.
@@ -39,10 +39,10 @@ pub struct CloudControllerManagerFlags {
     #[arg(long)]
     pub cluster_cidr: Option<String>,
     /// How often the machine of a node that is not ready is looked at
-    #[arg(long, default_value = "5s", value_parser = duration)]
+    #[arg(long, default_value = "5s", value_parser = interval)]
     pub node_monitor_period: Duration,
     /// How often the addresses of nodes are compared with those of their machines
-    #[arg(long, default_value = "5m", value_parser = duration)]
+    #[arg(long, default_value = "5m", value_parser = interval)]
     pub node_status_update_frequency: Duration,
     /// Port that health and metrics are served on; 0 for none
     #[arg(long, default_value_t = 10258)]

@@ -1,9 +1,7 @@
-//! The files of `--config` of scheduler and service proxy: those parts of upstream's KubeSchedulerConfiguration and
-//! KubeProxyConfiguration that are done here. As upstream has it, what the file says goes before flags. A field that is not done
-//! is an error that names it, and not silence: who wrote it relies on it.
+//! Reads component configuration files, and defines those of kube-scheduler and kube-proxy, which override flags as upstream's
+//! do. The structs hold the honoured fields only: `field_support` reports every other field before they are decoded.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,19 +20,24 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
     /// Its API version and kind.
     const IS: (&'static str, &'static str);
 
-    /// What it says that it is.
-    fn says(&self) -> (&str, &str);
-
-    /// Reads YAML or JSON.
+    /// Reads YAML or JSON. Logs a warning for each field without effect, and fails on refused fields.
     fn parse(text: &str) -> Result<Self> {
         let (version, kind) = Self::IS;
-        let found: Self =
-            serde_saphyr::from_str(text).with_context(|| format!("not a {kind} that can be followed"))?;
-        let (is_version, is_kind) = found.says();
+        let invalid = || format!("not a {kind} that can be followed");
+        let document: Value = serde_saphyr::from_str(text).with_context(invalid)?;
+        let [is_version, is_kind] =
+            ["apiVersion", "kind"].map(|field| document[field].as_str().unwrap_or_default());
+        if is_version.is_empty() || is_kind.is_empty() {
+            bail!("apiVersion or kind is missing: expected {version} {kind}");
+        }
         if (is_version, is_kind) != Self::IS {
             bail!("is {is_version} {is_kind}, and not {version} {kind}");
         }
-        Ok(found)
+        for warning in field_support::config::check(kind, &document).map_err(anyhow::Error::msg)? {
+            tracing::warn!("{kind}: {warning}");
+        }
+        // Decoded from the text, so that errors have line numbers and `cpu: 1` can be read as a string.
+        serde_saphyr::from_str(text).with_context(invalid)
     }
 
     /// Reads the file of `--config`.
@@ -44,31 +47,10 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
     }
 }
 
-/// Takes the fields that are not done here, if they say zero, which means the usual: kubeadm writes every field out.
-pub fn zeros<'de, D: Deserializer<'de>>(input: D) -> Result<(), D::Error> {
-    let others = BTreeMap::<String, Value>::deserialize(input)?;
-    let Some((field, _)) = others.iter().find(|(_, value)| !is_zero(value)) else { return Ok(()) };
-    Err(serde::de::Error::custom(format!("unknown field `{field}`, or one that is not supported")))
-}
-
-/// Whether a value says nothing, wherever one looks.
-fn is_zero(value: &Value) -> bool {
-    match value {
-        Value::Null => true,
-        Value::Bool(is) => !is,
-        Value::Number(number) => number.as_f64() == Some(0.0),
-        Value::String(text) => ["", "0", "0s"].contains(&text.as_str()),
-        Value::Array(values) => values.is_empty(),
-        Value::Object(fields) => fields.values().all(is_zero),
-    }
-}
-
 /// How the API server is reached.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct ClientConnection {
     pub kubeconfig: Option<PathBuf>,
-    #[serde(flatten, deserialize_with = "zeros")]
-    _others: (),
 }
 
 /// The section `leaderElection`.
@@ -92,14 +74,6 @@ fn time<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Duration>, D::Erro
     super::duration(&text).map(Some).map_err(serde::de::Error::custom)
 }
 
-/// Takes no address but that of every link, which kubeadm writes out.
-fn everywhere<'de, D: Deserializer<'de>>(input: D) -> Result<(), D::Error> {
-    let address = IpAddr::deserialize(input)?;
-    let wrong =
-        || serde::de::Error::custom(format!("bindAddress: {address} is not supported, only 0.0.0.0 is"));
-    if address.is_unspecified() { Ok(()) } else { Err(wrong()) }
-}
-
 fn address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {
     let text = String::deserialize(input)?;
     let told = Some(text).filter(|text| !text.is_empty());
@@ -111,26 +85,20 @@ fn address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D:
 
 /// The part of KubeSchedulerConfiguration that is done.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+#[serde(default, rename_all = "camelCase")]
 pub struct KubeSchedulerConfiguration {
-    api_version: String,
-    kind: String,
     pub client_connection: ClientConnection,
     leader_election: Election,
     profiles: Vec<ProfileConfiguration>,
     pod_initial_backoff_seconds: Option<u64>,
     pod_max_backoff_seconds: Option<u64>,
-    /// Every node is looked at, and by one thread: what these two ask for is there already.
+    /// These two are validated and have no effect: one thread scores every node.
     percentage_of_nodes_to_score: Option<i32>,
     parallelism: Option<i32>,
 }
 
 impl ConfigFile for KubeSchedulerConfiguration {
     const IS: (&'static str, &'static str) = ("kubescheduler.config.k8s.io/v1", "KubeSchedulerConfiguration");
-
-    fn says(&self) -> (&str, &str) {
-        (&self.api_version, &self.kind)
-    }
 }
 
 impl KubeSchedulerConfiguration {
@@ -185,10 +153,6 @@ impl KubeSchedulerConfiguration {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct KubeProxyConfiguration {
-    api_version: String,
-    kind: String,
-    #[serde(deserialize_with = "everywhere", rename = "bindAddress")]
-    _bind_address: (),
     pub client_connection: ClientConnection,
     pub hostname_override: Option<String>,
     #[serde(deserialize_with = "address")]
@@ -197,8 +161,6 @@ pub struct KubeProxyConfiguration {
     #[serde(rename = "clusterCIDR")]
     pub cluster_cidr: Option<String>,
     pub ipvs: Ipvs,
-    #[serde(flatten, deserialize_with = "zeros")]
-    _others: (),
 }
 
 /// The section `ipvs`.
@@ -212,16 +174,10 @@ pub struct Ipvs {
     pub sync_period: Option<Duration>,
     #[serde(rename = "excludeCIDRs")]
     pub exclude_cidrs: Option<Vec<String>>,
-    #[serde(flatten, deserialize_with = "zeros")]
-    _others: (),
 }
 
 impl ConfigFile for KubeProxyConfiguration {
     const IS: (&'static str, &'static str) = ("kubeproxy.config.k8s.io/v1alpha1", "KubeProxyConfiguration");
-
-    fn says(&self) -> (&str, &str) {
-        (&self.api_version, &self.kind)
-    }
 }
 
 #[cfg(test)]
@@ -289,7 +245,7 @@ mod tests {
             ("conntrack: {maxPerCore: 1}", "conntrack"),
             ("healthzBindAddress: here", "\"here\" is no ADDRESS:PORT"),
             ("ipvs: {tcpTimeout: 1s}", "tcpTimeout"),
-            ("bindAddress: 192.0.2.1", "bindAddress: 192.0.2.1"),
+            ("bindAddress: 192.0.2.1", "bindAddress: not supported"),
         ] {
             let error = KubeProxyConfiguration::parse(&format!("{PROXY}{text}")).expect_err(text);
             assert!(format!("{error:#}").contains(words), "{text}: {error:#}");

@@ -23,19 +23,13 @@ pub struct CredentialFlags {
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+#[serde(default, rename_all = "camelCase")]
 struct CredentialProviderConfig {
-    api_version: String,
-    kind: String,
     providers: Vec<ProviderConfiguration>,
 }
 
 impl ConfigFile for CredentialProviderConfig {
     const IS: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1", "CredentialProviderConfig");
-
-    fn says(&self) -> (&str, &str) {
-        (&self.api_version, &self.kind)
-    }
 }
 
 impl CredentialFlags {

@@ -31,6 +31,9 @@ use super::private_keys;
 use crate::datastore::DatastoreFlags;
 use crate::why::Explainer;
 
+/// More requests than a server can hold in flight.
+const UNLIMITED_REQUESTS: usize = 1 << 24;
+
 /// What the API server is told.
 #[derive(Args, Clone, Debug)]
 pub struct KubeApiserverFlags {
@@ -56,7 +59,7 @@ pub struct KubeApiserverFlags {
     /// While etcd has no quorum, answer reads with the last known state and a warning instead of an error
     #[arg(long)]
     pub stale_reads_without_quorum: bool,
-    /// How long events stay after they were last written
+    /// How long events stay after they were last written; 0s keeps them
     #[arg(long, default_value = "1h0m0s", value_parser = super::duration)]
     pub event_ttl: Duration,
     /// Address to listen on
@@ -145,10 +148,10 @@ pub struct KubeApiserverFlags {
     /// Whether containers may be privileged; it is for the rules of their namespace to say that they may not
     #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = ["true"])]
     pub allow_privileged: String,
-    /// Reads by users at a time
+    /// Reads by users at a time; 0 for no limit
     #[arg(long, default_value_t = 400)]
     pub max_requests_inflight: usize,
-    /// Writes by users at a time
+    /// Writes by users at a time; 0 for no limit
     #[arg(long, default_value_t = 200)]
     pub max_mutating_requests_inflight: usize,
 }
@@ -211,7 +214,7 @@ impl KubeApiserverFlags {
             dns_address: None,
             shared_store: !self.etcd_servers.is_empty(),
             stale_reads_without_quorum: self.stale_reads_without_quorum,
-            event_ttl: self.event_ttl,
+            event_ttl: if self.event_ttl.is_zero() { Duration::MAX } else { self.event_ttl },
             kubelet_address_types: self.kubelet_preferred_address_types.clone(),
             proxy_client: self.proxy_client()?,
             authentication: Authentication {
@@ -306,9 +309,10 @@ impl KubeApiserverFlags {
     }
 
     fn limits(&self) -> Limits {
+        let limit = |count| if count == 0 { UNLIMITED_REQUESTS } else { count };
         Limits {
-            readonly: self.max_requests_inflight,
-            mutating: self.max_mutating_requests_inflight,
+            readonly: limit(self.max_requests_inflight),
+            mutating: limit(self.max_mutating_requests_inflight),
             ..Limits::default()
         }
     }
@@ -401,6 +405,16 @@ mod tests {
         {
             assert!(ranges(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn zero_turns_a_limit_off() {
+        let line = format!("{LEAST} --data-dir /g --max-requests-inflight 0 --event-ttl 0s");
+        let mut flags = Only::parse_from(line.split_whitespace()).flags;
+        assert_eq!((flags.limits().readonly, flags.limits().mutating), (UNLIMITED_REQUESTS, 200));
+        flags.client_ca_file = "/dev/null".into();
+        flags.advertise_address = Some(Ipv4Addr::LOCALHOST.into());
+        assert_eq!(flags.config().expect("valid").event_ttl, Duration::MAX);
     }
 
     #[test]

@@ -122,7 +122,7 @@ impl NodeLifecycle {
 #[derive(Args, Clone, Debug)]
 pub struct HorizontalPodAutoscaling {
     /// How long after one look at an autoscaler's target comes the next
-    #[arg(long, default_value = "15s", value_parser = duration)]
+    #[arg(long, default_value = "15s", value_parser = super::interval)]
     pub horizontal_pod_autoscaler_sync_period: Duration,
     /// Over which time the highest recommendation counts before a target shrinks
     #[arg(long, default_value = "5m0s", value_parser = duration)]
@@ -143,6 +143,10 @@ pub struct HorizontalPodAutoscaling {
 
 impl HorizontalPodAutoscaling {
     fn settings(&self) -> Result<controllers::horizontal_pod_autoscaler::Settings> {
+        anyhow::ensure!(
+            self.concurrent_horizontal_pod_autoscaler_syncs > 0,
+            "--concurrent-horizontal-pod-autoscaler-syncs must be greater than 0"
+        );
         let span = |flag: &'static str, time: Duration| time.try_into().context(flag);
         Ok(controllers::horizontal_pod_autoscaler::Settings {
             period: self.horizontal_pod_autoscaler_sync_period,
@@ -166,6 +170,9 @@ impl HorizontalPodAutoscaling {
 
 impl KubeControllerManagerFlags {
     fn config(&self) -> Result<controllers::Config> {
+        if self.cluster_name != "kubernetes" {
+            tracing::warn!("--cluster-name has no effect here; pass it to cloud-controller-manager");
+        }
         let root_ca = match &self.root_ca_file {
             Some(path) => super::read_text("--root-ca-file", path)?,
             None => String::new(),
@@ -295,6 +302,11 @@ mod tests {
         assert!(elsewhere.expect("as kubeadm writes it").signer.is_none());
         let words = config("--service-account-private-key-file /none").expect_err("there is no key");
         assert!(words.contains("--service-account-private-key-file: cannot read /none"), "{words}");
+        for zero in
+            ["--concurrent-horizontal-pod-autoscaler-syncs 0", "--horizontal-pod-autoscaler-sync-period 0s"]
+        {
+            assert!(config(zero).expect_err(zero).contains("must be greater than 0"), "{zero}");
+        }
         let words = config("--controllers -weather").expect_err("there is none");
         assert!(words.contains("\"weather\" is not in the list of known controllers"), "{words}");
     }

@@ -1,5 +1,4 @@
-//! The part of upstream's KubeletConfiguration that this kubelet does. A field that it does not do is an error that names
-//! it, and not silence: who wrote it relies on it.
+//! The honoured fields of upstream's KubeletConfiguration. The table in `field_support` classes all the others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +12,7 @@ use kubelet::collectors::POD_LOGS;
 use kubelet::shutdown::{Period, Settings, Told};
 use serde::Deserialize;
 
-use super::config_file::{ConfigFile, zeros};
+use super::config_file::ConfigFile;
 use super::kubelet::set;
 use super::kubelet_room::RoomFlags;
 
@@ -21,13 +20,14 @@ use super::kubelet_room::RoomFlags;
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct KubeletConfiguration {
-    #[serde(default)]
-    api_version: String,
-    #[serde(default)]
-    kind: String,
     pub address: Option<IpAddr>,
     pub port: Option<u16>,
-    read_only_port: Option<u16>,
+    enable_server: Option<bool>,
+    enable_debugging_handlers: Option<bool>,
+    enable_system_log_handler: Option<bool>,
+    #[serde(rename = "cpuCFSQuota")]
+    cpu_cfs_quota: Option<bool>,
+    resolv_conf: Option<PathBuf>,
     pub healthz_bind_address: Option<IpAddr>,
     pub healthz_port: Option<u16>,
     #[serde(rename = "clusterDNS")]
@@ -46,7 +46,6 @@ pub struct KubeletConfiguration {
     pub container_log_max_files: Option<u16>,
     pub cgroup_root: Option<String>,
     cgroup_driver: Option<CgroupDriver>,
-    fail_swap_on: Option<bool>,
     pub tls_cert_file: Option<PathBuf>,
     pub tls_private_key_file: Option<PathBuf>,
     pub register_with_taints: Option<Vec<Taint>>,
@@ -55,8 +54,6 @@ pub struct KubeletConfiguration {
     pub server_tls_bootstrap: bool,
     #[serde(default)]
     pub authentication: Authentication,
-    #[serde(default)]
-    authorization: Authorization,
     pub eviction_hard: Option<BTreeMap<String, String>>,
     #[serde(default)]
     pub eviction_soft: BTreeMap<String, String>,
@@ -86,8 +83,6 @@ pub struct KubeletConfiguration {
     pub kube_reserved: BTreeMap<String, String>,
     #[serde(default)]
     pub system_reserved: BTreeMap<String, String>,
-    #[serde(flatten, deserialize_with = "zeros")]
-    _others: (),
 }
 
 /// Who makes cgroups.
@@ -109,23 +104,9 @@ impl From<CgroupDriver> for Driver {
 
 /// How clients of the kubelet's server prove who they are.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct Authentication {
     #[serde(default)]
     pub x509: X509,
-    #[serde(default)]
-    anonymous: Switch,
-    #[serde(default)]
-    webhook: Webhook,
-}
-
-/// By a bearer token, which the API server knows.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Webhook {
-    enabled: Option<bool>,
-    #[serde(rename = "cacheTTL")]
-    cache_ttl: Option<String>,
 }
 
 /// What pods of some priority have when the machine shuts down.
@@ -136,25 +117,6 @@ struct ShutdownPeriod {
     shutdown_grace_period_seconds: u32,
 }
 
-/// Who may ask the kubelet's server what.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Authorization {
-    mode: Option<String>,
-    #[serde(default)]
-    webhook: AuthorizationWebhook,
-}
-
-/// How long answers of the API server hold.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct AuthorizationWebhook {
-    #[serde(rename = "cacheAuthorizedTTL")]
-    cache_authorized_ttl: Option<String>,
-    #[serde(rename = "cacheUnauthorizedTTL")]
-    cache_unauthorized_ttl: Option<String>,
-}
-
 /// By a certificate.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -163,20 +125,8 @@ pub struct X509 {
     pub client_ca_file: Option<PathBuf>,
 }
 
-/// Something that can only be off.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Switch {
-    #[serde(default)]
-    enabled: bool,
-}
-
 impl ConfigFile for KubeletConfiguration {
     const IS: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1beta1", "KubeletConfiguration");
-
-    fn says(&self) -> (&str, &str) {
-        (&self.api_version, &self.kind)
-    }
 }
 
 impl KubeletConfiguration {
@@ -185,40 +135,23 @@ impl KubeletConfiguration {
         Self::parse(&super::read_text(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
     }
 
+    /// Checks the file of `--kubelet-arg`, so that a server reports errors and warnings before it starts its agent.
+    pub fn check_for_agent(path: &Path) -> Result<()> {
+        let file = Self::of_file("--kubelet-arg", path)?;
+        file.apply_inside(&mut kubelet::Config::new("", ""))
+            .with_context(|| format!("--kubelet-arg: {}", path.display()))
+    }
+
     /// Reads YAML or JSON.
     pub fn parse(text: &str) -> Result<KubeletConfiguration> {
-        let found = <KubeletConfiguration as ConfigFile>::parse(text)?;
+        let mut found = <KubeletConfiguration as ConfigFile>::parse(text)?;
         if found.pod_logs_dir.as_ref().is_some_and(|path| !path.is_absolute()) {
             bail!("podLogsDir: must be an absolute path");
         }
-        if found.fail_swap_on == Some(true) {
-            bail!("failSwapOn: the kubelet does not look for swap");
-        }
-        if found.authentication.anonymous.enabled {
-            bail!("authentication.anonymous.enabled: the kubelet is closed to those who are nobody");
-        }
-        if found.read_only_port.is_some_and(|port| port != 0) {
-            bail!("readOnlyPort: the kubelet is closed to those who are nobody");
-        }
-        if found.authentication.webhook.enabled == Some(false) {
-            bail!("authentication.webhook.enabled: tokens that the API server knows are always good here");
-        }
-        if let Some(mode) = found.authorization.mode.as_deref().filter(|mode| *mode != "Webhook") {
-            bail!("authorization.mode: {mode:?} is not supported, only Webhook is");
-        }
-        // Zero means the usual time; kubeadm writes it out.
-        let webhook = &found.authorization.webhook;
-        for (field, time) in [
-            ("authentication.webhook.cacheTTL", &found.authentication.webhook.cache_ttl),
-            ("authorization.webhook.cacheAuthorizedTTL", &webhook.cache_authorized_ttl),
-            ("authorization.webhook.cacheUnauthorizedTTL", &webhook.cache_unauthorized_ttl),
-        ] {
-            if let Some(time) =
-                time.as_deref().filter(|time| !super::duration(time).is_ok_and(|time| time.is_zero()))
-            {
-                bail!("{field}: {time:?} is not supported, only 0s is, which means the usual time");
-            }
-        }
+        // Upstream cannot tell these zero values from unset fields, and applies its defaults.
+        found.port.take_if(|port| *port == 0);
+        found.max_pods.take_if(|count| *count == 0);
+        found.container_runtime_endpoint.take_if(|endpoint| endpoint.is_empty());
         if found.container_log_max_files.is_some_and(|most| most < 2) {
             bail!("containerLogMaxFiles: must be greater than 1");
         }
@@ -265,6 +198,14 @@ impl KubeletConfiguration {
         if let Some(endpoint) = &self.container_runtime_endpoint {
             config.runtime_endpoint = Some(super::socket(endpoint)?);
         }
+        if let Some(path) = self.resolv_conf.as_ref().filter(|path| !path.as_os_str().is_empty()) {
+            super::read_text("resolvConf", path)?;
+        }
+        set(&mut config.resolv_conf, &self.resolv_conf);
+        set(&mut config.endpoints.server, &self.enable_server);
+        set(&mut config.endpoints.debugging, &self.enable_debugging_handlers);
+        set(&mut config.endpoints.system_logs, &self.enable_system_log_handler);
+        set(&mut config.cpu_cfs_quota, &self.cpu_cfs_quota);
         set(&mut config.cluster_dns, &self.cluster_dns);
         set(&mut config.cluster_domain, &self.cluster_domain);
         set(&mut config.cgroup_root, &self.cgroup_root);
@@ -332,7 +273,7 @@ mod tests {
         assert!(found.shutdown().expect("sound").is_empty(), "no machine waits unless told to");
         for (text, words) in [
             ("protectKernelDefaults: true", "protectKernelDefaults"),
-            ("syncFrequency: 1m", "unknown field `syncFrequency`, or one"),
+            ("syncFrequency: 1m", "syncFrequency: not supported"),
             ("failSwapOn: true", "failSwapOn"),
             ("podLogsDir: logs", "podLogsDir: must be an absolute path"),
             ("containerLogMaxFiles: 1", "containerLogMaxFiles"),

@@ -86,8 +86,9 @@ impl RoomFlags {
         })?;
         let transition = file.eviction_pressure_transition_period.as_deref();
         let transition = transition.map(|text| time("evictionPressureTransitionPeriod", text)).transpose()?;
-        let given = self.eviction_pressure_transition_period.or(transition);
-        if let Some(transition) = given.filter(|period| !period.is_zero()) {
+        // Zero selects the default in the file only.
+        let transition = transition.filter(|period| !period.is_zero());
+        if let Some(transition) = self.eviction_pressure_transition_period.or(transition) {
             settings.transition = transition;
         }
         let most = self.eviction_max_pod_grace_period.or(file.eviction_max_pod_grace_period);
@@ -201,6 +202,8 @@ mod tests {
             "--eviction-hard memory.available<2Gi --system-reserved cpu=1 --image-gc-high-threshold 95";
         let found = config(line, file).expect("sound");
         assert_eq!((kept(&found), found.reserved.cpu_millis, found.images.high), (2 << 30, 1100, 95));
+        let found = config("--eviction-pressure-transition-period 0s", file).expect("valid");
+        assert_eq!(found.pressure.transition, Duration::ZERO);
     }
 
     #[test]

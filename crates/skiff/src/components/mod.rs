@@ -5,6 +5,8 @@ pub mod announcer;
 mod bootstrap;
 pub mod cloud_controller_manager;
 pub mod config_file;
+#[cfg(test)]
+mod config_tests;
 pub mod credentials;
 pub mod dns;
 pub mod election;
@@ -80,6 +82,13 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let span: jiff::SignedDuration =
         text.parse().map_err(|_| format!("{text:?} is not a time such as 15s or 1m30s"))?;
     Duration::try_from(span).map_err(|_| format!("{text:?} is negative"))
+}
+
+/// The period of a loop, which would spin at zero.
+fn interval(text: &str) -> Result<Duration, String> {
+    Some(duration(text)?)
+        .filter(|period| !period.is_zero())
+        .ok_or_else(|| "must be greater than 0".to_owned())
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ mod renewal;
 mod rollouts;
 mod servers;
 mod services;
+mod settings;
 mod storage;
 mod streams;
 mod system;

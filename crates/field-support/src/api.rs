@@ -1,0 +1,77 @@
+//! The API warnings for kinds, fields and annotations that Skiff stores and does not act on.
+
+use serde_json::Value;
+
+use crate::table::API;
+use crate::walk::{FieldPath, Finding, walk};
+
+/// The most field warnings for one object.
+const MAX_WARNINGS: usize = 32;
+
+/// Where the classed types occur: group, kind, path in the object, and type in the table.
+pub const ROOTS: &[(&str, &str, &str, &str)] = &[
+    ("", "Pod", "spec", "PodSpec"),
+    ("", "PodTemplate", "template.spec", "PodSpec"),
+    ("", "ReplicationController", "spec.template.spec", "PodSpec"),
+    ("apps", "DaemonSet", "spec.template.spec", "PodSpec"),
+    ("apps", "Deployment", "spec.template.spec", "PodSpec"),
+    ("apps", "ReplicaSet", "spec.template.spec", "PodSpec"),
+    ("apps", "StatefulSet", "spec.template.spec", "PodSpec"),
+    ("batch", "CronJob", "spec.jobTemplate.spec.template.spec", "PodSpec"),
+    ("batch", "Job", "spec.template.spec", "PodSpec"),
+    ("", "PersistentVolumeClaim", "spec", "PersistentVolumeClaimSpec"),
+    ("", "Service", "spec", "ServiceSpec"),
+    ("storage.k8s.io", "CSIDriver", "spec", "CSIDriverSpec"),
+];
+
+/// Kinds that no Skiff component acts on: group, kinds and explanation.
+pub const STORED_ONLY: &[(&str, &[&str], &str)] = &[
+    (
+        "flowcontrol.apiserver.k8s.io",
+        &["FlowSchema", "PriorityLevelConfiguration"],
+        "API priority and fairness is not implemented",
+    ),
+    (
+        "resource.k8s.io",
+        &["DeviceClass", "DeviceTaintRule", "ResourceClaim", "ResourceClaimTemplate", "ResourceSlice"],
+        "dynamic resource allocation is not implemented",
+    ),
+    ("storage.k8s.io", &["CSIStorageCapacity"], "the scheduler does not check storage capacity"),
+];
+
+/// Service annotations whose value `Auto` has no effect.
+pub const TOPOLOGY_ANNOTATIONS: [&str; 2] =
+    ["service.kubernetes.io/topology-mode", "service.kubernetes.io/topology-aware-hints"];
+
+/// The warnings for a client that creates or updates this object.
+pub fn warnings(group: &str, kind: &str, object: &Value) -> Vec<String> {
+    if let Some((.., explanation)) =
+        STORED_ONLY.iter().find(|entry| entry.0 == group && entry.1.contains(&kind))
+    {
+        return vec![format!("{kind} is stored but has no effect in Skiff: {explanation}")];
+    }
+    let Some((.., root, type_name)) = ROOTS.iter().find(|root| (root.0, root.1) == (group, kind)) else {
+        return Vec::new();
+    };
+    let mut warnings = if kind == "Service" { service_warnings(object) } else { Vec::new() };
+    let spec = root.split('.').fold(object, |value, field| &value[field]);
+    walk(&API, type_name, &FieldPath::Root(root), spec, &mut |path, value, finding| {
+        let is_empty = value.as_str() == Some("") || value.as_array().is_some_and(Vec::is_empty);
+        // Decoding has already reported unknown fields and wrong types.
+        if let Finding::Unsupported(entry) = finding
+            && !is_empty
+            && warnings.len() < MAX_WARNINGS
+        {
+            warnings.push(format!("{path}: not supported by Skiff: {}", entry.explanation));
+        }
+    });
+    warnings
+}
+
+fn service_warnings(service: &Value) -> Vec<String> {
+    let annotation = |name: &str| service["metadata"]["annotations"][name].as_str().unwrap_or_default();
+    let automatic = TOPOLOGY_ANNOTATIONS.iter().filter(|name| annotation(name).eq_ignore_ascii_case("auto"));
+    let describe =
+        |name| format!("metadata.annotations[{name}]: not supported by Skiff: use spec.trafficDistribution");
+    automatic.map(describe).collect()
+}

@@ -1,0 +1,5 @@
+//! Tests of the field tables: they cover the schemas, produce the right messages, and match the manual.
+
+mod manual;
+mod messages;
+mod schemas;

@@ -1,0 +1,78 @@
+//! The warnings and errors that users get.
+
+use field_support::{api, config};
+use serde_json::{Value, json};
+
+fn warned_paths(group: &str, kind: &str, object: &Value) -> Vec<String> {
+    let warnings = api::warnings(group, kind, object);
+    warnings.iter().map(|warning| warning.split([':', ' ']).next().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn pods_and_templates_warn_about_unsupported_values_only() {
+    let probe = |mode: &str| json!({"name": "c", "livenessProbe": {"grpc": {"port": 1, "mode": mode}}});
+    let pod = json!({"spec": {"containers": [probe("Plaintext"), probe("TLS")], "resourceClaims": []}});
+    assert_eq!(warned_paths("", "Pod", &pod), ["spec.containers[1].livenessProbe.grpc.mode"]);
+    let job = json!({"spec": {"template": pod}});
+    assert_eq!(
+        warned_paths("batch", "Job", &job),
+        ["spec.template.spec.containers[1].livenessProbe.grpc.mode"]
+    );
+    assert!(warned_paths("example.com", "Job", &job).is_empty());
+    let large = json!({"spec": {"containers": vec![probe("TLS"); 100]}});
+    assert_eq!(warned_paths("", "Pod", &large).len(), 32);
+}
+
+#[test]
+fn other_kinds_warn() {
+    assert_eq!(warned_paths("resource.k8s.io", "ResourceClaim", &json!({})), ["ResourceClaim"]);
+    let driver = json!({"spec": {"storageCapacity": true, "seLinuxMount": false}});
+    assert_eq!(warned_paths("storage.k8s.io", "CSIDriver", &driver), ["spec.storageCapacity"]);
+    let annotations = json!({"service.kubernetes.io/topology-mode": "Auto"});
+    let service = json!({"metadata": {"annotations": annotations}, "spec": {"ipFamilies": ["IPv4"]}});
+    assert_eq!(
+        warned_paths("", "Service", &service),
+        ["metadata.annotations[service.kubernetes.io/topology-mode]"]
+    );
+}
+
+#[test]
+fn zero_values_that_mean_something_upstream_are_reported() {
+    let (kubelet, proxy, scheduler) =
+        ("KubeletConfiguration", "KubeProxyConfiguration", "KubeSchedulerConfiguration");
+    let plugin = json!({"name": "NodeResourcesBalancedAllocation", "args": {"resources": [{"weight": 2}]}});
+    for (kind, document, path) in [
+        (kubelet, json!({"cgroupsPerQOS": false}), "cgroupsPerQOS"),
+        (kubelet, json!({"nodeStatusMaxImages": 0}), "nodeStatusMaxImages"),
+        (kubelet, json!({"enforceNodeAllocatable": []}), "enforceNodeAllocatable"),
+        (kubelet, json!({"featureGates": {"ImageVolume": false}}), "featureGates.ImageVolume"),
+        (kubelet, json!({"typo\n": false}), "typo\\n"),
+        (proxy, json!({"iptables": {"masqueradeBit": 0}}), "iptables.masqueradeBit"),
+        (scheduler, json!({"percentageOfNodesToScore": 0}), "percentageOfNodesToScore"),
+        (
+            scheduler,
+            json!({"profiles": [{"pluginConfig": [plugin]}]}),
+            "profiles[0].pluginConfig[0].args.resources[0].weight",
+        ),
+    ] {
+        let warnings = config::check(kind, &document).expect(path);
+        assert!(
+            matches!(&warnings[..], [only] if only.starts_with(&format!("{path} is ignored"))),
+            "{warnings:?}"
+        );
+    }
+}
+
+#[test]
+fn unsupported_security_settings_are_refused_together() {
+    let document = json!({
+        "authentication": {"webhook": {"enabled": false}, "anonymous": true},
+        "seccompDefault": true, "podPidsLimit": 100, "tlsMinVersion": "VersionTLS13",
+        "staticPodURLHeader": {"Authorization": ["hunter2"]},
+    });
+    let error = config::check("KubeletConfiguration", &document).expect_err("refused");
+    for path in ["webhook.enabled", "anonymous", "seccompDefault", "podPidsLimit", "tlsMinVersion"] {
+        assert!(error.contains(&format!("{path}: ")), "{path}: {error}");
+    }
+    assert!(!error.contains("hunter2"), "{error}");
+}

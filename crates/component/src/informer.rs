@@ -104,7 +104,7 @@ struct Shared<K> {
     /// Held while a change is stored and delivered, so that all handlers see all changes in one order.
     handlers: Mutex<Vec<Handler<K>>>,
     /// Objects that exist but have no decoded state in the cache.
-    unreadable: Mutex<BTreeSet<ObjectKey>>,
+    unreadable: watch::Sender<BTreeSet<ObjectKey>>,
     synced: watch::Sender<bool>,
     revision: watch::Sender<u64>,
 }
@@ -154,7 +154,7 @@ impl<K: Object> Informer<K> {
         let shared = Arc::new(Shared {
             cache: RwLock::new(Cache::new(shelf.clone())),
             handlers: Mutex::default(),
-            unreadable: Mutex::default(),
+            unreadable: watch::Sender::default(),
             synced: watch::Sender::new(false),
             revision: watch::Sender::new(0),
         });
@@ -200,12 +200,17 @@ impl<K: Object> Informer<K> {
 
     /// Whether this object exists but is missing from the cache because it cannot be decoded.
     pub fn is_unreadable(&self, key: &ObjectKey) -> bool {
-        self.shared.unreadable().contains(key)
+        self.shared.unreadable.borrow().contains(key)
     }
 
     /// The keys of all such objects.
     pub fn unreadable(&self) -> BTreeSet<ObjectKey> {
-        self.shared.unreadable().clone()
+        self.shared.unreadable.borrow().clone()
+    }
+
+    /// Notifies when those keys may have changed.
+    pub fn watch_unreadable(&self) -> watch::Receiver<BTreeSet<ObjectKey>> {
+        self.shared.unreadable.subscribe()
     }
 
     /// All objects, in the order of their keys.
@@ -255,10 +260,6 @@ impl<K> Shared<K> {
         self.cache.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn unreadable(&self) -> MutexGuard<'_, BTreeSet<ObjectKey>> {
-        self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn handlers(&self) -> MutexGuard<'_, Vec<Handler<K>>> {
         self.handlers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -269,7 +270,7 @@ impl<K: Object> Shared<K> {
     fn apply(&self, key: ObjectKey, new: Option<Arc<K>>, revision: u64) {
         let handlers = self.handlers();
         let old = self.cache_mut().store(key.clone(), new.clone());
-        self.unreadable().remove(&key);
+        self.unreadable.send_if_modified(|keys| keys.remove(&key));
         self.see(revision);
         deliver(&handlers, old.as_ref(), new.as_ref());
     }
@@ -284,7 +285,7 @@ impl<K: Object> Shared<K> {
             "failed to decode an object; keeping its last known state"
         );
         if !self.cache().objects().contains_key(key) {
-            self.unreadable().insert(key.clone());
+            self.unreadable.send_if_modified(|keys| keys.insert(key.clone()));
         }
     }
 
@@ -315,7 +316,7 @@ impl<K: Object> Shared<K> {
             self.cache_mut().store(Arc::unwrap_or_clone(key), None);
             changes.push((Some(object.get()), None));
         }
-        self.unreadable().retain(|key| undecodable.contains(key));
+        self.unreadable.send_modify(|keys| keys.retain(|key| undecodable.contains(key)));
         self.see(revision);
         for (old, new) in &changes {
             deliver(&handlers, old.as_ref(), new.as_ref());

@@ -109,6 +109,7 @@ impl Controller {
     /// Runs until shutdown, and leaves the rules in force. Failures are reported and retried.
     pub async fn run(mut self) {
         let policies: Informer<Policy> = sources::watch(&self.context, None, &self.changed, |_, _| false);
+        let mut unreadable = policies.watch_unreadable();
         while !self.context.shutdown.is_cancelled() {
             let error = self.reconcile(&policies).await.err();
             let error: Option<String> =
@@ -126,6 +127,7 @@ impl Controller {
                     self.needs_plan = true;
                     sleep(BATCH_INTERVAL).await;
                 }
+                Ok(()) = unreadable.changed() => self.needs_plan = true,
                 () = table_changed(&mut self.monitor) => self.needs_repair = true,
                 () = sleep(interval), if !idle => {}
             }
@@ -140,7 +142,7 @@ impl Controller {
             return repaired;
         }
         // In this order, the list is at least as new as the revision.
-        let (revision, policies) = (policies.revision(), policies.list());
+        let (revision, policies) = (policies.revision(), self.effective_policies(policies));
         if policies.is_empty() {
             self.remove_rules().await?;
             self.publish(revision);
@@ -162,6 +164,18 @@ impl Controller {
             self.needs_plan = false;
         }
         self.apply().await.and(repaired)
+    }
+
+    /// An undecodable policy fails closed.
+    fn effective_policies(&mut self, informer: &Informer<Policy>) -> Vec<Arc<Policy>> {
+        let (unreadable, mut policies) = (informer.unreadable(), informer.list());
+        for key in unreadable {
+            self.warn(format!(
+                "NetworkPolicy {key} cannot be decoded and isolates all pods of its namespace"
+            ));
+            policies.push(Arc::new(Policy::deny_all(key.namespace, key.name)));
+        }
+        policies
     }
 
     async fn apply(&mut self) -> Result<(), Error> {

@@ -137,6 +137,17 @@ impl From<&NetworkPolicy> for Policy {
 }
 
 impl Policy {
+    /// Stands in for a policy that cannot be decoded: it isolates every pod of the namespace and allows nothing.
+    pub fn deny_all(namespace: String, name: String) -> Self {
+        let metadata = ObjectMeta { namespace: Some(namespace), name: Some(name), ..ObjectMeta::default() };
+        Self {
+            metadata,
+            pods: LabelSelector::everything(),
+            ingress: Some(Vec::new()),
+            egress: Some(Vec::new()),
+        }
+    }
+
     /// The policy's namespace.
     pub fn namespace(&self) -> &str {
         self.metadata.namespace.as_deref().unwrap_or_default()

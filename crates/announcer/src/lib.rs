@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use component::api::Object;
 use component::events::Recorder;
@@ -27,6 +26,7 @@ use component::{Api, Context, ObjectKey};
 use host::arp::{Packet, Wire};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use retry::Backoff;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -40,7 +40,7 @@ use campaign::{Campaign, TIMING};
 /// no right to others.
 pub const NAMESPACE: &str = "skiff-load-balancers";
 /// How soon a link that failed is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(500, 5_000);
 
 /// What the announcer needs to know of its node.
 #[derive(Clone, Debug)]
@@ -65,10 +65,11 @@ pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result
         recorder,
         board: Board::default(),
     };
+    let mut backoff = RETRY;
     while !announcer.context.shutdown.is_cancelled() {
         let Err(error) = announcer.serve(&open).await else { return };
         tracing::warn!(%error, "the link cannot be used; no address is announced meanwhile");
-        announcer.context.shutdown.run_until_cancelled(tokio::time::sleep(RETRY)).await;
+        announcer.context.shutdown.run_until_cancelled(backoff.wait()).await;
     }
 }
 

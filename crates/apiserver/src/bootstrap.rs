@@ -7,11 +7,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use http::{Request, StatusCode};
+use retry::Backoff;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -24,7 +24,7 @@ use crate::types::UserInfo;
 use crate::watch::{ResourceCache, Selection};
 
 /// The pause after an object that is gone could not be made again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(500, 5_000);
 /// Where nodes elect who answers for a load balancer's address: Leases that the identity of nodes' networks may write, and
 /// nothing else.
 const LOAD_BALANCERS: &str = "skiff-load-balancers";
@@ -87,6 +87,7 @@ async fn keep(server: Arc<ApiServer>, client: kube::Client, cache: Arc<ResourceC
     let key = catalog::key(meta::namespace(&wanted), meta::name(&wanted));
     let selection = Selection::one(meta::namespace(&wanted), meta::name(&wanted));
     let keeping = async {
+        let mut backoff = RETRY;
         loop {
             // What happens from here on wakes the wait below.
             let (_, mut changes) = cache.list_and_subscribe(&selection);
@@ -94,7 +95,7 @@ async fn keep(server: Arc<ApiServer>, client: kube::Client, cache: Arc<ResourceC
                 changes.wait().await;
             } else if let Err(error) = ensure(server.clone(), client.clone(), wanted.clone()).await {
                 tracing::warn!(%error, "what the cluster needs was deleted and could not be made again");
-                tokio::time::sleep(RETRY).await;
+                backoff.wait().await;
             } else if let Err(error) = server.cache().catch_up().await {
                 tracing::warn!(%error, "what the cluster needs was made again, but is not seen yet");
             }

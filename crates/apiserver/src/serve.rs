@@ -60,8 +60,6 @@ const HEADER_BYTES: u32 = 64 << 10;
 const STREAM_BYTES: u32 = 256 << 10;
 /// What a client may send on one connection before it is read.
 const CONNECTION_BYTES: u32 = 1 << 20;
-/// The pause after the system could not accept a connection, which is when it is out of file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 /// How long requests may go on after the shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
 
@@ -269,13 +267,14 @@ async fn accept(
     connections: &mut JoinSet<()>,
 ) -> (TcpStream, SocketAddr, OwnedSemaphorePermit) {
     let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
+    let mut backoff = retry::ACCEPT;
     loop {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, address)) => return (stream, address, place),
             Err(error) => {
                 tracing::warn!(%error, "a connection could not be accepted");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                backoff.wait().await;
             }
         }
     }

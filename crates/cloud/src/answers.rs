@@ -65,7 +65,7 @@ impl Retries {
             Err(Failure::Api(error)) => Err(error),
             Err(Failure::Cloud(error)) => {
                 let count = failures.entry(key.to_owned()).or_default();
-                let backoff = FIRST.saturating_mul(1 << (*count).min(10)).min(LAST);
+                let backoff = retry::Backoff::new(FIRST, LAST).delay(*count);
                 *count += 1;
                 let delay = match error {
                     ProviderError::Throttled { retry_after, .. } => retry_after.max(FIRST),

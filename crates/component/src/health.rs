@@ -36,8 +36,6 @@ const CONNECTIONS: usize = 64;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// How long the API server may take to say who asks.
 const REVIEW: Duration = Duration::from_secs(10);
-/// After the system refused a connection, mostly for want of file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// Why there is no server.
 #[derive(Debug, thiserror::Error)]
@@ -124,6 +122,7 @@ impl Server {
 
     async fn serve(self, context: Context, metrics: Option<Metrics>) {
         let room = Arc::new(Semaphore::new(CONNECTIONS));
+        let mut backoff = retry::ACCEPT;
         loop {
             let Ok(place) = room.clone().acquire_owned().await else { return };
             match self.listener.accept().await {
@@ -138,7 +137,7 @@ impl Server {
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a connection was not accepted");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    backoff.wait().await;
                 }
             }
         }

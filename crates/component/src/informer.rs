@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, WatchParams};
 use kube::core::{DynamicObject, PartialObjectMeta, WatchEvent};
+use retry::Backoff;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -366,18 +367,16 @@ enum Gap {
 
 impl<K: Object> Follower<K> {
     async fn run(self) {
-        let mut backoff = Backoff::default();
+        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_LAST);
+        // A successful list does not reset this one: its watch may expire at once again.
+        let mut relist = backoff.clone();
         loop {
             let mut version = self.list_until_done(&mut backoff).await;
             loop {
                 let began = Instant::now();
                 let gap = self.watch(&mut version).await;
-                // A watch that lived for a while was a success, whatever ended it.
-                if began.elapsed() > BACKOFF_LAST {
-                    backoff.reset();
-                }
                 match gap {
-                    Gap::Expired => break,
+                    Gap::Expired => break relist.wait().await,
                     Gap::Ended if began.elapsed() > Duration::from_secs(1) => {}
                     Gap::Ended => backoff.wait().await,
                     // Resuming would meet the same event again.
@@ -484,23 +483,5 @@ fn gap(error: kube::Error) -> Gap {
     match &error {
         kube::Error::Api(status) if status.code == 410 => Gap::Expired,
         _ => Gap::Failed(error),
-    }
-}
-
-/// Waits longer and longer while nothing succeeds.
-#[derive(Default)]
-struct Backoff {
-    failures: u32,
-}
-
-impl Backoff {
-    async fn wait(&mut self) {
-        let delay = BACKOFF_FIRST.saturating_mul(1 << self.failures.min(16)).min(BACKOFF_LAST);
-        self.failures += 1;
-        tokio::time::sleep(delay).await;
-    }
-
-    fn reset(&mut self) {
-        self.failures = 0;
     }
 }

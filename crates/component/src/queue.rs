@@ -88,7 +88,7 @@ impl<T: Ord + Clone> Queue<T> {
         let delay = {
             let mut state = self.state();
             let failures = state.failures.entry(key.clone()).or_default();
-            let delay = FIRST_DELAY.saturating_mul(1 << (*failures).min(20)).min(LAST_DELAY);
+            let delay = retry::Backoff::new(FIRST_DELAY, LAST_DELAY).delay(*failures);
             *failures += 1;
             delay
         };

@@ -15,6 +15,7 @@ use component::{Context, ObjectKey};
 use kube::Api;
 use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery};
 use kube::core::{ApiResource, DynamicObject, PartialObjectMeta};
+use retry::Backoff;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -222,14 +223,13 @@ impl Resources {
     }
 
     async fn discover_until_done(&self) {
-        let mut delay = RETRY_FIRST;
+        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_LAST);
         loop {
             match discover(&self.context.client).await {
                 Ok(found) => return self.follow(found),
                 Err(error) => {
                     tracing::warn!(%error, "no discovery; trying again");
-                    tokio::time::sleep(delay).await;
-                    delay = (delay * 2).min(RETRY_LAST);
+                    backoff.wait().await;
                 }
             }
         }

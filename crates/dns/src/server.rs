@@ -103,6 +103,7 @@ async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
 }
 
 async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
+    let mut backoff = retry::ACCEPT;
     loop {
         let Ok(permit) = shared.connections.clone().acquire_owned().await else { return };
         match listener.accept().await {
@@ -117,7 +118,7 @@ async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept; waiting for descriptors");
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                backoff.wait().await;
             }
         }
     }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
@@ -24,8 +23,6 @@ use crate::authority::localized;
 const QUESTION_LIMIT: usize = 4 << 20;
 /// Connections at a time; others wait until one ends.
 const CONNECTIONS: usize = 128;
-/// After a connection could not be accepted: the process has too many files open.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 type Method = Box<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
@@ -102,13 +99,14 @@ where
 pub async fn serve(listener: UnixListener, service: Service) {
     let service = Arc::new(service);
     let mut connections = JoinSet::new();
+    let mut backoff = retry::ACCEPT;
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < CONNECTIONS => match accepted {
                 Ok((stream, _)) => drop(connections.spawn(connection(stream, service.clone()))),
                 Err(error) => {
                     tracing::debug!(%error, "a connection was not accepted");
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    backoff.wait().await;
                 }
             },
             Some(ended) = connections.join_next() => if let Err(error) = ended {
@@ -132,6 +130,8 @@ async fn connection(stream: UnixStream, service: Arc<Service>) {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use futures::stream;
 
     use super::*;

@@ -11,6 +11,7 @@ use http_body_util::Full;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_openapi::serde_json::json;
+use retry::Backoff;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,7 @@ const CONNECTIONS: usize = 64;
 /// A client that has not asked by then is let go.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How soon a port that was taken is tried again.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::from_millis(500, 5_000);
 
 /// What is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,20 +90,23 @@ async fn listen(
     stop: &CancellationToken,
 ) {
     let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, number));
+    let mut backoff = RETRY;
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(error) => tracing::warn!(%error, port = number, "a health-check node port cannot be served"),
         }
-        tokio::time::sleep(RETRY).await;
+        backoff.wait().await;
     };
     let places = std::sync::Arc::new(Semaphore::new(CONNECTIONS));
+    let mut backoff = retry::ACCEPT;
     loop {
         let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
                 tracing::debug!(%error, port = number, "a health check did not arrive");
+                backoff.wait().await;
                 continue;
             }
         };

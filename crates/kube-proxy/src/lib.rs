@@ -18,7 +18,6 @@ pub mod rules;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use component::Api;
 use component::Context;
@@ -27,6 +26,7 @@ use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use retry::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -90,7 +90,7 @@ pub enum Error {
 }
 
 /// How soon a failed application is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(500, 5000);
 
 /// Runs until shutdown. Rules stay behind: services go on when the proxy does not.
 pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Result<(), Error> {
@@ -128,6 +128,7 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Mode>) -> 
         node,
         plan: Plan::default(),
         stale: BTreeSet::new(),
+        backoff: RETRY,
         known: false,
         looked: false,
         others: Some(config.mode),
@@ -161,6 +162,7 @@ struct Proxy {
     plan: Plan,
     /// Flows to forget as soon as the kernel has the rules.
     stale: BTreeSet<Stale>,
+    backoff: Backoff,
     /// All Services are known.
     known: bool,
     /// Flows of before have been looked for.
@@ -186,7 +188,7 @@ impl Proxy {
         };
         if let Err(error) = outcome {
             tracing::warn!(%error, "packet rules were not applied; trying again");
-            return Some(Instant::now() + RETRY);
+            return Some(Instant::now() + self.backoff.next_delay());
         }
         for flow in std::mem::take(&mut self.stale) {
             if let Err(error) = conntrack::forget(&flow).await {

@@ -12,6 +12,7 @@ use cri::Error;
 use cri::messages::{ProcessRequest, SubscribeRequest, TaskExit};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use retry::Backoff;
 
 /// How long containerd has for the end of a command. Nothing tells when an output ends, so each further look is twice as late.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -42,9 +43,9 @@ pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(),
 /// Removes a command that has ended, once its outputs have.
 async fn remove(client: &cri::Client, exit: TaskExit) -> Result<(), Error> {
     let request = ProcessRequest { container_id: exit.container_id, exec_id: exit.id };
-    let mut pause = PATIENCE;
+    let mut backoff = Backoff::new(PATIENCE, LONGEST);
     loop {
-        tokio::time::sleep(pause).await;
+        backoff.wait().await;
         let process = client.process(request.clone()).await?.process.unwrap_or_default();
         if process.stdin.is_empty() {
             return Ok(());
@@ -53,6 +54,5 @@ async fn remove(client: &cri::Client, exit: TaskExit) -> Result<(), Error> {
         if !outputs.any(|pipe| host::files::is_read(Path::new(&pipe))) {
             return client.remove_process(request).await.map(drop);
         }
-        pause = (pause * 2).min(LONGEST);
     }
 }

@@ -4,7 +4,6 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use component::Api;
 use component::Context;
@@ -16,6 +15,7 @@ use host::cgroup::{Groups, Hierarchy};
 use host::mount::LinuxMounts;
 use host::process::LinuxRunner;
 use k8s_openapi::api::core::v1::Pod;
+use retry::Backoff;
 use tokio::sync::watch;
 
 use crate::certificates::Certificates;
@@ -49,7 +49,7 @@ use crate::tokens::Tokens;
 use crate::worker::Signal;
 
 /// How soon a runtime that somebody else runs is asked again for its name.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 
 /// Why the kubelet cannot run at all. What may get better by itself is waited for instead.
 #[derive(Debug, thiserror::Error)]
@@ -306,6 +306,7 @@ impl Parts {
     /// Container ids begin with it, so nothing can be said of pods before it is known. The runtime says, too, who makes
     /// cgroups.
     async fn runtime_name(&self, mut health: watch::Receiver<Health>) -> String {
+        let mut backoff = RETRY;
         loop {
             if health.wait_for(|health| *health == Health::Up).await.is_ok() {
                 let answers = futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver());
@@ -317,7 +318,7 @@ impl Parts {
                     Err(error) => tracing::debug!(%error, "the runtime went away again"),
                 }
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            backoff.wait().await;
         }
     }
 

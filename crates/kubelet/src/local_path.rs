@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use component::informer::{Change, Informer};
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use pod_rules::local_path::{self, FOLDER, Removal, removal_key};
+use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 
 /// The pause after something could not be written or removed.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 
 /// Why a wish was not carried out.
 #[derive(Debug, thiserror::Error)]
@@ -33,6 +33,7 @@ pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, fol
     let (news, mut changed) = watch::channel(());
     own.on_change(move |_: Change<'_, Node>| news.send_replace(()));
     let key = ObjectKey::new("", name);
+    let mut backoff = RETRY;
     loop {
         changed.mark_unchanged();
         let node = own.get(&key);
@@ -42,7 +43,7 @@ pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, fol
         };
         if let Err(error) = kept {
             tracing::warn!(%error, "trying again");
-            tokio::time::sleep(RETRY).await;
+            backoff.wait().await;
         } else if changed.changed().await.is_err() {
             return;
         }

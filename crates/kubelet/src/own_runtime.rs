@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use host::notify::Watch;
 use host::process::{Identity, LinuxRunner};
+use retry::Backoff;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -17,7 +17,7 @@ use crate::worker::Signal;
 use crate::{images, network};
 
 /// Between attempts to start containerd: the first pause, doubled up to the last.
-const START_AGAIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+const RETRY: Backoff = Backoff::from_millis(100, 10_000);
 
 pub(crate) struct Keeper {
     pub containerd: Containerd,
@@ -92,24 +92,22 @@ impl Keeper {
     }
 
     async fn start(&self) -> Identity {
-        let mut pause = START_AGAIN.0;
+        let mut backoff = RETRY;
         loop {
             match self.containerd.ensure().await {
                 Ok(identity) => return identity,
                 Err(error) => tracing::error!(%error, "containerd cannot be started"),
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(START_AGAIN.1);
+            backoff.wait().await;
         }
     }
 
     async fn until_pause_image(&self) {
         let client = cri::Client::new(&self.containerd.layout().socket);
-        let mut pause = START_AGAIN.0;
+        let mut backoff = RETRY;
         while let Err(error) = self.containerd.ensure_pause_image(&client, &LinuxRunner).await {
             tracing::error!(%error, "the sandbox's image was not imported");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(START_AGAIN.1);
+            backoff.wait().await;
         }
     }
 

@@ -12,6 +12,7 @@ use component::{Api, Context};
 use host::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::ListParams;
+use retry::Backoff;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
@@ -24,7 +25,7 @@ use crate::sources::{self, PeerInformers};
 
 /// Changes within this time are applied together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(500, 5000);
 /// How often the bridge sysctls are checked while there are rules, and permissions while policies are unknown.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,6 +111,7 @@ impl Controller {
     pub async fn run(mut self) {
         let policies: Informer<Policy> = sources::watch(&self.context, None, &self.changed, |_, _| false);
         let mut unreadable = policies.watch_unreadable();
+        let mut backoff = RETRY;
         while !self.context.shutdown.is_cancelled() {
             let error = self.reconcile(&policies).await.err();
             let error: Option<String> =
@@ -118,7 +120,7 @@ impl Controller {
                 self.warn(format!("failed to apply NetworkPolicy rules; new pods do not start: {error}"));
             }
             self.report_warnings();
-            let interval = if error.is_some() { RETRY_INTERVAL } else { CHECK_INTERVAL };
+            let interval = if error.is_some() { backoff.next_delay() } else { CHECK_INTERVAL };
             let idle = error.is_none() && policies.has_synced() && self.peers.is_none();
             self.status.send_modify(|status| status.error = error);
             tokio::select! {
@@ -128,7 +130,7 @@ impl Controller {
                     sleep(BATCH_INTERVAL).await;
                 }
                 Ok(()) = unreadable.changed() => self.needs_plan = true,
-                () = table_changed(&mut self.monitor) => self.needs_repair = true,
+                () = table_changed(&mut self.monitor, &mut backoff) => self.needs_repair = true,
                 () = sleep(interval), if !idle => {}
             }
         }
@@ -269,10 +271,10 @@ impl Controller {
 }
 
 /// Returns when the table may have changed. A monitor that has failed is dropped, and the repair starts another.
-async fn table_changed(monitor: &mut Option<mpsc::Receiver<()>>) {
+async fn table_changed(monitor: &mut Option<mpsc::Receiver<()>>, backoff: &mut Backoff) {
     let Some(changes) = monitor else { return std::future::pending().await };
     if changes.recv().await.is_none() {
-        sleep(RETRY_INTERVAL).await;
+        backoff.wait().await;
         *monitor = None;
     }
 }

@@ -17,6 +17,7 @@ use component::informer::{Informer, Selection};
 use host::links::{self, LinkError, Monitor, Underlay};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
+use retry::Backoff;
 use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -27,7 +28,7 @@ pub use plan::{Mode, pod_mtu};
 /// Changes are gathered this long before they are applied together.
 const GATHER: Duration = Duration::from_millis(20);
 /// How soon a failed application is tried again.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(500, 5000);
 
 /// What the network needs to know of its node.
 #[derive(Clone, Debug)]
@@ -69,8 +70,9 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
         return Ok(());
     }
     let network = Network { nodes, own: Api::all(own), config };
+    let mut backoff = RETRY;
     loop {
-        let retry = network.reconcile().await.then(|| Instant::now() + RETRY);
+        let retry = network.reconcile().await.then(|| Instant::now() + backoff.next_delay());
         tokio::select! {
             () = context.shutdown.cancelled() => return Ok(()),
             () = changed.notified() => {}

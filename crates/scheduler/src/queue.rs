@@ -61,7 +61,7 @@ impl Backoff {
     /// When a pod has backed off long enough.
     fn ends(self, entry: &Entry, now: Instant) -> Instant {
         let doublings = entry.attempts.saturating_sub(1).min(16);
-        let delay = self.first.saturating_mul(1 << doublings).min(self.last);
+        let delay = retry::Backoff::new(self.first, self.last).delay(doublings);
         entry.attempted.map_or(now, |attempted| attempted + delay)
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use host::process::Daemon;
+use retry::Backoff;
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::AgentFlags;
@@ -18,8 +19,6 @@ use crate::flags::AgentFlags;
 /// How long after its end a node process is started again; doubles up to the second while it keeps ending at once.
 const RESTART_FIRST: Duration = Duration::from_millis(100);
 const RESTART_LAST: Duration = Duration::from_secs(10);
-/// A node process that lived this long did not fail at its start.
-const HEALTHY: Duration = Duration::from_secs(30);
 
 /// Keeps one node process running until shutdown, which it survives.
 pub async fn keep(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
@@ -27,19 +26,14 @@ pub async fn keep(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> 
     std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
     let lock = folder.join("agent.lock");
     flags.node.network_policy.stop_outdated_agent(&lock).await?;
-    let mut delay = RESTART_FIRST;
+    let mut backoff = Backoff::new(RESTART_FIRST, RESTART_LAST);
     loop {
-        let waited = tokio::time::Instant::now();
         let Some(held) = shutdown.run_until_cancelled(locked(lock.clone())).await else { return Ok(()) };
         let held = held?;
-        if waited.elapsed() > HEALTHY {
-            delay = RESTART_FIRST;
-        }
         start(&flags, held, &folder)?;
-        if shutdown.run_until_cancelled(tokio::time::sleep(delay)).await.is_none() {
+        if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(());
         }
-        delay = (delay * 2).min(RESTART_LAST);
     }
 }
 

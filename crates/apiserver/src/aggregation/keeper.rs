@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use api_machinery::clock::rfc3339;
 use api_machinery::meta;
+use retry::Backoff;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -28,7 +29,7 @@ const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 /// How often a server is asked that answers.
 const AGAIN: Duration = Duration::from_secs(30);
 /// The first and the longest pause after it did not; and the first after something could not be written.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), AGAIN);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), AGAIN);
 
 /// Keeps APIServices until the server stops.
 pub async fn keep(server: Arc<ApiServer>) {
@@ -73,6 +74,7 @@ struct Known {
 
 impl Keeper {
     async fn run(&mut self) {
+        let mut backoff = RETRY;
         loop {
             let (_, mut defined) = self.definitions.list_and_subscribe(&Selection::all(""));
             let (all, mut changes) = self.own.list_and_subscribe(&Selection::all(""));
@@ -91,7 +93,7 @@ impl Keeper {
                 },
                 Err(error) => {
                     tracing::warn!(%error, "an APIService could not be written");
-                    tokio::time::sleep(RETRY.0).await;
+                    backoff.wait().await;
                 }
             }
         }
@@ -195,7 +197,7 @@ impl Asker {
             Selection::parse(self.slices.resource(), namespace, &format!("{SERVICE_NAME}={name}"), "");
         // A Service that has no name is not there; nor are its endpoints.
         let slices = slices.unwrap_or_else(|_| service.clone());
-        let mut pause = RETRY.0;
+        let mut backoff = RETRY;
         loop {
             let (found, mut service_changes) = self.services.list_and_subscribe(&service);
             let (slices, mut slice_changes) = self.slices.list_and_subscribe(&slices);
@@ -206,19 +208,21 @@ impl Asker {
                 }
                 None => Verdict::asked(self.ask(&remote).await),
             };
-            let mut wait = if verdict.available { AGAIN } else { pause };
-            pause = if verdict.available { RETRY.0 } else { (2 * pause).min(RETRY.1) };
+            if verdict.available {
+                backoff.reset();
+            }
+            let mut wait = if verdict.available { AGAIN } else { backoff.next_delay() };
             match self.write(&remote.name, verdict).await {
                 Ok(true) => {}
-                Ok(false) => wait = RETRY.0,
+                Ok(false) => wait = RETRY.delay(0),
                 Err(error) => {
                     tracing::warn!(name = &*remote.name, %error, "whether a server answers could not be written");
                 }
             }
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                () = service_changes.wait() => pause = RETRY.0,
-                () = slice_changes.wait() => pause = RETRY.0,
+                () = service_changes.wait() => backoff.reset(),
+                () = slice_changes.wait() => backoff.reset(),
             }
         }
     }

@@ -3,11 +3,11 @@
 //! Servers of one cluster may have front proxies of their own: what each has to say is there beside what the others have.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use api_machinery::meta;
 use http::StatusCode;
 use jiff::Timestamp;
+use retry::Backoff;
 use rustls_pki_types::CertificateDer;
 use serde_json::{Map, Value, json};
 
@@ -21,7 +21,7 @@ const NAMESPACE: &str = "kube-system";
 const NAME: &str = "extension-apiserver-authentication";
 const PATH: &str = "/api/v1/namespaces/kube-system/configmaps";
 /// The pause after it could not be written.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(500, 5_000);
 
 /// Sees to it that what this server has to say is there, until it stops.
 pub async fn keep(server: Arc<ApiServer>) {
@@ -30,6 +30,7 @@ pub async fn keep(server: Arc<ApiServer>) {
     let client = server.client(bootstrap::identity());
     let own = &server.config().authentication;
     let keeping = async {
+        let mut backoff = RETRY;
         loop {
             let (found, mut changes) = cache.list_and_subscribe(&Selection::one(NAMESPACE, NAME));
             let found = found.first().and_then(|found| found.value());
@@ -59,7 +60,7 @@ pub async fn keep(server: Arc<ApiServer>) {
                 Err(kube::Error::Api(status)) if status.code == StatusCode::CONFLICT.as_u16() => {}
                 Err(error) => {
                     tracing::warn!(%error, "{NAME} could not be written");
-                    tokio::time::sleep(RETRY).await;
+                    backoff.wait().await;
                 }
             }
             if let Err(error) = server.cache().catch_up().await {

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use api_machinery::clock::rfc3339;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use http::{HeaderMap, Method, Uri};
+use retry::Backoff;
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ const GROUP: &str = "apiextensions.k8s.io";
 const PLURAL: &str = "customresourcedefinitions";
 const PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 /// The pause after something could not be written or deleted.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(500, 5_000);
 
 /// Why a step was not taken.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +61,7 @@ struct Keeper {
 
 impl Keeper {
     async fn run(&mut self) {
+        let mut backoff = RETRY;
         loop {
             let (all, mut changes) = self.cache.list_and_subscribe(&Selection::all(""));
             self.book.read(&all);
@@ -74,7 +75,7 @@ impl Keeper {
                 Ok(false) => changes.wait().await,
                 Err(error) => {
                     tracing::warn!(%error, "the status of a definition could not be written");
-                    tokio::time::sleep(RETRY).await;
+                    backoff.wait().await;
                 }
             }
         }
@@ -143,9 +144,10 @@ impl Clearing {
     async fn run(self) {
         let shutdown = self.server.shutdown().clone();
         let working = async {
+            let mut backoff = RETRY;
             while let Err(error) = self.clear().await {
                 tracing::warn!(definition = self.name, %error, "custom objects are not all deleted yet");
-                tokio::time::sleep(RETRY).await;
+                backoff.wait().await;
             }
         };
         shutdown.run_until_cancelled(working).await;

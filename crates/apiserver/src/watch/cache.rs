@@ -15,6 +15,7 @@ use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause};
 use async_trait::async_trait;
 use bytes::Bytes;
+use retry::Backoff;
 use serde_json::Value;
 use store::{ListOptions, Store, StoreError};
 use tokio::sync::watch;
@@ -37,7 +38,7 @@ const RECENT: usize = 64;
 /// The largest of them, in stored bytes.
 const RECENT_BYTES: usize = 16 << 10;
 /// Wait before the store is asked again after it failed.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY: Backoff = Backoff::from_millis(200, 2_000);
 
 /// How much is known of the store's newest state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -375,12 +376,13 @@ impl Cache {
 
     /// Publishes the difference between the cache and the store.
     async fn relist(&self) {
+        let mut backoff = RETRY;
         let (mut listed, revision) = loop {
             match self.list_store().await {
                 Ok(listed) => break listed,
                 Err(error) => {
                     tracing::error!(%error, "the store cannot be listed");
-                    tokio::time::sleep(RETRY).await;
+                    backoff.wait().await;
                 }
             }
         };

@@ -13,6 +13,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use retry::Backoff;
 
 use super::connect::Connector;
 use super::sign::{Credentials, Scope, amz_date, authorization};
@@ -24,7 +25,8 @@ const ANSWER: usize = 8 << 20;
 /// Longest that a request may take.
 const DEADLINE: Duration = Duration::from_secs(20);
 const ATTEMPTS: u32 = 4;
-const FIRST_DELAY: Duration = Duration::from_millis(100);
+/// Between attempts of one request.
+const RETRY: Backoff = Backoff::from_millis(200, 2000);
 /// What is waited if the cloud throttles and does not say how long.
 const THROTTLED: Duration = Duration::from_secs(15);
 /// The longest wait that a cloud can ask for.
@@ -160,7 +162,7 @@ impl Client {
         repeatable: bool,
     ) -> Result<String, Refusal> {
         let body = parameters.encode(action, to.version);
-        let mut delay = FIRST_DELAY;
+        let mut backoff = RETRY;
         for attempt in 1.. {
             let refusal = match self.attempt(to, action, &body).await {
                 Ok(answer) => return Ok(answer),
@@ -168,14 +170,15 @@ impl Client {
             };
             let undone = matches!(refusal.error, ProviderError::Throttled { .. });
             let pause = match refusal.retry().filter(|_| repeatable || undone) {
-                Some(None) if attempt < ATTEMPTS => delay.mul_f64(0.5 + self.entropy.unit_f64()),
+                Some(None) if attempt < ATTEMPTS => {
+                    backoff.next_delay().mul_f64(0.5 + self.entropy.unit_f64())
+                }
                 // A short pause is kept here; a long one is the controller's, so that other keys get their turn.
                 Some(Some(asked)) if attempt < ATTEMPTS && asked <= Duration::from_secs(2) => asked,
                 _ => return Err(refusal),
             };
             tracing::debug!(action, attempt, error = %refusal.error, "asking the cloud again");
             tokio::time::sleep(pause).await;
-            delay *= 3;
         }
         unreachable!("the last attempt returns")
     }

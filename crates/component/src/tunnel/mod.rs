@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
+use retry::Backoff;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::targets::Targets;
@@ -22,9 +22,7 @@ use crate::Context;
 use crate::identity::Identity;
 
 /// Between attempts: doubles up to the second.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(15));
-/// A tunnel that lived this long did not fail at its start.
-const HEALTHY: Duration = Duration::from_secs(10);
+const RETRY: Backoff = Backoff::from_millis(250, 15_000);
 /// More servers than this are not connected to.
 const MOST_SERVERS: usize = 16;
 
@@ -68,10 +66,9 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
 
 /// Keeps a tunnel to one server. What runs in it ends with `end`.
 async fn to(context: Context, config: Config, server: String, end: CancellationToken) {
-    let mut pause = PAUSE.0;
+    let mut backoff = RETRY;
     let mut told = String::new();
     loop {
-        let begun = Instant::now();
         let version = config.identity.version();
         let why = match connection::open(&config, &server).await {
             Ok(upgraded) => {
@@ -91,15 +88,11 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
             }
             Err(error) => error.to_string(),
         };
-        if begun.elapsed() >= HEALTHY {
-            pause = PAUSE.0;
-        }
         if why != told {
             tracing::warn!(server, why, "no tunnel; trying again");
             told = why;
         }
-        tokio::time::sleep(jittered(pause, &context.entropy)).await;
-        pause = (pause * 2).min(PAUSE.1);
+        tokio::time::sleep(jittered(backoff.next_delay(), &context.entropy)).await;
     }
 }
 
@@ -114,9 +107,10 @@ mod tests {
 
     #[test]
     fn nodes_do_not_come_back_together() {
+        let longest = RETRY.delay(u32::MAX);
         let entropy = Entropy::seeded(1);
-        let pauses: BTreeSet<Duration> = (0..20).map(|_| jittered(PAUSE.1, &entropy)).collect();
+        let pauses: BTreeSet<Duration> = (0..20).map(|_| jittered(longest, &entropy)).collect();
         assert!(pauses.len() > 15, "{pauses:?}");
-        assert!(pauses.iter().all(|pause| *pause >= PAUSE.1 / 2 && *pause <= PAUSE.1), "{pauses:?}");
+        assert!(pauses.iter().all(|pause| *pause >= longest / 2 && *pause <= longest), "{pauses:?}");
     }
 }

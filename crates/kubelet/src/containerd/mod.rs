@@ -13,6 +13,7 @@ use std::time::Duration;
 use cri::messages::{ImageSpec, ImageStatusRequest, StatusRequest, VersionRequest};
 use host::cgroup::Driver;
 use host::process::{Command, Daemon, Identity, ProcessError, Runner};
+use retry::Backoff;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -148,25 +149,20 @@ impl Containerd {
     /// Keeps it running until `shutdown`: starts it again when it ends. It is left running then.
     pub async fn supervise(&self, first: Identity, shutdown: CancellationToken) {
         let mut running = first;
-        let mut pause = LOOK_AGAIN;
+        let mut backoff = Backoff::new(LOOK_AGAIN, RESTART_LIMIT);
         loop {
-            let since = Instant::now();
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 result = running.exited() => if let Err(error) = result {
                     warn!(%error, pid = running.pid, "cannot watch containerd");
                 },
             }
-            if since.elapsed() > RESTART_LIMIT {
-                pause = LOOK_AGAIN;
-            }
             warn!(pid = running.pid, "containerd ended, starting it again");
             running = loop {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
-                    () = sleep(pause) => {}
+                    () = backoff.wait() => {}
                 }
-                pause = (pause * 2).min(RESTART_LIMIT);
                 match self.ensure().await {
                     Ok(identity) => break identity,
                     Err(error) => warn!(%error, "containerd cannot be started"),

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use component::Api;
 use grpc::Connection;
@@ -13,6 +12,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
+use retry::Backoff;
 use serde_json::json;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -20,7 +20,7 @@ use super::messages::*;
 use super::{Csi, Driver, KNOWN, QUICK, REGISTRY, is_upstream_root, own_place};
 
 /// Between attempts: to watch the folder, to reach somebody who just appeared, to write to the API.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 /// What the node's names to drivers are in, a JSON object.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
@@ -31,11 +31,12 @@ type Socket = (PathBuf, u64);
 pub(super) async fn run(csi: Arc<Csi>) {
     let registry = csi.agent_dir().join(REGISTRY);
     let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();
+    let mut backoff = RETRY;
     loop {
         if let Err(error) = follow(&csi, &registry, &mut known).await {
             tracing::warn!(%error, folder = %registry.display(), "drivers of volumes are not heard");
         }
-        tokio::time::sleep(AGAIN).await;
+        backoff.wait().await;
     }
 }
 
@@ -81,6 +82,7 @@ fn sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
 async fn serve(csi: Arc<Csi>, socket: PathBuf, stop: CancellationToken) {
     let plugin = Connection::new(&socket);
     let greet = async {
+        let mut backoff = RETRY;
         loop {
             let info = plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, QUICK).await;
             let words = match info {
@@ -91,7 +93,7 @@ async fn serve(csi: Arc<Csi>, socket: PathBuf, stop: CancellationToken) {
                 Err(error) => error.to_string(),
             };
             tracing::info!(socket = %socket.display(), words, "a plugin is not registered yet");
-            tokio::time::sleep(AGAIN).await;
+            backoff.wait().await;
         }
     };
     let Some((name, number)) = stop.run_until_cancelled(greet).await else { return };
@@ -106,6 +108,7 @@ async fn serve(csi: Arc<Csi>, socket: PathBuf, stop: CancellationToken) {
 /// Takes a driver that is gone out of the node's CSINode, unless it has registered anew.
 async fn forget(csi: &Csi, name: &str, number: u64) {
     tracing::info!(driver = name, "a driver of volumes went away");
+    let mut backoff = RETRY;
     loop {
         let alone = csi.writer.lock().await;
         if csi.lock().drivers.get(name).is_none_or(|now| now.number != number) {
@@ -116,7 +119,7 @@ async fn forget(csi: &Csi, name: &str, number: u64) {
             Err(error) => tracing::debug!(%error, "the node's CSINode was not written"),
         }
         drop(alone);
-        tokio::time::sleep(AGAIN).await;
+        backoff.wait().await;
     }
 }
 

@@ -20,6 +20,7 @@ use component::Context;
 use cri::messages::PodSandboxState;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use pod_rules::resources::{Resources, is_extended};
+use retry::Backoff;
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -41,7 +42,7 @@ use crate::runtime::{POD_UID, Runtime};
 /// Plugins have this long to come back after the kubelet was started. Pods that want their devices wait for them.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Between attempts to read from the runtime who has what.
-const READ_AGAIN: Duration = Duration::from_secs(1);
+const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 
 /// Where upstream's kubelets have their files unless told otherwise.
 const UPSTREAM: &str = "/var/lib/kubelet";
@@ -177,6 +178,7 @@ impl Devices {
 
     /// Reads from the runtime who has what. Nothing may be given away before.
     pub async fn restore(&self, runtime: &dyn Runtime) {
+        let mut backoff = RETRY;
         loop {
             match held(runtime).await {
                 Ok(held) => {
@@ -185,7 +187,7 @@ impl Devices {
                 }
                 Err(error) => tracing::debug!(%error, "not known yet who has which devices"),
             }
-            tokio::time::sleep(READ_AGAIN).await;
+            backoff.wait().await;
         }
     }
 

@@ -8,6 +8,7 @@ use component::Context;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
+use retry::Backoff;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -17,26 +18,25 @@ const LIFE: i32 = 40;
 /// Between renewals.
 const EVERY: Duration = Duration::from_secs(10);
 /// Between attempts after a failed one: the first pause, doubled up to the last.
-const AGAIN: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 /// No answer within this time is no answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// Renews for ever.
 pub(super) async fn renew(context: Context, node: String, uid: String) {
-    let mut pause = AGAIN.0;
+    let mut backoff = RETRY;
     loop {
         let begun = Instant::now();
         match tokio::time::timeout(ANSWER_LIMIT, once(&context, &node, &uid)).await {
             Ok(Ok(())) => {
-                pause = AGAIN.0;
+                backoff.reset();
                 tokio::time::sleep_until(begun + EVERY).await;
                 continue;
             }
             Ok(Err(error)) => tracing::debug!(%error, "the node's lease was not renewed"),
             Err(_) => tracing::debug!("no answer to the renewal of the node's lease"),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(AGAIN.1);
+        backoff.wait().await;
     }
 }
 

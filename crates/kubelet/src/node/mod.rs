@@ -18,6 +18,7 @@ use host::system::{Disk, Machine};
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
+use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 
@@ -34,11 +35,11 @@ pub(crate) use status::resources;
 /// Between looks at the machine, and the longest time that a change of it goes unreported.
 const LOOK: Duration = Duration::from_secs(10);
 /// Between looks while the runtime is up and its network is not: its configuration may be read at any moment.
-const LOOK_SOON: Duration = Duration::from_millis(200);
+const LOOK_SOON: Backoff = Backoff::from_millis(100, 1000);
 /// An unchanged status is written again after this time.
 const REPORT: Duration = Duration::from_secs(300);
 /// Between attempts to register: the first pause, doubled up to the last.
-const REGISTER: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(7));
+const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// No answer within this time is no answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
@@ -108,6 +109,7 @@ impl NodeKeeper {
         let mut known = node;
         let mut shown = self.shown();
         let mut reported: Option<tokio::time::Instant> = None;
+        let mut backoff = LOOK_SOON;
         loop {
             let facts = self.facts(&mut images).await;
             if self.written.ready(&(), self.own.revision())
@@ -132,7 +134,7 @@ impl NodeKeeper {
                 }
             }
             let settled = status::is_ready(&wanted) || facts.runtime.is_err();
-            let pause = if settled && reported.is_some() { LOOK } else { LOOK_SOON };
+            let pause = if settled && reported.is_some() { LOOK } else { backoff.next_delay() };
             tokio::select! {
                 changed = self.health.changed() => if changed.is_err() {
                     return;
@@ -208,7 +210,7 @@ impl NodeKeeper {
 
     /// Makes the node's object, or takes over the one that is there.
     async fn register(&self, images: &mut Vec<Image>) -> Node {
-        let mut pause = REGISTER.0;
+        let mut backoff = RETRY;
         loop {
             let facts = self.facts(images).await;
             match tokio::time::timeout(ANSWER_LIMIT, self.try_register(&facts)).await {
@@ -219,8 +221,7 @@ impl NodeKeeper {
                 Ok(Err(error)) => tracing::info!(%error, "the node is not registered yet; trying again"),
                 Err(_) => tracing::info!("the API does not answer; registering again"),
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(REGISTER.1);
+            backoff.wait().await;
         }
     }
 

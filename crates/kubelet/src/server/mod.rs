@@ -51,8 +51,6 @@ type Body = UnsyncBoxBody<Bytes, io::Error>;
 const CONNECTIONS: usize = 256;
 /// How long a client may take to introduce itself.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// After the system refused a connection (mostly for want of file descriptors).
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 /// Why there is no server.
 #[derive(Debug, thiserror::Error)]
@@ -136,6 +134,7 @@ fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
 /// Serves until shutdown.
 pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: Source) {
     let room = Arc::new(Semaphore::new(CONNECTIONS));
+    let mut backoff = retry::ACCEPT;
     loop {
         let Ok(place) = room.clone().acquire_owned().await else { return };
         match listener.accept().await {
@@ -149,7 +148,7 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor
             }
             Err(error) => {
                 tracing::debug!(%error, "a connection was not accepted");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                backoff.wait().await;
             }
         }
     }

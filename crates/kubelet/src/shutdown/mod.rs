@@ -11,6 +11,7 @@ use component::events::{EventType, Recorder};
 use futures::future::join_all;
 use host::logind::{Inhibitor, Logind, Places};
 use k8s_openapi::api::core::v1::Pod;
+use retry::Backoff;
 use tokio::sync::watch;
 
 pub use settings::{Period, Settings, Told};
@@ -23,7 +24,7 @@ use crate::worker::Eviction;
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 const REFUSAL: &str = "Pod was rejected as the node is shutting down.";
 /// Between attempts to reach logind: the first pause, doubled up to the last.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+const RETRY: Backoff = Backoff::from_millis(1_000, 300_000);
 
 /// Why a pod that has not begun may not begin here, if so.
 pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
@@ -49,20 +50,16 @@ pub(crate) struct Keeper {
 impl Keeper {
     /// Follows the machine's logind until the kubelet ends.
     pub async fn run(self) {
-        let mut pause = AGAIN.0;
+        let mut backoff = RETRY;
         loop {
             let error = match Logind::follow(&Places::default(), self.settings.total()).await {
-                Ok(mut logind) => {
-                    pause = AGAIN.0;
-                    self.follow(&mut logind).await
-                }
+                Ok(mut logind) => self.follow(&mut logind).await,
                 Err(error) => error,
             };
             tracing::warn!(%error, "pods of this node would not be ended in order at a shutdown; trying again");
             // Nobody would say that the shutdown was given up.
             self.ending.send_replace(false);
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(AGAIN.1);
+            backoff.wait().await;
         }
     }
 

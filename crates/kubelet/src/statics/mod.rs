@@ -15,6 +15,7 @@ use host::folder::Folder;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{DeleteParams, PostParams, Preconditions};
+use retry::Backoff;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -26,13 +27,13 @@ use crate::shared::Shared;
 pub(crate) use manifest::Wanted;
 
 /// After a failed write of a mirror, doubled each time.
-const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const RETRY: Backoff = Backoff::from_millis(1_000, 60_000);
 /// Our view may be a little older than our last write: until then the same is not written again.
 const SETTLE: Duration = Duration::from_millis(300);
 /// No answer within this time is no answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// Between attempts to watch the folder.
-const WATCH_AGAIN: Duration = Duration::from_secs(10);
+const WATCH_RETRY: Backoff = Backoff::from_millis(500, 10_000);
 
 /// Reads the folder now, and whenever it changes until the receiver is gone.
 pub(crate) fn follow(shared: &Arc<Shared>) -> watch::Receiver<Wanted> {
@@ -57,12 +58,13 @@ async fn keep_reading(
     mut files: BTreeMap<String, Pod>,
     sender: watch::Sender<Wanted>,
 ) {
+    let mut backoff = WATCH_RETRY;
     while !sender.is_closed() {
         let mut folder = match Folder::watch(&path) {
             Ok(folder) => folder,
             Err(error) => {
                 tracing::warn!(folder = %path.display(), %error, "the folder of manifests is not watched");
-                tokio::time::sleep(WATCH_AGAIN).await;
+                backoff.wait().await;
                 continue;
             }
         };
@@ -81,6 +83,7 @@ async fn keep_reading(
             }
             if let Err(error) = folder.changed().await {
                 tracing::warn!(folder = %path.display(), %error, "the folder of manifests is watched anew");
+                backoff.wait().await;
                 break;
             }
         }
@@ -210,7 +213,7 @@ impl Writes {
             Err(error) => {
                 tracing::debug!(pod = %key, error, "its mirror was not written; trying again");
                 let times = self.held.get(&key).map_or(0, |(times, _)| *times);
-                let delay = RETRY.0.saturating_mul(1 << times.min(10)).min(RETRY.1);
+                let delay = RETRY.delay(times);
                 self.held.insert(key, (times + 1, Instant::now() + delay));
             }
         }

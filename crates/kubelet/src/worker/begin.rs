@@ -89,7 +89,7 @@ impl Ops {
     fn failed(&mut self, op: &Op) -> Duration {
         let failures = self.failures.entry(op.clone()).or_default();
         *failures += 1;
-        RETRY_FIRST.saturating_mul(1 << (*failures - 1).min(10)).min(RETRY_LAST)
+        retry::Backoff::new(RETRY_FIRST, RETRY_LAST).delay(*failures - 1)
     }
 }
 

@@ -78,7 +78,7 @@ impl Report {
     /// The last write failed.
     pub fn retry_after(&mut self, now: Timestamp) {
         self.failures += 1;
-        let delay = RETRY.saturating_mul(1 << (self.failures - 1).min(8)).min(RETRY_LAST);
+        let delay = retry::Backoff::new(RETRY, RETRY_LAST).delay(self.failures - 1);
         self.retry_at = Some(now + delay);
     }
 

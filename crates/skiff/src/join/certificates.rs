@@ -19,9 +19,10 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
+use retry::Backoff;
 
 /// Between attempts.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
+const RETRY: Backoff = Backoff::from_millis(200, 60_000);
 /// A deadline is looked at again after this time at the latest: machines are suspended and clocks are set.
 const NAP: Duration = Duration::from_secs(60);
 /// How long a server lets a watch go on. A pending request is logged this often.
@@ -208,7 +209,7 @@ impl Kept {
     }
 
     async fn forever(&self, context: &Context) {
-        let mut pause = PAUSE.0;
+        let mut backoff = RETRY;
         loop {
             let due = self.due(context);
             let left = due.duration_since(context.clock.now());
@@ -217,15 +218,14 @@ impl Kept {
                 continue;
             }
             match self.renew(context).await {
-                Ok(()) => pause = PAUSE.0,
+                Ok(()) => backoff.reset(),
                 Err(error) => {
                     tracing::warn!(
                         purpose = self.word(),
                         error = format!("{error:#}"),
                         "no new certificate; trying again"
                     );
-                    tokio::time::sleep(pause).await;
-                    pause = (pause * 2).min(PAUSE.1);
+                    backoff.wait().await;
                 }
             }
         }

@@ -1,8 +1,6 @@
 //! Which cluster is it? A node that knows nothing but an address asks whoever answers there for `cluster-info`, and believes
 //! it only if the CA in it has the hash that the node was told. Until then nothing secret is sent.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, Result, bail};
 use api_machinery::decode;
 use base64::Engine as _;
@@ -11,6 +9,7 @@ use controllers::bootstrap_tokens::cluster_info::signature;
 use http_body_util::BodyExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
+use retry::Backoff;
 use tokio_util::sync::CancellationToken;
 
 use super::token::JoinToken;
@@ -19,7 +18,7 @@ const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-in
 /// Certificates begin five minutes before they are made: clocks that differ by more cannot use them.
 const CLOCKS: SignedDuration = SignedDuration::from_mins(4);
 /// Between attempts to reach a server that is not there yet.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3));
+const RETRY: Backoff = Backoff::from_millis(50, 3_000);
 /// What `cluster-info` may hold at most.
 const MOST: usize = 1 << 20;
 
@@ -60,7 +59,7 @@ pub async fn discover(
     shutdown: &CancellationToken,
 ) -> Result<Option<Found>> {
     let client = component::connect::unverified(server).context("--server")?;
-    let mut pause = PAUSE.0;
+    let mut backoff = RETRY;
     let mut told = String::new();
     loop {
         let Some(attempt) = shutdown.run_until_cancelled(ask(&client, server, &now)).await else {
@@ -77,10 +76,9 @@ pub async fn discover(
                 }
             }
         }
-        if shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+        if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(None);
         }
-        pause = (pause * 2).min(PAUSE.1);
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use retry::Backoff;
 use tokio::time::Instant;
 
 use super::failure::{Failure, classify};
@@ -30,7 +31,7 @@ const LONG: &[Duration] = &[Duration::from_secs(3), BUDGET];
 /// and whoever was only slow must not be left out for good.
 const SILENCE: Duration = Duration::from_secs(2);
 /// Pause when all members have refused: an election takes a second or so.
-pub(crate) const PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const RETRY: Backoff = Backoff::from_millis(100, 400);
 
 /// The members, and what their answers told.
 #[derive(Debug)]
@@ -168,6 +169,7 @@ pub(crate) struct Tries<'a> {
     deadline: Instant,
     limits: &'static [Duration],
     made: usize,
+    backoff: Backoff,
     /// How many of them ended without an answer.
     unheard: usize,
     /// What each member said last.
@@ -177,7 +179,7 @@ pub(crate) struct Tries<'a> {
 impl<'a> Tries<'a> {
     pub(crate) fn new(cluster: &'a Cluster, patience: Duration) -> Tries<'a> {
         let deadline = Instant::now() + patience;
-        Tries { cluster, deadline, limits: SHORT, made: 0, unheard: 0, said: BTreeMap::new() }
+        Tries { cluster, deadline, limits: SHORT, made: 0, backoff: RETRY, unheard: 0, said: BTreeMap::new() }
     }
 
     /// For a call whose answer may be large.
@@ -189,7 +191,7 @@ impl<'a> Tries<'a> {
     pub(crate) async fn next(&mut self) -> Option<(Member, Duration)> {
         let whole_round = self.made > 0 && self.made.is_multiple_of(self.cluster.members.len());
         if whole_round {
-            tokio::time::sleep_until(self.deadline.min(Instant::now() + PAUSE)).await;
+            tokio::time::sleep_until(self.deadline.min(Instant::now() + self.backoff.next_delay())).await;
         }
         let left = self.deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cluster::PAUSE;
+use super::cluster::RETRY;
 use super::messages::{self, RangeRequest, StatusRequest, StatusResponse};
 use super::{Answered, Inner, txn};
 use crate::StoreError;
@@ -53,6 +53,7 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
 ) -> Result<T, StoreError> {
     let deadline = Instant::now() + options.patience;
     let mut told = false;
+    let mut backoff = RETRY;
     loop {
         let outcome = attempt().await;
         let (Err(StoreError::Unavailable(why) | StoreError::OutcomeUnknown(why)), true) =
@@ -63,7 +64,7 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
         if !std::mem::replace(&mut told, true) {
             tracing::warn!("waiting up to {:.0?} for etcd: {why}", options.patience);
         }
-        tokio::time::sleep(PAUSE).await;
+        backoff.wait().await;
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream;
+use retry::Backoff;
 use tokio::time::Instant;
 
 use super::Inner;
@@ -20,11 +21,12 @@ use crate::api::{Batch, Event, Revision, Watch};
 /// How long a member may take to begin.
 const BEGIN: Duration = Duration::from_secs(3);
 /// Between two attempts to find a member.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY: Backoff = Backoff::from_millis(20, 500);
 
 /// A watch that begins after a revision which is known to be readable.
 pub(crate) fn follow(inner: Arc<Inner>, prefix: &str, after: Revision) -> Watch {
-    let follower = Follower { inner, prefix: prefix.into(), after, stream: None, held: Vec::new() };
+    let follower =
+        Follower { inner, prefix: prefix.into(), after, stream: None, held: Vec::new(), backoff: RETRY };
     Watch::new(stream::unfold(Some(follower), |follower| async move {
         let mut follower = follower?;
         match follower.next().await {
@@ -42,6 +44,7 @@ struct Follower {
     stream: Option<(Member, tonic::Streaming<WatchResponse>)>,
     /// Events of a revision that may not be complete.
     held: Vec<messages::Event>,
+    backoff: Backoff,
 }
 
 impl Follower {
@@ -54,16 +57,16 @@ impl Follower {
             let answer = match stream.message().await {
                 Ok(Some(answer)) => answer,
                 Ok(None) => {
-                    self.lost("it ended the watch");
+                    self.lost("it ended the watch").await;
                     continue;
                 }
                 Err(status) => {
-                    self.lost(&classify(&status).words());
+                    self.lost(&classify(&status).words()).await;
                     continue;
                 }
             };
             if let Err(failure) = self.inner.cluster.note(&member.clone(), answer.header) {
-                self.lost(&failure.words());
+                self.lost(&failure.words()).await;
                 continue;
             }
             if answer.compact_revision > 0 {
@@ -71,7 +74,7 @@ impl Follower {
                 return Err(StoreError::Compacted { asked: self.after, oldest });
             }
             if answer.canceled {
-                self.lost(&answer.cancel_reason);
+                self.lost(&answer.cancel_reason).await;
                 continue;
             }
             if let Some(batch) = self.take(answer.events, answer.fragment) {
@@ -100,14 +103,15 @@ impl Follower {
             Err(_) => tracing::debug!(member = %member.address, "no watch in time"),
         }
         self.inner.cluster.avoid(&member, heard);
-        tokio::time::sleep(PAUSE).await;
+        self.backoff.wait().await;
     }
 
-    fn lost(&mut self, why: &str) {
+    async fn lost(&mut self, why: &str) {
         if let Some((member, _)) = self.stream.take() {
             tracing::info!(member = %member.address, after = self.after, why, "the watch on etcd goes on elsewhere");
             self.inner.cluster.avoid(&member, true);
         }
+        self.backoff.wait().await;
     }
 
     /// Whole transactions. In the middle of an answer the last one may have more to it.

@@ -58,6 +58,8 @@ fn only_finalizes(new: &Value, old: &Value) -> bool {
     let rest = |object: &Value| {
         let mut object = object.clone();
         meta::metadata_mut(&mut object).retain(|field, _| field != "finalizers" && field != "managedFields");
+        // Clients cannot change it through the main resource, but defaulting can.
+        object["status"] = Value::Null;
         object
     };
     meta::is_deleting(old)

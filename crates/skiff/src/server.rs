@@ -28,8 +28,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::components::config_file::{ConfigFile as _, KubeSchedulerConfiguration};
-use crate::data_dir::{self, RoleLock};
 use crate::components::kubelet_config::KubeletConfiguration;
+use crate::data_dir::{self, RoleLock};
 use crate::datastore::{self, Datastore, run_while_leading};
 use crate::flags::{AgentFlags, Packaged, ServerFlags};
 use crate::install_secrets::refuse_url_credentials;

@@ -13,7 +13,12 @@ pub const SKIFF: &str = "skiff";
 
 /// Builds the tests of the packages; package -> binary. `workspace` builds everything, as nextest does for the whole
 /// workspace: the features of dependencies are the same then, and nothing is compiled twice.
-pub fn build(repository: &Path, packages: &[String], workspace: bool, cargo_flags: &[String]) -> Result<BTreeMap<String, PathBuf>> {
+pub fn build(
+    repository: &Path,
+    packages: &[String],
+    workspace: bool,
+    cargo_flags: &[String],
+) -> Result<BTreeMap<String, PathBuf>> {
     let mut arguments = vec!["test", "--no-run", "--quiet", "--message-format=json"];
     arguments.extend(cargo_flags.iter().map(String::as_str));
     if workspace {

@@ -225,7 +225,8 @@ mod tests {
             jobs: 2,
             test_seconds: 9,
             pod_seconds: 60,
-            seconds: 99, cargo_flags: Vec::new(),
+            seconds: 99,
+            cargo_flags: Vec::new(),
         };
         assert_eq!(
             settings(&options),

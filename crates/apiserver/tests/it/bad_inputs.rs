@@ -14,7 +14,6 @@ use http::{Request, Response};
 use peak_alloc::PeakAlloc;
 use serde_json::{Value, json};
 use store::simdisk::SimDisk;
-use tokio::time::Instant;
 
 use crate::fixture::{Fixture, read, request, text};
 use crate::scenario::Transport;

@@ -32,8 +32,8 @@ use crate::pressure::{Condition, Conditions};
 use crate::tokens::Tokens;
 
 mod evictions;
-mod pleg;
 mod isolation;
+mod pleg;
 mod shutdown;
 mod volumes;
 

@@ -132,8 +132,7 @@ fn no_write_is_acknowledged(api: &Api, number: usize) {
 
 /// The code and the headers and body of an answer.
 fn answer(api: &Api, path: &str) -> String {
-    let said = text(api.curl(20, &["--include"], path).output().expect("curl starts")).expect("an answer");
-    said
+    text(api.curl(20, &["--include"], path).output().expect("curl starts")).expect("an answer")
 }
 
 /// A server that says that it is not ready, because of its etcd and nothing else.

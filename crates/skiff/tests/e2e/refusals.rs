@@ -6,6 +6,10 @@ use crate::machine::{Cluster, Form, NODE, binary, until};
 /// Whoever has the ports that a server and a kubelet want.
 const PORTS: [u16; 2] = [6443, 10250];
 
+/// Without link states and IPv6 link-local addresses, which settle by themselves.
+const NETWORK_STATE: &str =
+    "ip -brief link | cut -d ' ' -f 1; ip -4 -oneline address; ip -4 route show table all; nft list tables";
+
 #[test]
 fn what_cannot_start_says_why_and_leaves_nothing() {
     let Some(cluster) = Cluster::machine("refusals", Form::Server) else { return };
@@ -16,9 +20,7 @@ fn what_cannot_start_says_why_and_leaves_nothing() {
         let listens = format!("ss -Hltn 'sport = :{port}' | grep -q .");
         until(30, "the port is taken", || cluster.try_inside(&listens).is_ok());
     }
-    let traces = || {
-        cluster.inside("ip -brief link | cut -d ' ' -f 1; ip -4 -oneline address; ip -4 route show table all; nft list tables")
-    };
+    let traces = || cluster.inside(NETWORK_STATE);
     let before = traces();
     let server = |arguments: &str| format!("server --https-listen-port 7443 {arguments}");
     let agent = |arguments: &str| {

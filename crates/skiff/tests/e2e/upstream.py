@@ -293,7 +293,7 @@ PLACES = {
 CHANCE = [
     (r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", "TIME"),
     (r"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", "UID"),
-    (r"\b10\.43\.(?!7\.|0\.0)\d+\.\d+", "ADDRESS"),
+    (r"\b10\.43\.(?!7\.[78]\b|0\.0)\d+\.\d+", "ADDRESS"),
     (r"kube-api-access-[a-z0-9]{5}", "kube-api-access-?"),
     (r"\b3[0-2]\d{3}\b", "PORT"),
     (r'"(\d+[dhms])+"', '"AGE"'),

@@ -126,6 +126,7 @@ impl Member {
 
     async fn keep(&mut self) {
         let (all, one) = (Selection::all("kube-system"), Selection::one("default", "kubernetes"));
+        let mut backoff = retry::Backoff::new(RETRY, RENEW);
         loop {
             // What happens from here on wakes the wait below.
             let (leases, mut changed) = self.leases.list_and_subscribe(&all);
@@ -138,10 +139,11 @@ impl Member {
                 Ok(()) => None,
                 Err(error) => {
                     tracing::warn!(%error, "cannot say where the servers are");
-                    Some(Instant::now() + RETRY)
+                    Some(Instant::now() + backoff.next_delay())
                 }
             };
-            let next = again.into_iter().chain(self.servers.next(&self.name)).chain([self.renew]).min();
+            // After a failure the other deadlines may already have passed.
+            let next = again.or_else(|| self.servers.next(&self.name).map(|at| at.min(self.renew)));
             let next = next.unwrap_or(self.renew).max(Instant::now());
             tokio::select! {
                 () = changed.wait() => {}

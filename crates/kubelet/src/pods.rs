@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use component::Api;
 use component::ObjectKey;
@@ -12,6 +11,7 @@ use component::events::EventType;
 use component::informer::{Change, Informer, Selection};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use retry::Backoff;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};
 
@@ -28,7 +28,7 @@ use crate::worker::{Eviction, Handle, Signal, Signals, View, Worker};
 const GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
 const PRE_STOP: &str = "io.kubernetes.container.preStopHandler";
 /// Between attempts to tidy up.
-const TIDY_AGAIN: Duration = Duration::from_secs(5);
+const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
 
 /// The workers by uid, for everybody who has something to tell them or to ask.
 #[derive(Clone, Default)]
@@ -166,6 +166,7 @@ impl Pods {
     /// Keeps pods until shutdown; they go on without us.
     pub async fn run(mut self) {
         let shutdown = self.shared.context.shutdown.clone();
+        let mut backoff = CLEANUP_RETRY;
         let mut tidy = Some(tokio::time::Instant::now());
         let informer = self.informer.clone();
         let synced = informer.synced();
@@ -201,7 +202,7 @@ impl Pods {
                 Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
                 () = alarm => tidy = self.tidy().await.err().map(|error| {
                     tracing::debug!(%error, "not tidied up; trying again");
-                    tokio::time::Instant::now() + TIDY_AGAIN
+                    tokio::time::Instant::now() + backoff.next_delay()
                 }),
             }
         }

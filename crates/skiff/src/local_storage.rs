@@ -7,9 +7,26 @@ use anyhow::{Context as _, Result};
 use component::Api;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
+use retry::Backoff;
+use tokio_util::sync::CancellationToken;
+
+const RETRY: Backoff = Backoff::from_millis(1000, 60_000);
+
+/// Creates the class, retrying until shutdown: an admission webhook may refuse it until this server has started its pod.
+pub async fn run(client: kube::Client, shutdown: CancellationToken) -> Result<()> {
+    let create = async {
+        let mut backoff = RETRY;
+        while let Err(error) = ensure_class(&client).await {
+            tracing::warn!("{error:#}");
+            backoff.wait().await;
+        }
+    };
+    tokio::join!(shutdown.run_until_cancelled(create), shutdown.cancelled());
+    Ok(())
+}
 
 /// Makes the class, unless there is one of its name.
-pub async fn ensure_class(client: &kube::Client) -> Result<()> {
+async fn ensure_class(client: &kube::Client) -> Result<()> {
     let api: Api<StorageClass> = Api::all(client.clone());
     let class = controllers::local_path::default_class();
     match api.create(&PostParams::default(), &class).await {

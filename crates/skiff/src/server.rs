@@ -63,7 +63,7 @@ pub async fn run(flags: ServerFlags, shutdown: CancellationToken) -> Result<()> 
     token::first(&own, &plan.folder, pki.ca_certificate(), &plan.entropy).await?;
     parts.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
     if plan.local_storage {
-        local_storage::ensure_class(&own).await?;
+        parts.spawn(local_storage::run(own.clone(), shutdown.clone()));
     }
     if !flags.disable_agent {
         let agent = AgentFlags {

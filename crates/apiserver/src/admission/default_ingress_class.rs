@@ -24,7 +24,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     if named || meta::annotation(ingress, OLD).is_some() {
         return Ok(());
     }
-    let classes = lookup.list(GROUP, "ingressclasses", None).await?;
+    let classes = lookup.list_readable(GROUP, "ingressclasses", None).await?;
     if let Some(class) = newest_default(classes, &[DEFAULT]) {
         if !ingress["spec"].is_object() {
             ingress["spec"] = json!({});

@@ -106,7 +106,7 @@ async fn resolve(lookup: &dyn Lookup, asked: &str) -> Result<Option<Resolved>, A
 
 /// The default class; of several, which only a race can make, the one of least value.
 async fn default_class(lookup: &dyn Lookup) -> Result<Option<std::sync::Arc<Value>>, ApiError> {
-    let classes = lookup.list(GROUP, CLASSES, None).await?;
+    let classes = lookup.list_readable(GROUP, CLASSES, None).await?;
     let defaults = classes.into_iter().filter(|class| class.get("globalDefault") == Some(&Value::Bool(true)));
     Ok(defaults.min_by_key(|class| class.get("value").and_then(Value::as_i64)))
 }

@@ -130,29 +130,28 @@ impl Keeper {
 
     /// Writes what is not as it should be about this server's own versions; says whether there was anything.
     async fn step(&self) -> Result<bool, kube::Error> {
-        let mut written = false;
+        // A write that is refused does not hold up the others.
+        let mut writes = Vec::new();
         let wanted = local::custom(&self.asker.server.catalog());
         for (name, (group, version)) in &wanted {
             let registration = || local::of_definition(group, version);
             let sent = match self.known.get(name) {
+                None if self.own.get(name).is_some_and(|found| found.content().is_none()) => continue,
                 None => self.asker.send("POST", PATH, &registration()).await,
                 Some(known) if known.managed && !known.fits => self.asker.replace(name, registration()).await,
                 Some(_) => continue,
             };
-            sent?;
-            written = true;
+            writes.push(sent.map(drop));
         }
         for (name, known) in &self.known {
             if known.managed && !wanted.contains_key(name) {
                 let options = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
-                self.asker.send("DELETE", &format!("{PATH}/{name}"), &options).await?;
-                written = true;
+                writes.push(self.asker.send("DELETE", &format!("{PATH}/{name}"), &options).await.map(drop));
             } else if known.lacks {
-                self.asker.write(name, Verdict::local()).await?;
-                written = true;
+                writes.push(self.asker.write(name, Verdict::local()).await.map(drop));
             }
         }
-        Ok(written)
+        writes.into_iter().try_fold(false, |_, write| write.map(|()| true))
     }
 }
 

@@ -56,8 +56,10 @@ pub async fn keep(server: Arc<ApiServer>) {
                 Ok(written) => {
                     tracing::debug!(revision = meta::resource_version(&written), "{NAME} was written")
                 }
-                // Somebody else was faster.
-                Err(kube::Error::Api(status)) if status.code == StatusCode::CONFLICT.as_u16() => {}
+                // Another server was faster, or the stored object is unreadable.
+                Err(kube::Error::Api(status)) if status.code == StatusCode::CONFLICT.as_u16() => {
+                    backoff.wait().await
+                }
                 Err(error) => {
                     tracing::warn!(%error, "{NAME} could not be written");
                     backoff.wait().await;

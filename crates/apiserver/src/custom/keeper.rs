@@ -90,7 +90,7 @@ impl Keeper {
                 self.clear(one);
             }
         }
-        let mut written = false;
+        let (mut written, mut failed) = (false, None);
         for name in self.book.open() {
             let verdict = self.book.judge(&name, &now);
             let definition = by_name.get(name.as_str()).and_then(|one| one.value());
@@ -98,12 +98,16 @@ impl Keeper {
                 let mut definition = Arc::unwrap_or_clone(definition);
                 definition["status"]["acceptedNames"] = verdict.accepted.clone();
                 definition["status"]["conditions"] = verdict.conditions.clone();
-                self.put(&format!("{PATH}/{name}/status"), &definition).await?;
+                // A CRD whose status is refused does not hold up the others.
+                if let Err(error) = self.put(&format!("{PATH}/{name}/status"), &definition).await {
+                    failed = Some(error);
+                    continue;
+                }
                 written = true;
             }
             self.book.settle(&name, verdict);
         }
-        Ok(written)
+        failed.map_or(Ok(written), |error| Err(error.into()))
     }
 
     /// Replaces a definition, unless somebody else was faster.

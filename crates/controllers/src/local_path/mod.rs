@@ -196,6 +196,9 @@ impl Provisioner {
 
     async fn volume(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(volume) = self.volumes.get(key) else { return self.forget(&key.name).await };
+        if plan::leaves(&volume).is_some_and(|node| self.nodes.is_unreadable(&ObjectKey::new("", node))) {
+            return Ok(Next::After(component::informer::UNREADABLE_RECHECK));
+        }
         let node = self.node(plan::leaves(&volume));
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
         let done = match plan::volume(&volume, node.as_deref()) {

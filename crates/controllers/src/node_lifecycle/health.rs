@@ -206,6 +206,13 @@ impl Monitor {
                 self.see_lease(name, lease.as_ref());
                 true
             }
+            // An unreadable Lease says nothing about its node, and nothing about the API server or other nodes.
+            Err(kube::Error::Api(status)) if status.reason == "StorageReadError" => {
+                if let Some(heard) = self.heard().get_mut(name) {
+                    heard.at = Instant::now();
+                }
+                true
+            }
             Err(kube::Error::Api(status)) if status.code < 500 && status.code != 429 => {
                 return Err(kube::Error::Api(status));
             }

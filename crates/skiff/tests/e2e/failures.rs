@@ -58,3 +58,29 @@ fn containers_outlive_every_process_of_ours(form: Form) {
     assert_eq!(steady["state"]["running"]["startedAt"], began);
     cluster.kubectl("delete pod --all --grace-period=1 --timeout=60s");
 }
+
+const DEAD_WEBHOOK: &str = r#"
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: dead}
+webhooks:
+  - name: dead.example.com
+    admissionReviewVersions: [v1]
+    sideEffects: None
+    clientConfig: {service: {namespace: default, name: absent}}
+    rules: [{operations: ["*"], apiGroups: ["*"], apiVersions: ["*"], resources: ["*"]}]
+"#;
+
+#[test]
+fn a_server_starts_although_a_webhook_refuses_every_write() {
+    let Some(cluster) = Cluster::start("dead-webhook", Form::Server) else { return };
+    cluster.kubectl("delete storageclass local-path");
+    cluster.apply(DEAD_WEBHOOK);
+    let server = cluster.process("skiff server").expect("a server");
+    cluster.kill_control_plane();
+    cluster.wait_for_end(&server);
+    cluster.start_control_plane();
+    cluster.replace_node();
+    cluster.kubectl("delete validatingwebhookconfiguration dead");
+    cluster.kubectl("wait --for=create storageclass/local-path --timeout=90s");
+}

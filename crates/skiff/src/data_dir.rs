@@ -164,6 +164,19 @@ pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
     )
 }
 
+/// Refuses the embedded store that a move to etcd left behind: nodes would terminate every pod created since.
+pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
+    let marker = data_dir.join(MARKER);
+    if exists(&marker)? && std::fs::read(&marker)? == StoreKind::Etcd.marker().as_bytes() {
+        bail!(
+            "{} was last used with etcd. Give its endpoints again, or remove {} to return to the older embedded store",
+            data_dir.display(),
+            marker.display()
+        );
+    }
+    Ok(())
+}
+
 /// Records that the directory has a store. A full disk must not prevent a start, so a failure is only logged.
 pub fn record_store(data_dir: &Path, kind: StoreKind) {
     if let Err(error) = apiserver::pki::write_if_changed(&data_dir.join(MARKER), kind.marker()) {

@@ -148,6 +148,8 @@ impl DatastoreFlags {
         }
         if !exists {
             data_dir::allow_new_store(directory, kind)?;
+        } else if kind == StoreKind::Embedded {
+            data_dir::refuse_superseded_store(directory)?;
         }
         if directory.join(KEYS).exists() {
             encryption(directory)?;

@@ -58,6 +58,9 @@ async fn lost_files_are_refused_and_nothing_changes() {
     let lock = RoleLock::acquire(&data, "server").expect("free");
     assert_refused(&data, "", "another server runs on").await;
     drop(lock);
+    record_store(&data, StoreKind::Etcd);
+    assert_refused(&data, "", "was last used with etcd").await;
+    record_store(&data, StoreKind::Embedded);
     let files = snapshot(&data.join(EMBEDDED_STORE));
     let log = files.keys().find(|path| path.extension().is_some_and(|kind| kind == "log")).expect("a WAL");
     fs::write(log, [0xff; 4096]).expect("damaged");

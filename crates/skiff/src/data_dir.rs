@@ -61,6 +61,9 @@ impl RoleLock {
             return Ok(());
         }
         let path = self.data_dir.join(self.role);
+        // Pods in user namespaces must be able to search the parents.
+        host::files::make_dir_if_missing(&self.data_dir, 0o700)
+            .with_context(|| format!("cannot create {}", self.data_dir.display()))?;
         let opened =
             DirBuilder::new().recursive(true).mode(0o700).create(&path).and_then(|()| File::open(&path));
         let directory = opened.with_context(|| format!("cannot open {}", path.display()))?;

@@ -101,7 +101,9 @@ pub fn resource_field(
     let (list, resource) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = container.resources.clone().unwrap_or_default();
     let found = match list {
-        "limits" => quantity(resources.limits.as_ref(), resource).or_else(|| node_has(source.node, resource)),
+        "limits" => quantity(resources.limits.as_ref(), resource)
+            .or_else(|| quantity(spec(source.pod).resources.as_ref()?.limits.as_ref(), resource))
+            .or_else(|| node_has(source.node, resource)),
         "requests" => {
             quantity(resources.requests.as_ref(), resource).or_else(|| Some(Quantity::from_millis(0)))
         }

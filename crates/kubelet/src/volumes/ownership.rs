@@ -6,7 +6,6 @@ use std::path::Path;
 use component::events::EventType;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::lifecycle::ephemeral_containers;
 use crate::podspec::{all_containers, spec};
 use crate::shared::Shared;
 
@@ -16,11 +15,11 @@ pub(super) fn fs_group(pod: &Pod) -> Option<u32> {
     u32::try_from(group).ok().filter(|group| *group != u32::MAX)
 }
 
-/// The `runAsUser` that all containers of the pod have in common.
+/// The `runAsUser` that all containers of the pod have in common. Ephemeral ones do not count: `kubectl debug` must not
+/// change who can read the token.
 pub(super) fn fs_user(pod: &Pod) -> Option<i64> {
     let default = spec(pod).security_context.as_ref().and_then(|context| context.run_as_user);
-    let ephemeral = ephemeral_containers(pod).iter().map(|container| &container.security_context);
-    let contexts = all_containers(pod).map(|container| &container.security_context).chain(ephemeral);
+    let contexts = all_containers(pod).map(|container| &container.security_context);
     let mut users =
         contexts.map(|context| context.as_ref().and_then(|context| context.run_as_user).or(default));
     users.next()?.filter(|first| users.all(|user| user == Some(*first)))

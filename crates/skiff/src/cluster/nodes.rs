@@ -76,6 +76,9 @@ pub async fn start_store(layout: &Layout, switch: Identity, known: &[String], no
 async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     let own = layout.node(node);
     make(&layout.data_dir(node))?;
+    // Pods in user namespaces must be able to search it. Its parent stays private.
+    host::files::set_mode(&layout.var_lib(node), 0o755)
+        .context("cannot set the mode of the node's /var/lib")?;
     let state = own.join(STATE);
     match std::fs::remove_file(&state) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),

@@ -135,19 +135,39 @@ fn finished(
     }
 }
 
-/// An unreadable object can block a write, and deleting it takes a running server, so the start goes on in that case.
+/// An unreadable object, a webhook or a policy can block a write, and removing it takes a running server. In that case the start
+/// goes on and the write is retried.
 async fn ensure_at_start(
     server: Arc<ApiServer>,
     client: kube::Client,
     wanted: Value,
 ) -> Result<(), StartError> {
-    match ensure(server.clone(), client, wanted).await {
-        Err(error) if server.cache().unreadable_count() > 0 => {
-            tracing::error!(%error, "skipping a bootstrap object; restore or delete the unreadable objects, then restart");
-            Ok(())
-        }
-        result => result,
+    let result = ensure(server.clone(), client.clone(), wanted.clone()).await;
+    if result.is_ok() || (server.cache().unreadable_count() == 0 && !has_dynamic_admission(&server)) {
+        return result;
     }
+    let (tasks, shutdown) = (server.tasks().clone(), server.shutdown().clone());
+    tasks.spawn(shutdown.run_until_cancelled_owned(async move {
+        let mut backoff = RETRY;
+        while let Err(error) = ensure(server.clone(), client.clone(), wanted.clone()).await {
+            tracing::error!(%error, "failed to write a bootstrap object; retrying");
+            backoff.wait().await;
+        }
+    }));
+    Ok(())
+}
+
+fn has_dynamic_admission(server: &ApiServer) -> bool {
+    let kinds = [
+        "MutatingWebhookConfiguration",
+        "ValidatingWebhookConfiguration",
+        "MutatingAdmissionPolicy",
+        "ValidatingAdmissionPolicy",
+    ];
+    kinds.iter().any(|kind| {
+        let found = place(server, &json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind}));
+        found.is_ok_and(|(_, cache)| !cache.list(&Selection::all("")).is_empty())
+    })
 }
 
 /// Makes one object, or brings it up to date.

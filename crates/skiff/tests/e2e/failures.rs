@@ -74,7 +74,7 @@ webhooks:
 #[test]
 fn a_server_starts_although_a_webhook_refuses_every_write() {
     let Some(cluster) = Cluster::start("dead-webhook", Form::Server) else { return };
-    cluster.kubectl("delete storageclass local-path");
+    cluster.kubectl("delete storageclass/local-path clusterrole/skiff:network-policy");
     cluster.apply(DEAD_WEBHOOK);
     let server = cluster.process("skiff server").expect("a server");
     cluster.kill_control_plane();
@@ -83,4 +83,5 @@ fn a_server_starts_although_a_webhook_refuses_every_write() {
     cluster.replace_node();
     cluster.kubectl("delete validatingwebhookconfiguration dead");
     cluster.kubectl("wait --for=create storageclass/local-path --timeout=90s");
+    cluster.kubectl("wait --for=create clusterrole/skiff:network-policy --timeout=60s");
 }

@@ -34,7 +34,8 @@ pub enum Error {
 
 /// Runs `nft list`; `None` if the object does not exist, which includes machines without nftables.
 async fn list(what: &[&str]) -> Result<Option<String>, Error> {
-    const ABSENT: [&str; 2] = ["No such file or directory", "not supported"];
+    const ABSENT: [&str; 3] =
+        ["No such file or directory", "not supported", "cache initialization failed: Invalid argument"];
     let command = Command::new("nft").args(["list"].iter().chain(what).copied());
     let mut command = Command { output_limit: LISTING_LIMIT, ..command };
     command.env.insert("LC_ALL".into(), "C".into());
@@ -134,7 +135,12 @@ impl PolicyTable {
         (self.script, self.owners, self.repaired, self.has_fallback) = (rules, Some(kept), None, fallback);
         // Recording an owner lets its containers start, so that comes last.
         for address in new.keys() {
-            delete_conntrack_entries(*address).await?;
+            match delete_conntrack_entries(*address).await {
+                Err(error) if !plan.is_isolated(address) => {
+                    tracing::warn!(%error, %address, "failed to clear conntrack entries")
+                }
+                result => result?,
+            }
         }
         if !new.is_empty() {
             self.nft.apply(&script::add_owners(&new)).await?;

@@ -7,7 +7,7 @@
 //! leaves to people. A request that would pass for the API server, a Service or another node (`names`) stays pending with a
 //! warning event.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_machinery::LOCAL_CONNECTION_EXTRA;
@@ -25,7 +25,7 @@ use kube::api::PostParams;
 use tokio::sync::Mutex;
 
 use super::api_servers::{ApiServerNames, ApiServers};
-use super::names::{NamesInUse, is_listed, is_unreachable};
+use super::names::{NamesInUse, is_listed, is_unreachable, normalize};
 use super::request::{self, Asked, NODES};
 use super::{
     API_CLIENT, AUTO_APPROVED, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK, condition, with_condition,
@@ -46,6 +46,8 @@ struct Approver {
     endpoints: Informer<Endpoints>,
     api_servers: Arc<Mutex<ApiServerNames>>,
     server_node: Option<String>,
+    /// The names of the API server in this process.
+    own_names: BTreeSet<String>,
     own_signer: bool,
     events: Recorder,
 }
@@ -78,6 +80,7 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         service_cidrs: informers.service_cidrs.clone(),
         endpoints: informers.endpoints.clone(),
         server_node: api_servers.node_name.clone(),
+        own_names: api_servers.names.iter().map(|name| normalize(name)).collect(),
         api_servers: Arc::new(Mutex::new(ApiServerNames::new(api_servers))),
         own_signer,
         events: Recorder::new(context, "certificate-controller", None),
@@ -147,7 +150,7 @@ pub(super) fn decide(
         let mut ways = Vec::new();
         if itself {
             ways.push(("selfnodeclient", SELF_CLIENT));
-        } else if in_use.server_node.as_deref() == Some(name) && !local {
+        } else if in_use.is_server_node(name) && !local {
             return Verdict::Conflict(format!("{name:?} is the name of the API server's machine"));
         } else if node.is_some_and(|node| !is_unreachable(node)) {
             return Verdict::Conflict(format!("node {name:?} exists and is not known to be down"));
@@ -177,7 +180,7 @@ pub(super) fn decide(
 impl Approver {
     async fn names_in_use(&self, signer: &str) -> NamesInUse {
         let server_node = self.server_node.clone();
-        if signer != KUBELET_SERVING {
+        if signer == API_CLIENT {
             return NamesInUse { server_node, ..NamesInUse::default() };
         }
         let endpoints = self.endpoints.get(&ObjectKey::new("default", "kubernetes"));
@@ -185,6 +188,11 @@ impl Approver {
         let service_cidrs = self.service_cidrs.list();
         let ranges = service_cidrs.iter().filter_map(|range| range.spec.as_ref()?.cidrs.as_ref()).flatten();
         NamesInUse {
+            peer_servers: if server_node.is_some() {
+                &api_servers - &self.own_names
+            } else {
+                BTreeSet::new()
+            },
             api_servers,
             server_node,
             nodes: self.nodes.list(),

@@ -20,6 +20,8 @@ pub(super) struct NamesInUse {
     pub api_servers: BTreeSet<String>,
     /// The node name of the API server's own machine. A bootstrap token obtains it only from that machine.
     pub server_node: Option<String>,
+    /// Names that only the other servers of the cluster have: those of their machines. The same rule applies to them.
+    pub peer_servers: BTreeSet<String>,
     pub nodes: Vec<Arc<Node>>,
     pub services: Vec<Arc<Service>>,
     pub service_ranges: Vec<Range>,
@@ -48,6 +50,11 @@ pub(super) fn is_unreachable(node: &Node) -> bool {
 }
 
 impl NamesInUse {
+    /// Whether this node name is that of an API server's machine.
+    pub fn is_server_node(&self, name: &str) -> bool {
+        self.server_node.as_deref() == Some(name) || self.peer_servers.contains(name)
+    }
+
     /// Why a serving certificate must not be approved automatically, if so.
     pub fn conflict(&self, node: &str, asked: &Asked) -> Option<String> {
         // Older agents request exactly their name, their address and 127.0.0.1, and must still be able to renew.
@@ -72,7 +79,7 @@ impl NamesInUse {
         if name != node && !name.starts_with(&format!("{node}.")) {
             return Some("is not the node's name, with or without a domain");
         }
-        if name == node && self.server_node.as_deref() == Some(node) {
+        if name == node && self.is_server_node(node) {
             return None;
         }
         if let Ok(address) = name.parse() {

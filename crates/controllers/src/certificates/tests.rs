@@ -302,6 +302,8 @@ fn a_token_does_not_obtain_the_identity_of_a_running_node() {
     }
     let in_use = NamesInUse { server_node: Some("a".to_owned()), ..NamesInUse::default() };
     assert!(matches!(approver::decide(&request, &asked, None, &in_use), Verdict::Conflict(_)));
+    let in_use = NamesInUse { peer_servers: ["a".to_owned()].into(), ..NamesInUse::default() };
+    assert!(matches!(approver::decide(&request, &asked, None, &in_use), Verdict::Conflict(_)));
 }
 
 #[test]

@@ -242,6 +242,8 @@ pub async fn run(flags: KubeControllerManagerFlags, shutdown: CancellationToken)
     let context = super::context(&flags.kubeconfig, &shutdown)?;
     let mut config = flags.config()?;
     let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?;
+    let server: http::Uri = kubeconfig.server.parse().context("--kubeconfig")?;
+    config.api_servers.names.extend(server.host().map(str::to_owned));
     config.api_servers.url = Some(kubeconfig.server);
     config.api_servers.ca = Some(kubeconfig.authority);
     if flags.use_service_account_credentials {

@@ -213,11 +213,12 @@ impl Kept {
         loop {
             let due = self.due(context);
             let left = due.duration_since(context.clock.now());
-            if left > SignedDuration::ZERO {
+            if left > SignedDuration::ZERO && !self.lacks_addresses() {
                 tokio::time::sleep(left.unsigned_abs().min(NAP)).await;
                 continue;
             }
             match self.renew(context).await {
+                Ok(()) if self.lacks_addresses() => backoff.wait().await,
                 Ok(()) => backoff.reset(),
                 Err(error) => {
                     tracing::warn!(
@@ -265,6 +266,18 @@ impl Kept {
             pair = request(client, &self.node, &self.purpose) => self.install(&pair?),
             due = self.serve_by_name(context) => due,
         }
+    }
+
+    /// Whether the serving certificate is still the one of [`Kept::serve_by_name`].
+    fn lacks_addresses(&self) -> bool {
+        let Purpose::Serving(_, wanted) = &self.purpose else { return false };
+        let has_address = || {
+            let block = pem::parse(Pair::read(&self.path).ok()??.certificate).ok()?;
+            let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
+            let names = &parsed.subject_alternative_name().ok()??.value.general_names;
+            Some(names.iter().any(|name| matches!(name, x509_parser::extensions::GeneralName::IPAddress(_))))
+        };
+        wanted.iter().any(|address| !address.is_loopback()) && has_address() == Some(false)
     }
 
     fn has_expired(&self, context: &Context) -> bool {

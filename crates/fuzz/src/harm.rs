@@ -1,10 +1,9 @@
-//! One input on one target, and what no input may do: panic, take longer than a second, or hold more than 64 MiB.
+//! One input on one target, and what no input may do: panic, use more than a second of CPU, or hold more than 64 MiB.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use peak_alloc::PeakAlloc;
-use tokio::time::Instant;
 
 use crate::Target;
 
@@ -57,27 +56,24 @@ pub fn attempt(target: &Target, input: &[u8]) -> Result<String, Harm> {
     Err(Harm::Slow(quickest))
 }
 
-/// Time on the clock, without what this thread waited for a processor while others had them all: that is no input's fault.
-struct Stopwatch {
-    began: Instant,
-    waited: Duration,
-}
+/// Measures this thread's CPU time, which the load of the machine does not change.
+struct Stopwatch(Duration);
 
 impl Stopwatch {
     fn start() -> Self {
-        Self { began: Instant::now(), waited: waited() }
+        Self(cpu_time())
     }
 
     fn elapsed(&self) -> Duration {
-        self.began.elapsed().saturating_sub(waited().saturating_sub(self.waited))
+        cpu_time().saturating_sub(self.0)
     }
 }
 
-fn waited() -> Duration {
+fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat")
         .expect("Linux tells how threads are scheduled");
-    let nanoseconds = stat.split_whitespace().nth(1).and_then(|field| field.parse().ok());
-    Duration::from_nanos(nanoseconds.expect("the second field is the time that a thread waited"))
+    let nanoseconds = stat.split_whitespace().next().and_then(|field| field.parse().ok());
+    Duration::from_nanos(nanoseconds.expect("the first field is the time that a thread ran"))
 }
 
 fn words(panic: &(dyn std::any::Any + Send)) -> String {

@@ -28,7 +28,7 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
         let [is_version, is_kind] =
             ["apiVersion", "kind"].map(|field| document[field].as_str().unwrap_or_default());
         if is_version.is_empty() || is_kind.is_empty() {
-            bail!("apiVersion or kind is missing: expected {version} {kind}");
+            bail!("not a {kind}: apiVersion or kind is missing: expected {version} {kind}");
         }
         if (is_version, is_kind) != Self::IS {
             bail!("is {is_version} {is_kind}, and not {version} {kind}");

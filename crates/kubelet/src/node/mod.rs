@@ -42,6 +42,8 @@ const REPORT: Duration = Duration::from_secs(300);
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// No answer within this time is no answer.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+/// How long a node stays Ready after a kubelet restart without a response from the runtime.
+const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a status is made from, found out anew each time.
 pub(crate) struct Facts {
@@ -106,6 +108,7 @@ impl NodeKeeper {
                 shutdown.run_until_cancelled(lease::renew(context, name, uid.unwrap_or_default())).await;
             }
         });
+        self.wait_for_runtime_if_ready(&node).await;
         let mut known = node;
         let mut shown = self.shown();
         let mut reported: Option<tokio::time::Instant> = None;
@@ -167,6 +170,17 @@ impl NodeKeeper {
             }
         });
         shown
+    }
+
+    /// A restarted kubelet must not report a Ready node as NotReady before it has reached the runtime: the node's pods would
+    /// lose their endpoints.
+    async fn wait_for_runtime_if_ready(&mut self, node: &Node) {
+        if node.status.as_ref().is_some_and(status::is_ready) {
+            let up = self.health.wait_for(|health| *health == Health::Up);
+            if tokio::time::timeout(RUNTIME_STARTUP_TIMEOUT, up).await.is_err() {
+                tracing::warn!("the container runtime has not responded since the kubelet started");
+            }
+        }
     }
 
     fn status(&self, known: &Node, facts: &Facts) -> NodeStatus {

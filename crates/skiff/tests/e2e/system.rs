@@ -170,6 +170,8 @@ fn an_upgrade_takes_over_and_no_container_notices() {
                   {.items[*].status.containerStatuses[*].restartCount}'";
     let containers = cluster.kubectl(states);
 
+    let not_ready = || cluster.kubectl("get events --field-selector reason=NodeNotReady -o name");
+    let not_ready_before = not_ready();
     let load = Load::begin(&cluster, &url);
     what_cannot_take_over_is_refused(&cluster, &older);
     let said = upgrade(&cluster, &binary(), "").expect("upgraded");
@@ -182,6 +184,7 @@ fn an_upgrade_takes_over_and_no_container_notices() {
     // The new ones do their work.
     cluster.kubectl("scale deployment/web --replicas=3");
     cluster.kubectl("rollout status deployment/web --timeout=60s");
+    assert_eq!(not_ready(), not_ready_before, "the node stays Ready");
     load.end();
     let after = tasks(&cluster);
     for line in before.lines() {

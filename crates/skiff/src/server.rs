@@ -42,7 +42,9 @@ use crate::{load_balancers, local_storage, node_process, token};
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// Runs until shutdown, or until a part of the control plane cannot go on.
-pub async fn run(flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
+pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
+    // The node process has another working directory.
+    flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
     let plan = Plan::of(&flags)?;
     // Bound before anything is slow, so that a port that is taken is said at once.
     let listener =

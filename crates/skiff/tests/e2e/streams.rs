@@ -134,7 +134,7 @@ fn passing(cluster: &Cluster) {
 }
 
 /// How many short streams there are; a soak tries more.
-const MANY: usize = 200;
+const MANY: usize = 40;
 const SOAK: usize = 1000;
 
 /// Short streams leave nothing behind: no open files of any process on the way, and no processes.

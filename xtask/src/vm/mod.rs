@@ -71,6 +71,9 @@ pub struct Options {
     /// Only tests whose name contains this; may be repeated
     #[arg(long = "filter")]
     filters: Vec<String>,
+    /// Not the tests whose name contains this; may be repeated
+    #[arg(long)]
+    skip: Vec<String>,
     /// Only what runs a pod on a whole node
     #[arg(long, conflicts_with_all = ["packages", "filters"])]
     pod: bool,
@@ -162,7 +165,9 @@ fn node(root: &Root, repository: &Path) -> Result<()> {
 fn settings(options: &Options) -> String {
     let filters = options.filters.iter().map(|filter| filter.replace(|letter| !is_plain(letter), ""));
     let filters = filters.collect::<Vec<_>>().join(" ");
-    let skipped = SKIPPED.map(|test| format!("--skip {test}")).join(" ");
+    let skipped = SKIPPED.into_iter().chain(options.skip.iter().map(String::as_str));
+    let skipped = skipped.map(|test| format!("--skip {}", test.replace(|letter| !is_plain(letter), "")));
+    let skipped = skipped.collect::<Vec<_>>().join(" ");
     let Options { jobs, test_seconds, pod_seconds, .. } = options;
     format!(
         "filters='{filters}'\nskipped='{skipped}'\njobs={jobs}\nbound={test_seconds}\npod_bound={pod_seconds}\n"
@@ -219,6 +224,7 @@ mod tests {
         let options = Options {
             packages: Vec::new(),
             filters,
+            skip: vec!["::a'".to_owned()],
             pod: false,
             skiff: None,
             workspace: false,
@@ -230,7 +236,7 @@ mod tests {
         };
         assert_eq!(
             settings(&options),
-            "filters='ipvs::a_b reboot'\nskipped='--skip scale::'\njobs=2\nbound=9\npod_bound=60\n"
+            "filters='ipvs::a_b reboot'\nskipped='--skip scale:: --skip ::a'\njobs=2\nbound=9\npod_bound=60\n"
         );
     }
 }

@@ -173,7 +173,13 @@ impl Member {
         let path = format!("{LEASES}/{}", self.name);
         let began = Instant::now();
         let held = async {
-            if !self.write(send("PUT", &path, &lease), &[404]).await? {
+            // A patch, because an update of a Lease needs its resourceVersion.
+            let mut renewal = send("PATCH", &path, &lease);
+            renewal.headers_mut().insert(
+                http::header::CONTENT_TYPE,
+                http::HeaderValue::from_static("application/merge-patch+json"),
+            );
+            if !self.write(renewal, &[404]).await? {
                 self.write(send("POST", LEASES, &lease), &[409]).await?;
             }
             Ok(())

@@ -76,6 +76,8 @@ async fn the_service_leads_to_the_servers_that_are_there() {
     let store = Arc::new(store);
     let (a, b) = (server(&store, 1).await, server(&store, 2).await);
     lead_to(&a, &["192.0.2.1", "192.0.2.2"]).await;
+    let own = format!("{LEASES}/apiserver-192.0.2.1");
+    let first = call(&a, "GET", &own, None).await.1;
 
     // One that says once that it is there, and never again.
     let lease = json!({
@@ -95,6 +97,12 @@ async fn the_service_leads_to_the_servers_that_are_there() {
     lead_to(&a, &["192.0.2.1", "192.0.2.2"]).await;
     assert!(begin.elapsed() >= Duration::from_secs(14), "{:?}", begin.elapsed());
     assert_eq!(call(&a, "GET", &format!("{LEASES}/apiserver-192.0.2.3"), None).await.0, 404);
+    let renewed = call(&a, "GET", &own, None).await.1;
+    assert_eq!(
+        renewed["metadata"]["uid"], first["metadata"]["uid"],
+        "a live server's Lease is never deleted"
+    );
+    assert_ne!(renewed["spec"]["renewTime"], first["spec"]["renewTime"]);
 
     // One that ends in order is not waited for.
     b.stop().await;

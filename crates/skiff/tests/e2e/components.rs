@@ -180,13 +180,14 @@ fn leaders_are_told_to_end(cluster: &Cluster) {
 /// A kubelet leaves alone what it does not know of its node's status, which a newer version may have written.
 fn what_others_wrote_is_kept(cluster: &Cluster) {
     let node = "node/skiff-node";
-    let newer = r#"{"status": {"features": {"supplementalGroupsPolicy": true}, "volumesInUse": ["a"]}}"#;
+    let newer =
+        r#"{"status": {"volumesAttached": [{"name": "a", "devicePath": "b"}], "volumesInUse": ["a"]}}"#;
     cluster.kubectl(&format!("patch {node} --subresource=status --type=merge -p '{newer}'"));
     let beat = ".status.conditions[?(@.type==\"Ready\")].lastHeartbeatTime";
     let before = cluster.wait_for(10, node, beat, |time| !time.is_empty());
     cluster.replace_node();
     cluster.wait_for(60, node, beat, |time| time != before);
-    cluster.wait_for(10, node, ".status.features.supplementalGroupsPolicy", |kept| kept == "true");
+    cluster.wait_for(10, node, ".status.volumesAttached[*].devicePath", |kept| kept == "b");
     cluster.wait_for(10, node, ".status.volumesInUse[*]", |kept| kept == "a");
 }
 

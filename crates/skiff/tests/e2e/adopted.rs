@@ -20,6 +20,8 @@ fn list(cluster: &Cluster, kubeconfig: &Path, kind: &str) -> Vec<Value> {
     let text = ask(cluster, kubeconfig, &format!("get {kind} --all-namespaces --output=json"));
     let mut list: Value = serde_json::from_str(&text).expect("JSON");
     let mut items = list["items"].as_array_mut().map(std::mem::take).expect("a list");
+    // Both servers renew their own Leases between two lists.
+    items.retain(|item| item["metadata"]["labels"]["apiserver.kubernetes.io/identity"].is_null());
     for item in &mut items {
         item.as_object_mut().expect("an object").remove("status");
         drop_empty(item);

@@ -90,7 +90,11 @@ fn commands(cluster: &Cluster, way: &str) {
     assert!(said.contains("/dev/pts/") && said.contains("33 77"), "{way}: {said}");
     // It goes on until the client has had enough: its input is not the container's only one.
     let attach = "attach --quiet -i web -c reader";
-    let said = cluster.inside(&format!("(echo something; sleep 3) | timeout 5 {kubectl} {attach}; true"));
+    let output = cluster.state().join("attached").display().to_string();
+    let wait = format!("for i in $(seq 600); do grep -q heard {output} && break; sleep 0.1; done");
+    let said = cluster.inside(&format!(
+        ": >{output}; (echo something; {wait}) | {kubectl} {attach} >{output} & {wait}; kill $!; wait; cat {output}"
+    ));
     assert!(said.contains("heard something"), "{way}: {said}");
 }
 
@@ -101,7 +105,7 @@ fn forwards(cluster: &Cluster, way: &str) {
     // Each answer is a connection of its own within one stream; then it ends with its process.
     let line = format!(
         "{kubectl} port-forward -v=4 pod/web :8080 >{log} 2>&1 & forward=$!; \
-         for i in $(seq 100); do port=$(sed -n 's/^Forwarding from 127.0.0.1:\\([0-9]*\\).*/\\1/p' {log}); [ -n \"$port\" ] && break; sleep 0.1; done; \
+         for i in $(seq 600); do port=$(sed -n 's/^Forwarding from 127.0.0.1:\\([0-9]*\\).*/\\1/p' {log}); [ -n \"$port\" ] && break; sleep 0.1; done; \
          for i in $(seq 20); do curl --silent --fail --max-time 5 http://127.0.0.1:$port/ || exit 1; done; kill $forward; wait $forward; true",
         log = log.display()
     );

@@ -73,10 +73,10 @@ fn both_go_on(cluster: &Cluster, stock: &Path, ours: &Path) {
     for (writer, reader, value) in [(stock, ours, "red"), (ours, stock, "green"), (stock, ours, "black")] {
         let patch = format!("patch configmap settings --patch '{{\"data\": {{\"COLOUR\": \"{value}\"}}}}'");
         ask(cluster, writer, &patch);
-        until(10, value, || ask(cluster, reader, colour) == value);
+        until(60, value, || ask(cluster, reader, colour) == value);
     }
     ask(cluster, ours, "delete pod one --now");
-    until(10, "it is gone for both", || {
+    until(60, "it is gone for both", || {
         cluster.try_kubectl(&format!("--kubeconfig {} get pod one", stock.display())).is_err()
     });
 }

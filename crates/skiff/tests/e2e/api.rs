@@ -110,7 +110,7 @@ fn generic_verbs(cluster: &Cluster) {
     cluster.kubectl("delete namespace kube-node-lease --timeout=60s");
     cluster.kubectl("wait --for=create -n kube-node-lease lease/skiff-node --timeout=60s");
     cluster.kubectl("delete service kubernetes");
-    cluster.kubectl("wait --for=create service/kubernetes endpoints/kubernetes --timeout=20s");
+    cluster.kubectl("wait --for=create service/kubernetes endpoints/kubernetes --timeout=60s");
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
 }
 

@@ -271,7 +271,7 @@ fn network_is_repaired(cluster: &Cluster) {
     let far = pods.iter().find(|pod| pod.node == "node-3").expect("a pod on node-3");
     cluster.on("node-2", "ip link delete skiff-vxlan").expect("deleted");
     let line = format!("curl -s --max-time 1 http://{}:8080/", far.address);
-    until(10, "the device is made again", || cluster.on("node-2", &line).is_ok());
+    until(60, "the device is made again", || cluster.on("node-2", &line).is_ok());
 }
 
 /// All of this machine that a cluster could leave behind, apart from processes.

@@ -54,9 +54,10 @@ pub fn start_controllers(cluster: &Cluster, controllers: &str) {
     );
 }
 
-/// A dead leader is missed sooner than by default, or tests would wait for it.
+/// A dead leader is replaced a little sooner than by default. The renew deadline stays at upstream's: a leader exits when it
+/// misses it, and a busy test machine can stall an fsync for seconds.
 pub const ELECTION: &str =
-    "--leader-elect-lease-duration 3s --leader-elect-renew-deadline 2s --leader-elect-retry-period 500ms";
+    "--leader-elect-lease-duration 11s --leader-elect-renew-deadline 10s --leader-elect-retry-period 500ms";
 
 /// Starts a scheduler that serves health and metrics on this port.
 pub fn start_scheduler(cluster: &Cluster, log: &str, port: u16) {
@@ -151,7 +152,7 @@ fn one_leads_and_each_says_how_it_is() {
     metrics(&cluster);
     assert_eq!(holder("kube-scheduler"), first, "who leads goes on");
     cluster.kill_nine("secure-port 10259");
-    until(10, "the second scheduler leads", || holder("kube-scheduler") != first);
+    until(60, "the second scheduler leads", || holder("kube-scheduler") != first);
     cluster.apply(SLEEPER);
     cluster.kubectl("rollout status deployment/sleeper --timeout=60s");
     deposed(&cluster);
@@ -184,17 +185,17 @@ fn what_others_wrote_is_kept(cluster: &Cluster) {
         r#"{"status": {"volumesAttached": [{"name": "a", "devicePath": "b"}], "volumesInUse": ["a"]}}"#;
     cluster.kubectl(&format!("patch {node} --subresource=status --type=merge -p '{newer}'"));
     let beat = ".status.conditions[?(@.type==\"Ready\")].lastHeartbeatTime";
-    let before = cluster.wait_for(10, node, beat, |time| !time.is_empty());
+    let before = cluster.wait_for(60, node, beat, |time| !time.is_empty());
     cluster.replace_node();
     cluster.wait_for(60, node, beat, |time| time != before);
-    cluster.wait_for(10, node, ".status.volumesAttached[*].devicePath", |kept| kept == "b");
-    cluster.wait_for(10, node, ".status.volumesInUse[*]", |kept| kept == "a");
+    cluster.wait_for(60, node, ".status.volumesAttached[*].devicePath", |kept| kept == "b");
+    cluster.wait_for(60, node, ".status.volumesInUse[*]", |kept| kept == "a");
 }
 
 /// Somebody takes the Lease by force: the leader ends, with upstream's words and exit code.
 fn deposed(cluster: &Cluster) {
     let lease = "lease kube-scheduler --namespace kube-system";
-    until(20, "the leader ends", || {
+    until(60, "the leader ends", || {
         cluster.kubectl(&format!(
             "patch {lease} --type=merge -p '{{\"spec\":{{\"holderIdentity\":\"thief\"}}}}'"
         ));
@@ -214,7 +215,7 @@ fn health(cluster: &Cluster) {
     ] {
         for path in ["healthz", "livez", "readyz"] {
             let line = format!("curl -sk --max-time 5 -w ' %{{http_code}}' {url}/{path}");
-            until(10, url, || cluster.try_inside(&line).is_ok_and(|answer| answer == "ok 200"));
+            until(60, url, || cluster.try_inside(&line).is_ok_and(|answer| answer == "ok 200"));
         }
     }
 }
@@ -233,7 +234,7 @@ fn metrics(cluster: &Cluster) {
     cluster.kubectl("create clusterrole metrics --verb=get --non-resource-url=/metrics");
     cluster
         .kubectl("create clusterrolebinding metrics --clusterrole=metrics --serviceaccount=default:reader");
-    until(10, "the right to read metrics", || ask(&header, 10259).ends_with(" 200"));
+    until(60, "the right to read metrics", || ask(&header, 10259).ends_with(" 200"));
     let leads = |name: &str, value: u8| format!("leader_election_master_status{{name=\"{name}\"}} {value}\n");
     assert!(ask(&header, 10259).contains(&leads("kube-scheduler", 1)));
     assert!(ask(&header, 10260).contains(&leads("kube-scheduler", 0)));

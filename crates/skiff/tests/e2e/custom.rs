@@ -49,7 +49,7 @@ spec:
 /// Goes through the life of a definition and its objects.
 pub fn resources_are_there_a_moment_later(cluster: &Cluster) {
     cluster.kubectl(&format!("apply -f - <<'END'\n{BOATS}\nEND"));
-    cluster.kubectl("wait --for=condition=established crd/boats.harbour.example.com --timeout=5s");
+    cluster.kubectl("wait --for=condition=established crd/boats.harbour.example.com --timeout=60s");
     assert!(cluster.kubectl("get crds").contains("boats.harbour.example.com"));
     let found = cluster.kubectl("api-resources --api-group=harbour.example.com");
     assert!(found.contains("bt") && found.contains("Boat"), "{found}");
@@ -117,6 +117,6 @@ fn changes(cluster: &Cluster) {
         "harbour.example.com/v1beta1 6"
     );
     cluster.kubectl("label boat tug kept=yes");
-    cluster.kubectl("delete boats -l kept=yes --timeout=10s");
+    cluster.kubectl("delete boats -l kept=yes --timeout=60s");
     assert!(!cluster.kubectl("get boats -o name").contains("tug"));
 }

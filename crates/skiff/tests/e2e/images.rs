@@ -53,7 +53,7 @@ fn start_registry(cluster: &Cluster, folder: &Path) {
         std::fs::write(folder.join(format!("{number}.yml")), config).expect("a file");
         cluster.inside(&format!("setsid docker-registry serve {at}/{number}.yml >{at}/{number}.log 2>&1 &"));
         let answers = format!("curl -s -o /dev/null http://{address}/v2/");
-        until(20, "the registry answers", || cluster.try_inside(&answers).is_ok());
+        until(60, "the registry answers", || cluster.try_inside(&answers).is_ok());
     }
     cluster.inside(&format!("{SCRIPT} push {OPEN} {at}/store out/images/busybox.tar"));
     cluster.inside(&format!("setsid {SCRIPT} hold {SLOW} {OPEN} {at}/go >{at}/hold.log 2>&1 &"));

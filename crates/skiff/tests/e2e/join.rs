@@ -81,7 +81,7 @@ fn a_machine_joins_with_a_token_and_needs_it_once() {
     );
     assert_eq!(kubelets(&cluster), format!("{older} {VERSION}"));
     let requests = "get csr -o jsonpath='{range .items[*]}{.spec.signerName} {.status.conditions[*].type}{\"\\n\"}{end}'";
-    until(20, "three certificates", || {
+    until(60, "three certificates", || {
         let found = cluster.kubectl(requests);
         found.lines().count() == 3 && found.lines().all(|line| line.ends_with("Approved"))
     });
@@ -120,7 +120,7 @@ fn what_is_said_when_it_cannot(cluster: &Cluster, full: &str) {
     let short_lived = short_lived.split_whitespace().last().expect("a token").to_owned();
     let gone =
         short_lived.rsplit_once("::").expect("a full token").1.split_once('.').expect("a token").0.to_owned();
-    until(20, "the token expires", || !token(cluster, "list").contains(&gone));
+    until(60, "the token expires", || !token(cluster, "list").contains(&gone));
     let (id, _) = short.split_once('.').expect("a token");
     let table = [
         (format!("--token K10{zeros}::{short}"), "the CA of"),

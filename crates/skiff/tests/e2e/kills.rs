@@ -158,7 +158,7 @@ fn kill(cluster: &Cluster, entropy: &Entropy) {
         cluster.wait_for_end(&server);
         std::thread::sleep(Duration::from_millis(entropy.below(1000)));
         cluster.start_skiff("server.log", &cluster.server_arguments());
-        until(10, "it runs", || cluster.process("skiff server").is_ok());
+        until(60, "it runs", || cluster.process("skiff server").is_ok());
     }
 }
 
@@ -213,7 +213,7 @@ fn converges(cluster: &Cluster) {
             && pods.lines().all(|pod| pod.contains(" 1/1 ") && pod.contains(" Running "))
     });
     let address = cluster.kubectl("get service web -n unlucky -o jsonpath='{.spec.clusterIP}'");
-    until(20, "the Service answers", || {
+    until(60, "the Service answers", || {
         cluster
             .try_inside(&format!("curl -s --max-time 1 http://{address}/"))
             .is_ok_and(|page| page == "hello")

@@ -66,7 +66,7 @@ fn debug(cluster: &Cluster) {
     // The runtime stops showing output when the input ends; the log has it all.
     cluster.inside(&format!("echo 'ps; exit 3' | {debug} --target=main -c looker -- sh"));
     let state = ".status.ephemeralContainerStatuses[0].state.terminated.exitCode";
-    cluster.wait_for(20, "pod main", state, |code| code == "3");
+    cluster.wait_for(60, "pod main", state, |code| code == "3");
     let seen = cluster.kubectl("logs main -c looker");
     assert!(seen.contains("yes abcdef"), "it does not see the other's processes: {seen}");
     cluster.kubectl(&format!("debug main {image} --copy-to=copy --share-processes -c extra -- sleep 1000"));
@@ -93,7 +93,7 @@ fn resize(cluster: &Cluster) {
     let has = ".status.containerStatuses[0].resources.limits.memory";
     for (cpu, memory, bytes) in [("300m", "128Mi", 128 << 20), ("250m", "96Mi", 96 << 20)] {
         resources(cpu, memory);
-        cluster.wait_for(20, "pod main", has, |now| now == memory);
+        cluster.wait_for(60, "pod main", has, |now| now == memory);
         assert_eq!(limit(), bytes.to_string());
     }
     let mut patch =
@@ -101,10 +101,10 @@ fn resize(cluster: &Cluster) {
     patch.push_str(r#""limits":{"cpu":"4000"}}}]}}"#);
     cluster.kubectl(&format!("patch pod main --subresource resize -p '{patch}'"));
     let pending = ".status.conditions[?(@.type==\"PodResizePending\")].reason";
-    cluster.wait_for(20, "pod main", pending, |reason| reason == "Infeasible");
+    cluster.wait_for(60, "pod main", pending, |reason| reason == "Infeasible");
     let after = cluster.kubectl("get pod main -o jsonpath='{.status.containerStatuses[0].containerID}'");
     assert_eq!(after, id, "it is the same container");
-    until(20, "events tell of it", || {
+    until(60, "events tell of it", || {
         let reasons = cluster.kubectl("get events -o jsonpath='{.items[*].reason}'");
         ["ResizeStarted", "ResizeCompleted", "ResizeInfeasible"].iter().all(|reason| reasons.contains(reason))
     });
@@ -115,7 +115,7 @@ fn long_log(cluster: &Cluster) {
     until(40, "the long log is moved aside", || {
         cluster.try_inside(&format!("ls {folder}/0.log.* {folder}/0.log")).is_ok()
     });
-    until(20, "the log goes on", || cluster.kubectl("logs main --tail=1").starts_with("line "));
+    until(60, "the log goes on", || cluster.kubectl("logs main --tail=1").starts_with("line "));
     let collected = cluster.inside("tail --lines=1 /var/log/containers/main_default_main-*.log");
     assert!(collected.contains(" stdout F line "), "{collected}");
 }

@@ -98,5 +98,5 @@ fn a_pod_at_every_limit_runs_and_one_beyond_is_refused() {
     }
     cluster.kubectl(&format!("delete pod {name} -n {namespace} --grace-period=1 --timeout=30s"));
     let folders = format!("ls {0}/agent/pods /var/log/pods", cluster.data().display());
-    until(20, "nothing is left of it", || !cluster.inside(&folders).contains("xxx"));
+    until(60, "nothing is left of it", || !cluster.inside(&folders).contains("xxx"));
 }

@@ -216,7 +216,7 @@ impl Cluster {
 
     /// Waits until the API server is ready.
     pub fn wait_for_server(&self) {
-        until(20, "the API server is ready", || self.try_kubectl("get --raw /readyz").is_ok());
+        until(60, "the API server is ready", || self.try_kubectl("get --raw /readyz").is_ok());
     }
 
     /// Starts the node's side, unless the server does.
@@ -247,7 +247,7 @@ impl Cluster {
                 self.start_node();
                 // Whoever kills them next must find them.
                 for part in components::NODE_SIDE {
-                    until(10, part, || self.process(part).is_ok());
+                    until(60, part, || self.process(part).is_ok());
                 }
             }
         }

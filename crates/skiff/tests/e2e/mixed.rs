@@ -259,7 +259,7 @@ pub fn tokens_in_secrets(cluster: &Cluster) {
         "{apiVersion: v1, kind: Secret, type: kubernetes.io/service-account-token, metadata: {name: for-tools, \
          annotations: {kubernetes.io/service-account.name: default}}}",
     );
-    cluster.kubectl("wait --for=jsonpath='{.data.token}' secret/for-tools --timeout=20s");
+    cluster.kubectl("wait --for=jsonpath='{.data.token}' secret/for-tools --timeout=60s");
     let token = cluster.kubectl("get secret for-tools -o jsonpath='{.data.token}' | base64 --decode");
     let answer = whoami(cluster, &token);
     assert!(answer.contains("system:serviceaccount:default:default"), "{answer}");

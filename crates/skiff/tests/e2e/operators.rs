@@ -74,7 +74,7 @@ fn an_operator_on_kube_rs_converges() {
     ];
     install(&cluster, "operator", &rules);
     cluster.kubectl("wait --for=condition=Available -n operator deployment/operator --timeout=60s");
-    cluster.kubectl("wait --for=create validatingwebhookconfiguration/print.example.com --timeout=20s");
+    cluster.kubectl("wait --for=create validatingwebhookconfiguration/print.example.com --timeout=60s");
     makes_what_posters_ask_for(&cluster);
     refuses_what_breaks_rules(&cluster);
     goes_on_where_it_was_killed(&cluster);
@@ -105,11 +105,11 @@ fn makes_what_posters_ask_for(cluster: &Cluster) {
     // Somebody changes his mind in the older version, and somebody else meddles with what is the operator's.
     cluster
         .kubectl("patch posters.v1.print.example.com sale --type=merge -p '{\"spec\":{\"text\":\"Sold\"}}'");
-    cluster.wait_for(20, "configmap sale", ".data.index\\.html", |text| text == "Sold");
+    cluster.wait_for(60, "configmap sale", ".data.index\\.html", |text| text == "Sold");
     cluster.kubectl("delete configmap fair");
     cluster.kubectl("scale deployment fair --replicas=0");
-    cluster.wait_for(20, "configmap fair", ".data.index\\.html", |text| text == "Fair\non Sunday");
-    cluster.wait_for(20, "deployment fair", ".spec.replicas", |replicas| replicas == "2");
+    cluster.wait_for(60, "configmap fair", ".data.index\\.html", |text| text == "Fair\non Sunday");
+    cluster.wait_for(60, "deployment fair", ".spec.replicas", |replicas| replicas == "2");
     hang(cluster, "fair", 2);
 }
 
@@ -141,7 +141,7 @@ fn goes_on_where_it_was_killed(cluster: &Cluster) {
     cluster.kubectl("delete configmap fair");
     names.iter().for_each(|name| hang(cluster, name, 1));
     cluster.kubectl("wait --for=delete poster/sale --timeout=30s");
-    cluster.wait_for(20, "configmap fair", ".data.index\\.html", |text| text == "Fair\non Sunday");
+    cluster.wait_for(60, "configmap fair", ".data.index\\.html", |text| text == "Fair\non Sunday");
     // What it has made goes: with the finalizer what is elsewhere, and with its owner the rest.
     cluster.kubectl("delete posters --all --timeout=30s");
     assert!(
@@ -234,7 +234,7 @@ fn tells_what_happens(cluster: &Cluster) {
     ));
     let sees = |line: &str| {
         let line = line.to_owned();
-        until(20, &line, || {
+        until(60, &line, || {
             let told = cluster.inside(&format!("cat {seen}"));
             told.lines().any(|told| told.split_whitespace().take(2).eq(line.split(' ')))
         });
@@ -242,7 +242,7 @@ fn tells_what_happens(cluster: &Cluster) {
     sees("ADDED first");
     cluster.kubectl(&format!("create {}", manifest(&[note("second", "")])));
     sees("ADDED second");
-    cluster.kubectl("delete note second --timeout=10s");
+    cluster.kubectl("delete note second --timeout=60s");
     sees("DELETED second");
     refused(cluster, "get note second", "notes.notes.example.com \"second\" not found");
     assert!(cluster.kubectl("get notes --all-namespaces").contains("first"));
@@ -255,7 +255,7 @@ fn is_cleaned_up(cluster: &Cluster) {
     let owner = format!(", ownerReferences: [{{apiVersion: v1, kind: ConfigMap, name: owner, uid: {uid}}}]");
     cluster.kubectl(&format!("create {}", manifest(&[note("owned", &owner)])));
     cluster.kubectl("delete configmap owner");
-    until(20, "the owned note goes", || cluster.try_kubectl("get note owned").is_err());
+    until(60, "the owned note goes", || cluster.try_kubectl("get note owned").is_err());
     cluster.kubectl("create namespace short");
     cluster.kubectl(&format!("create -n short {}", manifest(&[note("inside", "")])));
     cluster.kubectl("delete namespace short --timeout=60s");

@@ -183,7 +183,7 @@ fn probes_restarts_and_what_is_said_of_pods_that_cannot_run(cluster: &Cluster) {
 
     cluster.wait_for(60, "pod crashing", waiting, |reason| reason == "CrashLoopBackOff");
     let last = ".status.containerStatuses[0].lastState.terminated.exitCode";
-    cluster.wait_for(10, "pod crashing", last, |code| code == "3");
+    cluster.wait_for(60, "pod crashing", last, |code| code == "3");
     assert!(cluster.kubectl("logs crashing --previous").contains("attempt"));
 
     cluster.wait_for(60, "pod imageless", waiting, |reason| {

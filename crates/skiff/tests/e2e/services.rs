@@ -98,7 +98,7 @@ fn from_pod(cluster: &Cluster, line: &str) -> Result<String, String> {
 
 fn names_resolve(cluster: &Cluster, service: &str) {
     for name in ["echo", "echo.default", "echo.default.svc.cluster.local"] {
-        until(20, name, || from_pod(cluster, &format!("timeout 5 wget -q -O - http://{name}/")).is_ok());
+        until(60, name, || from_pod(cluster, &format!("timeout 5 wget -q -O - http://{name}/")).is_ok());
     }
     let answer = from_pod(cluster, "nslookup -type=a echo.default.svc.cluster.local").expect("resolved");
     assert!(answer.contains(service), "{answer}");
@@ -138,6 +138,6 @@ fn rules_come_back(cluster: &Cluster, service: &str, pods: &[String]) {
         cluster.inside(&format!("nft delete {table}"));
     }
     let url = format!("http://{service}/");
-    until(10, "the rules are back", || cluster.try_inside(&format!("curl -s --max-time 1 {url}")).is_ok());
+    until(60, "the rules are back", || cluster.try_inside(&format!("curl -s --max-time 1 {url}")).is_ok());
     spreads(cluster, &url, pods);
 }

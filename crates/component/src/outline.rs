@@ -121,7 +121,7 @@ outlines! {
     PodStatus {
         "allocatedResources" allocated_resources, "message" message, "nominatedNodeName" nominated_node_name,
         "observedGeneration" observed_generation, "phase" phase, "podIP" pod_ip, "qosClass" qos_class, "reason" reason,
-        "resources" resources, "startTime" start_time;
+        "resourceClaimStatuses" resource_claim_statuses, "resources" resources, "startTime" start_time;
         "conditions" conditions, "containerStatuses" container_statuses,
         "initContainerStatuses" init_container_statuses, "podIPs" pod_ips
     }
@@ -232,7 +232,7 @@ mod tests {
             "allocatedResources": cpu, "message": "m", "nominatedNodeName": "n", "observedGeneration": 2, "phase": "Running",
             "podIP": "10.0.0.1", "qosClass": "Burstable", "reason": "r", "resources": resources, "startTime": time,
             "conditions": [{"type": "Ready"}], "containerStatuses": states, "initContainerStatuses": states,
-            "podIPs": [{"ip": "10.0.0.1"}],
+            "podIPs": [{"ip": "10.0.0.1"}], "resourceClaimStatuses": [{"name": "r", "resourceClaimName": "p-r"}],
         });
         json!({"metadata": metadata, "spec": spec, "status": status})
     }

@@ -23,6 +23,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::ClusterRole;
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment, VolumeAttributesClass};
 
 use crate::any_kind::AnyInformer;
@@ -78,6 +79,8 @@ pub struct Informers {
     pub namespaces: Informer<Namespace>,
     pub service_accounts: Informer<ServiceAccount>,
     pub cluster_roles: Informer<ClusterRole>,
+    pub resource_claims: Informer<ResourceClaim>,
+    pub resource_claim_templates: Informer<ResourceClaimTemplate>,
     pub resource_quotas: Informer<ResourceQuota>,
     /// Those named `kube-root-ca.crt`.
     pub root_ca_config_maps: Informer<ConfigMap>,
@@ -147,6 +150,8 @@ impl Informers {
             namespaces: follow(context, Api::all(context.client.clone()), Selection::default()),
             service_accounts: everywhere(context, Selection::default()),
             cluster_roles: follow(context, Api::all(context.client.clone()), Selection::default()),
+            resource_claims: everywhere(context, Selection::default()),
+            resource_claim_templates: everywhere(context, Selection::default()),
             resource_quotas: everywhere(context, Selection::default()),
             root_ca_config_maps: everywhere(context, root_ca),
             certificate_requests: follow(context, Api::all(context.client.clone()), Selection::default()),

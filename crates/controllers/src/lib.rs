@@ -25,6 +25,7 @@ pub mod node_lifecycle;
 pub mod persistent_volume;
 pub mod pod_gc;
 pub mod replicaset;
+pub mod resource_claim;
 pub mod resource_quota;
 pub mod root_ca;
 pub mod service_account;
@@ -102,7 +103,7 @@ pub async fn run(context: Context, config: Config) {
     let informers = Informers::start(&context);
     let on = |name: &str| config.of(&context, name);
     type Start = fn(&Context, &Informers);
-    let simple: [(&str, Start); 24] = [
+    let simple: [(&str, Start); 25] = [
         ("replicaset-controller", replicaset::start),
         ("replicationcontroller-controller", replicaset::start_replication),
         ("daemonset-controller", daemon_set::start),
@@ -124,6 +125,7 @@ pub async fn run(context: Context, config: Config) {
         ("persistentvolume-binder-controller", persistent_volume::start),
         ("persistentvolume-attach-detach-controller", attach_detach::start),
         ("ephemeral-volume-controller", ephemeral_volume::start),
+        ("resourceclaim-controller", resource_claim::start),
         ("persistentvolumeclaim-protection-controller", volume_protection::claims::start),
         ("persistentvolume-protection-controller", volume_protection::volumes::start),
         ("volumeattributesclass-protection-controller", volume_protection::classes::start),

@@ -11,6 +11,7 @@ pub mod local_path;
 pub mod ports;
 pub mod qos;
 pub mod quota;
+pub mod resource_claims;
 pub mod resources;
 pub mod source_ranges;
 pub mod status;

@@ -3,4 +3,5 @@
 mod api;
 mod machines;
 mod node_ranges;
+mod resource_claims;
 mod workloads;

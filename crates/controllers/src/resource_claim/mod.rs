@@ -1,0 +1,285 @@
+//! The resource claim controller: generates ResourceClaims from templates, and releases claims whose pods are done.
+//!
+//! Reads pods, ResourceClaims and ResourceClaimTemplates. Writes claims, `status.resourceClaimStatuses` of pods, and events.
+//! One workqueue holds pods and another holds claims.
+
+mod plan;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::controller::Next;
+use component::events::{EventType, Recorder, reference};
+use component::informer::{Change, Index, Informer};
+use component::queue::Queue;
+use component::{Api, Context, ObjectKey};
+use k8s_openapi::api::core::v1::{Pod, PodResourceClaim, PodResourceClaimStatus};
+use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use pod_rules::resource_claims::{self, ClaimReference, FINALIZER};
+use pod_rules::status;
+use serde_json::json;
+
+use crate::finalizers::{self, Step};
+use crate::wiring::{self, Cache};
+use crate::{ByOwner, Informers, answers, claim};
+
+const WORKERS: usize = 8;
+/// How many names are tried for a generated claim.
+const NAME_ATTEMPTS: u8 = 8;
+/// When to check again on a consumer that exists but is not in the pod cache.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+struct Controller {
+    client: kube::Client,
+    pods: Informer<Pod>,
+    claims: Informer<ResourceClaim>,
+    claims_by_owner: ByOwner<ResourceClaim>,
+    templates: Informer<ResourceClaimTemplate>,
+    events: Recorder,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("{}", answers::message(.0))]
+    Api(#[from] kube::Error),
+    #[error("resource claim template {0:?}: resourceclaimtemplate.resource.k8s.io {0:?} not found")]
+    NoTemplate(String),
+    #[error("create ResourceClaim: {}", answers::message(.0))]
+    Create(kube::Error),
+    #[error("create ResourceClaim: {NAME_ATTEMPTS} generated names are all taken")]
+    NamesTaken,
+}
+
+/// Starts the controller.
+pub fn start(context: &Context, informers: &Informers) {
+    let (pod_queue, claim_queue) = (Queue::new(), Queue::new());
+    let (pods, claims) = (pod_queue.clone(), claim_queue.clone());
+    informers.pods.on_change(move |change: Change<'_, Pod>| {
+        if change.new.is_some_and(|pod| !resource_claims::entries(pod).is_empty()) {
+            pods.add(ObjectKey::of(&**change.latest()));
+        }
+        let is_gone = |old: &&Arc<Pod>| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid);
+        for pod in change.old.filter(is_gone).into_iter().chain(change.new.filter(|pod| plan::is_done(pod))) {
+            resource_claims::names(pod).for_each(|name| claims.add(key_beside(pod, name)));
+        }
+    });
+    wiring::wake_by(&claim_queue, &informers.resource_claims);
+    // A claim and a template may share a name; that only causes a needless pass.
+    let users = informers.pods.index(|pod| {
+        let templates = resource_claims::entries(pod)
+            .iter()
+            .filter_map(|entry| entry.resource_claim_template_name.as_deref());
+        resource_claims::names(pod).chain(templates).map(|name| key_beside(pod, name).to_string()).collect()
+    });
+    wake_users(&pod_queue, &users, &informers.resource_claims);
+    wake_users(&pod_queue, &users, &informers.resource_claim_templates);
+    let controller = Arc::new(Controller {
+        client: context.client.clone(),
+        pods: informers.pods.clone(),
+        claims: informers.resource_claims.clone(),
+        claims_by_owner: ByOwner::of(&informers.resource_claims),
+        templates: informers.resource_claim_templates.clone(),
+        events: Recorder::new(context, "resource_claim", None),
+    });
+    let caches: [&dyn Cache; 3] =
+        [&informers.pods, &informers.resource_claims, &informers.resource_claim_templates];
+    let workers = ("resourceclaim-pods", pod_queue, WORKERS);
+    wiring::run(context, workers, &caches, controller.clone(), |controller, key| async move {
+        controller.sync_pod(&key).await
+    });
+    wiring::run(
+        context,
+        ("resourceclaim", claim_queue, WORKERS),
+        &caches,
+        controller,
+        |controller, key| async move {
+            controller.sync_claim(&key).await.or_else(|error| finalizers::written::<()>(Err(error)))
+        },
+    );
+}
+
+/// Queues the pods that refer to an object which changed.
+fn wake_users<K: component::api::Object>(
+    queue: &Queue<ObjectKey>,
+    users: &Index<Pod>,
+    objects: &Informer<K>,
+) {
+    let (queue, users) = (queue.clone(), users.clone());
+    objects.on_change(move |change: Change<'_, K>| {
+        for pod in users.get(&ObjectKey::of(&**change.latest()).to_string()) {
+            queue.add(ObjectKey::of(&*pod));
+        }
+    });
+}
+
+/// The key of an object in the pod's namespace.
+fn key_beside(pod: &Pod, name: &str) -> ObjectKey {
+    ObjectKey::new(pod.metadata.namespace.as_deref().unwrap_or_default(), name)
+}
+
+impl Controller {
+    fn api(&self, namespace: &str) -> Api<ResourceClaim> {
+        Api::namespaced(self.client.clone(), namespace)
+    }
+
+    async fn sync_pod(&self, key: &ObjectKey) -> Result<Next, Error> {
+        let Some(pod) = self.pods.get(key).filter(|pod| status::is_active(pod)) else {
+            return Ok(Next::Done);
+        };
+        let known = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.resource_claim_statuses.as_deref())
+            .unwrap_or_default();
+        let mut statuses = known.to_vec();
+        for entry in resource_claims::entries(&pod) {
+            match self.ensure_claim(&pod, entry).await {
+                Ok(None) => {}
+                Ok(Some(name)) => match statuses.iter_mut().find(|status| status.name == entry.name) {
+                    Some(status) => status.resource_claim_name = Some(name),
+                    None => statuses.push(PodResourceClaimStatus {
+                        name: entry.name.clone(),
+                        resource_claim_name: Some(name),
+                    }),
+                },
+                Err(Error::Create(error)) if answers::namespace_terminates(&error) => return Ok(Next::Done),
+                Err(error) => {
+                    let note = format!("PodResourceClaim {}: {error}", entry.name);
+                    self.events.event(
+                        &reference(&*pod),
+                        EventType::Warning,
+                        "FailedResourceClaimCreation",
+                        note,
+                    );
+                    // The creation of the template queues the pod again.
+                    return if matches!(error, Error::NoTemplate(_)) { Ok(Next::Done) } else { Err(error) };
+                }
+            }
+        }
+        if statuses != known {
+            let patch = Patch::Merge(json!({
+                "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
+                "status": {"resourceClaimStatuses": statuses},
+            }));
+            let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+            return Ok(finalizers::written(
+                api.patch_status(&key.name, &PatchParams::default(), &patch).await,
+            )?);
+        }
+        if !status::node_name(&pod).is_empty() {
+            self.reserve(&pod).await?;
+        }
+        Ok(Next::Done)
+    }
+
+    /// Makes sure that an entry with a template has a claim. Returns the claim's name unless the pod's status is known to be right.
+    async fn ensure_claim(&self, pod: &Pod, entry: &PodResourceClaim) -> Result<Option<String>, Error> {
+        let Some(template) = &entry.resource_claim_template_name else { return Ok(None) };
+        let api = self.api(pod.metadata.namespace.as_deref().unwrap_or_default());
+        let reference = ClaimReference::of(pod, entry);
+        if let Some(name) = reference.name() {
+            let current = match self.claims.get(&key_beside(pod, name)) {
+                Some(cached) => Some(cached),
+                None => api.get_opt(name).await?.map(Arc::new),
+            };
+            if current.is_some_and(|claim| reference.check_owner(pod, &claim).is_ok()) {
+                return Ok(None);
+            }
+        } else if reference == ClaimReference::NotNeeded {
+            return Ok(None);
+        }
+        let owned = self.claims_by_owner.controlled(pod.metadata.uid.as_deref().unwrap_or_default());
+        let is_ours = |claim: &ResourceClaim| {
+            claim.metadata.namespace == pod.metadata.namespace
+                && plan::is_generated_for(claim, pod, &entry.name)
+        };
+        if let Some(claim) = owned.iter().find(|claim| is_ours(claim)) {
+            return Ok(claim.metadata.name.clone());
+        }
+        let template = self
+            .templates
+            .get(&key_beside(pod, template))
+            .ok_or_else(|| Error::NoTemplate(template.clone()))?;
+        for collisions in 0..NAME_ATTEMPTS {
+            let wanted = plan::generate(pod, &entry.name, &template, collisions);
+            let name = ObjectKey::of(&wanted).name;
+            match api.create(&PostParams::default(), &wanted).await {
+                Ok(_) => return Ok(Some(name)),
+                Err(error) if answers::is_already_exists(&error) => {
+                    if is_ours(&api.get(&name).await?) {
+                        return Ok(Some(name));
+                    }
+                }
+                Err(error) => return Err(Error::Create(error)),
+            }
+        }
+        Err(Error::NamesTaken)
+    }
+
+    /// Reserves allocated claims for a pod that was bound without the scheduler.
+    async fn reserve(&self, pod: &Pod) -> kube::Result<()> {
+        for reference in resource_claims::references(pod) {
+            let Some(key) = reference.name().map(|name| key_beside(pod, name)) else { continue };
+            let Some(claim) = self.claims.get(&key) else { continue };
+            if resource_claims::allocation(&claim).is_some()
+                && claim.metadata.deletion_timestamp.is_none()
+                && !resource_claims::is_reserved_for(&claim, pod)
+                && reference.check_owner(pod, &claim).is_ok()
+            {
+                let mut claim = ResourceClaim::clone(&claim);
+                resource_claims::reserve(&mut claim, pod);
+                let api = self.api(&key.namespace);
+                finalizers::written(api.replace_status(&key.name, &PostParams::default(), &claim).await)?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn sync_claim(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(cached) = self.claims.get(key) else { return Ok(Next::Done) };
+        let (mut remaining, mut next) = (Vec::new(), Next::Done);
+        for consumer in resource_claims::consumers(&cached) {
+            let is_it = |pod: &Pod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
+            let pod = self.pods.get(&ObjectKey::new(key.namespace.as_str(), consumer.name.as_str()));
+            let is_needed = match pod.filter(|pod| is_it(pod)) {
+                _ if !plan::is_pod(consumer) => true,
+                Some(pod) => !plan::is_done(&pod),
+                // The cache may be behind the scheduler's.
+                None => {
+                    next = Next::After(RECHECK_INTERVAL);
+                    let pods: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+                    pods.get_opt(&consumer.name).await?.is_some_and(|pod| is_it(&pod) && !plan::is_done(&pod))
+                }
+            };
+            if is_needed {
+                remaining.push(consumer.clone());
+            }
+        }
+        let (api, parameters) = (self.api(&key.namespace), PostParams::default());
+        let release = plan::release(&cached, &remaining);
+        let mut claim = ResourceClaim::clone(&cached);
+        if let Some(status) = release.status {
+            claim.status = Some(status);
+            claim = api.replace_status(&key.name, &parameters, &claim).await?;
+        }
+        if release.remove_finalizer {
+            claim.metadata = finalizers::changed(&claim.metadata, FINALIZER, Step::Remove);
+            api.replace(&key.name, &parameters, &claim).await?;
+        }
+        if remaining.is_empty() && claim.metadata.deletion_timestamp.is_none() && self.owner_is_done(&claim) {
+            let preconditions = Preconditions { uid: claim.metadata.uid.clone(), resource_version: None };
+            api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await?;
+        }
+        Ok(next)
+    }
+
+    /// Whether the claim belongs to a pod that is done. The garbage collector deletes the claims of pods that are gone.
+    fn owner_is_done(&self, claim: &ResourceClaim) -> bool {
+        let Some(owner) = claim::controller_of(&claim.metadata) else { return false };
+        let key = ObjectKey::new(ObjectKey::of(claim).namespace, owner.name.as_str());
+        self.pods
+            .get(&key)
+            .is_some_and(|pod| pod.metadata.uid.as_ref() == Some(&owner.uid) && plan::is_done(&pod))
+    }
+}

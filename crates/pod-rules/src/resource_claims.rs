@@ -1,0 +1,126 @@
+//! How pods refer to ResourceClaims, for the scheduler, the resource claim controller and the kubelet.
+
+use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
+};
+
+/// Keeps an allocated ResourceClaim until its devices are deallocated.
+pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
+/// The most entries in `status.reservedFor`.
+pub const MAX_CONSUMERS: usize = 256;
+/// The most devices that one ResourceClaim can be allocated.
+pub const MAX_DEVICES: usize = 32;
+
+/// What an entry of `spec.resourceClaims` refers to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimReference<'a> {
+    /// A ResourceClaim that the user named.
+    Named(&'a str),
+    /// A ResourceClaim that was generated from a template. The pod must own it.
+    Generated(&'a str),
+    /// A ResourceClaim that has yet to be generated.
+    Pending,
+    /// The pod's status says that it needs no ResourceClaim for this entry.
+    NotNeeded,
+}
+
+impl<'a> ClaimReference<'a> {
+    /// Resolves an entry of the pod's `spec.resourceClaims`.
+    pub fn of(pod: &'a Pod, entry: &'a PodResourceClaim) -> Self {
+        if let Some(name) = &entry.resource_claim_name {
+            return Self::Named(name);
+        }
+        let mut statuses =
+            pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
+        match statuses.find(|status| status.name == entry.name) {
+            Some(status) => status.resource_claim_name.as_deref().map_or(Self::NotNeeded, Self::Generated),
+            None => Self::Pending,
+        }
+    }
+
+    /// The name of the ResourceClaim, if there is one.
+    pub fn name(self) -> Option<&'a str> {
+        match self {
+            Self::Named(name) | Self::Generated(name) => Some(name),
+            Self::Pending | Self::NotNeeded => None,
+        }
+    }
+
+    /// Checks that the pod may use the ResourceClaim that has this name.
+    ///
+    /// # Errors
+    /// It should have been generated for this pod, and was not.
+    pub fn check_owner(self, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
+        let Self::Generated(name) = self else { return Ok(()) };
+        let mut owners = claim.metadata.owner_references.iter().flatten();
+        if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref())
+        {
+            return Ok(());
+        }
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let pod = pod.metadata.name.as_deref().unwrap_or_default();
+        Err(format!(
+            "ResourceClaim {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
+        ))
+    }
+}
+
+/// The pod's `spec.resourceClaims`.
+pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
+    pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default()
+}
+
+/// What each of those entries refers to.
+pub fn references(pod: &Pod) -> impl Iterator<Item = ClaimReference<'_>> {
+    entries(pod).iter().map(move |entry| ClaimReference::of(pod, entry))
+}
+
+/// The names of the pod's ResourceClaims, as far as they are known.
+pub fn names(pod: &Pod) -> impl Iterator<Item = &str> {
+    references(pod).filter_map(ClaimReference::name)
+}
+
+/// The claim's `status.allocation`.
+pub fn allocation(claim: &ResourceClaim) -> Option<&AllocationResult> {
+    claim.status.as_ref()?.allocation.as_ref()
+}
+
+/// The devices of an allocation.
+pub fn results(allocation: &AllocationResult) -> &[DeviceRequestAllocationResult] {
+    allocation.devices.as_ref().and_then(|devices| devices.results.as_deref()).unwrap_or_default()
+}
+
+/// The claim's `status.reservedFor`.
+pub fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
+    claim.status.as_ref().and_then(|status| status.reserved_for.as_deref()).unwrap_or_default()
+}
+
+/// Whether the pod is in the claim's `status.reservedFor`.
+pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
+    consumers(claim).iter().any(|consumer| Some(&consumer.uid) == pod.metadata.uid.as_ref())
+}
+
+/// Adds the pod to the claim's `status.reservedFor`, unless it is there.
+pub fn reserve(claim: &mut ResourceClaim, pod: &Pod) {
+    if !is_reserved_for(claim, pod) {
+        let consumers = claim.status.get_or_insert_default().reserved_for.get_or_insert_default();
+        consumers.push(ResourceClaimConsumerReference {
+            api_group: None,
+            resource: "pods".to_owned(),
+            name: pod.metadata.name.clone().unwrap_or_default(),
+            uid: pod.metadata.uid.clone().unwrap_or_default(),
+        });
+    }
+}
+
+/// Whether the claim has [`FINALIZER`].
+pub fn has_finalizer(claim: &ResourceClaim) -> bool {
+    claim.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
+}
+
+/// Whether a request name from a constraint, a configuration or a container covers an allocated request. The name of a request
+/// covers all of its subrequests, which are written `request/subrequest`.
+pub fn covers_request(name: &str, allocated: &str) -> bool {
+    name == allocated || allocated.split_once('/').is_some_and(|(request, _)| request == name)
+}

@@ -13,6 +13,7 @@ use pod_rules::resources;
 
 use crate::crowd::Crowd;
 use crate::demand::{Demand, Usage};
+use crate::dra::DynamicResources;
 use crate::fit::{self, Fit};
 use crate::images::Images;
 use crate::kept::Kept;
@@ -81,6 +82,8 @@ pub struct Columns {
     images: Images,
     crowd: Crowd,
     volumes: Volumes,
+    /// ResourceClaims, DeviceClasses and ResourceSlices.
+    pub dra: DynamicResources,
     suitabilities: Kept<suitability::Asked, Suitability>,
     fits: Kept<fit::Asked, Fit>,
 }

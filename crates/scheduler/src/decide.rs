@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::columns::Columns;
 use crate::demand::Demand;
+use crate::dra::Shortfall;
 use crate::filter::{Reject, sift};
 use crate::neighbours::Neighbours;
 use crate::preempt::Attempt;
@@ -54,6 +55,14 @@ pub fn refusals(columns: &Columns, demand: &Demand) -> Vec<(usize, Reject)> {
 }
 
 impl Refusal {
+    /// Why the nodes that passed all other filters cannot provide the pod's devices.
+    pub fn shortfalls(&self) -> impl Iterator<Item = &Shortfall> {
+        self.nodes.iter().filter_map(|(_, reject)| match reject {
+            Reject::Devices(shortfall) => Some(shortfall),
+            _ => None,
+        })
+    }
+
     /// What the event and the condition say.
     pub fn message(&self, demand: &Demand, preemption: &Attempt) -> String {
         if self.nodes.is_empty() {
@@ -69,10 +78,12 @@ impl Refusal {
         };
         let total = self.nodes.len();
         let mut message = format!("0/{total} nodes are available: {filters}.");
-        message.push_str(match preemption {
+        let reached_devices = self.shortfalls().next().is_some();
+        let claims = if reached_devices { "still not schedulable" } else { "no new claims to deallocate" };
+        message.push_str(&match preemption {
             Attempt::Victims(..) => return message,
-            Attempt::Off => " no new claims to deallocate",
-            Attempt::NotEligible(_) | Attempt::Hopeless(_) => " no new claims to deallocate, preemption: ",
+            Attempt::Off => format!(" {claims}"),
+            Attempt::NotEligible(_) | Attempt::Hopeless(_) => format!(" {claims}, preemption: "),
         });
         match preemption {
             Attempt::Victims(..) | Attempt::Off => {}

@@ -6,10 +6,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::ports::{HostPort, host_ports};
 use pod_rules::resources::{self, Resources};
-use pod_rules::{affinity, taints};
+use pod_rules::{affinity, resource_claims, taints};
 
 use crate::images;
-use crate::profile::Profile;
+use crate::profile::{Plugin, Profile};
 use crate::relations::{Identity, Relations, Spread};
 use crate::volumes::{self, Claim};
 
@@ -70,7 +70,7 @@ pub struct Demand {
     pub selective: bool,
     /// Whether it has preferences among nodes.
     pub preferring: bool,
-    /// Whether it claims devices.
+    /// Whether it has ResourceClaims, and its profile allocates them.
     pub claims_devices: bool,
     /// Its images.
     pub images: Vec<String>,
@@ -88,7 +88,7 @@ impl Demand {
         });
         let preferring = affinity::has_preference(&pod);
         let claims = spec.and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
-        let claims_devices = !claims.is_empty();
+        let claims_devices = !claims.is_empty() && profile.asks(Plugin::DynamicResources);
         let images = images::of(&pod);
         Demand { usage: Usage::of(&pod), named, selective, preferring, claims_devices, images, profile, pod }
     }
@@ -131,7 +131,9 @@ impl Demand {
 
     /// Whether a later state of the pod asks for something else.
     pub fn differs(&self, later: &Pod) -> bool {
-        self.pod.spec != later.spec || self.pod.metadata.labels != later.metadata.labels
+        self.pod.spec != later.spec
+            || self.pod.metadata.labels != later.metadata.labels
+            || !resource_claims::references(&self.pod).eq(resource_claims::references(later))
     }
 
     /// How many soft taints of a node the pod does not tolerate.

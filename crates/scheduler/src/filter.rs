@@ -7,6 +7,7 @@ use pod_rules::{affinity, ports, taints};
 
 use crate::columns::Columns;
 use crate::demand::Demand;
+use crate::dra::Shortfall;
 use crate::fit::Shortage;
 use crate::neighbours::{Against, Neighbours};
 use crate::profile::Plugin;
@@ -35,8 +36,8 @@ pub enum Reject {
     Volumes(Conflict),
     /// The pods around.
     Pods(Against),
-    /// The pod claims devices, and nobody allocates them: it would run without.
-    Devices,
+    /// The devices for its ResourceClaims.
+    Devices(Shortfall),
 }
 
 impl Reject {
@@ -53,7 +54,7 @@ impl Reject {
             Reject::Volumes(_) => 7,
             Reject::Pods(Against::SpreadLabel | Against::Spread) => 8,
             Reject::Pods(Against::Near | Against::Apart | Against::OthersApart) => 9,
-            Reject::Devices => 10,
+            Reject::Devices(_) => 10,
         }
     }
 
@@ -70,7 +71,7 @@ impl Reject {
             | Reject::Taint
             | Reject::Affinity
             | Reject::Enforced
-            | Reject::Devices => false,
+            | Reject::Devices(_) => false,
         }
     }
 
@@ -93,7 +94,7 @@ impl Reject {
             Reject::Pods(Against::Near) => "node(s) didn't match pod affinity rules",
             Reject::Pods(Against::Apart) => "node(s) didn't match pod anti-affinity rules",
             Reject::Pods(Against::OthersApart) => "node(s) didn't satisfy existing pods anti-affinity rules",
-            Reject::Devices => "cannot allocate all claims",
+            Reject::Devices(shortfall) => return vec![Cow::Owned(shortfall.reason().to_owned())],
         };
         vec![Cow::Borrowed(text)]
     }
@@ -128,6 +129,11 @@ pub fn sift(
     if let Some(why) = columns.volumes().refusal(demand) {
         sieve.pass(|_| Some(Reject::Claims(why.clone())));
     }
+    if demand.claims_devices
+        && let Some(why) = columns.dra.refusal(&demand.pod)
+    {
+        sieve.pass(|_| Some(Reject::Claims(why.clone())));
+    }
     sieve.pass(columns.suitability(demand, |node| node.reject.clone()));
     let ports = &demand.usage.ports;
     if !ports.is_empty() && asks(Plugin::NodePorts) {
@@ -150,8 +156,14 @@ pub fn sift(
     if around.has_affinity() && asks(Plugin::InterPodAffinity) {
         sieve.pass(|slot| around.against_affinity(slot).map(Reject::Pods));
     }
-    if demand.claims_devices && asks(Plugin::DynamicResources) {
-        sieve.pass(|_| Some(Reject::Devices));
+    if demand.claims_devices {
+        let shortfall = |slot: usize| columns.dra.shortfall(&demand.pod, columns.node(slot)?);
+        let error = sieve
+            .left
+            .iter()
+            .filter_map(|slot| shortfall(*slot))
+            .find(|one| matches!(one, Shortfall::Error(_)));
+        sieve.pass(|slot| error.clone().or_else(|| shortfall(slot)).map(Reject::Devices));
     }
     sieve.left
 }

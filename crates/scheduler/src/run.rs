@@ -20,8 +20,10 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 
 use crate::demand::Demand;
+use crate::dra::bind::{self as dra, ClaimWriter, Reserved, Watches};
 use crate::preempt::{Budget, Victim};
 use crate::scheduler::{Action, Report, Reported, Scheduler, Settings, Write};
+use crate::volumes::Choice;
 use crate::volumes::bind::{self as volumes, Changed, Storage};
 
 /// Requests that may be under way at once.
@@ -40,10 +42,22 @@ enum BindError {
     Timeout,
     #[error("running PreBind plugin \"VolumeBinding\": binding volumes: {0}")]
     Volumes(volumes::Error),
+    #[error("running PreBind plugin \"DynamicResources\": {0}")]
+    Claims(dra::Error),
 }
 
 /// How a request went.
 enum Outcome {
+    /// The ResourceClaims of a pod were written, or not.
+    Reserved {
+        key: ObjectKey,
+        demand: Arc<Demand>,
+        node: String,
+        volumes: Vec<Choice>,
+        reserved: Reserved,
+    },
+    /// An unschedulable pod gave up this ResourceClaim, or failed to.
+    Released(ObjectKey, Result<(), dra::Error>),
     /// The claims of a pod are bound.
     Prepared {
         key: ObjectKey,
@@ -76,6 +90,7 @@ struct Keys {
     budgets: BTreeSet<ObjectKey>,
     pods: BTreeSet<ObjectKey>,
     storage: BTreeSet<Changed>,
+    dra: BTreeSet<dra::Changed>,
 }
 
 impl Dirty {
@@ -121,6 +136,8 @@ struct Shell {
     budgets: Informer<PodDisruptionBudget>,
     pods: Informer<Pod>,
     storage: Storage,
+    dra: Watches,
+    claim_writer: ClaimWriter,
     dirty: Arc<Dirty>,
     /// One for each profile: events say who speaks.
     recorders: BTreeMap<String, Recorder>,
@@ -155,12 +172,20 @@ impl Shell {
                 keys.storage.insert(object);
             });
         });
+        let changed = dirty.clone();
+        let dra = Watches::start(&context, move |object| {
+            changed.mark(|keys| {
+                keys.dra.insert(object);
+            });
+        });
         let recorder = |name: &str| (name.to_owned(), Recorder::new(&context, name, None));
         Shell {
             recorders: settings.profiles.iter().map(|profile| recorder(&profile.name)).collect(),
             requests: JoinSet::new(),
             preparing: JoinSet::new(),
             scheduler: Scheduler::new(settings),
+            claim_writer: ClaimWriter::new(client.clone()),
+            dra,
             context,
             nodes,
             namespaces,
@@ -217,6 +242,7 @@ impl Shell {
             self.scheduler.budget_changed(key, budget);
         }
         self.storage.look(&keys.storage, self.scheduler.volumes_mut());
+        self.dra.apply(&keys.dra, self.scheduler.dra_mut());
         let now = Instant::now();
         for key in &keys.pods {
             self.scheduler.pod_changed(key, self.pods.get(key), now);
@@ -246,8 +272,17 @@ impl Shell {
 
     fn act(&mut self, action: Action) {
         match action {
-            Action::Bind { key, demand, node, volumes } if volumes.is_empty() => self.bind(key, demand, node),
-            Action::Bind { key, demand, node, volumes } => {
+            Action::Bind { key, demand, node, volumes, claims } if !claims.is_empty() => {
+                let writer = self.claim_writer.clone();
+                self.requests.spawn(async move {
+                    let reserved = writer.reserve(&demand.pod, &claims).await;
+                    Outcome::Reserved { key, demand, node, volumes, reserved }
+                });
+            }
+            Action::Bind { key, demand, node, volumes, .. } if volumes.is_empty() => {
+                self.bind(key, demand, node)
+            }
+            Action::Bind { key, demand, node, volumes, .. } => {
                 let patience = demand.profile.volume_patience;
                 let binding = self.storage.clone().bind(volumes, node.clone(), patience);
                 self.preparing.spawn(async move {
@@ -276,8 +311,14 @@ impl Shell {
     }
 
     /// Tells people, and writes the condition if it is news.
-    fn report(&mut self, report: Report) {
+    fn report(&mut self, mut report: Report) {
         self.tell(&report);
+        if let Some(claim) = report.release.take() {
+            let (writer, pod) = (self.claim_writer.clone(), report.demand.pod.clone());
+            self.requests.spawn(async move {
+                Outcome::Released(ObjectKey::of(&*claim), writer.release(&pod, &claim).await)
+            });
+        }
         if report.write.is_some() {
             self.write_and_evict(report, Vec::new());
         }
@@ -363,6 +404,20 @@ impl Shell {
     fn finish(&mut self, outcome: Result<Outcome, JoinError>) {
         let now = Instant::now();
         match outcome {
+            Ok(Outcome::Reserved { key, demand, node, volumes, reserved }) => {
+                for (claim, outcome) in reserved.writes {
+                    self.scheduler.dra_mut().finish(&claim, outcome, now);
+                }
+                match reserved.result.map_err(BindError::Claims) {
+                    Ok(()) => self.act(Action::Bind { key, demand, node, volumes, claims: Vec::new() }),
+                    result => self.finish(Ok(Outcome::Bind { key, demand, node, result })),
+                }
+            }
+            Ok(Outcome::Released(_, Ok(()))) => {}
+            Ok(Outcome::Released(claim, Err(error))) => {
+                tracing::info!(%claim, %error, "failed to release ResourceClaim");
+                self.scheduler.dra_mut().retry_pods_of(&claim);
+            }
             Ok(Outcome::Prepared { key, demand, node }) => self.bind(key, demand, node),
             Ok(Outcome::Bind { key, demand, node, result: Ok(()) }) => {
                 self.scheduler.bound(&key, demand.uid());
@@ -400,7 +455,8 @@ fn worth_reporting(error: &BindError) -> Option<String> {
         {
             None
         }
-        BindError::Volumes(_) => Some(error.to_string()),
+        BindError::Claims(dra::Error::Changed(_)) => None,
+        BindError::Volumes(_) | BindError::Claims(_) => Some(error.to_string()),
         other => Some(rejected(&other.to_string())),
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use pod_rules::labels::Labels;
 use pod_rules::status;
 use tokio::time::Instant;
@@ -16,10 +17,11 @@ use tokio::time::Instant;
 use crate::columns::{Columns, Placement};
 use crate::decide::{Decision, Refusal, decide_with};
 use crate::demand::{Demand, Usage};
+use crate::dra::{self, DynamicResources, Reservation, Shortfall};
 use crate::filter::{Help, help, sift};
 use crate::neighbours::Neighbours;
 use crate::preempt::{self, Attempt, Budget, Budgets, Victim};
-use crate::profile::{Profile, Profiles};
+use crate::profile::{Plugin, Profile, Profiles};
 use crate::queue::{Backoff, Queue};
 use crate::volumes::{Choice, Volumes};
 
@@ -45,6 +47,8 @@ pub enum Action {
         node: String,
         /// What has to be written for its claims, and come true, before that.
         volumes: Vec<Choice>,
+        /// What has to be written to its ResourceClaims first.
+        claims: Vec<Reservation>,
     },
     /// Say that the pod was refused.
     Report(Report),
@@ -73,6 +77,8 @@ pub struct Report {
     pub message: String,
     /// The condition to write, unless it is there already. The outcome goes to [`Scheduler::reported`].
     pub write: Option<Write>,
+    /// A ResourceClaim that the pod gives up, because its devices are on nodes where the pod cannot run.
+    pub release: Option<Arc<ResourceClaim>>,
 }
 
 /// A condition is only written over the state of the pod that it was decided on.
@@ -192,7 +198,10 @@ impl Scheduler {
         let spec = pod.spec.as_ref()?;
         let gated = spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty());
         let waits = !gated && !status::is_deleting(pod);
-        self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).filter(|_| waits)
+        let profile = self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).filter(|_| waits);
+        // As with a scheduling gate nothing is reported: the resource claim controller is about to update the pod.
+        profile
+            .filter(|profile| !(profile.asks(Plugin::DynamicResources) && dra::awaits_generated_claim(pod)))
     }
 
     fn leave_node(&mut self, key: &ObjectKey) {
@@ -234,16 +243,23 @@ impl Scheduler {
         self.columns.volumes_mut()
     }
 
+    /// ResourceClaims, DeviceClasses and ResourceSlices.
+    pub fn dra_mut(&mut self) -> &mut DynamicResources {
+        &mut self.columns.dra
+    }
+
     /// Pods that what was seen since the last time helps, or whose time has come, become active.
     pub fn wake(&mut self, now: Instant) {
         let improved = std::mem::take(&mut self.improved);
         let least = if std::mem::take(&mut self.deserted) { Help::News } else { Help::None };
         let volumes_moved = self.columns.volumes_mut().take_moved();
         let moved = std::mem::take(&mut self.others_moved) || !improved.is_empty();
-        if moved || volumes_moved {
+        let devices = self.columns.dra.take_changes(now);
+        if moved || volumes_moved || !devices.is_empty() {
             let columns = &self.columns;
             self.queue.wake(now, |demand| {
-                let claims = volumes_moved && !demand.usage.claims.is_empty();
+                let claims = (volumes_moved && !demand.usage.claims.is_empty())
+                    || (demand.claims_devices && devices.affect(&demand.pod));
                 if claims || (moved && (demand.is_relational() || columns.volumes().is_exclusive(demand))) {
                     return Help::Room;
                 }
@@ -300,11 +316,14 @@ impl Scheduler {
                 let chosen = self.columns.node(slot).map(|node| self.columns.volumes().choose(&demand, node));
                 let volumes = chosen.and_then(Result::ok).unwrap_or_default();
                 self.columns.volumes_mut().assume(&volumes, &node);
+                let target = self.columns.node(slot).filter(|_| demand.claims_devices).cloned();
+                let claims =
+                    target.map(|node| self.columns.dra.assume(&demand.pod, &node)).unwrap_or_default();
                 let left = self.columns.place(&key, demand.uid(), &node, demand.usage.clone(), true);
                 self.nominated.remove(&key);
                 self.others_moved = true;
                 self.has_room(left);
-                Some(Action::Bind { key, demand, node, volumes })
+                Some(Action::Bind { key, demand, node, volumes, claims })
             }
             Ok((refusal, attempt)) => Some(self.refuse(key, demand, &refusal, attempt, now)),
         }
@@ -333,8 +352,13 @@ impl Scheduler {
         attempt: Attempt,
         now: Instant,
     ) -> Action {
-        let message = refusal.message(&demand, &attempt);
-        let mut report = self.report(key, demand, "Unschedulable", message);
+        let (reason, message) = match refusal.shortfalls().next() {
+            Some(Shortfall::Error(error)) if !matches!(attempt, Attempt::Victims(..)) => {
+                ("SchedulerError", format!("running \"DynamicResources\" filter plugin: {error}"))
+            }
+            _ => ("Unschedulable", refusal.message(&demand, &attempt)),
+        };
+        let mut report = self.report(key, demand, reason, message);
         match attempt {
             Attempt::Victims(slot, victims) => {
                 let node = self.columns.name(slot).to_owned();
@@ -347,6 +371,10 @@ impl Scheduler {
             Attempt::Off | Attempt::NotEligible(_) | Attempt::Hopeless(_) => {
                 self.nominated.remove(&report.key);
                 self.nominate(&mut report, "");
+                report.release = refusal.shortfalls().find_map(|shortfall| match shortfall {
+                    Shortfall::Unavailable(claim) => self.columns.dra.releasable(&report.demand.pod, claim),
+                    _ => None,
+                });
             }
         }
         if report.write.is_none() {
@@ -388,7 +416,7 @@ impl Scheduler {
                 && before.message.as_deref() == Some(&message)
         });
         let write = (!same).then_some(Write { version, before, nominated: None });
-        Report { key, demand, reason, message, write }
+        Report { key, demand, reason, message, write, release: None }
     }
 
     /// The API bound the pod: its view will show that.

@@ -20,7 +20,7 @@ struct Question<'a> {
 /// Points for each of the feasible nodes; `None` if it makes no difference.
 type Aspect = fn(&Question<'_>) -> Option<Vec<i64>>;
 
-const ASPECTS: [(Plugin, Aspect); 7] = [
+const ASPECTS: [(Plugin, Aspect); 8] = [
     (Plugin::TaintToleration, taints),
     (Plugin::NodeAffinity, preference),
     (Plugin::PodTopologySpread, crowding),
@@ -28,6 +28,7 @@ const ASPECTS: [(Plugin, Aspect); 7] = [
     (Plugin::NodeResourcesFit, room),
     (Plugin::NodeResourcesBalancedAllocation, balance),
     (Plugin::ImageLocality, images),
+    (Plugin::DynamicResources, subrequests),
 ];
 
 /// The best of the feasible slots; several if they are equally good.
@@ -109,4 +110,18 @@ fn balance(question: &Question<'_>) -> Option<Vec<i64>> {
 fn images(question: &Question<'_>) -> Option<Vec<i64>> {
     let Question { columns, demand, feasible, .. } = question;
     columns.images().points(&demand.images, feasible, columns.present())
+}
+
+/// Nodes that can satisfy earlier `firstAvailable` subrequests are better.
+fn subrequests(question: &Question<'_>) -> Option<Vec<i64>> {
+    let Question { columns, demand, .. } = question;
+    if !demand.claims_devices {
+        return None;
+    }
+    let preferred = question.each(|slot| {
+        let preference = columns.node(slot).map_or(0, |node| columns.dra.preference(&demand.pod, node));
+        i64::try_from(preference).unwrap_or(0)
+    });
+    let (least, most) = (preferred.iter().copied().min()?, preferred.iter().copied().max()?);
+    (most > least).then(|| preferred.iter().map(|one| (one - least) * POINTS / (most - least)).collect())
 }

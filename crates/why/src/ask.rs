@@ -11,9 +11,10 @@ use kube::Client;
 use kube::api::ListParams;
 use kube::core::NamespaceResourceScope;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use pod_rules::{resource_claims, status};
 use serde_json::Value;
 
-use crate::{Explanation, NetworkView, World, explain};
+use crate::{DraView, Explanation, NetworkView, World, explain};
 
 /// Why there is no explanation.
 #[derive(Debug, thiserror::Error)]
@@ -194,7 +195,7 @@ async fn place(client: &Client, wanted: &str) -> Result<Place, Error> {
 }
 
 /// Objects of a kind; none if the asker may not see them, which is noted.
-async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
+pub(crate) async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
     match api.list(&ListParams::default()).await {
         Ok(list) => list.items,
         Err(error) => {
@@ -204,7 +205,7 @@ async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> V
     }
 }
 
-fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
+pub(crate) fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
     all.into_iter().map(Arc::new).collect()
 }
 
@@ -236,7 +237,7 @@ async fn look(client: &Client, namespace: Option<&str>) -> World {
 }
 
 /// Objects of all namespaces or, failing that, of one.
-async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> Vec<K>
+pub(crate) async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> Vec<K>
 where
     K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
 {
@@ -269,6 +270,13 @@ async fn look_at_nodes(client: &Client, namespace: Option<&str>, world: &mut Wor
         return;
     }
     let unseen = &mut world.unseen;
+    if world
+        .pods
+        .iter()
+        .any(|pod| status::node_name(pod).is_empty() && !resource_claims::entries(pod).is_empty())
+    {
+        world.dra = DraView::read(client, namespace, unseen).await;
+    }
     world.namespaces = shared(list(Api::all(client.clone()), "namespaces", unseen).await);
     world.volumes = shared(list(Api::all(client.clone()), "persistentvolumes", unseen).await);
     if let Some(namespace) = namespace {

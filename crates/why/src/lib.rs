@@ -13,6 +13,7 @@ mod network_policies;
 mod placement;
 mod pods;
 mod refusals;
+mod resource_claims;
 mod services;
 pub mod terminal;
 mod text;
@@ -24,6 +25,7 @@ use serde_json::{Value, json};
 
 pub use ask::{Error, Question, ask, troubled};
 pub use network_policies::NetworkView;
+pub use resource_claims::DraView;
 pub use world::World;
 
 /// Something that stands in an object's way.

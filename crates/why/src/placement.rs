@@ -14,7 +14,7 @@ use scheduler::filter::Reject;
 use scheduler::neighbours::Against;
 use scheduler::profile::{NAME, Profile};
 
-use crate::{Cause, World};
+use crate::{Cause, World, resource_claims};
 
 /// Why a pod has no node.
 pub fn causes(world: &World, pod: &Pod) -> Vec<Cause> {
@@ -26,6 +26,10 @@ pub fn causes(world: &World, pod: &Pod) -> Vec<Cause> {
             Cause::new(format!("its scheduling gates are closed: {}", gates.join(", ")))
                 .fix("Whoever put them there has to remove them from spec.schedulingGates."),
         ];
+    }
+    let missing = resource_claims::missing(world, pod);
+    if !missing.is_empty() {
+        return missing;
     }
     let said = status::condition(pod, "PodScheduled").and_then(|condition| condition.message.clone());
     let scheduler = spec.and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or(NAME);
@@ -59,6 +63,10 @@ pub fn causes(world: &World, pod: &Pod) -> Vec<Cause> {
 fn verdicts(world: &World, pod: &Pod) -> Vec<Cause> {
     let mut columns = columns(world);
     let demand = Demand::of(Arc::new(pod.clone()), Arc::new(Profile::new(NAME)));
+    if demand.claims_devices && world.dra.is_partial {
+        // The scheduler's own message is more reliable.
+        return Vec::new();
+    }
     columns.learn(&demand);
     let refused = decide::refusals(&columns, &demand);
     if refused.len() < world.nodes.len() {
@@ -91,6 +99,7 @@ fn columns(world: &World) -> Columns {
             .crowd_mut()
             .set_namespace(namespace.metadata.name.as_deref().unwrap_or_default(), Some(labels));
     }
+    world.dra.load(&mut columns.dra);
     let volumes = columns.volumes_mut();
     for claim in &world.claims {
         volumes.set_claim(&ObjectKey::of(&**claim), Some(claim.clone()));
@@ -129,6 +138,7 @@ fn taint(columns: &Columns, slot: usize, demand: &Demand) -> String {
 fn group(columns: &Columns, slot: usize, demand: &Demand, reject: &Reject) -> String {
     match reject {
         Reject::Taint => format!("taint {}", taint(columns, slot, demand)),
+        Reject::Devices(shortfall) => format!("{shortfall:?}"),
         reject => reject.reasons(demand).join(", "),
     }
 }
@@ -169,7 +179,7 @@ fn explained(columns: &Columns, slots: &[usize], demand: &Demand, reject: &Rejec
             Against::Apart => "has pods that this one must not be near to",
             Against::OthersApart => "has pods that must not be near to this one",
         }),
-        Reject::Devices => Cause::new("cannot give the devices that the pod claims"),
+        Reject::Devices(shortfall) => resource_claims::shortfall(shortfall),
     }
 }
 

@@ -42,6 +42,8 @@ pub struct World {
     pub volumes: Vec<Arc<PersistentVolume>>,
     /// All classes of volumes.
     pub classes: Vec<Arc<StorageClass>>,
+    /// ResourceClaims, DeviceClasses and ResourceSlices.
+    pub dra: crate::DraView,
     /// NetworkPolicies and what they refer to.
     pub network: crate::NetworkView,
     /// What the asker may not see.
@@ -110,6 +112,7 @@ impl World {
             if world.has_waiting_pods() {
                 world.namespaces.clone_from(&self.namespaces);
                 world.volumes.clone_from(&self.volumes);
+                world.dra.clone_from(&self.dra);
                 let others =
                     everywhere.iter().filter(|pod| pod.metadata.namespace.as_ref() != Some(namespace));
                 world.others = others.chain(&self.others).cloned().collect();

@@ -210,8 +210,9 @@ impl Plugins {
         if let Some(filter) = prepares {
             return Err(wrong("preFilter.disabled", format_args!("the filter {filter:?} needs it")));
         }
-        let prepares =
-            SCORES.into_iter().find(|(one, _)| self.pre_score.disables(*one) && profile.weight(*one) > 0);
+        let prepares = SCORES.into_iter().find(|(one, _)| {
+            *one != Plugin::DynamicResources && self.pre_score.disables(*one) && profile.weight(*one) > 0
+        });
         if let Some((score, _)) = prepares {
             return Err(wrong("preScore.disabled", format_args!("the score {score:?} needs it")));
         }

@@ -63,11 +63,12 @@ const FILTERS: [Plugin; 13] = [
 ];
 
 /// Those that give nodes points, and what these weigh.
-const SCORES: [(Plugin, i64); 7] = [
+const SCORES: [(Plugin, i64); 8] = [
     (Plugin::TaintToleration, 3),
     (Plugin::NodeAffinity, 2),
     (Plugin::PodTopologySpread, 2),
     (Plugin::InterPodAffinity, 2),
+    (Plugin::DynamicResources, 2),
     (Plugin::NodeResourcesFit, 1),
     (Plugin::NodeResourcesBalancedAllocation, 1),
     (Plugin::ImageLocality, 1),

@@ -20,7 +20,10 @@ type Answer = Response<UnsyncBoxBody<Bytes, std::convert::Infallible>>;
 pub struct State {
     version: u64,
     pub pods: BTreeMap<String, Value>,
-    nodes: BTreeMap<String, Value>,
+    /// Objects other than pods, by plural and name.
+    pub objects: BTreeMap<(&'static str, String), Value>,
+    /// For the next writes of a ResourceClaim's status that fail: whether each takes effect first.
+    pub lost_claim_writes: Vec<bool>,
     /// Every change: version, plural, line of a watch.
     log: Vec<(u64, &'static str, Bytes)>,
     watchers: Vec<(&'static str, mpsc::UnboundedSender<Bytes>)>,
@@ -87,6 +90,14 @@ impl Api {
                 self.read("storage", query)
             }
             ("GET", [.., "poddisruptionbudgets"]) => self.read("poddisruptionbudgets", query),
+            ("GET", [.., "resourceclaims"]) => self.read("resourceclaims", query),
+            ("GET", [.., "resourceslices"]) => self.read("resourceslices", query),
+            ("GET", [.., "deviceclasses"]) => self.read("deviceclasses", query),
+            ("GET", [.., "resourceclaims", name]) => whole(200, self.state().claim(name)),
+            ("PUT", [.., "resourceclaims", name]) => self.state().replace_claim(name, "metadata", &body),
+            ("PUT", [.., "resourceclaims", name, "status"]) => {
+                self.state().replace_claim(name, "status", &body)
+            }
             ("GET", ["namespaces", "default", "pods", name]) => match self.state().pods.get(*name) {
                 Some(pod) => whole(200, pod),
                 None => failure(404, "gone"),
@@ -112,8 +123,12 @@ impl Api {
         if !query.contains("watch=true") {
             let items: Vec<&Value> = match plural {
                 "pods" => state.pods.values().collect(),
-                "nodes" => state.nodes.values().collect(),
-                _ => Vec::new(),
+                _ => state
+                    .objects
+                    .iter()
+                    .filter(|(key, _)| key.0 == plural)
+                    .map(|(_, object)| object)
+                    .collect(),
             };
             return whole(
                 200,
@@ -152,9 +167,28 @@ impl State {
     fn put(&mut self, plural: &'static str, name: &str, mut object: Value) {
         self.version += 1;
         object["metadata"]["resourceVersion"] = self.version.to_string().into();
-        let objects = if plural == "pods" { &mut self.pods } else { &mut self.nodes };
-        let known = objects.insert(name.to_owned(), object.clone()).is_some();
+        let known = match plural {
+            "pods" => self.pods.insert(name.to_owned(), object.clone()).is_some(),
+            _ => self.objects.insert((plural, name.to_owned()), object.clone()).is_some(),
+        };
         self.tell(plural, if known { "MODIFIED" } else { "ADDED" }, &object);
+    }
+
+    pub fn claim(&self, name: &str) -> &Value {
+        &self.objects[&("resourceclaims", name.to_owned())]
+    }
+
+    fn replace_claim(&mut self, name: &str, part: &str, new: &Value) -> Answer {
+        let mut claim = self.claim(name).clone();
+        if new["metadata"]["resourceVersion"] != claim["metadata"]["resourceVersion"] {
+            return failure(409, "the object has been modified");
+        }
+        claim[part] = new[part].clone();
+        let lost = if part == "status" { self.lost_claim_writes.pop() } else { None };
+        if lost != Some(false) {
+            self.put("resourceclaims", name, claim);
+        }
+        if lost.is_some() { failure(504, "timeout") } else { whole(200, self.claim(name)) }
     }
 
     pub fn delete_pod(&mut self, name: &str) {

@@ -81,7 +81,7 @@ fn every_filter_says_no_in_upstreams_words() {
         (
             &plain,
             json!({"spec": {"resourceClaims": [{"name": "gpu", "resourceClaimName": "card"}]}}),
-            "cannot allocate all claims",
+            "could not find ResourceClaim \"default/card\"",
         ),
     ];
     for (node, pod, expected) in cases {

@@ -151,3 +151,60 @@ async fn many_pods_at_once_fill_nodes_to_the_brim_and_not_beyond() {
     assert!(count.values().all(|pods| *pods == 10) && count.len() == 21, "{count:?}");
     running.stop().await;
 }
+
+/// A node with one device.
+fn put_node_with_device(api: &Api, name: &str) {
+    put_node(api, name, &json!({}));
+    let pool = json!({"name": name, "generation": 1, "resourceSliceCount": 1});
+    let spec = json!({"driver": "d", "nodeName": name, "pool": pool, "devices": [{"name": "d0"}]});
+    api.put("resourceslices", name, json!({"metadata": {"name": name}, "spec": spec}));
+    api.put("deviceclasses", "any", json!({"metadata": {"name": "any"}, "spec": {}}));
+}
+
+fn put_claim(api: &Api, name: &str, status: &Value) {
+    let spec = json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "any"}}]}});
+    let metadata = json!({"name": name, "namespace": "default", "uid": name});
+    api.put("resourceclaims", name, json!({"metadata": metadata, "spec": spec, "status": status}));
+}
+
+fn using(claim: &str) -> Value {
+    json!({"spec": {"resourceClaims": [{"name": "c", "resourceClaimName": claim}]}})
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_device_is_allocated_once_although_writes_and_responses_are_lost() {
+    for lost in [vec![], vec![true], vec![false], vec![true, false, false]] {
+        let api = Api::default();
+        api.state().lost_claim_writes = lost;
+        put_node_with_device(&api, "n");
+        for claim in ["first", "second"] {
+            put_claim(&api, claim, &json!({}));
+        }
+        let running = Running::start(&api);
+        let sharing = ["a0", "a1", "a2", "a3", "a4", "a5", "a6", "a7"];
+        sharing.iter().for_each(|name| put_pod(&api, name, &using("first")));
+        put_pod(&api, "b", &using("second"));
+        api.until("bound", |state| sharing.iter().all(|name| on(state, name) == "n")).await;
+        api.until("refused", |state| condition(state, "b", "message").contains("cannot allocate all claims"))
+            .await;
+        running.stop().await;
+        let state = api.state();
+        let first = state.claim("first");
+        assert_eq!(first["metadata"]["finalizers"], json!(["resource.kubernetes.io/delete-protection"]));
+        assert_eq!(first["status"]["reservedFor"].as_array().map(Vec::len), Some(sharing.len()));
+        assert_eq!((on(&state, "b"), &state.claim("second")["status"]), ("", &json!({})));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unused_claim_on_an_unusable_node_is_allocated_again() {
+    let api = Api::default();
+    put_node_with_device(&api, "n");
+    let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["gone"]}]});
+    put_claim(&api, "c", &json!({"allocation": {"nodeSelector": {"nodeSelectorTerms": [term]}}}));
+    put_pod(&api, "p", &using("c"));
+    let running = Running::start(&api);
+    api.until("bound", |state| on(state, "p") == "n").await;
+    assert_eq!(api.state().claim("c")["status"]["allocation"]["devices"]["results"][0]["pool"], "n");
+    running.stop().await;
+}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use component::api::Decode;
 use serde::Deserialize;
 use serde_json::Value;
-use why::{NetworkView, World, explain};
+use why::{DraView, NetworkView, World, explain};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -40,6 +40,12 @@ fn world(objects: &[Value]) -> World {
         namespaces: shared(objects, "Namespace"),
         volumes: shared(objects, "PersistentVolume"),
         classes: shared(objects, "StorageClass"),
+        dra: DraView {
+            claims: shared(objects, "ResourceClaim"),
+            classes: shared(objects, "DeviceClass"),
+            slices: shared(objects, "ResourceSlice"),
+            is_partial: false,
+        },
         network: NetworkView {
             policies: typed(objects, "NetworkPolicy"),
             pods: typed(objects, "Pod"),

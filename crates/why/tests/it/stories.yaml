@@ -29,6 +29,47 @@ says: |
       Node c: keeps pods away that do not tolerate its taint dedicated=gpu:NoSchedule
       -> Give the pod a toleration for it, or take the taint off: kubectl taint node NAME KEY-
 ---
+# ResourceClaims that do not exist.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: train, namespace: default, uid: p}
+  spec: {containers: [{name: c}], resourceClaims: [{name: a, resourceClaimName: shared}, {name: b, resourceClaimTemplateName: gpu}]}
+  status: {phase: Pending}
+says: |
+  Pod default/train waits for a node.
+    its ResourceClaim shared does not exist
+    -> Create it in the pod's namespace.
+    no ResourceClaim has been created from the template gpu
+    -> Check that the template exists: kubectl get resourceclaimtemplate gpu
+---
+# The only device is allocated in another namespace.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: train, namespace: default, uid: p}
+  spec: {containers: [{name: c}], resourceClaims: [{name: a, resourceClaimName: mine}]}
+  status: {phase: Pending}
+- {apiVersion: v1, kind: Node, metadata: {name: a}, status: {allocatable: {cpu: "4", memory: 8Gi, pods: "10"}}}
+- {apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: gpu}, spec: {}}
+- apiVersion: resource.k8s.io/v1
+  kind: ResourceSlice
+  metadata: {name: a}
+  spec: {driver: d, nodeName: a, pool: {name: a, generation: 1, resourceSliceCount: 1}, devices: [{name: gpu-0}]}
+- apiVersion: resource.k8s.io/v1
+  kind: ResourceClaim
+  metadata: {name: mine, namespace: default}
+  spec: {devices: {requests: [{name: card, exactly: {deviceClassName: gpu}}]}}
+- apiVersion: resource.k8s.io/v1
+  kind: ResourceClaim
+  metadata: {name: theirs, namespace: other}
+  status: {allocation: {devices: {results: [{request: card, driver: d, pool: a, device: gpu-0}]}}}
+says: |
+  Pod default/train waits for a node.
+    no node can run it, of 1
+      Node a: too few free devices match request card of ResourceClaim default/mine
+      -> Compare the requests with what drivers publish (kubectl get resourceslices -o yaml), or free devices.
+---
 # Room is taken by others, and a node is cordoned.
 objects:
 - apiVersion: v1

@@ -1,0 +1,122 @@
+//! Builds a ResourceClaim's `status.allocation` from the devices that the search chose.
+
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceRequestAllocationResult,
+    ResourceClaim,
+};
+use pod_rules::resource_claims::covers_request;
+
+use super::pools::PublishedDevice;
+use super::requests::{Alternative, Requests, device_claim};
+use super::search::Selection;
+
+/// The allocation on `node` of the claim with this index.
+pub(super) fn build(
+    requests: &Requests,
+    claim: usize,
+    selections: &[Selection],
+    node: &str,
+) -> AllocationResult {
+    let own = selections.iter().filter(|selection| requests.requests[selection.request].claim == claim);
+    let own: Vec<(&Alternative, &PublishedDevice)> =
+        own.map(|one| (&requests.requests[one.request].alternatives[one.alternative], &one.device)).collect();
+    let mut alternatives: Vec<&Alternative> = own.iter().map(|(alternative, _)| *alternative).collect();
+    alternatives.dedup_by(|a, b| a.name == b.name);
+    let mut config = class_config(&alternatives);
+    config.extend(claim_config(&requests.claims[claim].1, &alternatives));
+    let results = own.iter().map(|(alternative, device)| result(alternative, device)).collect();
+    AllocationResult {
+        devices: Some(DeviceAllocationResult { config: non_empty(config), results: non_empty(results) }),
+        node_selector: node_selector(own.iter().map(|(_, device)| *device), node),
+        allocation_timestamp: None,
+    }
+}
+
+fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
+    Some(items).filter(|items| !items.is_empty())
+}
+
+fn result(alternative: &Alternative, device: &PublishedDevice) -> DeviceRequestAllocationResult {
+    DeviceRequestAllocationResult {
+        request: alternative.name.clone(),
+        driver: device.slice().driver.clone(),
+        pool: device.slice().pool.name.clone(),
+        device: device.device().name.clone(),
+        admin_access: alternative.admin_access.then_some(true),
+        tolerations: non_empty(alternative.tolerations.clone()),
+        skip_node_operations: device.slice().skip_node_operations.clone(),
+        ..DeviceRequestAllocationResult::default()
+    }
+}
+
+/// The configuration of each class, once, for the requests that use the class.
+fn class_config(alternatives: &[&Alternative]) -> Vec<DeviceAllocationConfiguration> {
+    let mut config = Vec::new();
+    for (index, alternative) in alternatives.iter().enumerate() {
+        let class = &alternative.class.object;
+        let is_same = |other: &&&Alternative| other.class.object.metadata.name == class.metadata.name;
+        if alternatives[..index].iter().any(|other| is_same(&other)) {
+            continue;
+        }
+        let users: Vec<String> = alternatives.iter().filter(is_same).map(|user| user.name.clone()).collect();
+        let requests = Some(users).filter(|users| users.len() < alternatives.len());
+        let entries = class.spec.iter().flat_map(|spec| spec.config.iter().flatten());
+        config.extend(entries.map(|entry| DeviceAllocationConfiguration {
+            source: "FromClass".to_owned(),
+            requests: requests.clone(),
+            opaque: entry.opaque.clone(),
+        }));
+    }
+    config
+}
+
+/// The claim's configuration, without the entries for subrequests that were not chosen.
+fn claim_config(claim: &ResourceClaim, alternatives: &[&Alternative]) -> Vec<DeviceAllocationConfiguration> {
+    let is_chosen = |name: &String| alternatives.iter().any(|chosen| covers_request(name, &chosen.name));
+    let entries = device_claim(claim).into_iter().flat_map(|devices| devices.config.iter().flatten());
+    let entries = entries.filter(|entry| {
+        entry.requests.as_ref().is_none_or(|names| names.is_empty() || names.iter().any(is_chosen))
+    });
+    let config = entries.map(|entry| DeviceAllocationConfiguration {
+        source: "FromClaim".to_owned(),
+        requests: entry.requests.clone(),
+        opaque: entry.opaque.clone(),
+    });
+    config.collect()
+}
+
+/// Selects the nodes that can reach all of the devices; `None` if every node can.
+fn node_selector<'a>(devices: impl Iterator<Item = &'a PublishedDevice>, node: &str) -> Option<NodeSelector> {
+    let mut all = NodeSelectorTerm::default();
+    for device in devices {
+        let (node_name, selector, _) = device.placement();
+        if node_name.is_some() || device.device().binds_to_node == Some(true) {
+            let name = NodeSelectorRequirement {
+                key: "metadata.name".to_owned(),
+                operator: "In".to_owned(),
+                values: Some(vec![node.to_owned()]),
+            };
+            all = NodeSelectorTerm { match_fields: Some(vec![name]), match_expressions: None };
+            break;
+        }
+        // The API server accepts exactly one term.
+        for term in selector.iter().flat_map(|selector| &selector.node_selector_terms) {
+            add_requirements(&mut all.match_fields, term.match_fields.as_deref());
+            add_requirements(&mut all.match_expressions, term.match_expressions.as_deref());
+        }
+    }
+    (all != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![all] })
+}
+
+fn add_requirements(
+    all: &mut Option<Vec<NodeSelectorRequirement>>,
+    more: Option<&[NodeSelectorRequirement]>,
+) {
+    for requirement in more.unwrap_or_default() {
+        let all = all.get_or_insert_default();
+        if !all.contains(requirement) {
+            all.push(requirement.clone());
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Follows the `resource.k8s.io` API, and writes allocations and reservations to ResourceClaims.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::informer::{Informer, Selection};
+use component::{Api, Context, ObjectKey};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimStatus, ResourceSlice};
+use kube::api::PostParams;
+use pod_rules::resource_claims::{self, FINALIZER};
+use pod_rules::status;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::claims::resource_version;
+use super::{DynamicResources, Reservation, WriteOutcome};
+
+/// The time for all requests about one ResourceClaim.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a write is repeated after a conflict.
+const CONFLICT_RETRIES: usize = 5;
+/// The number of locks that ResourceClaims are spread over.
+const LOCKS: usize = 64;
+
+/// Why a ResourceClaim was not written.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error("update claim {0}: {1}")]
+    Api(ObjectKey, String),
+    #[error("update claim {0}: no response within {WRITE_TIMEOUT:?}")]
+    Timeout(ObjectKey),
+    /// Not worth reporting: the next attempt sees the change.
+    #[error("claim {0} changed in the meantime")]
+    Changed(ObjectKey),
+}
+
+impl Error {
+    fn of(key: &ObjectKey, error: kube::Error) -> Self {
+        match error {
+            kube::Error::Api(status) if matches!(status.code, 404 | 409) => Self::Changed(key.clone()),
+            kube::Error::Api(status) => Self::Api(key.clone(), status.message.clone()),
+            other => Self::Api(key.clone(), other.to_string()),
+        }
+    }
+}
+
+/// An object that changed.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Changed {
+    Claim(ObjectKey),
+    Class(ObjectKey),
+    Slice(ObjectKey),
+    /// All three kinds have been listed.
+    Synced,
+}
+
+/// The informers. Pods without ResourceClaims do not wait for them, since an API server may not serve these kinds.
+pub(crate) struct Watches {
+    claims: Informer<ResourceClaim>,
+    classes: Informer<DeviceClass>,
+    slices: Informer<ResourceSlice>,
+    synced: bool,
+}
+
+impl Watches {
+    /// Starts the informers; `mark` is called for every change.
+    pub fn start(context: &Context, mark: impl Fn(Changed) + Clone + Send + Sync + 'static) -> Self {
+        let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
+        let claims: Informer<ResourceClaim> =
+            Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+        let classes: Informer<DeviceClass> =
+            Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+        let slices: Informer<ResourceSlice> =
+            Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+        let (on_claim, on_class, on_slice) = (mark.clone(), mark.clone(), mark.clone());
+        claims.on_change(move |change| on_claim(Changed::Claim(ObjectKey::of(&**change.latest()))));
+        classes.on_change(move |change| on_class(Changed::Class(ObjectKey::of(&**change.latest()))));
+        slices.on_change(move |change| on_slice(Changed::Slice(ObjectKey::of(&**change.latest()))));
+        let informers = (claims.clone(), classes.clone(), slices.clone());
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+            informers.0.synced().await;
+            informers.1.synced().await;
+            informers.2.synced().await;
+            mark(Changed::Synced);
+        }));
+        Self { claims, classes, slices, synced: false }
+    }
+
+    /// Copies the objects that changed into the scheduler's state.
+    pub fn apply(&mut self, changed: &BTreeSet<Changed>, state: &mut DynamicResources) {
+        for changed in changed {
+            match changed {
+                Changed::Claim(key) => state.set_claim(key, self.claims.get(key)),
+                Changed::Class(key) => state.set_class(&key.name, self.classes.get(key)),
+                Changed::Slice(key) => state.set_slice(&key.name, self.slices.get(key)),
+                Changed::Synced => self.synced = true,
+            }
+        }
+        state.set_incomplete(if self.synced {
+            let unreadable = self.claims.unreadable().pop_first();
+            unreadable.map(|key| format!("ResourceClaim {key} cannot be decoded, so its devices are unknown"))
+        } else {
+            Some("waiting for the resource.k8s.io/v1 API".to_owned())
+        });
+    }
+}
+
+/// Writes ResourceClaims. Cheaply cloned.
+#[derive(Clone)]
+pub(crate) struct ClaimWriter {
+    client: kube::Client,
+    /// Pods that share a claim take turns, or nearly all of their writes would conflict.
+    locks: Arc<[Mutex<()>; LOCKS]>,
+}
+
+/// The result of [`ClaimWriter::reserve`].
+pub(crate) struct Reserved {
+    /// For each new allocation, how its write ended.
+    pub writes: Vec<(ObjectKey, WriteOutcome)>,
+    pub result: Result<(), Error>,
+}
+
+impl ClaimWriter {
+    pub fn new(client: kube::Client) -> Self {
+        Self { client, locks: Arc::new(std::array::from_fn(|_| Mutex::new(()))) }
+    }
+
+    /// Allocates claims and reserves them for a pod, stopping at the first failure.
+    pub async fn reserve(&self, pod: &Pod, reservations: &[Reservation]) -> Reserved {
+        let mut reserved = Reserved { writes: Vec::new(), result: Ok(()) };
+        for reservation in reservations {
+            let (key, mut outcome) = (ObjectKey::of(&*reservation.claim), WriteOutcome::NotWritten);
+            if reserved.result.is_ok() {
+                let write =
+                    timeout(WRITE_TIMEOUT, self.reserve_one(&key, pod, reservation, &mut outcome)).await;
+                reserved.result = write.unwrap_or_else(|_| Err(Error::Timeout(key.clone())));
+            }
+            if reservation.allocation.is_some() {
+                reserved.writes.push((key, outcome));
+            }
+        }
+        reserved
+    }
+
+    /// `outcome` is correct at every await, since a timeout drops this future.
+    async fn reserve_one(
+        &self,
+        key: &ObjectKey,
+        pod: &Pod,
+        reservation: &Reservation,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), Error> {
+        let hash = key
+            .name
+            .bytes()
+            .chain(key.namespace.bytes())
+            .fold(0, |hash, byte| (hash * 31 + usize::from(byte)) % LOCKS);
+        let _turn = self.locks[hash].lock().await;
+        let api: Api<ResourceClaim> = Api::namespaced(self.client.clone(), &key.namespace);
+        let mut claim = ResourceClaim::clone(&reservation.claim);
+        for _ in 0..CONFLICT_RETRIES {
+            match write_reservation(&api, claim, pod, reservation, outcome).await {
+                Err(kube::Error::Api(status)) if status.code == 409 => {}
+                result => return result.map_err(|error| Error::of(key, error)),
+            }
+            claim = api.get(&key.name).await.map_err(|error| Error::of(key, error))?;
+            let is_as_decided = claim.metadata.uid == reservation.claim.metadata.uid
+                && claim.metadata.deletion_timestamp.is_none()
+                && resource_claims::allocation(&claim) == resource_claims::allocation(&reservation.claim);
+            if !is_as_decided {
+                break;
+            }
+        }
+        Err(Error::Changed(key.clone()))
+    }
+
+    /// Removes an unschedulable pod's reservation, and deallocates the claim if no other consumer is left.
+    pub async fn release(&self, pod: &Pod, claim: &ResourceClaim) -> Result<(), Error> {
+        let key = ObjectKey::of(claim);
+        let write = async {
+            // A binding whose response was lost may have succeeded.
+            let pods: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+            if !status::node_name(&pods.get(&ObjectKey::of(pod).name).await?).is_empty() {
+                return Ok(());
+            }
+            let mut others = resource_claims::consumers(claim).to_vec();
+            others.retain(|consumer| Some(&consumer.uid) != pod.metadata.uid.as_ref());
+            let mut claim = claim.clone();
+            let status = claim.status.get_or_insert_default();
+            if others.is_empty() {
+                *status = ResourceClaimStatus::default();
+            } else {
+                status.reserved_for = Some(others);
+            }
+            let api: Api<ResourceClaim> = Api::namespaced(self.client.clone(), &key.namespace);
+            api.replace_status(&key.name, &PostParams::default(), &claim).await.map(drop)
+        };
+        let result = timeout(WRITE_TIMEOUT, write).await.map_err(|_| Error::Timeout(key.clone()))?;
+        result.map_err(|error| Error::of(&key, error))
+    }
+}
+
+/// Writes on top of `claim`'s resourceVersion. An existing reservation is written again, which proves that it is current.
+async fn write_reservation(
+    api: &Api<ResourceClaim>,
+    mut claim: ResourceClaim,
+    pod: &Pod,
+    reservation: &Reservation,
+    outcome: &mut WriteOutcome,
+) -> kube::Result<()> {
+    let (name, parameters) = (ObjectKey::of(&claim).name, PostParams::default());
+    if let Some(allocation) = &reservation.allocation {
+        if !resource_claims::has_finalizer(&claim) {
+            claim.metadata.finalizers.get_or_insert_default().push(FINALIZER.to_owned());
+            claim = api.replace(&name, &parameters, &claim).await?;
+        }
+        claim.status.get_or_insert_default().allocation = Some(allocation.clone());
+    }
+    resource_claims::reserve(&mut claim, pod);
+    *outcome = WriteOutcome::Uncertain(resource_version(&claim));
+    let written = api.replace_status(&name, &parameters, &claim).await;
+    match &written {
+        Ok(claim) => *outcome = WriteOutcome::Written(resource_version(claim)),
+        Err(kube::Error::Api(status)) if status.code < 500 => *outcome = WriteOutcome::NotWritten,
+        Err(_) => {}
+    }
+    written.map(drop)
+}

@@ -1,0 +1,163 @@
+//! The devices that drivers publish: ResourceSlices, grouped into pools and indexed by node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, NodeSelector};
+use k8s_openapi::api::resource::v1::{
+    Device, DeviceRequestAllocationResult, ResourceSlice, ResourceSliceSpec,
+};
+use pod_rules::affinity;
+
+/// Driver and pool name.
+type PoolId = (String, String);
+
+/// Identifies a device in the cluster: `driver/pool/device`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DeviceId(Arc<str>);
+
+impl DeviceId {
+    /// Only the pool name can contain a slash, so the parts stay distinct.
+    fn new(driver: &str, pool: &str, device: &str) -> Self {
+        Self(format!("{driver}/{pool}/{device}").into())
+    }
+
+    pub fn of(result: &DeviceRequestAllocationResult) -> Self {
+        Self::new(&result.driver, &result.pool, &result.device)
+    }
+}
+
+/// A device in a ResourceSlice.
+#[derive(Clone, Debug)]
+pub(super) struct PublishedDevice {
+    pub id: DeviceId,
+    slice: Arc<ResourceSlice>,
+    index: usize,
+}
+
+impl PublishedDevice {
+    pub fn slice(&self) -> &ResourceSliceSpec {
+        &self.slice.spec
+    }
+
+    pub fn device(&self) -> &Device {
+        &self.slice.spec.devices.as_deref().unwrap_or_default()[self.index]
+    }
+
+    /// The node name, node selector and `allNodes` that apply to the device.
+    pub fn placement(&self) -> (Option<&str>, Option<&NodeSelector>, bool) {
+        let (slice, device) = (self.slice(), self.device());
+        let (name, selector, all) = if slice.per_device_node_selection == Some(true) {
+            (&device.node_name, &device.node_selector, device.all_nodes)
+        } else {
+            (&slice.node_name, &slice.node_selector, slice.all_nodes)
+        };
+        (name.as_deref().filter(|name| !name.is_empty()), selector.as_ref(), all == Some(true))
+    }
+
+    pub fn is_available_on(&self, node: &Node) -> bool {
+        match self.placement() {
+            (Some(name), ..) => node.metadata.name.as_deref() == Some(name),
+            (None, Some(selector), _) => affinity::matches_selector(selector, node),
+            (None, None, all_nodes) => all_nodes,
+        }
+    }
+}
+
+/// The newest generation of a pool.
+#[derive(Debug)]
+pub(super) struct Pool {
+    /// `driver/pool`.
+    pub name: String,
+    pub devices: Vec<PublishedDevice>,
+    /// Whether all of its slices have been seen.
+    pub is_complete: bool,
+    /// Why no device of it can be allocated.
+    pub invalid: Option<String>,
+}
+
+impl Pool {
+    fn new((driver, pool): &PoolId, slices: &BTreeMap<String, Arc<ResourceSlice>>) -> Self {
+        let newest = slices.values().map(|slice| slice.spec.pool.generation).max();
+        let current: Vec<_> =
+            slices.values().filter(|slice| Some(slice.spec.pool.generation) == newest).collect();
+        let (mut devices, mut names, mut invalid) = (Vec::new(), BTreeSet::new(), None);
+        for slice in &current {
+            for (index, device) in slice.spec.devices.iter().flatten().enumerate() {
+                if !names.insert(&device.name) {
+                    invalid = Some(format!("duplicate device name {}", device.name));
+                }
+                let id = DeviceId::new(driver, pool, &device.name);
+                devices.push(PublishedDevice { id, slice: Arc::clone(slice), index });
+            }
+        }
+        let is_complete = current
+            .iter()
+            .all(|slice| usize::try_from(slice.spec.pool.resource_slice_count) == Ok(current.len()));
+        Self { name: format!("{driver}/{pool}"), devices, is_complete, invalid }
+    }
+}
+
+/// The slices of one pool. The [`Pool`] is built on first use, because a driver updates its slices one by one.
+#[derive(Debug, Default)]
+struct PoolSlices {
+    slices: BTreeMap<String, Arc<ResourceSlice>>,
+    pool: std::sync::OnceLock<Pool>,
+}
+
+/// All pools.
+#[derive(Debug, Default)]
+pub(super) struct Pools {
+    slices: BTreeMap<String, Arc<ResourceSlice>>,
+    pools: BTreeMap<PoolId, PoolSlices>,
+    /// For each `spec.nodeName`, the names of its slices. Slices without one are under the empty name.
+    by_node: BTreeMap<String, BTreeSet<String>>,
+}
+
+fn pool_id(slice: &ResourceSlice) -> PoolId {
+    (slice.spec.driver.clone(), slice.spec.pool.name.clone())
+}
+
+impl Pools {
+    /// Adds, replaces or removes a ResourceSlice.
+    pub fn set_slice(&mut self, name: &str, slice: Option<Arc<ResourceSlice>>) {
+        if let Some(old) = self.slices.remove(name) {
+            let (id, node) = (pool_id(&old), old.spec.node_name.as_deref().unwrap_or_default());
+            if let Some(pool) = self.pools.get_mut(&id) {
+                pool.slices.remove(name);
+                pool.pool.take();
+                if pool.slices.is_empty() {
+                    self.pools.remove(&id);
+                }
+            }
+            if self.by_node.get_mut(node).is_some_and(|names| names.remove(name) && names.is_empty()) {
+                self.by_node.remove(node);
+            }
+        }
+        let Some(slice) = slice else { return };
+        let pool = self.pools.entry(pool_id(&slice)).or_default();
+        pool.slices.insert(name.to_owned(), slice.clone());
+        pool.pool.take();
+        self.by_node
+            .entry(slice.spec.node_name.clone().unwrap_or_default())
+            .or_default()
+            .insert(name.to_owned());
+        self.slices.insert(name.to_owned(), slice);
+    }
+
+    /// The pools that may have devices for a node, in the order of their names.
+    pub fn for_node(&self, node: &Node) -> Vec<&Pool> {
+        let name = node.metadata.name.as_deref().unwrap_or_default();
+        let names = [name, ""].into_iter().filter_map(|name| self.by_node.get(name)).flatten();
+        let slices = names.filter_map(|name| self.slices.get(name)).filter(|slice| {
+            slice
+                .spec
+                .node_selector
+                .as_ref()
+                .is_none_or(|selector| affinity::matches_selector(selector, node))
+        });
+        let ids: BTreeSet<PoolId> = slices.map(|slice| pool_id(slice)).collect();
+        let pools = ids.iter().filter_map(|id| self.pools.get_key_value(id));
+        pools.map(|(id, known)| known.pool.get_or_init(|| Pool::new(id, &known.slices))).collect()
+    }
+}

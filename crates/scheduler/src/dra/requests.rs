@@ -1,0 +1,166 @@
+//! The device requests of a pod's unallocated ResourceClaims, with their classes resolved and their selectors compiled.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use component::ObjectKey;
+use k8s_openapi::api::resource::v1::{
+    DeviceClaim, DeviceClass, DeviceConstraint, DeviceRequest, DeviceSubRequest, DeviceToleration,
+    ExactDeviceRequest, ResourceClaim,
+};
+use pod_rules::resource_claims::MAX_DEVICES;
+
+use super::selector::Selector;
+
+/// A DeviceClass with its selectors compiled.
+#[derive(Debug)]
+pub(super) struct Class {
+    pub object: Arc<DeviceClass>,
+    pub selectors: Result<Vec<Selector>, String>,
+}
+
+impl Class {
+    pub fn new(name: &str, object: Arc<DeviceClass>) -> Self {
+        let selectors = object.spec.as_ref().and_then(|spec| spec.selectors.as_deref());
+        Self { selectors: Selector::compile_all(&format!("class {name}"), selectors), object }
+    }
+}
+
+/// All DeviceClasses by name.
+pub(super) type Classes = BTreeMap<String, Arc<Class>>;
+
+/// An `exactly` request, or one subrequest of `firstAvailable`.
+#[derive(Debug)]
+pub(super) struct Alternative {
+    /// `request` or `request/subrequest`.
+    pub name: String,
+    pub class: Arc<Class>,
+    pub selectors: Result<Vec<Selector>, String>,
+    /// `None` for all matching devices.
+    pub count: Option<usize>,
+    pub admin_access: bool,
+    pub tolerations: Vec<DeviceToleration>,
+}
+
+/// One request: the first of its alternatives that can be satisfied is allocated.
+#[derive(Debug)]
+pub(super) struct Request {
+    /// Index in [`Requests::claims`].
+    pub claim: usize,
+    pub name: String,
+    pub alternatives: Vec<Alternative>,
+}
+
+/// What has to be allocated for a pod.
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    pub claims: Vec<(ObjectKey, Arc<ResourceClaim>)>,
+    pub requests: Vec<Request>,
+}
+
+pub(super) fn device_claim(claim: &ResourceClaim) -> Option<&DeviceClaim> {
+    claim.spec.as_ref()?.devices.as_ref()
+}
+
+impl Requests {
+    /// Adds an unallocated ResourceClaim, or says why it cannot be allocated on any node.
+    pub fn add(&mut self, claim: &Arc<ResourceClaim>, classes: &Classes) -> Result<(), String> {
+        let key = ObjectKey::of(&**claim);
+        let mut fewest_devices: usize = 0;
+        for request in device_claim(claim).iter().flat_map(|devices| devices.requests.iter().flatten()) {
+            let alternatives = flatten(request).into_iter();
+            let alternatives = alternatives.map(|(name, exact)| alternative(&key, name, exact, classes));
+            let alternatives: Vec<Alternative> = alternatives.collect::<Result<_, _>>()?;
+            let Some(fewest) = alternatives.iter().map(|one| one.count.unwrap_or(1)).min() else {
+                return Err(format!("resource claim {key}, request {}: unknown request type", request.name));
+            };
+            fewest_devices = fewest_devices.saturating_add(fewest);
+            self.requests.push(Request {
+                claim: self.claims.len(),
+                name: request.name.clone(),
+                alternatives,
+            });
+        }
+        if fewest_devices > MAX_DEVICES {
+            return Err(format!(
+                "claim {key}: number of requested devices {fewest_devices} exceeds the claim limit of {MAX_DEVICES}"
+            ));
+        }
+        self.claims.push((key.clone(), claim.clone()));
+        let is_unknown =
+            |one: &DeviceConstraint| one.match_attribute.is_none() && one.distinct_attribute.is_none();
+        match self.constraints(self.claims.len() - 1).iter().position(is_unknown) {
+            Some(index) => Err(format!(
+                "claim {key}, constraint #{index}: empty constraint (unsupported constraint type?)"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// The constraints of the claim with this index.
+    pub fn constraints(&self, claim: usize) -> &[DeviceConstraint] {
+        device_claim(&self.claims[claim].1)
+            .and_then(|devices| devices.constraints.as_deref())
+            .unwrap_or_default()
+    }
+}
+
+/// The alternatives of a request in one form, each with its name in allocation results.
+fn flatten(request: &DeviceRequest) -> Vec<(String, ExactDeviceRequest)> {
+    let exact = request.exactly.iter().map(|exact| (request.name.clone(), exact.clone()));
+    let subrequests = request.first_available.iter().flatten().cloned().map(|subrequest| {
+        let DeviceSubRequest {
+            allocation_mode,
+            capacity,
+            count,
+            derived_attributes,
+            device_class_name,
+            name,
+            selectors,
+            tolerations,
+        } = subrequest;
+        let exact = ExactDeviceRequest {
+            admin_access: None,
+            allocation_mode,
+            capacity,
+            count,
+            derived_attributes,
+            device_class_name,
+            selectors,
+            tolerations,
+        };
+        (format!("{}/{name}", request.name), exact)
+    });
+    exact.chain(subrequests).collect()
+}
+
+fn alternative(
+    claim: &ObjectKey,
+    name: String,
+    request: ExactDeviceRequest,
+    classes: &Classes,
+) -> Result<Alternative, String> {
+    let Some(class) = classes.get(&request.device_class_name).cloned() else {
+        return Err(format!("request {name}: device class {} does not exist", request.device_class_name));
+    };
+    let unsupported = |what: &str| Err(format!("claim {claim}, request {name}: unsupported {what}"));
+    let count = match request.allocation_mode.as_deref().unwrap_or("ExactCount") {
+        "ExactCount" => Some(usize::try_from(request.count.unwrap_or(1)).unwrap_or(usize::MAX)),
+        "All" => None,
+        mode => return unsupported(&format!("count mode {mode}")),
+    };
+    if request.capacity.and_then(|capacity| capacity.requests).is_some_and(|requests| !requests.is_empty()) {
+        return unsupported("field capacity");
+    }
+    if request.derived_attributes.is_some_and(|derived| !derived.is_empty()) {
+        return unsupported("field derivedAttributes");
+    }
+    Ok(Alternative {
+        name,
+        class,
+        selectors: Selector::compile_all(&format!("claim {claim}"), request.selectors.as_deref()),
+        count,
+        admin_access: request.admin_access == Some(true),
+        tolerations: request.tolerations.unwrap_or_default(),
+    })
+}

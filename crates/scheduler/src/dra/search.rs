@@ -1,0 +1,184 @@
+//! Chooses devices for all of a pod's requests on one node: a depth-first search with a limit on its steps.
+
+use std::collections::BTreeSet;
+
+use pod_rules::resource_claims::MAX_DEVICES;
+
+use super::Shortfall;
+use super::candidates::{Candidate, Candidates, NodeView, SelectorCache};
+use super::constraints;
+use super::pools::PublishedDevice;
+use super::requests::{Alternative, Requests};
+
+/// The most devices that are tried on one node.
+const STEPS_PER_NODE: u64 = 100_000;
+/// The most that are tried in one attempt to schedule a pod, apart from [`MIN_STEPS_PER_NODE`].
+const STEPS_PER_POD: u64 = 1_000_000;
+/// What every node gets, so that hard nodes do not hide an easy one.
+const MIN_STEPS_PER_NODE: u64 = 500;
+/// The most devices for one pod. This bounds the depth of the recursion.
+const MAX_DEVICES_PER_POD: usize = 256;
+
+/// What the nodes share in one attempt to schedule a pod.
+#[derive(Debug, Default)]
+pub(super) struct SearchState {
+    selectors: SelectorCache,
+    steps: u64,
+}
+
+/// A device that was chosen.
+#[derive(Clone, Debug)]
+pub(super) struct Selection {
+    /// Index in [`Requests::requests`].
+    pub request: usize,
+    /// Index among that request's alternatives.
+    pub alternative: usize,
+    pub device: PublishedDevice,
+}
+
+/// Finds the first combination of devices that satisfies all requests.
+pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec<Selection>, Shortfall> {
+    let requests = view.requests;
+    let mut candidates: Vec<Vec<Candidates<'_>>> = Vec::new();
+    for (index, request) in requests.requests.iter().enumerate() {
+        let alternatives = 0..request.alternatives.len();
+        let found =
+            alternatives.map(|alternative| view.candidates((index, alternative), &mut state.selectors));
+        candidates.push(found.collect::<Result<_, _>>()?);
+        if !candidates[index].iter().any(Candidates::are_enough) {
+            let (key, name) = (&requests.claims[request.claim].0, &request.name);
+            let detail = format!("too few free devices match request {name} of ResourceClaim {key}");
+            return Err(failure(view, &candidates, detail));
+        }
+    }
+    if !has_enough_in_total(requests, &candidates) {
+        let detail = "the requests together need more devices than are free".to_owned();
+        return Err(failure(view, &candidates, detail));
+    }
+    let limit = STEPS_PER_POD.saturating_sub(state.steps).clamp(MIN_STEPS_PER_NODE, STEPS_PER_NODE);
+    let mut search = Search { requests, candidates: &candidates, chosen: Vec::new(), steps_left: limit };
+    let found = search.satisfy(0);
+    state.steps += limit - search.steps_left;
+    if !found? {
+        let detail = "no combination of the free devices satisfies all requests and constraints".to_owned();
+        return Err(failure(view, &candidates, detail));
+    }
+    let selection = |chosen: &Chosen<'_>| Selection {
+        request: chosen.request,
+        alternative: chosen.alternative,
+        device: chosen.candidate.device.clone(),
+    };
+    Ok(search.chosen.iter().map(selection).collect())
+}
+
+/// Why there is no allocation. A failed selector or an invalid pool may be the cause, and then explains more.
+fn failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], detail: String) -> Shortfall {
+    let mut devices = candidates.iter().flatten().flat_map(|candidates| &candidates.devices);
+    if let Some(error) = devices.find_map(|candidate| candidate.error.clone()) {
+        return Shortfall::Error(error);
+    }
+    let invalid = |pool: &&super::pools::Pool| {
+        Some(format!("pool {} is invalid: {}", pool.name, pool.invalid.as_ref()?))
+    };
+    view.pools.iter().find_map(invalid).map_or(Shortfall::Insufficient(detail), Shortfall::Pool)
+}
+
+/// Rules out the common hopeless case, which the search would need factorial time for.
+fn has_enough_in_total(requests: &Requests, candidates: &[Vec<Candidates<'_>>]) -> bool {
+    let (mut needed, mut devices) = (0, BTreeSet::new());
+    for (request, candidates) in requests.requests.iter().zip(candidates) {
+        if request.alternatives.iter().any(|alternative| alternative.admin_access) {
+            continue;
+        }
+        let possible = candidates.iter().filter(|candidates| candidates.are_enough());
+        needed += possible.clone().map(|candidates| candidates.needed).min().unwrap_or(0);
+        devices.extend(possible.flat_map(|candidates| &candidates.devices).map(|one| &one.device.id));
+    }
+    needed <= devices.len()
+}
+
+struct Chosen<'a> {
+    claim: usize,
+    request: usize,
+    alternative: usize,
+    candidate: &'a Candidate<'a>,
+}
+
+struct Search<'a> {
+    requests: &'a Requests,
+    /// By request, then by alternative.
+    candidates: &'a [Vec<Candidates<'a>>],
+    chosen: Vec<Chosen<'a>>,
+    steps_left: u64,
+}
+
+impl<'a> Search<'a> {
+    /// Satisfies this request and all later ones.
+    fn satisfy(&mut self, request: usize) -> Result<bool, Shortfall> {
+        let Some(alternatives) = self.candidates.get(request) else { return Ok(true) };
+        let claim = self.requests.requests[request].claim;
+        let in_claim = self.chosen.iter().filter(|chosen| chosen.claim == claim).count();
+        for (alternative, candidates) in alternatives.iter().enumerate() {
+            if !candidates.are_enough() || in_claim + candidates.needed > MAX_DEVICES {
+                continue;
+            }
+            if self.chosen.len() + candidates.needed > MAX_DEVICES_PER_POD {
+                return Err(Shortfall::SearchLimit);
+            }
+            if self.choose((request, alternative), &candidates.devices, candidates.needed)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Chooses `needed` more of `devices`, in their order, and then satisfies the later requests.
+    fn choose(
+        &mut self,
+        (request, alternative): (usize, usize),
+        devices: &'a [Candidate<'a>],
+        needed: usize,
+    ) -> Result<bool, Shortfall> {
+        if needed == 0 {
+            return self.satisfy(request + 1);
+        }
+        let wanted = &self.requests.requests[request];
+        for (position, candidate) in
+            devices.iter().enumerate().take((devices.len() + 1).saturating_sub(needed))
+        {
+            self.steps_left = self.steps_left.checked_sub(1).ok_or(Shortfall::SearchLimit)?;
+            if self.is_taken(wanted.claim, &wanted.alternatives[alternative], candidate) {
+                continue;
+            }
+            if let Some(error) = &candidate.error {
+                return Err(Shortfall::Error(error.clone()));
+            }
+            if !self.meets_constraints(wanted.claim, candidate) {
+                continue;
+            }
+            self.chosen.push(Chosen { claim: wanted.claim, request, alternative, candidate });
+            if self.choose((request, alternative), &devices[position + 1..], needed - 1)? {
+                return Ok(true);
+            }
+            self.chosen.pop();
+        }
+        Ok(false)
+    }
+
+    /// With admin access a device can be shared with another claim, but never within one.
+    fn is_taken(&self, claim: usize, alternative: &Alternative, candidate: &Candidate<'_>) -> bool {
+        let mut same = self.chosen.iter().filter(|chosen| chosen.candidate.device.id == candidate.device.id);
+        same.any(|chosen| {
+            let other = &self.requests.requests[chosen.request].alternatives[chosen.alternative];
+            chosen.claim == claim || !(alternative.admin_access || other.admin_access)
+        })
+    }
+
+    fn meets_constraints(&self, claim: usize, candidate: &Candidate<'_>) -> bool {
+        self.requests.constraints(claim).iter().enumerate().all(|(index, constraint)| {
+            let chosen = self.chosen.iter().filter(|chosen| chosen.claim == claim);
+            let chosen = chosen.filter_map(|chosen| chosen.candidate.values[index].as_deref());
+            candidate.values[index].as_ref().is_none_or(|new| constraints::admits(constraint, new, &chosen))
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! Evaluates CEL device selectors.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::LazyLock;
+
+use api_machinery::quantity::Quantity;
+use cel::library::Opaque;
+use cel::types::Type;
+use cel::value::{EvalError, Key, Map, Text, Value};
+use cel::{Environment, PER_CALL_LIMIT, Program, Variables};
+use k8s_openapi::api::resource::v1::{Device, DeviceAttribute, DeviceSelector};
+
+/// The most domains that one expression may look up and a device not have.
+const MAX_ABSENT_DOMAINS: usize = 64;
+
+/// Converts a string to the `Semver` type of expressions.
+static SEMVER: LazyLock<Program> = LazyLock::new(|| {
+    Environment::new().with_type("text", Type::String).compile("semver(text)").expect("a valid expression")
+});
+
+/// Values by domain, then by name.
+type Domains<'a> = BTreeMap<String, BTreeMap<String, Value<'a>>>;
+
+/// A compiled selector.
+#[derive(Debug)]
+pub(super) struct Selector {
+    /// Where it is written, for error messages.
+    origin: String,
+    program: Program,
+}
+
+impl Selector {
+    /// Compiles the selectors of `owner`, such as `class gpu`. The API server has type-checked them.
+    pub fn compile_all(owner: &str, selectors: Option<&[DeviceSelector]>) -> Result<Vec<Self>, String> {
+        let environment = Environment::new().with_type("device", Type::Dyn);
+        let compile = |(index, selector): (usize, &DeviceSelector)| {
+            let origin = format!("{owner}: selector #{index}");
+            let Some(cel) = &selector.cel else {
+                return Err(format!("{origin}: CEL expression empty (unsupported selector type?)"));
+            };
+            match environment.compile(&cel.expression) {
+                Ok(program) => Ok(Self { origin, program }),
+                Err(error) => Err(format!("{origin}: CEL compile error: {error}")),
+            }
+        };
+        selectors.unwrap_or_default().iter().enumerate().map(compile).collect()
+    }
+
+    /// Whether the device matches. Adds the cost of the evaluation to `cost`.
+    pub fn matches(&self, driver: &str, device: &Device, cost: &mut u64) -> Result<bool, String> {
+        let result = self.evaluate(driver, device, cost).and_then(|value| match value {
+            Value::Bool(matches) => Ok(matches),
+            other => Err(format!("CEL result of type {} could not be converted to bool", other.ty())),
+        });
+        result.map_err(|error| format!("{}: CEL runtime error: {error}", self.origin))
+    }
+
+    fn evaluate<'a>(&'a self, driver: &str, device: &Device, cost: &mut u64) -> Result<Value<'a>, String> {
+        let (mut attributes, mut capacity) = (Domains::new(), Domains::new());
+        for (name, attribute) in device.attributes.iter().flatten() {
+            let value = attribute_value(attribute).map_err(|error| format!("attribute {name}: {error}"))?;
+            insert(&mut attributes, driver, name, value);
+        }
+        for (name, amount) in device.capacity.iter().flatten() {
+            let amount =
+                Quantity::parse(&amount.value.0).map_err(|error| format!("capacity {name}: {error}"))?;
+            insert(&mut capacity, driver, name, Value::Opaque(Rc::new(Opaque::Quantity(amount))));
+        }
+        // A domain that the device lacks is an empty map. The evaluator has no maps with a default, so such a domain is
+        // added when a lookup fails. If the same key is missing again, it was the name of an attribute.
+        let mut added: Vec<String> = Vec::new();
+        let mut limit = PER_CALL_LIMIT;
+        loop {
+            let fields = [
+                ("driver", Value::text(driver)),
+                ("attributes", nested(&attributes)),
+                ("capacity", nested(&capacity)),
+                ("allowMultipleAllocations", Value::Bool(device.allow_multiple_allocations == Some(true))),
+            ];
+            let evaluation = self.program.evaluate(&Variables(vec![("device", map(fields))]), limit);
+            *cost = cost.saturating_add(evaluation.cost.max(1));
+            limit = limit.saturating_sub(evaluation.cost);
+            match evaluation.result {
+                Err(EvalError::NoKey(key)) if !added.contains(&key) && added.len() < MAX_ABSENT_DOMAINS => {
+                    attributes.entry(key.clone()).or_default();
+                    capacity.entry(key.clone()).or_default();
+                    added.push(key);
+                }
+                result => return result.map_err(|error| error.to_string()),
+            }
+        }
+    }
+}
+
+/// A name without a domain belongs to the driver's.
+fn insert<'a>(domains: &mut Domains<'a>, driver: &str, name: &str, value: Value<'a>) {
+    let (domain, name) = name.split_once('/').unwrap_or((driver, name));
+    domains.entry(domain.to_owned()).or_default().insert(name.to_owned(), value);
+}
+
+fn map<'a, 'k>(entries: impl IntoIterator<Item = (&'k str, Value<'a>)>) -> Value<'a> {
+    let entries = entries.into_iter().map(|(key, value)| (Key::String(Text::Owned(key.into())), value));
+    Value::Map(Map::Owned(Rc::new(entries.collect())))
+}
+
+fn nested<'a>(domains: &Domains<'a>) -> Value<'a> {
+    map(domains.iter().map(|(domain, values)| {
+        (domain.as_str(), map(values.iter().map(|(name, value)| (name.as_str(), value.clone()))))
+    }))
+}
+
+fn semver<'a>(text: &str) -> Result<Value<'a>, String> {
+    let evaluation = SEMVER.evaluate(&Variables(vec![("text", Value::text(text))]), PER_CALL_LIMIT);
+    evaluation.result.map_err(|error| format!("parse semantic version: {error}"))
+}
+
+fn attribute_value<'a>(attribute: &DeviceAttribute) -> Result<Value<'a>, String> {
+    Ok(match attribute {
+        DeviceAttribute { bool: Some(value), .. } => Value::Bool(*value),
+        DeviceAttribute { int: Some(value), .. } => Value::Int(*value),
+        DeviceAttribute { string: Some(value), .. } => Value::text(value.as_str()),
+        DeviceAttribute { version: Some(value), .. } => semver(value)?,
+        DeviceAttribute { bools: Some(all), .. } => {
+            Value::list(all.iter().copied().map(Value::Bool).collect())
+        }
+        DeviceAttribute { ints: Some(all), .. } => Value::list(all.iter().copied().map(Value::Int).collect()),
+        DeviceAttribute { strings: Some(all), .. } => {
+            Value::list(all.iter().map(|value| Value::text(value.as_str())).collect())
+        }
+        DeviceAttribute { versions: Some(all), .. } => {
+            Value::list(all.iter().map(|value| semver(value)).collect::<Result<_, _>>()?)
+        }
+        _ => return Err("unsupported attribute value".to_owned()),
+    })
+}

@@ -4,6 +4,8 @@
 //! schema says otherwise. What is done about the findings (refuse, warn, ignore) is [`crate::structural`]'s to say,
 //! as is whether values have the right types.
 
+pub mod yaml;
+
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -20,9 +22,6 @@ pub const MAX_BYTES: usize = 3 * 1024 * 1024;
 
 /// The deepest nesting of a value, in a request and in the store. It bounds the stack of every walker.
 pub const MAX_DEPTH: usize = 127;
-
-/// The deepest nesting of YAML. Its parser takes 20 kB of stack for a level in a debug build, and a worker has 2 MiB.
-const MAX_YAML_DEPTH: usize = 64;
 
 /// About how many bytes the value of a body may take in memory: many times its own size, if it says little in each value.
 const MAX_HELD: usize = 48 << 20;
@@ -153,53 +152,9 @@ fn malformed(error: &dyn fmt::Display, is_eof: bool) -> DecodeError {
     }
 }
 
-/// Reads YAML: one document, few aliases. Most of what is called YAML is JSON, which is read as such.
+/// Reads YAML as upstream does; see [`mod@yaml`].
 pub fn yaml(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeError> {
-    if bytes.len() > MAX_BYTES {
-        return Err(DecodeError::TooLarge);
-    }
-    if bytes.trim_ascii_start().starts_with(b"{")
-        && let Ok(decoded) = json(bytes, schema)
-    {
-        return Ok(decoded);
-    }
-    let text = std::str::from_utf8(bytes)
-        .map_err(|error| DecodeError::Malformed(format!("yaml: invalid UTF-8: {error}")))?;
-    let findings = RefCell::default();
-    let seed = Seed { path: Path::root(), schema, findings: &findings, depth: 0 };
-    let read = serde_saphyr::with_deserializer_from_str_with_options(text, yaml_limits(), |reader| {
-        seed.deserialize(reader)
-    });
-    let value = read.map_err(|error| match malformed(&error, false) {
-        DecodeError::Malformed(text) => DecodeError::Malformed(format!("yaml: {text}")),
-        other => other,
-    });
-    finish(value, findings)
-}
-
-/// Budgets that keep an alias bomb or three million brackets within milliseconds and a few megabytes.
-fn yaml_limits() -> serde_saphyr::Options {
-    serde_saphyr::options! {
-        budget: serde_saphyr::budget! {
-            max_depth: MAX_YAML_DEPTH,
-            flow_nesting_limit: MAX_YAML_DEPTH,
-            max_events: 1_000_000,
-            max_nodes: 500_000,
-            max_aliases: 1_000,
-            max_anchors: 1_000,
-            max_recorded_anchor_events: 20_000,
-            max_recorded_anchor_bytes: 4 << 20,
-            max_documents: 1,
-            max_merge_keys: 1_000,
-        },
-        alias_limits: serde_saphyr::alias_limits! {
-            max_total_replayed_events: 20_000,
-            max_replay_stack_depth: 16,
-            max_alias_expansions_per_anchor: 1_000,
-        },
-        duplicate_keys: serde_saphyr::DuplicateKeyPolicy::PassThrough,
-        with_snippet: false,
-    }
+    yaml::decode(bytes, schema)
 }
 
 fn finish(value: Result<Value, DecodeError>, findings: RefCell<Findings>) -> Result<Decoded, DecodeError> {
@@ -246,12 +201,11 @@ impl Held {
     }
 }
 
-/// Messages about fields, each once, the bytes of text so far, and those of everything.
+/// Messages about fields, each once, and the size of the value so far.
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) list: Vec<String>,
     seen: BTreeSet<String>,
-    text_bytes: usize,
     held: Held,
 }
 
@@ -262,12 +216,6 @@ impl Findings {
 
     fn duplicate(&mut self, path: &Path<'_>) {
         self.add("duplicate", path);
-    }
-
-    /// Aliases must not make a value much larger than its bytes.
-    fn charge<E: de::Error>(&mut self, bytes: usize) -> Result<(), E> {
-        self.text_bytes += bytes;
-        if self.text_bytes > 2 * MAX_BYTES { Err(E::custom("aliases hold too much text")) } else { Ok(()) }
     }
 
     fn add(&mut self, what: &str, path: &Path<'_>) {
@@ -327,12 +275,10 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 
     fn visit_str<E: de::Error>(self, value: &str) -> Result<Value, E> {
-        self.findings.borrow_mut().charge(value.len())?;
         Ok(value.into())
     }
 
     fn visit_string<E: de::Error>(self, value: String) -> Result<Value, E> {
-        self.findings.borrow_mut().charge(value.len())?;
         Ok(value.into())
     }
 
@@ -367,7 +313,7 @@ impl<'de> Visitor<'de> for Seed<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let depth = self.deeper()?;
         let mut fields = Map::new();
-        while let Some(Key(key)) = entries.next_key()? {
+        while let Some(key) = entries.next_key::<String>()? {
             let path = self.path.child(&key);
             let schema = match (self.schema, self.schema.and_then(|schema| schema.field(&key))) {
                 (Some(here), None) if is_closed(here) => {
@@ -402,53 +348,6 @@ pub(crate) fn is_closed(schema: View<'_>) -> bool {
 pub(crate) fn null_is_absence(schema: View<'_>) -> bool {
     // Free-form fields of built-in kinds may be anything; definitions say which may be null.
     !schema.nullable() && (*schema.kind() != Kind::Any || schema.preserve_unknown())
-}
-
-/// A field's name; YAML also has numbers and truth values there.
-struct Key(String);
-
-impl<'de> de::Deserialize<'de> for Key {
-    fn deserialize<D: de::Deserializer<'de>>(reader: D) -> Result<Key, D::Error> {
-        reader.deserialize_any(KeyVisitor).map(Key)
-    }
-}
-
-struct KeyVisitor;
-
-impl Visitor<'_> for KeyVisitor {
-    type Value = String;
-
-    fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("a field name")
-    }
-
-    fn visit_str<E>(self, value: &str) -> Result<String, E> {
-        Ok(value.to_owned())
-    }
-
-    fn visit_string<E>(self, value: String) -> Result<String, E> {
-        Ok(value)
-    }
-
-    fn visit_bool<E>(self, value: bool) -> Result<String, E> {
-        Ok(value.to_string())
-    }
-
-    fn visit_i64<E>(self, value: i64) -> Result<String, E> {
-        Ok(value.to_string())
-    }
-
-    fn visit_u64<E>(self, value: u64) -> Result<String, E> {
-        Ok(value.to_string())
-    }
-
-    fn visit_f64<E>(self, value: f64) -> Result<String, E> {
-        Ok(value.to_string())
-    }
-
-    fn visit_unit<E>(self) -> Result<String, E> {
-        Ok("null".to_owned())
-    }
 }
 
 #[cfg(test)]

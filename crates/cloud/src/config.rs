@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
+use api_machinery::decode::yaml;
 use api_machinery::entropy::Entropy;
 use serde::Deserialize;
 
@@ -81,10 +82,7 @@ pub fn provider(
     clock: Clock,
     entropy: Entropy,
 ) -> Result<Arc<dyn Provider>, ConfigError> {
-    let file: File = match file.trim() {
-        "" => File::default(),
-        text => serde_saphyr::from_str(text).map_err(|error| ConfigError::Syntax(error.to_string()))?,
-    };
+    let file: File = yaml::from_str(file).map_err(|error| ConfigError::Syntax(error.to_string()))?;
     match name {
         "bare-metal" => Ok(Arc::new(BareMetal::new(&file.bare_metal.unwrap_or_default())?)),
         "aws" => {

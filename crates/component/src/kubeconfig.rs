@@ -83,7 +83,8 @@ impl Kubeconfig {
     /// # Errors
     /// A file cannot be read, or does not say what is needed.
     pub fn read(path: &Path) -> Result<Self, ConnectError> {
-        let text = String::from_utf8(read(path)?).map_err(|error| wrong(path, error.to_string()))?;
+        let bytes = read(path)?;
+        let text = decode::yaml::text(&bytes).map_err(|error| wrong(path, error.to_string()))?;
         Self::parse(&text, path)
     }
 

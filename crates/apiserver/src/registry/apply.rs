@@ -119,6 +119,12 @@ fn read(
             }
             other => other?,
         };
+    if validation == FieldValidation::Strict && !decoded.findings.is_empty() {
+        let findings = format::yaml::strict_message(&decoded.findings);
+        return Err(ApiError::bad_request(format!(
+            "error strict decoding YAML: error converting YAML to JSON: {findings}"
+        )));
+    }
     let resource = &*call.resource;
     warnings.extend(validation.judge(decoded.findings, &resource.kind, &resource.version)?);
     let mut applied = decoded.value;

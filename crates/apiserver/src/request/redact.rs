@@ -16,9 +16,8 @@ pub fn is_secret(resource: &Resource) -> bool {
 pub fn syntax_error(resource: &Resource, error: DecodeError) -> DecodeError {
     match error {
         DecodeError::Malformed(text) if is_secret(resource) && text.starts_with("yaml:") => {
-            let line = text
-                .rsplit_once(" at line ")
-                .and_then(|(_, rest)| rest.split([',', ' ']).next()?.parse::<u32>().ok());
+            let line =
+                text.strip_prefix("yaml: line ").and_then(|rest| rest.split(':').next()?.parse::<u32>().ok());
             let position = line.map(|line| format!(" at line {line}")).unwrap_or_default();
             DecodeError::Malformed(format!("yaml: invalid syntax or value{position}: {REDACTED}"))
         }

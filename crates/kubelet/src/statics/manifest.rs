@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::Path;
 
-use api_machinery::{decode, names};
+use api_machinery::decode::{self, Decoded};
+use api_machinery::names;
 use component::ObjectKey;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
@@ -74,7 +75,16 @@ pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> Wanted {
 }
 
 fn parse(bytes: &[u8], node: &str, now: Timestamp) -> Result<Pod, String> {
-    let value = decode::yaml(bytes, None).map_err(|error| error.to_string())?.value;
+    let mut text = decode::yaml::text(bytes).map_err(|error| error.to_string())?.into_owned();
+    // Earlier releases ended a block scalar with a newline even at the end of a file without one. The hash must not change.
+    if !text.ends_with('\n') {
+        text.push('\n');
+    }
+    let Decoded { value, findings } =
+        decode::yaml(text.as_bytes(), None).map_err(|error| error.to_string())?;
+    for finding in findings {
+        tracing::warn!(pod = value["metadata"]["name"].as_str(), finding, "static pod manifest is ambiguous");
+    }
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
         return Err("it has no pod of version v1".to_owned());
     }

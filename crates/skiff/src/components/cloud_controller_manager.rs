@@ -59,7 +59,7 @@ impl CloudControllerManagerFlags {
             range.parse::<Range>().context("--cluster-cidr")?;
         }
         let file = match &self.cloud_config {
-            Some(path) => super::read_text("--cloud-config", path)?,
+            Some(path) => super::read_yaml("--cloud-config", path)?,
             None => String::new(),
         };
         let provider = cloud::config::provider(

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::decode::yaml;
 use scheduler::Settings;
 use scheduler::profile::config::{ProfileConfiguration, profiles};
 use scheduler::queue::Backoff;
@@ -24,7 +25,7 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
     fn parse(text: &str) -> Result<Self> {
         let (version, kind) = Self::IS;
         let invalid = || format!("not a {kind} that can be followed");
-        let document: Value = serde_saphyr::from_str(text).with_context(invalid)?;
+        let document: Value = yaml::from_str(text).with_context(invalid)?;
         let [is_version, is_kind] =
             ["apiVersion", "kind"].map(|field| document[field].as_str().unwrap_or_default());
         if is_version.is_empty() || is_kind.is_empty() {
@@ -37,12 +38,12 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
             tracing::warn!("{kind}: {warning}");
         }
         // Decoded from the text, so that errors have line numbers and `cpu: 1` can be read as a string.
-        serde_saphyr::from_str(text).with_context(invalid)
+        yaml::from_str(text).with_context(invalid)
     }
 
     /// Reads the file of `--config`.
     fn read(path: &Path) -> Result<Self> {
-        let text = super::read_text("--config", path)?;
+        let text = super::read_yaml("--config", path)?;
         Self::parse(&text).with_context(|| format!("--config: {}", path.display()))
     }
 }

@@ -55,7 +55,7 @@ fn kubeadm_defaults_are_accepted_without_warnings() {
     file.apply(&mut kubelet::Config::new("n", "/d")).expect("applied");
     KubeProxyConfiguration::parse(proxy).expect("valid");
     for (kind, text) in [("KubeletConfiguration", kubelet), ("KubeProxyConfiguration", proxy)] {
-        let document: Value = serde_saphyr::from_str(text).expect("YAML");
+        let document: Value = api_machinery::decode::yaml::from_str(text).expect("YAML");
         assert_eq!(field_support::config::check(kind, &document), Ok(Vec::new()));
     }
 }

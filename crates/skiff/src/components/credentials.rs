@@ -44,7 +44,7 @@ impl CredentialFlags {
         };
         let mut providers = Vec::new();
         for file in files(config)? {
-            let text = super::read_text(FLAG, &file)?;
+            let text = super::read_yaml(FLAG, &file)?;
             let told = CredentialProviderConfig::parse(&text)
                 .with_context(|| format!("{FLAG}: {}", file.display()))?;
             providers.extend(told.providers);

@@ -132,7 +132,7 @@ impl ConfigFile for KubeletConfiguration {
 impl KubeletConfiguration {
     /// Reads the file that a flag names.
     pub fn of_file(flag: &str, path: &Path) -> Result<KubeletConfiguration> {
-        Self::parse(&super::read_text(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
+        Self::parse(&super::read_yaml(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
     }
 
     /// Checks the file of `--kubelet-arg`, so that a server reports errors and warnings before it starts its agent.

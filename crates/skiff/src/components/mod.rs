@@ -68,6 +68,12 @@ fn read_text(flag: &str, path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
+/// Reads a YAML file, which may be UTF-16.
+fn read_yaml(flag: &str, path: &Path) -> Result<String> {
+    let read = || anyhow::Ok(api_machinery::decode::yaml::text(&std::fs::read(path)?)?.into_owned());
+    read().with_context(|| format!("{flag}: cannot read {}", path.display()))
+}
+
 /// A socket as upstream writes it, `unix:///run/x.sock`, or just its path.
 fn socket(text: &str) -> Result<PathBuf> {
     let path = text.strip_prefix("unix://").unwrap_or(text);

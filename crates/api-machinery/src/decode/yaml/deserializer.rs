@@ -1,0 +1,168 @@
+//! A document's tree as a serde deserializer. Errors carry the line of the innermost node.
+
+use std::fmt;
+
+use serde::de::value::{MapAccessDeserializer, MapDeserializer, SeqDeserializer};
+use serde::de::{self, Deserializer, IntoDeserializer, Visitor};
+
+use super::scalar::{Resolved, whole};
+use super::tree::{Content, Node};
+
+#[derive(Debug)]
+pub(super) struct Error {
+    message: String,
+    line: Option<usize>,
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.line {
+            Some(line) => write!(out, "yaml: line {line}: {}", self.message),
+            None => write!(out, "yaml: {}", self.message),
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl de::Error for Error {
+    fn custom<T: fmt::Display>(message: T) -> Self {
+        Self { message: message.to_string(), line: None }
+    }
+}
+
+impl<'a> Node<'a> {
+    fn is_null(&self) -> bool {
+        matches!(self.content, Content::Scalar(_, Resolved::Null))
+    }
+
+    fn located<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        result.map_err(|error| Error { line: error.line.or(Some(self.line)), ..error })
+    }
+
+    /// The entries of a mapping, except the null ones among `fields`.
+    fn entries<'n>(
+        &'n self,
+        fields: &'static [&'static str],
+    ) -> impl Iterator<Item = (&'n str, &'n Node<'a>)> {
+        let entries = match &self.content {
+            Content::Mapping(entries) => &entries[..],
+            _ => &[],
+        };
+        let entries = entries.iter().map(|(key, node)| (&**key, node));
+        entries.filter(move |(key, node)| !(node.is_null() && fields.iter().any(|field| field == key)))
+    }
+}
+
+fn visit_scalar<'de, V: Visitor<'de>>(text: &str, resolved: Resolved, visitor: V) -> Result<V::Value, Error> {
+    match resolved {
+        Resolved::Null => visitor.visit_unit(),
+        Resolved::Bool(value) => visitor.visit_bool(value),
+        Resolved::Int(value) => visitor.visit_i64(value),
+        Resolved::Uint(value) => visitor.visit_u64(value),
+        Resolved::Float(value) if !value.is_finite() => Err(de::Error::custom("a number must be finite")),
+        Resolved::Float(value) => match whole(value) {
+            Some(value) => visitor.visit_i64(value),
+            None => visitor.visit_f64(value),
+        },
+        Resolved::String => visitor.visit_str(text),
+    }
+}
+
+impl IntoDeserializer<'_, Error> for &Node<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
+/// Number and boolean fields also take their values in quotes.
+macro_rules! unquoted {
+    ($($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+            match &self.content {
+                Content::Scalar(text, Resolved::String) => {
+                    self.located(visit_scalar(text, Resolved::plain(text), visitor))
+                }
+                _ => self.deserialize_any(visitor),
+            }
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for &Node<'_> {
+    type Error = Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.located(match &self.content {
+            Content::Scalar(text, resolved) => visit_scalar(text, *resolved, visitor),
+            Content::Sequence(items) => SeqDeserializer::new(items.iter()).deserialize_any(visitor),
+            Content::Mapping(_) => visitor.visit_map(MapDeserializer::new(self.entries(&[]))),
+        })
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        match &self.content {
+            Content::Scalar(text, _) if !self.is_null() => self.located(visitor.visit_str(text)),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_str(visitor)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.located(if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) })
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.located(visitor.visit_newtype_struct(self))
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        self.deserialize_struct("", &[], visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        if self.is_null() || matches!(self.content, Content::Mapping(_)) {
+            return self.located(visitor.visit_map(MapDeserializer::new(self.entries(fields))));
+        }
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.located(match &self.content {
+            Content::Scalar(text, _) => visitor.visit_enum(de::value::StrDeserializer::new(text)),
+            _ => visitor.visit_enum(MapAccessDeserializer::new(MapDeserializer::new(self.entries(&[])))),
+        })
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
+    unquoted! {
+        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_f32 deserialize_f64
+    }
+
+    serde::forward_to_deserialize_any! {
+        char bytes byte_buf unit unit_struct seq tuple tuple_struct identifier
+    }
+}

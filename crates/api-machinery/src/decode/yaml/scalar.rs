@@ -1,0 +1,126 @@
+//! The types of scalars, by the YAML 1.1 rules of go-yaml v2.
+
+use std::borrow::Cow;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+
+/// What a scalar's text stands for.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Resolved {
+    Null,
+    Bool(bool),
+    Int(i64),
+    /// Above `i64::MAX`.
+    Uint(u64),
+    Float(f64),
+    String,
+}
+
+impl Resolved {
+    /// Resolves a scalar that has neither quotes nor a tag.
+    pub fn plain(text: &str) -> Self {
+        match text {
+            "" | "~" | "null" | "Null" | "NULL" => Self::Null,
+            "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => {
+                Self::Bool(true)
+            }
+            "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => {
+                Self::Bool(false)
+            }
+            ".nan" | ".NaN" | ".NAN" => Self::Float(f64::NAN),
+            ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => Self::Float(f64::INFINITY),
+            "-.inf" | "-.Inf" | "-.INF" => Self::Float(f64::NEG_INFINITY),
+            _ if text
+                .starts_with(|first: char| first.is_ascii_digit() || matches!(first, '+' | '-' | '.')) =>
+            {
+                let digits = text.replace('_', "");
+                integer(&digits).or_else(|| float(&digits)).unwrap_or(Self::String)
+            }
+            _ => Self::String,
+        }
+    }
+
+    /// Resolves a scalar with the tag `!!{tag}`. `!!binary` replaces the text.
+    pub fn tagged(tag: &str, text: &mut Cow<'_, str>) -> Result<Self, String> {
+        match (tag, Self::plain(text)) {
+            ("binary", _) => {
+                let bytes = STANDARD.decode(text.replace(['\r', '\n'], ""));
+                let bytes = bytes.map_err(|_| "!!binary value contains invalid base64 data")?;
+                *text = String::from_utf8_lossy(&bytes).into_owned().into();
+                Ok(Self::String)
+            }
+            ("float", found @ Self::Int(_)) => Ok(found),
+            ("null" | "bool" | "int" | "float", found) if found.tag() == tag => Ok(found),
+            ("null" | "bool" | "int" | "float", found) => {
+                Err(format!("cannot decode !!{} `{text}` as a !!{tag}", found.tag()))
+            }
+            _ => Ok(Self::String),
+        }
+    }
+
+    fn tag(self) -> &'static str {
+        match self {
+            Self::Null => "null",
+            Self::Bool(_) => "bool",
+            Self::Int(_) | Self::Uint(_) => "int",
+            Self::Float(_) => "float",
+            Self::String => "str",
+        }
+    }
+
+    /// The field name that a scalar gives as a key; null gives none.
+    pub fn key(self, text: Cow<'_, str>) -> Option<Cow<'_, str>> {
+        Some(match self {
+            Self::Null => return None,
+            Self::Bool(value) => value.to_string().into(),
+            Self::Int(value) => value.to_string().into(),
+            Self::Uint(value) => value.to_string().into(),
+            Self::Float(value) => float_key(value).into(),
+            Self::String => text,
+        })
+    }
+}
+
+/// An integer literal of Go: decimal, `0x`, `0b`, `0o`, or octal with a leading zero.
+fn integer(text: &str) -> Option<Resolved> {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let (radix, digits) = match unsigned.as_bytes() {
+        [b'0', b'x' | b'X', ..] => (16, &unsigned[2..]),
+        [b'0', b'o' | b'O', ..] => (8, &unsigned[2..]),
+        [b'0', b'b' | b'B', ..] => (2, &unsigned[2..]),
+        [b'0', ..] => (8, unsigned),
+        _ => (10, unsigned),
+    };
+    let magnitude = u64::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))?;
+    let value = if text.starts_with('-') { -i128::from(magnitude) } else { i128::from(magnitude) };
+    match i64::try_from(value) {
+        Ok(value) => Some(Resolved::Int(value)),
+        Err(_) => (unsigned == text).then_some(Resolved::Uint(magnitude)),
+    }
+}
+
+/// A decimal float. One that overflows, such as the commit id `12345e678`, is a string.
+fn float(text: &str) -> Option<Resolved> {
+    text.parse().ok().filter(|value: &f64| value.is_finite()).map(Resolved::Float)
+}
+
+/// The integer that a float becomes on upstream's way through JSON, where `1.0` is written `1`.
+pub(super) fn whole(value: f64) -> Option<i64> {
+    (value.fract() == 0.0).then(|| value.to_string().parse().ok()).flatten()
+}
+
+/// Go's shortest `%g` of a 32-bit float.
+fn float_key(value: f64) -> String {
+    let value = value as f32;
+    let scientific = format!("{value:e}");
+    let parts =
+        scientific.split_once('e').and_then(|(digits, power)| Some((digits, power.parse::<i32>().ok()?)));
+    match parts {
+        Some((_, -4..6)) => value.to_string(),
+        Some((digits, power)) => format!("{digits}e{power:+03}"),
+        None if value.is_nan() => ".nan".to_owned(),
+        None if value < 0.0 => "-.inf".to_owned(),
+        None => ".inf".to_owned(),
+    }
+}

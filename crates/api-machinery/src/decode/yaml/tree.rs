@@ -1,0 +1,335 @@
+//! Builds a document's tree from parser events, within limits. An alias shares its anchor's nodes and is charged at its
+//! expanded size, so an alias bomb is refused before anything is expanded.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::rc::Rc;
+
+use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
+
+use super::scalar::Resolved;
+use crate::decode::{DecodeError, MAX_BYTES, MAX_DEPTH, MAX_FINDINGS};
+use crate::field::go_quote;
+
+/// Nodes in the text, including keys.
+const MAX_NODES: usize = 500_000;
+const MAX_ANCHORS: usize = 1_000;
+/// Nodes that aliases and merge keys add.
+const MAX_COPIED_NODES: usize = 20_000;
+/// Bytes of scalars that aliases add.
+const MAX_COPIED_BYTES: usize = MAX_BYTES;
+
+#[derive(Clone, Debug)]
+pub(super) struct Node<'a> {
+    pub line: usize,
+    pub content: Content<'a>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Content<'a> {
+    Scalar(Cow<'a, str>, Resolved),
+    Sequence(Rc<[Node<'a>]>),
+    /// Sorted by key, with merge keys applied.
+    Mapping(Rc<[(Cow<'a, str>, Node<'a>)]>),
+}
+
+/// A key that was set twice. The last value counts.
+pub(super) struct Duplicate {
+    pub message: String,
+    /// One of the two values came from a merge key, whose values are meant to be overridden.
+    pub by_merge: bool,
+}
+
+/// The first document of a text.
+pub(super) struct Document<'a> {
+    pub root: Node<'a>,
+    pub duplicates: Vec<Duplicate>,
+    /// Something other than empty documents follows.
+    pub has_more: bool,
+}
+
+/// Parses the first document and passes it to `read`.
+pub(super) fn with_document<T>(
+    text: &str,
+    read: impl FnOnce(Document<'_>) -> Result<T, DecodeError>,
+) -> Result<T, DecodeError> {
+    if text.bytes().any(|byte| byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r')) {
+        return Err(DecodeError::Malformed("yaml: control characters are not allowed".to_owned()));
+    }
+    let error = match Builder::default().parse(text) {
+        Ok(document) => return read(document),
+        Err(error) => error,
+    };
+    if let Failure::Syntax(syntax) = &error
+        && matches!(syntax.kind(), ErrorKind::PlainScalarStartsWithDashFlowIndicator)
+        && let Some((masked, mask)) = mask_lone_dashes(text)
+    {
+        let document = Builder { dash_mask: Some(mask), ..Builder::default() }.parse(&masked)?;
+        return read(document);
+    }
+    Err(error.into())
+}
+
+/// YAML 1.1 allows `[cat, -]`; the parser follows YAML 1.2, which does not. Replaces such dashes by a private-use character
+/// that the text has neither literally nor as an escape. The builder restores them.
+fn mask_lone_dashes(text: &str) -> Option<(String, char)> {
+    let upper = text.to_ascii_uppercase();
+    let is_unused =
+        |mask: &char| !text.contains(*mask) && !upper.contains(&format!("{:X}", u32::from(*mask)));
+    let mask = ('\u{f8e0}'..='\u{f8ff}').find(is_unused)?;
+    let masked = text.char_indices().map(|(at, character)| {
+        let is_lone = character == '-'
+            && text[..at].ends_with([' ', '\t', '\r', '\n', '[', '{', ',', ':'])
+            && text[at + 1..].starts_with([',', ']', '}']);
+        if is_lone { mask } else { character }
+    });
+    Some((masked.collect(), mask))
+}
+
+enum Failure {
+    Syntax(ScanError),
+    Invalid(DecodeError),
+}
+
+fn invalid(line: usize, message: impl Display) -> Failure {
+    Failure::Invalid(DecodeError::Malformed(format!("yaml: line {line}: {message}")))
+}
+
+impl From<Failure> for DecodeError {
+    fn from(failure: Failure) -> Self {
+        let error = match failure {
+            Failure::Invalid(error) => return error,
+            Failure::Syntax(error) => error,
+        };
+        // The usual mistakes are reported in upstream's words.
+        let message = match error.kind() {
+            ErrorKind::RecursionLimitExceeded => return DecodeError::TooDeep,
+            ErrorKind::MappingValueNotAllowed => "mapping values are not allowed in this context".to_owned(),
+            ErrorKind::ExpectedBlockMappingKey => "did not find expected key".to_owned(),
+            ErrorKind::ExpectedBlockSequenceEntry => "did not find expected '-' indicator".to_owned(),
+            ErrorKind::ExpectedFlowSequenceSeparator => "did not find expected ',' or ']'".to_owned(),
+            ErrorKind::ExpectedFlowMappingSeparator => "did not find expected ',' or '}'".to_owned(),
+            ErrorKind::ExpectedNodeContent => "did not find expected node content".to_owned(),
+            ErrorKind::SimpleKeyExpected => "could not find expected ':'".to_owned(),
+            ErrorKind::UnknownQuotedScalarEscape => "found unknown escape character".to_owned(),
+            _ => error.info(),
+        };
+        DecodeError::Malformed(format!("yaml: line {}: {message}", error.marker().line()))
+    }
+}
+
+/// The size of a node with its aliases expanded.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    nodes: usize,
+    bytes: usize,
+    depth: usize,
+}
+
+enum Key<'a> {
+    Merge,
+    Name { name: Cow<'a, str>, is_string: bool, line: usize },
+}
+
+enum Children<'a> {
+    Items(Vec<Node<'a>>),
+    Entries { entries: BTreeMap<Cow<'a, str>, Node<'a>>, key: Option<Key<'a>>, merged: Vec<Cow<'a, str>> },
+}
+
+/// A collection whose end has not been read yet.
+struct Open<'a> {
+    children: Children<'a>,
+    line: usize,
+    anchor: usize,
+    size: Size,
+}
+
+#[derive(Default)]
+struct Builder<'a> {
+    dash_mask: Option<char>,
+    open: Vec<Open<'a>>,
+    anchors: BTreeMap<usize, (Node<'a>, Size)>,
+    duplicates: Vec<Duplicate>,
+    nodes: usize,
+    copied: Size,
+    root: Option<Node<'a>>,
+}
+
+impl<'a> Builder<'a> {
+    fn parse(mut self, text: &'a str) -> Result<Document<'a>, Failure> {
+        let options = granit_parser::options! {
+            emit_comments: false,
+            block_scalar_eof_without_line_feed: true,
+            flow_nesting_limit: MAX_DEPTH,
+        };
+        let mut parser = Parser::new_from_str_with_options(text, options);
+        while let Some(event) = parser.next_event() {
+            let (event, span) = event.map_err(Failure::Syntax)?;
+            if matches!(event, Event::DocumentEnd | Event::StreamEnd) {
+                break;
+            }
+            self.event(event, span.start.line())?;
+        }
+        let has_more = std::iter::from_fn(|| parser.next_event()).any(|event| match event {
+            Ok((Event::Scalar(text, ScalarStyle::Plain, ..), _)) => Resolved::plain(&text) != Resolved::Null,
+            Ok((event, _)) => event.is_node(),
+            Err(_) => true,
+        });
+        let root = self.root.unwrap_or(Node { line: 1, content: Content::Scalar("".into(), Resolved::Null) });
+        Ok(Document { root, duplicates: self.duplicates, has_more })
+    }
+
+    fn event(&mut self, event: Event<'a>, line: usize) -> Result<(), Failure> {
+        self.nodes += usize::from(event.is_node());
+        if self.nodes > MAX_NODES {
+            return Err(invalid(line, format!("document has more than {MAX_NODES} nodes")));
+        }
+        match event {
+            Event::Scalar(text, style, anchor, tag) => self.scalar(text, style, tag.as_deref(), anchor, line),
+            Event::SequenceStart(_, anchor, _) => self.begin(Children::Items(Vec::new()), anchor, line),
+            Event::MappingStart(_, anchor, _) => {
+                let children = Children::Entries { entries: BTreeMap::new(), key: None, merged: Vec::new() };
+                self.begin(children, anchor, line)
+            }
+            Event::SequenceEnd | Event::MappingEnd => {
+                let Some(Open { children, line, anchor, size }) = self.open.pop() else { return Ok(()) };
+                let content = match children {
+                    Children::Items(items) => Content::Sequence(items.into()),
+                    Children::Entries { entries, .. } => Content::Mapping(entries.into_iter().collect()),
+                };
+                self.add(Node { line, content }, size, anchor)
+            }
+            Event::Alias(anchor) => {
+                let found = self.anchors.get(&anchor).cloned();
+                let (node, size) = found.ok_or_else(|| invalid(line, "anchor value contains itself"))?;
+                self.charge_copy(size, line)?;
+                self.add(Node { line, ..node }, size, 0)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn charge_copy(&mut self, size: Size, line: usize) -> Result<(), Failure> {
+        self.copied.nodes += size.nodes;
+        self.copied.bytes += size.bytes;
+        if self.copied.nodes > MAX_COPIED_NODES || self.copied.bytes > MAX_COPIED_BYTES {
+            return Err(invalid(line, "document contains excessive aliasing"));
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, children: Children<'a>, anchor: usize, line: usize) -> Result<(), Failure> {
+        if self.open.len() >= MAX_DEPTH {
+            return Err(Failure::Invalid(DecodeError::TooDeep));
+        }
+        self.open.push(Open { children, line, anchor, size: Size { nodes: 1, bytes: 0, depth: 1 } });
+        Ok(())
+    }
+
+    fn scalar(
+        &mut self,
+        mut text: Cow<'a, str>,
+        style: ScalarStyle,
+        tag: Option<&Tag>,
+        anchor: usize,
+        line: usize,
+    ) -> Result<(), Failure> {
+        if let Some(mask) = self.dash_mask.filter(|mask| text.contains(*mask)) {
+            text = text.replace(mask, "-").into();
+        }
+        let is_plain = style == ScalarStyle::Plain && tag.is_none();
+        let tag = tag.and_then(|tag| tag.suffix_in_namespace("tag:yaml.org,2002:"));
+        if text == "<<"
+            && (is_plain || tag.as_deref() == Some("merge"))
+            && let Some(Open { children: Children::Entries { key: key @ None, .. }, .. }) =
+                self.open.last_mut()
+        {
+            *key = Some(Key::Merge);
+            return Ok(());
+        }
+        let resolved = match tag {
+            Some(tag) => Resolved::tagged(&tag, &mut text).map_err(|message| invalid(line, message))?,
+            None if is_plain => Resolved::plain(&text),
+            None => Resolved::String,
+        };
+        let size = Size { nodes: 1, bytes: text.len(), depth: 0 };
+        self.add(Node { line, content: Content::Scalar(text, resolved) }, size, anchor)
+    }
+
+    /// Adds a complete node to its parent. Anchor 0 is none.
+    fn add(&mut self, node: Node<'a>, size: Size, anchor: usize) -> Result<(), Failure> {
+        if self.open.len() + size.depth > MAX_DEPTH {
+            return Err(Failure::Invalid(DecodeError::TooDeep));
+        }
+        if anchor != 0 {
+            if self.anchors.len() >= MAX_ANCHORS {
+                return Err(invalid(node.line, format!("document has more than {MAX_ANCHORS} anchors")));
+            }
+            self.anchors.insert(anchor, (node.clone(), size));
+        }
+        let Some(parent) = self.open.last_mut() else {
+            self.root = Some(node);
+            return Ok(());
+        };
+        parent.size.nodes += size.nodes;
+        parent.size.bytes += size.bytes;
+        parent.size.depth = parent.size.depth.max(size.depth + 1);
+        match &mut parent.children {
+            Children::Items(items) => items.push(node),
+            Children::Entries { key, .. } => match key.take() {
+                None => *key = Some(key_of(node)?),
+                Some(Key::Merge) => self.merge(&node)?,
+                Some(Key::Name { name, is_string, line }) => {
+                    // Upstream reports the line on which the value begins; for a scalar that is its key's.
+                    let line = if matches!(node.content, Content::Scalar(..)) { line } else { node.line };
+                    self.set(name, Node { line, ..node }, is_string, false);
+                }
+            },
+        }
+        Ok(())
+    }
+
+    /// As in go-yaml v2, merged values replace the keys before them, and the first mapping of a list wins.
+    fn merge(&mut self, value: &Node<'a>) -> Result<(), Failure> {
+        let sources = match &value.content {
+            Content::Sequence(items) => &items[..],
+            _ => std::slice::from_ref(value),
+        };
+        for source in sources.iter().rev() {
+            let Content::Mapping(entries) = &source.content else {
+                return Err(invalid(source.line, "map merge requires map or sequence of maps as the value"));
+            };
+            self.charge_copy(Size { nodes: entries.len(), ..Size::default() }, source.line)?;
+            for (name, node) in entries.iter() {
+                self.set(name.clone(), node.clone(), true, true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets a key of the innermost mapping.
+    fn set(&mut self, name: Cow<'a, str>, node: Node<'a>, is_string: bool, is_merged: bool) {
+        let Some(Open { children: Children::Entries { entries, merged, .. }, .. }) = self.open.last_mut()
+        else {
+            return;
+        };
+        if entries.contains_key(&name) && self.duplicates.len() < MAX_FINDINGS {
+            let key = if is_string { go_quote(&name) } else { name.to_string() };
+            let message = format!("line {}: key {key} already set in map", node.line);
+            self.duplicates.push(Duplicate { message, by_merge: is_merged || merged.contains(&name) });
+        }
+        if is_merged {
+            merged.push(name.clone());
+        }
+        entries.insert(name, node);
+    }
+}
+
+fn key_of(node: Node<'_>) -> Result<Key<'_>, Failure> {
+    let Content::Scalar(text, resolved) = node.content else {
+        return Err(invalid(node.line, "invalid map key: a map or a sequence"));
+    };
+    let name = resolved.key(text).ok_or_else(|| invalid(node.line, "unsupported map key: null"))?;
+    Ok(Key::Name { name, is_string: resolved == Resolved::String, line: node.line })
+}

@@ -26,6 +26,7 @@ use crate::podspec::{
     name, namespace, pod_limits, runs_as_root, sandbox_config, spec,
 };
 use crate::shared::{FIRST_READ, Shared};
+use crate::start_guard::StartGuard;
 use crate::volumes::{MountParts, container_mounts, termination_file};
 use crate::{bandwidth, hooks, rotate, stop_signal, user_namespaces, volumes};
 
@@ -114,6 +115,7 @@ pub(crate) struct Start {
     pub previous: Option<String>,
     /// The name of the container that it is there to look into, and the runtime's id of it.
     pub target: Option<(String, Option<String>)>,
+    pub guard: StartGuard,
 }
 
 /// Image, configuration, creation, start, and the hook after it.
@@ -179,19 +181,31 @@ async fn try_start(shared: &Shared, pod: &Pod, container: &Container, start: &St
         config: Some(config),
         sandbox_config: Some(sandbox),
     };
-    let created = shared.runtime.create_container(request).await;
+    create_and_start(shared, pod, container, start, request, &log).await
+}
+
+async fn create_and_start(
+    shared: &Shared,
+    pod: &Pod,
+    container: &Container,
+    start: &Start,
+    request: CreateContainerRequest,
+    log: &Path,
+) -> Result<(), Waiting> {
+    let Some(created) = start.guard.protect(shared.runtime.create_container(request)).await else {
+        return Ok(());
+    };
     let id = created.map_err(|error| waiting("CreateContainerError", error.to_string()))?;
     let event = |reason: &str, note: &str| {
         shared.container_event(pod, &container.name, EventType::Normal, reason, note);
     };
     event("Created", "Container created");
     stop_signal::warn_if_ignored(shared, pod, container, &id).await;
-    if let Err(error) = shared.runtime.start_container(&id).await {
-        return Err(waiting("RunContainerError", error.to_string()));
-    }
+    let Some(started) = start.guard.protect(shared.runtime.start_container(&id)).await else { return Ok(()) };
+    started.map_err(|error| waiting("RunContainerError", error.to_string()))?;
     event("Started", "Container started");
     if let Some(links) = shared.config.links_dir()
-        && let Err(error) = collectors::link(&links, pod, &container.name, &id, &log)
+        && let Err(error) = collectors::link(&links, pod, &container.name, &id, log)
     {
         tracing::warn!(%error, log = %log.display(), "collectors of logs will not find this one");
     }

@@ -126,7 +126,7 @@ fn admit(
 ) -> Result<(), IsolationError> {
     let mut profiles = containers.iter().filter_map(|container| app_armor_profile(pod, container));
     let (reason, message) = if spec(pod).os.as_ref().is_some_and(|os| os.name != "linux") {
-        ("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS")
+        crate::admission::OS_NOT_SUPPORTED
     } else if !node.app_armor && profiles.any(|profile| profile.profile_type() != ProfileType::Unconfined) {
         ("AppArmor", "Cannot enforce AppArmor: AppArmor is not enabled on the host")
     } else if has_strict_groups(pod) && !runtime.features.unwrap_or_default().supplemental_groups_policy {

@@ -168,7 +168,7 @@ impl Parts {
             devices: devices.amounts(),
             volumes: csi.changes(),
             pod_cidr,
-            own,
+            own: own.clone(),
             beat,
             written: Freshness::default(),
         };
@@ -186,7 +186,7 @@ impl Parts {
         let watched = (pressure, ending);
         let shared =
             self.shared(recorder, &addresses, runtime_name, hierarchy, watched, (devices, csi)).await?;
-        Pods::new(Arc::new(shared), informer, self.workers.clone()).run().await;
+        Pods::new(Arc::new(shared), informer, own, self.workers.clone()).run().await;
         Ok(())
     }
 

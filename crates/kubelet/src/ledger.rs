@@ -1,6 +1,5 @@
 //! What the node's pods were granted of its CPU and memory, and who waits for more. A pod that is made larger asks here first;
-//! one that cannot have it now gets it when others leave. Pods come with what they ask for: their place was found by the
-//! scheduler, and is not questioned here.
+//! one that cannot have it now gets it when others leave. Whether a new pod fits is decided in `admission`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -79,8 +78,9 @@ impl Book {
             ("cpu", amount.milli_cpu, has.milli_cpu, others.milli_cpu, self.milli_cpu),
             ("memory", amount.memory, has.memory, others.memory, self.memory),
         ];
-        let mut short =
-            all.into_iter().filter(|(_, asked, has, used, there)| asked > has && asked + used > *there);
+        let mut short = all
+            .into_iter()
+            .filter(|(_, asked, has, used, there)| asked > has && asked.saturating_add(*used) > *there);
         let (name, asked, _, used, there) = short.next()?;
         Some(format!(
             "Node didn't have enough resource: {name}, requested: {asked}, used: {used}, capacity: {there}"
@@ -132,6 +132,11 @@ impl Ledger {
         if before.is_some_and(|before| before != amount) {
             self.settle();
         }
+    }
+
+    /// What a pod holds; `None` once it has released it.
+    pub fn granted(&self, uid: &str) -> Option<Resources> {
+        self.lock().granted.get(uid).cloned()
     }
 
     /// Asks for more, or for less.

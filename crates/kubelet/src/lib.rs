@@ -5,6 +5,7 @@
 //! at start, so that a restart of the kubelet touches no container.
 
 mod act;
+mod admission;
 pub mod archive;
 mod bandwidth;
 mod certificates;
@@ -42,9 +43,11 @@ mod server;
 mod shared;
 pub mod shutdown;
 mod snapshots;
+mod start_guard;
 mod statics;
 mod stats;
 mod stop_signal;
+mod termination_message;
 mod tokens;
 mod user_namespaces;
 mod volumes;

@@ -9,14 +9,16 @@ use component::Api;
 use component::ObjectKey;
 use component::events::EventType;
 use component::informer::{Change, Informer, Selection};
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use retry::Backoff;
 use tokio::sync::{Notify, watch};
 use tokio::task::{Id, JoinSet};
 
 use crate::act;
-use crate::lifecycle::{REJECTED, RuntimePod, State, is_mirror, is_terminal, uid};
+use crate::admission::{self, AdmissionQueue, Admitted, Recheck, Verdict};
+use crate::ledger::Ledger;
+use crate::lifecycle::{REJECTED, RuntimePod, State, grace_period, is_mirror, is_terminal, uid};
 use crate::pressure::refusal;
 use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::shared::Shared;
@@ -78,6 +80,20 @@ impl Workers {
         let workers = self.lock();
         let views = workers.values().map(|handle| handle.view.borrow().clone());
         views.filter(|view| !view.gone && !is_terminal(&view.pod)).map(|view| view.pod).collect()
+    }
+
+    /// The pods that count against a new one: those that have not finished and are not being evicted.
+    fn admitted(&self, ledger: &Ledger) -> Vec<Admitted> {
+        let mut pods = self.active();
+        pods.retain(|pod| self.lock().get(uid(pod)).is_some_and(|handle| handle.eviction.borrow().is_none()));
+        let admitted = pods.into_iter().filter_map(|pod| {
+            // Until a worker has seen the runtime, the ledger has the spec's requests even if a resize to them is infeasible.
+            let (mut requests, reported) = (ledger.granted(uid(&pod))?, pod_rules::resources::requests(&pod));
+            requests.milli_cpu = requests.milli_cpu.min(reported.milli_cpu);
+            requests.memory = requests.memory.min(reported.memory);
+            Some(Admitted { pod, requests })
+        });
+        admitted.collect()
     }
 
     /// What the runtime has of all pods, as their workers last saw it.
@@ -144,10 +160,16 @@ pub(crate) struct Pods {
     /// Static pods that have a worker.
     statics: BTreeMap<ObjectKey, Arc<Pod>>,
     mirrors: Writes,
+    admission: AdmissionQueue,
 }
 
 impl Pods {
-    pub fn new(shared: Arc<Shared>, informer: Informer<Pod>, workers: Workers) -> Self {
+    pub fn new(
+        shared: Arc<Shared>,
+        informer: Informer<Pod>,
+        nodes: Informer<Node>,
+        workers: Workers,
+    ) -> Self {
         let inbox = Inbox::default();
         let notes = inbox.clone();
         informer.on_change(move |change| notes.note(&change));
@@ -160,6 +182,7 @@ impl Pods {
             running: BTreeMap::new(),
             statics: BTreeMap::new(),
             mirrors: Writes::default(),
+            admission: AdmissionQueue::new(nodes),
         }
     }
 
@@ -172,6 +195,7 @@ impl Pods {
         let synced = informer.synced();
         tokio::pin!(synced);
         let mut has_synced = false;
+        let mut recheck = None;
         let mut manifests = statics::follow(&self.shared);
         loop {
             for (_, view) in self.inbox.take() {
@@ -179,6 +203,10 @@ impl Pods {
             }
             let wanted = manifests.borrow_and_update().clone();
             self.follow_manifests(&wanted, has_synced);
+            // The pods that run already must all be known before a new one is compared with them.
+            if has_synced {
+                self.admit_queued(recheck.take());
+            }
             let alarm = async {
                 match tidy.filter(|_| has_synced) {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -190,6 +218,7 @@ impl Pods {
                 () = self.inbox.0.1.notified() => {}
                 Ok(()) = manifests.changed() => {}
                 () = self.mirrors.next() => {}
+                facts = self.admission.rechecked() => recheck = facts,
                 () = &mut synced, if !has_synced => {
                     has_synced = true;
                     // What the API told is in the inbox at the latest now, and its pods hold what they have.
@@ -220,7 +249,12 @@ impl Pods {
                     let key = ObjectKey::of(pod.as_ref());
                     let shown = shown.as_ref().and_then(|shown| shown.get(&key)).cloned();
                     self.statics.insert(key, pod.clone());
-                    self.start(View { pod, gone: false });
+                    // A static pod may be what serves the API, so it never waits for it. Those that are there when the
+                    // kubelet starts may be running, and are not checked.
+                    let node =
+                        self.admission.cached_node(&self.shared.config.node_name).filter(|_| has_synced);
+                    let verdict = node.map_or(Verdict::Admit, |node| self.evaluate(&pod, &node));
+                    self.conclude_admission(pod, verdict);
                     shown.into_iter().for_each(|pod| self.take(View { pod, gone: false }));
                     // The next pass creates its mirror pod; on a quiet node nothing else would trigger one.
                     self.inbox.0.1.notify_one();
@@ -258,15 +292,64 @@ impl Pods {
                 return;
             }
         }
-        if !view.gone {
-            self.start(view);
+        let was_queued = self.admission.remove(&uid);
+        if !view.gone && admission::is_new(&view.pod) {
+            self.admission.insert(view.pod);
+        } else if !view.gone || was_queued {
+            self.start(view, None);
         }
     }
 
-    fn start(&mut self, view: View) {
+    /// Starts the queued pods that fit. The others are decided once a recheck covers them.
+    fn admit_queued(&mut self, recheck: Option<Recheck>) {
+        let cached = self.admission.cached_node(&self.shared.config.node_name);
+        for pod in self.admission.pods() {
+            let fresh =
+                recheck.as_ref().and_then(|facts| Some((&facts.node, *facts.has_sandbox.get(uid(&pod))?)));
+            let verdict = match (fresh, &cached) {
+                (Some((_, true)), _) => Verdict::Admit,
+                (Some((node, false)), _) => self.evaluate(&pod, node),
+                (None, Some(node)) if self.evaluate(&pod, node) == Verdict::Admit => Verdict::Admit,
+                // Younger pods wait too: they must not take what this one may turn out to be entitled to.
+                (None, _) => break,
+            };
+            self.admission.remove(uid(&pod));
+            self.conclude_admission(pod, verdict);
+        }
+        self.admission.start_recheck(&self.shared);
+    }
+
+    fn evaluate(&self, pod: &Pod, node: &Node) -> Verdict {
+        let devices = self.shared.devices.amounts().borrow().keys().cloned().collect();
+        admission::evaluate(pod, node, &self.workers.admitted(&self.shared.ledger), &devices)
+    }
+
+    fn conclude_admission(&mut self, pod: Arc<Pod>, verdict: Verdict) {
+        let mut rejection = None;
+        match verdict {
+            Verdict::Admit => {}
+            Verdict::Preempt(victims) => victims.iter().for_each(|victim| self.preempt(victim)),
+            Verdict::Reject { reason, message } => rejection = Some(Eviction::rejection(&reason, &message)),
+        }
+        self.start(View { pod, gone: false }, rejection);
+    }
+
+    fn preempt(&self, victim: &Pod) {
+        let (reason, message) =
+            ("Preempting".to_owned(), "Preempted in order to admit critical pod".to_owned());
+        self.shared.pod_event(victim, EventType::Warning, &reason, &message);
+        self.workers.evict(
+            uid(victim),
+            Eviction { reason, message, grace: grace_period(victim), for_the_node: true },
+        );
+    }
+
+    /// Starts a pod's worker. That of a rejected pod only reports the rejection.
+    fn start(&mut self, view: View, rejection: Option<Eviction>) {
         let uid = uid(&view.pod).to_owned();
         let refusal = shutdown::refusal(*self.shared.ending.borrow(), &view.pod)
             .or_else(|| refusal(&self.shared.pressure.borrow(), &view.pod))
+            .or(rejection)
             .filter(|_| !view.gone);
         if let Some(Eviction { reason, message, .. }) = &refusal {
             let note = message.strip_prefix(REJECTED).unwrap_or(message);
@@ -294,7 +377,7 @@ impl Pods {
             // It ended by a bug of ours; the pod must not suffer for it.
             tracing::error!(uid, %error, "a pod's worker failed; another one takes over");
             let pod = own.unwrap_or(view.pod);
-            self.start(View { pod, gone: view.gone });
+            self.start(View { pod, gone: view.gone }, handle.eviction.borrow().clone());
         } else if own.is_some() {
             self.statics.remove(&key);
         }
@@ -322,7 +405,7 @@ impl Pods {
         orphans.retain(|_, pod| !unreadable.contains(&ObjectKey::of(pod)));
         for (uid, pod) in orphans {
             tracing::info!(uid, pod = ?pod.metadata.name, "ending a pod that the API does not know");
-            self.start(View { pod: Arc::new(pod), gone: true });
+            self.start(View { pod: Arc::new(pod), gone: true }, None);
         }
         if let Some(pod) = unreadable.first() {
             // Its UID is unknown, so any pod directory may be its.

@@ -1,7 +1,7 @@
 //! The container runtime behind a trait, so that workers run against a fake in tests, and what it says about a pod in
 //! the kubelet's own terms.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,14 +27,8 @@ pub const POD_UID: &str = "io.kubernetes.pod.uid";
 pub(crate) const POD_NAME: &str = "io.kubernetes.pod.name";
 pub(crate) const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
 pub(crate) const CONTAINER_NAME: &str = "io.kubernetes.container.name";
-const MESSAGE_PATH: &str = "io.kubernetes.container.terminationMessagePath";
-const MESSAGE_POLICY: &str = "io.kubernetes.container.terminationMessagePolicy";
 const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
 const HASH: &str = "io.kubernetes.container.hash";
-/// The longest termination message that is reported.
-const MESSAGE_LIMIT: usize = 4096;
-/// Of a log that takes the message's place: this many bytes, this many lines.
-const LOG_MESSAGE: (usize, usize) = (2048, 80);
 /// A runtime that does not know a stream says so within this time.
 const REFUSAL: Duration = Duration::from_millis(200);
 /// Changes that wait to be looked at; beyond them the runtime waits.
@@ -394,7 +388,7 @@ pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Err
         match runtime.container(&listed.id, false).await {
             Ok(answer) => {
                 let status = answer.status.unwrap_or_default();
-                let message = termination_message(&status);
+                let message = crate::termination_message::read(&status);
                 pod.containers.push(container(&status, &listed.pod_sandbox_id, message));
             }
             Err(error) if error.is_not_found() => {}
@@ -455,42 +449,4 @@ fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Contai
 
 fn nanos(value: i64) -> Option<Timestamp> {
     (value > 0).then(|| Timestamp::from_nanosecond(i128::from(value)).ok()).flatten()
-}
-
-/// What an ended container left to say: its termination file, else (if so wanted) the end of its log, else the
-/// runtime's words.
-fn termination_message(status: &ContainerStatus) -> String {
-    if status.state() != ContainerState::ContainerExited {
-        return String::new();
-    }
-    let path = status.annotations.get(MESSAGE_PATH).map(String::as_str).unwrap_or_default();
-    let mount = status.mounts.iter().find(|mount| !path.is_empty() && mount.container_path == path);
-    let said = mount.map(|mount| tail(Path::new(&mount.host_path), MESSAGE_LIMIT)).unwrap_or_default();
-    if !said.is_empty() {
-        return said;
-    }
-    let policy = status.annotations.get(MESSAGE_POLICY).map(String::as_str);
-    if policy == Some("FallbackToLogsOnError") && status.exit_code != 0 {
-        let (bytes, lines) = LOG_MESSAGE;
-        let end = crate::server::logs::plain(&tail(Path::new(&status.log_path), bytes * 2));
-        let kept: Vec<_> = end.lines().rev().take(lines).collect();
-        let mut text: String = kept.into_iter().rev().flat_map(|line| [line, "\n"]).collect();
-        let cut = text.len().saturating_sub(bytes);
-        return text.split_off(text.ceil_char_boundary(cut));
-    }
-    status.message.clone()
-}
-
-/// The last `limit` bytes of a file; nothing when it cannot be read.
-fn tail(path: &Path, limit: usize) -> String {
-    use std::io::{Read, Seek, SeekFrom};
-    let read = || -> std::io::Result<Vec<u8>> {
-        let mut file = std::fs::File::open(path)?;
-        let length = file.metadata()?.len();
-        file.seek(SeekFrom::Start(length.saturating_sub(limit as u64)))?;
-        let mut bytes = Vec::new();
-        file.take(limit as u64).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
 }

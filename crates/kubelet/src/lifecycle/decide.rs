@@ -14,7 +14,7 @@ use super::spec::{
 use super::status::{deadline, phase_of};
 use crate::podspec::container_hash;
 
-use super::{Action, Container, Decision, Inputs, Op, Probe, RuntimePod, Sandbox, State, living};
+use super::{Action, Backoff, Container, Decision, Inputs, Op, Probe, RuntimePod, Sandbox, State, living};
 
 /// A container gets at least this long to end, even when hooks used up the rest.
 const LEAST_GRACE: Duration = Duration::from_secs(2);
@@ -330,7 +330,8 @@ fn start(
 ) {
     let memory = inputs.memory.container(&container.name);
     let finished = ended.and_then(|found| found.finished_at);
-    let crash_until = finished.and_then(|finished| memory.crash.until(finished));
+    let crash = crash_backoff(inputs, container, ended);
+    let crash_until = finished.and_then(|finished| crash.until(finished));
     let until = crash_until.into_iter().chain(memory.retry_at).max();
     if let Some(until) = until.filter(|until| *until > inputs.now) {
         return decision.wake_at(until);
@@ -346,8 +347,24 @@ fn start(
         name: container.name.clone(),
         restart_count,
         sandbox: active.id.clone(),
-        crash: finished.map_or(memory.crash, |finished| memory.crash.next(finished, inputs.now)),
+        crash: finished.map_or(crash, |finished| crash.next(finished, inputs.now)),
     });
+}
+
+/// A container's restart backoff, which starts over when its image or resources change.
+pub(super) fn crash_backoff(
+    inputs: &Inputs<'_>,
+    container: &ContainerSpec,
+    ended: Option<&Container>,
+) -> Backoff {
+    let has_changed = ended.is_some_and(|ended| {
+        is_outdated(container, ended) || change(inputs.memory, container, ended).is_some()
+    });
+    if has_changed { Backoff::default() } else { inputs.memory.container(&container.name).crash }
+}
+
+fn is_outdated(container: &ContainerSpec, found: &Container) -> bool {
+    !found.hash.is_empty() && found.hash != container_hash(container)
 }
 
 /// The runtime lost its containers but the API remembers that there were some.
@@ -364,7 +381,7 @@ fn known_restarts(pod: &Pod, name: &str) -> u32 {
 fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container, decision: &mut Decision) {
     let name = &container.name;
     let limit = inputs.now + grace_period(inputs.pod);
-    if !found.hash.is_empty() && found.hash != container_hash(container) {
+    if is_outdated(container, found) {
         let message = format!("Container {name} definition changed, will be restarted");
         return kill(inputs, found, limit, message, true, decision);
     }

@@ -79,10 +79,13 @@ pub(super) fn has<'a>(memory: &'a Memory, found: &'a Container) -> Option<&'a Re
 /// Requests and limits of one resource.
 type Amounts = [Option<Quantity>; 2];
 
-/// Of CPU, and of memory. Nothing else can change.
+/// Of CPU, and of memory. Nothing else can change. A missing request is the limit: earlier releases ran static pods without
+/// that default.
 fn compute(resources: &ResourceRequirements) -> [Amounts; 2] {
-    let lists = [resources.requests.as_ref(), resources.limits.as_ref()];
-    ["cpu", "memory"].map(|name| lists.map(|list| quantity(list, name)))
+    ["cpu", "memory"].map(|name| {
+        let limit = quantity(resources.limits.as_ref(), name);
+        [quantity(resources.requests.as_ref(), name).or(limit), limit]
+    })
 }
 
 /// How a container comes from what it has to what it was granted.
@@ -141,6 +144,11 @@ pub(super) fn resize(inputs: &Inputs<'_>, decision: &mut Decision) {
         }
     }
     let Some(before) = inputs.memory.limits else { return };
+    if before != pod_limits(inputs.pod) && spec(inputs.pod).resources.is_some() {
+        // Containers without limits of their own have the pod's.
+        let running = inputs.runtime.containers.iter().filter(|found| found.state == State::Running);
+        ids = running.map(|found| found.id.clone()).collect();
+    }
     if !ids.is_empty() || before != pod_limits(inputs.pod) {
         super::decide::propose(inputs, Action::Resize { ids, before }, decision);
     }

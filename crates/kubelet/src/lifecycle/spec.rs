@@ -56,14 +56,7 @@ pub(super) fn replaces_failed(pod: &Pod, container: &Container) -> bool {
 
 /// Whether an init container that ended with `exit_code` is to be started again: once it succeeded it never is.
 pub(super) fn init_restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
-    if is_sidecar(container) {
-        return true;
-    }
-    exit_code != 0
-        && match Restart::parse(container.restart_policy.as_deref()).unwrap_or_else(|| Restart::of_pod(pod)) {
-            Restart::Never => false,
-            Restart::Always | Restart::OnFailure => true,
-        }
+    is_sidecar(container) || (exit_code != 0 && restarts(pod, container, exit_code))
 }
 
 pub(super) fn spec(pod: &Pod) -> &PodSpec {

@@ -11,12 +11,16 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
+use super::decide::crash_backoff;
 use super::resize::has;
 use super::spec::{
-    Restart, as_container, ephemeral_containers, full_name, init_containers, init_restarts, is_deleted,
+    as_container, ephemeral_containers, full_name, init_containers, init_restarts, is_deleted,
     is_host_network, is_sidecar, is_terminal, lasting, restarts, spec,
 };
 use super::{Container, Inputs, Op, Resizing, State};
+
+/// Bytes for the termination messages of all of a pod's containers.
+const MESSAGES_LIMIT: usize = 12 << 10;
 
 /// When the pod's own deadline passes.
 pub(super) fn deadline(inputs: &Inputs<'_>) -> Option<Timestamp> {
@@ -48,10 +52,14 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     } else if let Some(refusal) = refusal(inputs.pod, inputs.node) {
         phase = "Failed";
         failure = Some((SYSCTL_FORBIDDEN.to_owned(), format!("{REJECTED}{refusal}")));
+    } else if is_torn_down(inputs) && phase != "Succeeded" {
+        // Controllers wait for a deleted pod's terminal phase, however far it got.
+        phase = "Failed";
     }
     let conditions = conditions(inputs, &statuses, phase, old.conditions.as_deref().unwrap_or_default());
     let ips = pod_ips(inputs, &old);
-    let Statuses { init, regular, ephemeral } = statuses;
+    let Statuses { init, mut regular, ephemeral } = statuses;
+    regular.sort_by(|one, other| one.name.cmp(&other.name));
     let whole = spec(inputs.pod).resources.as_ref();
     PodStatus {
         conditions: Some(conditions),
@@ -72,6 +80,11 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         message: failure.map(|(_, message)| message).filter(|message| !message.is_empty()),
         ..old
     }
+}
+
+/// Whether the pod is deleted and none of its containers will run again.
+fn is_torn_down(inputs: &Inputs<'_>) -> bool {
+    is_deleted(inputs.pod) && inputs.memory.torn_down
 }
 
 fn terminal_word(phase: &str) -> &'static str {
@@ -202,7 +215,7 @@ fn resources(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container) 
 fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> ContainerStatus {
     let old = old_status(inputs.pod, &container.name);
     let ended = is_terminal(inputs.pod)
-        || (is_deleted(inputs.pod) && inputs.memory.torn_down)
+        || is_torn_down(inputs)
         || (kind == Kind::Ephemeral && old.is_some_and(|old| old.container_id.is_some()));
     if let Some(old) =
         old.filter(|old| ended && old.state.as_ref().is_some_and(|state| state.terminated.is_some()))
@@ -210,20 +223,12 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
         return old.clone();
     }
     let state = if ended && !never_began(inputs, container) {
-        let terminated = ContainerStateTerminated {
-            reason: Some("ContainerStatusUnknown".to_owned()),
-            message: Some("The container could not be located when the pod was terminated".to_owned()),
-            exit_code: 137,
-            ..ContainerStateTerminated::default()
-        };
-        ContainerState { terminated: Some(terminated), ..ContainerState::default() }
+        unknown_state()
     } else {
         let memory = inputs.memory.container(&container.name);
-        let fallback =
-            if init_containers(inputs.pod).is_empty() { "ContainerCreating" } else { "PodInitializing" };
         match memory.waiting {
             Some(waiting) => waiting_state(&waiting.reason, &waiting.message),
-            None => waiting_state(fallback, ""),
+            None => creating_state(inputs.pod),
         }
     };
     ContainerStatus {
@@ -238,13 +243,12 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
     }
 }
 
-/// A container of an ended pod whose turn never came, since an init container before it failed: it is not lost.
+/// A container of an ended pod whose turn never came, since an init container before it did not finish: it is not lost.
 fn never_began(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     let conditions = inputs.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let mut initialized = conditions.filter(|condition| condition.type_ == "Initialized");
     let first = init_containers(inputs.pod).first();
-    is_terminal(inputs.pod)
-        && first.is_some_and(|first| first.name != container.name)
+    first.is_some_and(|first| first.name != container.name)
         && !initialized.any(|condition| condition.status == "True")
 }
 
@@ -274,19 +278,34 @@ fn waiting(
         return None;
     }
     let memory = inputs.memory.container(&container.name);
-    let until = newest.finished_at.and_then(|finished| memory.crash.until(finished));
+    let crash = crash_backoff(inputs, container, Some(newest));
+    let until = newest.finished_at.and_then(|finished| crash.until(finished));
     // While it is being started it is still held back for all that anybody can see.
     let starting = inputs.memory.in_flight.contains_key(&Op::Start(container.name.clone()));
     if until.is_some_and(|until| until > inputs.now || starting) {
         let message = format!(
             "back-off {} restarting failed container={} pod={}",
-            go_duration(memory.crash.delay()),
+            go_duration(crash.delay()),
             container.name,
             full_name(inputs.pod)
         );
         return Some(waiting_state("CrashLoopBackOff", &message));
     }
     memory.waiting.map(|waiting| waiting_state(&waiting.reason, &waiting.message))
+}
+
+fn creating_state(pod: &Pod) -> ContainerState {
+    waiting_state(if init_containers(pod).is_empty() { "ContainerCreating" } else { "PodInitializing" }, "")
+}
+
+fn unknown_state() -> ContainerState {
+    let terminated = ContainerStateTerminated {
+        reason: Some("ContainerStatusUnknown".to_owned()),
+        message: Some("The container could not be located when the pod was terminated".to_owned()),
+        exit_code: 137,
+        ..ContainerStateTerminated::default()
+    };
+    ContainerState { terminated: Some(terminated), ..ContainerState::default() }
 }
 
 fn waiting_state(reason: &str, message: &str) -> ContainerState {
@@ -302,16 +321,21 @@ fn runtime_state(inputs: &Inputs<'_>, found: &Container) -> ContainerState {
             let running = ContainerStateRunning { started_at: time(found.started_at) };
             ContainerState { running: Some(running), ..ContainerState::default() }
         }
-        State::Created => waiting_state("ContainerCreating", ""),
+        State::Created if inputs.memory.torn_down => unknown_state(),
+        State::Created => creating_state(inputs.pod),
         State::Exited | State::Unknown => {
             let lost = found.state == State::Unknown;
             let fallback = if found.exit_code == 0 && !lost { "Completed" } else { "Error" };
             let reason = if found.reason.is_empty() { fallback } else { &found.reason };
+            let containers =
+                crate::podspec::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
+            let message =
+                &found.message[..found.message.floor_char_boundary(MESSAGES_LIMIT / containers.max(1))];
             let terminated = ContainerStateTerminated {
                 container_id: Some(prefixed(inputs, &found.id)),
                 exit_code: if lost { 137 } else { found.exit_code },
                 reason: Some(reason.to_owned()),
-                message: (!found.message.is_empty()).then(|| found.message.clone()),
+                message: (!message.is_empty()).then(|| message.to_owned()),
                 started_at: time(found.started_at),
                 finished_at: time(found.finished_at),
                 signal: None,
@@ -408,7 +432,7 @@ fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
         let ended = state.terminated.or(status.last_state.clone().unwrap_or_default().terminated);
         match ended {
             Some(ended) if ended.exit_code == 0 => {}
-            Some(_) if Restart::of_pod(pod) == Restart::Never && !is_running(status) => {
+            Some(ended) if !init_restarts(pod, container, ended.exit_code) && !is_running(status) => {
                 return Some("Failed");
             }
             _ if began => {}

@@ -499,3 +499,27 @@ fn a_running_pod_is_restarted_only_if_it_lacks_its_user_namespace() {
         assert_eq!(kills, killed, "hostUsers: {host_users}, {sandbox}");
     }
 }
+
+#[test]
+fn a_deleted_pod_reaches_a_terminal_phase_however_far_it_got() {
+    check(cases! {
+        "created": {"initContainers": [{"name": "a"}]} "", "sandbox s0 ready ip=1; a created", "flight start a" => "", "Pending; a PodInitializing, main PodInitializing";
+        "deleted then": {"initContainers": [{"name": "a"}]} "deleted", "sandbox s0 dead; a created", "stopped s0; torn" => "delete", "Failed; a ContainerStatusUnknown:137, main PodInitializing";
+        "init failed": {"initContainers": [{"name": "a"}]} "deleted", "sandbox s0 dead; a exited code=1", "stopped s0; torn" => "delete", "Failed; a Error:1, main PodInitializing";
+    });
+}
+
+#[test]
+fn init_containers_have_their_own_restart_policy() {
+    check(cases! {
+        "never": {"initContainers": [{"name": "a", "restartPolicy": "Never"}]} "", "sandbox s0 ready ip=1; a exited code=1", "" => "stop s0", "Failed; a Error:1, main PodInitializing";
+        "by a rule": {"restartPolicy": "Never", "initContainers": [{"name": "a", "restartPolicy": "Never", "restartPolicyRules": [{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]}]} "", "sandbox s0 ready ip=1; a exited code=42", "" => "start a 1 then 10s", "Pending; a Error:42, main PodInitializing";
+    });
+}
+
+#[test]
+fn container_statuses_are_sorted_by_name() {
+    check(cases! {
+        "two": {"containers": [{"name": "b"}, {"name": "a"}]} "", "sandbox s0 ready ip=1; a running; b running", "" => "", "Running Ready; a running+, b running+";
+    });
+}

@@ -123,7 +123,7 @@ impl NodeKeeper {
             let wanted = self.status(&known, &facts);
             let due = reported.is_none_or(|at| at.elapsed() > REPORT);
             if due || status::differs(known.status.as_ref(), &wanted) {
-                match self.write(&wanted).await {
+                match self.write(&known, &wanted).await {
                     Ok(node) => {
                         self.tell(&known, &node);
                         self.written.note((), node.metadata.resource_version.as_deref());
@@ -269,9 +269,13 @@ impl NodeKeeper {
         api.patch(&self.config.node_name, &PatchParams::default(), &Patch::Merge(patch)).await
     }
 
-    async fn write(&self, wanted: &NodeStatus) -> kube::Result<Node> {
+    async fn write(&self, known: &Node, wanted: &NodeStatus) -> kube::Result<Node> {
         let api = Api::<Node>::all(self.context.client.clone());
-        let patch = Patch::Strategic(status::patch(wanted));
+        let mut patch = status::patch(wanted);
+        for name in known.status.iter().flat_map(|shown| status::withdrawn(shown, wanted)) {
+            patch["status"]["allocatable"][name] = serde_json::Value::Null;
+        }
+        let patch = Patch::Strategic(patch);
         let parameters = PatchParams::default();
         let call = api.patch_status(&self.config.node_name, &parameters, &patch);
         match tokio::time::timeout(ANSWER_LIMIT, call).await {

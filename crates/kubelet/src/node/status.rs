@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pod_rules::resources::is_extended;
 use serde_json::{Value, json};
 
 use super::{Facts, cloud};
@@ -68,6 +69,9 @@ pub(super) fn node_status(
     now: Timestamp,
 ) -> NodeStatus {
     let (mut capacity, mut allocatable) = room(config, facts);
+    // Extended resources that a client added to the capacity are allocatable.
+    let advertised = old.capacity.iter().flatten().filter(|(name, _)| is_extended(name));
+    allocatable.extend(advertised.map(|(name, amount)| (name.clone(), amount.clone())));
     for (name, amount) in &facts.devices {
         capacity.insert(name.clone(), Quantity(amount.capacity.to_string()));
         allocatable.insert(name.clone(), Quantity(amount.allocatable.to_string()));
@@ -322,7 +326,14 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
             status.features.clone(),
         )
     };
-    conditions_differ || rest(shown) != rest(wanted)
+    conditions_differ || rest(shown) != rest(wanted) || !withdrawn(shown, wanted).is_empty()
+}
+
+/// Extended resources that are still allocatable although a client removed them from the capacity.
+pub(super) fn withdrawn<'a>(shown: &'a NodeStatus, wanted: &NodeStatus) -> Vec<&'a str> {
+    let is_wanted = |name: &str| wanted.allocatable.as_ref().is_some_and(|list| list.contains_key(name));
+    let names = shown.allocatable.iter().flat_map(BTreeMap::keys).map(String::as_str);
+    names.filter(|name| is_extended(name) && !is_wanted(name)).collect()
 }
 
 /// The strategic merge patch that brings the status about, other writers' conditions aside.
@@ -392,6 +403,18 @@ mod tests {
         let since = found.last_transition_time.as_ref().expect("a time").0.as_second();
         let text = |field: &Option<String>| field.clone().unwrap_or_default();
         (found.status.clone(), text(&found.reason), text(&found.message), since)
+    }
+
+    #[test]
+    fn extended_resources_are_allocatable_while_they_are_in_the_capacity() {
+        let mut shown = status(&facts(), &NodeStatus::default(), 0);
+        shown.capacity.get_or_insert_default().insert("x.io/dongle".to_owned(), Quantity("4".to_owned()));
+        let wanted = status(&facts(), &shown, 0);
+        assert_eq!(wanted.allocatable.as_ref().expect("a list")["x.io/dongle"].0, "4");
+        assert!(differs(Some(&shown), &wanted));
+        let (shown, wanted) = (&wanted, status(&facts(), &wanted, 0));
+        assert!(differs(Some(shown), &wanted));
+        assert_eq!(withdrawn(shown, &wanted), ["x.io/dongle"]);
     }
 
     #[test]

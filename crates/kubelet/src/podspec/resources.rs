@@ -55,7 +55,7 @@ pub fn limit(container: &Container, name: &str) -> Option<Quantity> {
 
 fn request(container: &Container, name: &str) -> Option<Quantity> {
     let requests = container.resources.as_ref()?.requests.as_ref();
-    quantity(requests, name).filter(|quantity| !quantity.is_zero()).or_else(|| limit(container, name))
+    quantity(requests, name).or_else(|| limit(container, name))
 }
 
 /// The pod's quality-of-service class.
@@ -118,7 +118,7 @@ fn most_at_once(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
     most.max(regular)
 }
 
-/// One container's limits in the kernel's units.
+/// One container's limits in the kernel's units. Where it has none, the pod-level limit applies.
 #[must_use]
 pub fn container_resources(
     pod: &Pod,
@@ -126,7 +126,9 @@ pub fn container_resources(
     node: &NodeResources,
     scope: OomScope,
 ) -> LinuxContainerResources {
-    let cpu = limit(container, "cpu").map_or(0, Quantity::millis);
+    let pod_level = spec(pod).resources.as_ref().and_then(|whole| whole.limits.as_ref());
+    let limit = |name: &str| limit(container, name).or_else(|| quantity(pod_level, name));
+    let cpu = limit("cpu").map_or(0, Quantity::millis);
     let requested = request(container, "cpu").map_or(0, Quantity::millis);
     let mut unified = BTreeMap::new();
     if scope == OomScope::Container {
@@ -136,7 +138,7 @@ pub fn container_resources(
         cpu_period: i64::try_from(PERIOD).expect("a small constant"),
         cpu_quota: if cpu > 0 && !node.cpu_quota_disabled { quota(cpu) } else { 0 },
         cpu_shares: shares(requested),
-        memory_limit_in_bytes: limit(container, "memory").map_or(0, Quantity::units),
+        memory_limit_in_bytes: limit("memory").map_or(0, Quantity::units),
         oom_score_adj: oom_score(pod, container, node),
         unified,
         hugepage_limits: super::huge_pages::container_limits(pod, container),

@@ -29,7 +29,7 @@ pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
     }
     let names: Vec<_> = conditions.iter().map(|condition| condition.name()).collect();
     let message = format!("The node had condition: [{}]. ", names.join(" "));
-    Some(Eviction { reason: EVICTED, message, grace: AT_ONCE, for_the_node: false })
+    Some(Eviction { reason: EVICTED.to_owned(), message, grace: AT_ONCE, for_the_node: false })
 }
 
 #[cfg(test)]

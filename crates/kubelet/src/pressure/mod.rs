@@ -26,7 +26,8 @@ pub use self::settings::{Amount, Condition, Invalid, Settings, Signal, Threshold
 
 use self::judge::{Memory, Room, Seen, Shortage, judge};
 use self::limits::{broken, has_limits};
-use self::rank::{Candidate, Used, is_critical, message, rank};
+pub(crate) use self::rank::is_critical;
+use self::rank::{Candidate, Used, message, rank};
 use crate::image_gc::ImageKeeper;
 use crate::lifecycle::uid;
 use crate::metrics::{Kind, Page};
@@ -152,8 +153,12 @@ impl Keeper {
         for pod in self.pods().into_iter().filter(|pod| has_limits(pod)) {
             let disks = self.stats.pod_disks(&pod).await?;
             let Some(found) = broken(&pod, &disks) else { continue };
-            let eviction =
-                Eviction { reason: EVICTED, message: found.message, grace: AT_ONCE, for_the_node: false };
+            let eviction = Eviction {
+                reason: EVICTED.to_owned(),
+                message: found.message,
+                grace: AT_ONCE,
+                for_the_node: false,
+            };
             if self.evict(&pod, eviction, found.signal) {
                 first.get_or_insert(pod);
             }
@@ -185,7 +190,7 @@ impl Keeper {
         };
         for candidate in &candidates {
             let message = message(shortage, candidate);
-            let eviction = Eviction { reason: EVICTED, message, grace, for_the_node: true };
+            let eviction = Eviction { reason: EVICTED.to_owned(), message, grace, for_the_node: true };
             if self.evict(&candidate.pod, eviction, signal.name()) {
                 return Ok(Some((candidate.pod.clone(), grace)));
             }

@@ -41,7 +41,7 @@ pub(crate) struct Counts(Arc<Mutex<BTreeMap<Subject, [u64; 3]>>>);
 impl Counts {
     pub fn add(&self, subject: &Subject, outcome: &Outcome) {
         let at = match outcome {
-            Outcome::Success => 0,
+            Outcome::Success | Outcome::Warning(_) => 0,
             Outcome::Failure(_) => 1,
             Outcome::Unknown(_) => 2,
         };

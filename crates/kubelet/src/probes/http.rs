@@ -1,12 +1,12 @@
 //! HTTP requests to containers, for probes and hooks. Certificates are not checked, as upstream does not: the address
-//! is the pod's own, and what answers there is what the probe asks about.
+//! is the pod's own, and what answers there is what the probe asks about. Redirects are followed on the same host only.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::Request;
-use http_body_util::{BodyExt, Empty, Limited};
+use http::{Request, Uri};
+use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::HTTPGetAction;
 use rustls::pki_types::ServerName;
@@ -16,10 +16,12 @@ use tokio_rustls::TlsConnector;
 
 use super::{Outcome, join, words};
 
-/// An answer's body is read up to here, for the event.
+/// A response's body is read up to here, for the event.
 const BODY_LIMIT: usize = 10 << 10;
+/// Requests for one probe, including those for redirects.
+const MAX_REQUESTS: usize = 10;
 
-/// Whom to ask for what.
+/// An HTTP request to a container.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpTarget {
     tls: bool,
@@ -29,54 +31,151 @@ pub(crate) struct HttpTarget {
     headers: Vec<(String, String)>,
 }
 
+struct Response {
+    status: u16,
+    location: Option<String>,
+    body: Vec<u8>,
+}
+
 impl HttpTarget {
     /// From a spec; the pod's address where it names no host.
     pub fn of(get: &HTTPGetAction, pod_ip: &str, port: u16, agent: &str) -> Self {
         let headers = get.http_headers.iter().flatten();
         let mut headers: Vec<_> = headers.map(|header| (header.name.clone(), header.value.clone())).collect();
-        let has = |headers: &[(String, String)], name: &str| {
-            headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name))
-        };
-        if !has(&headers, "user-agent") {
-            headers.push(("User-Agent".to_owned(), format!("{agent}/1.37")));
+        let agent = format!("{agent}/1.37");
+        for (name, value) in [("User-Agent", agent.as_str()), ("Accept", "*/*"), ("Connection", "close")] {
+            if !headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name)) {
+                headers.push((name.to_owned(), value.to_owned()));
+            }
         }
-        if !has(&headers, "accept") {
-            headers.push(("Accept".to_owned(), "*/*".to_owned()));
-        }
-        let path = get.path.as_deref().unwrap_or("/");
+        // An empty value removes one of these headers.
+        let is_removable = |name: &str| ["accept", "user-agent", "host"].contains(&&*name.to_lowercase());
+        headers.retain(|(name, value)| !value.is_empty() || !is_removable(name));
         Self {
             tls: get.scheme.as_deref().is_some_and(|scheme| scheme.eq_ignore_ascii_case("https")),
             host: get.host.clone().filter(|host| !host.is_empty()).unwrap_or_else(|| pod_ip.to_owned()),
             port,
-            path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
+            path: absolute(&escape(get.path.as_deref().unwrap_or_default())),
             headers,
         }
     }
 
+    fn scheme(&self) -> &'static str {
+        if self.tls { "https" } else { "http" }
+    }
+
     fn url(&self) -> String {
-        let scheme = if self.tls { "https" } else { "http" };
-        format!("{scheme}://{}{}", join(&self.host, self.port), self.path)
+        format!("{}://{}{}", self.scheme(), join(&self.host, self.port), self.path)
+    }
+
+    /// The request that a `Location` header leads to; `None` if that is on another host.
+    fn redirected(&self, location: &str) -> Result<Option<Self>, String> {
+        let mut location = escape(location);
+        if location.starts_with("//") {
+            location = format!("{}:{location}", self.scheme());
+        }
+        if !location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':')) {
+            return Ok(Some(Self { path: resolve(&self.path, &location), ..self.clone() }));
+        }
+        let uri: Uri = location
+            .parse()
+            .map_err(|error| format!("failed to parse Location header {location:?}: {error}"))?;
+        if uri.host().map(|host| host.trim_matches(['[', ']'])) != Some(self.host.as_str()) {
+            return Ok(None);
+        }
+        let (tls, default_port) = match uri.scheme_str().unwrap_or_default() {
+            "http" => (false, 80),
+            "https" => (true, 443),
+            other => return Err(format!("unsupported protocol scheme {other:?}")),
+        };
+        let path = absolute(uri.path_and_query().map_or("", |path| path.as_str()));
+        let mut next = Self { tls, port: uri.port_u16().unwrap_or(default_port), path, ..self.clone() };
+        // As in Go, a custom Host header is kept for relative redirects only.
+        next.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("host"));
+        Ok(Some(next))
     }
 }
 
-/// Asks once; 200 to 399 is success.
+/// Drops the fragment, and percent-encodes what cannot be in a request line.
+fn escape(reference: &str) -> String {
+    let bytes = reference.bytes().take_while(|byte| *byte != b'#');
+    let escaped = bytes.map(|byte| match byte {
+        ..=b' ' | b'"' | b'<' | b'>' | b'`' | 0x7f.. => format!("%{byte:02X}"),
+        _ => char::from(byte).to_string(),
+    });
+    escaped.collect()
+}
+
+fn absolute(path: &str) -> String {
+    if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
+}
+
+/// Resolves a relative reference against a path (RFC 3986, section 5.2).
+fn resolve(base: &str, reference: &str) -> String {
+    let (path, query) = reference.split_at(reference.find('?').unwrap_or(reference.len()));
+    let base = base.split('?').next().unwrap_or(base);
+    let merged = match path {
+        "" => base.to_owned(),
+        _ if path.starts_with('/') => path.to_owned(),
+        _ => format!("{}/{path}", base.rsplit_once('/').map_or("", |(directory, _)| directory)),
+    };
+    let mut segments = Vec::new();
+    for segment in merged.split('/').skip(1) {
+        match segment {
+            "." => {}
+            ".." => segments.truncate(segments.len().saturating_sub(1)),
+            _ => segments.push(segment),
+        }
+    }
+    if merged.ends_with("/.") || merged.ends_with("/..") {
+        segments.push("");
+    }
+    format!("/{}{query}", segments.join("/"))
+}
+
+/// Probes once. 200 to 399 is success; a redirect that was not followed also gives a warning.
 pub(crate) async fn http(target: &HttpTarget, limit: Duration) -> Outcome {
-    match reach(target, limit).await {
-        Ok(status) if (200..400).contains(&status) => Outcome::Success,
-        Ok(status) => Outcome::Failure(format!("HTTP probe failed with statuscode: {status}")),
+    match get(target, limit).await {
+        Ok(Response { status: 200..300, .. }) => Outcome::Success,
+        Ok(Response { status: 300..400, body, .. }) => {
+            let body = String::from_utf8_lossy(&body);
+            Outcome::Warning(format!("Probe terminated redirects, Response body: {body}"))
+        }
+        Ok(Response { status, .. }) => {
+            Outcome::Failure(format!("HTTP probe failed with statuscode: {status}"))
+        }
         Err(words) => Outcome::Failure(words),
     }
 }
 
-/// Asks once; the answer's status, whatever it is.
+/// Sends a hook's request and returns the response's status, whatever it is.
 pub(crate) async fn reach(target: &HttpTarget, limit: Duration) -> Result<u16, String> {
-    let answer = tokio::time::timeout(limit, ask(target)).await.unwrap_or_else(|_| {
-        Err("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned())
-    });
-    answer.map_err(|reason| format!("Get {:?}: {reason}", target.url()))
+    get(target, limit).await.map(|response| response.status)
 }
 
-async fn ask(target: &HttpTarget) -> Result<u16, String> {
+async fn get(target: &HttpTarget, limit: Duration) -> Result<Response, String> {
+    let mut target = target.clone();
+    let response = tokio::time::timeout(limit, follow(&mut target)).await.unwrap_or_else(|_| {
+        Err("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned())
+    });
+    response.map_err(|reason| format!("Get {:?}: {reason}", target.url()))
+}
+
+/// Follows redirects, leaving the last request in `target`.
+async fn follow(target: &mut HttpTarget) -> Result<Response, String> {
+    for _ in 0..MAX_REQUESTS {
+        let response = send(target).await?;
+        let location =
+            response.location.as_deref().filter(|_| matches!(response.status, 301..=303 | 307 | 308));
+        match location.map(|location| target.redirected(location)).transpose()?.flatten() {
+            Some(next) => *target = next,
+            None => return Ok(response),
+        }
+    }
+    Err(format!("stopped after {MAX_REQUESTS} redirects"))
+}
+
+async fn send(target: &HttpTarget) -> Result<Response, String> {
     let address = join(&target.host, target.port);
     let stream = TcpStream::connect(&address)
         .await
@@ -94,7 +193,7 @@ async fn ask(target: &HttpTarget) -> Result<u16, String> {
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send,
     target: &HttpTarget,
-) -> Result<u16, String> {
+) -> Result<Response, String> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(|error| error.to_string())?;
@@ -109,12 +208,22 @@ async fn exchange(
     let answer = async {
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let status = response.status().as_u16();
-        // A container that is cut off while answering may not log that kindly; too long an answer is cut off.
-        let body = Limited::new(response.into_body(), BODY_LIMIT).collect().await;
-        if let Err(error) = body {
-            tracing::trace!(%error, "the body of a probe's answer was not read to its end");
+        let location = response.headers().get(http::header::LOCATION).filter(|value| !value.is_empty());
+        let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+        // A container that is cut off while answering may not log that kindly; too long a body is cut off.
+        let (mut frames, mut body) = (response.into_body(), Vec::new());
+        while body.len() < BODY_LIMIT {
+            match frames.frame().await {
+                Some(Ok(frame)) => body.extend(frame.data_ref().into_iter().flatten()),
+                Some(Err(error)) => {
+                    tracing::trace!(%error, "failed to read the body of a probe's response");
+                    break;
+                }
+                None => break,
+            }
         }
-        Ok(status)
+        body.truncate(BODY_LIMIT);
+        Ok(Response { status, location, body })
     };
     tokio::pin!(answer);
     tokio::select! {
@@ -124,5 +233,65 @@ async fn exchange(
             Ok(()) => answer.await,
             Err(error) => Err(error.to_string()),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// `/to?LOCATION` redirects, `/loop` redirects to itself, `/a%20b` is healthy and everything else fails.
+    async fn serve(listener: TcpListener) {
+        loop {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.expect("a request"));
+            }
+            let request = String::from_utf8(request).expect("text");
+            let path = request.split(' ').nth(1).expect("a path");
+            let head = match path.strip_prefix("/to?").or((path == "/loop").then_some(path)) {
+                Some(location) => format!("302 Found\r\nLocation: {location}"),
+                None if path == "/a%20b" => "200 OK".to_owned(),
+                None => "500 Failed".to_owned(),
+            };
+            let response = format!("HTTP/1.1 {head}\r\nContent-Length: 4\r\n\r\nbody");
+            stream.write_all(response.as_bytes()).await.expect("sent");
+        }
+    }
+
+    #[tokio::test]
+    async fn redirects_are_followed_on_the_same_host() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let failed = || Outcome::Failure("HTTP probe failed with statuscode: 500".to_owned());
+        let cases = [
+            ("a b".to_owned(), Outcome::Success),
+            ("/to?x/../a%20b".to_owned(), Outcome::Success),
+            ("/to?/ill".to_owned(), failed()),
+            (format!("/to?http://127.0.0.1:{port}/ill"), failed()),
+            (
+                format!("/to?//localhost:{port}/ill"),
+                Outcome::Warning("Probe terminated redirects, Response body: body".to_owned()),
+            ),
+            (
+                "/loop".to_owned(),
+                Outcome::Failure(format!("Get \"http://127.0.0.1:{port}/loop\": stopped after 10 redirects")),
+            ),
+        ];
+        let probes = async {
+            for (path, expected) in cases {
+                let get = HTTPGetAction { path: Some(path.clone()), ..HTTPGetAction::default() };
+                let target = HttpTarget::of(&get, "127.0.0.1", port, "kube-probe");
+                assert_eq!(http(&target, Duration::from_secs(600)).await, expected, "{path}");
+            }
+        };
+        tokio::select! {
+            () = serve(listener) => unreachable!("the server runs until it is dropped"),
+            () = probes => {}
+        }
     }
 }

@@ -23,6 +23,8 @@ use crate::runtime::Runtime;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Success,
+    /// A success with a warning event.
+    Warning(String),
     /// In words, for the event.
     Failure(String),
     /// It could not be carried out, which says nothing about the container.
@@ -46,27 +48,32 @@ pub(crate) async fn probe(
     let seconds = u64::try_from(spec.timeout_seconds.unwrap_or(1).max(1)).unwrap_or(1);
     let limit = Duration::from_secs(seconds);
     if let Some(exec) = &spec.exec {
-        let cmd = exec.command.clone().unwrap_or_default();
+        // As upstream, only variables with a literal value are expanded.
+        let lookup = |name: &str| {
+            let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
+            Some(variable.value.clone().unwrap_or_default())
+        };
+        let cmd = exec.command.iter().flatten().map(|word| crate::podspec::expand(word, lookup)).collect();
         return command(runtime, target, cmd, seconds).await;
     }
     if let Some(get) = &spec.http_get {
         return match port_number(container, &get.port) {
             Ok(port) => http(&HttpTarget::of(get, &target.pod_ip, port, "kube-probe"), limit).await,
-            Err(words) => Outcome::Failure(words),
+            Err(words) => Outcome::Unknown(words),
         };
     }
     if let Some(socket) = &spec.tcp_socket {
         let host = socket.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(&target.pod_ip);
         return match port_number(container, &socket.port) {
             Ok(port) => tcp(host, port, limit).await,
-            Err(words) => Outcome::Failure(words),
+            Err(words) => Outcome::Unknown(words),
         };
     }
     if let Some(found) = &spec.grpc {
         let service = found.service.as_deref().unwrap_or_default();
         return match port_number(container, &IntOrString::Int(found.port)) {
             Ok(port) => grpc::grpc(&target.pod_ip, port, service, limit).await,
-            Err(words) => Outcome::Failure(words),
+            Err(words) => Outcome::Unknown(words),
         };
     }
     Outcome::Failure("missing probe handler".to_owned())

@@ -64,11 +64,11 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Probes until it has nothing more to find out. `tell` is called with each failure's words and with each verdict.
+    /// Probes until it has nothing more to find out. `tell` is called with each outcome but a plain success, and with each verdict.
     pub async fn run(
         self,
         runtime: &dyn Runtime,
-        mut tell: impl FnMut(Probe, Option<Verdict>, Option<String>),
+        mut tell: impl FnMut(Probe, Option<Verdict>, Option<Outcome>),
     ) {
         let seconds = |value: Option<i32>, usual| {
             Duration::from_secs(u64::try_from(value.unwrap_or(usual)).unwrap_or(0))
@@ -85,21 +85,18 @@ impl Prober {
             next = Instant::now() + period;
             let outcome = probe(runtime, &self.container, &self.spec, &self.target).await;
             self.counts.0.add(&self.counts.1, &outcome);
-            let (success, words) = match outcome {
-                Outcome::Success => (true, None),
-                Outcome::Failure(words) => (false, Some(words)),
-                Outcome::Unknown(error) => {
-                    tracing::debug!(container = self.container.name, %error, "a probe was not carried out");
-                    continue;
-                }
+            let verdict = match outcome {
+                Outcome::Success | Outcome::Warning(_) => judge.take(true),
+                Outcome::Failure(_) => judge.take(false),
+                Outcome::Unknown(_) => None,
             };
-            let verdict = judge.take(success);
+            let outcome = Some(outcome).filter(|outcome| *outcome != Outcome::Success);
             let news = verdict.filter(|verdict| told != Some(*verdict));
             if news.is_some() {
                 told = news;
             }
-            if news.is_some() || words.is_some() {
-                tell(self.kind, news, words);
+            if news.is_some() || outcome.is_some() {
+                tell(self.kind, news, outcome);
             }
             let done = match (self.kind, verdict) {
                 // A started container stays started; one that is to be killed needs no more probing.

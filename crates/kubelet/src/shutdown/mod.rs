@@ -30,7 +30,7 @@ const RETRY: Backoff = Backoff::from_millis(1_000, 300_000);
 pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
     let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
     (ending && !began).then(|| Eviction {
-        reason: "NodeShutdown",
+        reason: "NodeShutdown".to_owned(),
         message: format!("{REJECTED}{REFUSAL}"),
         grace: Duration::ZERO,
         for_the_node: false,
@@ -106,8 +106,12 @@ impl Keeper {
     }
 
     async fn end(&self, pod: &Arc<Pod>, grace: Duration) {
-        let eviction =
-            Eviction { reason: "Terminated", message: MESSAGE.to_owned(), grace, for_the_node: true };
+        let eviction = Eviction {
+            reason: "Terminated".to_owned(),
+            message: MESSAGE.to_owned(),
+            grace,
+            for_the_node: true,
+        };
         if !self.workers.evict(uid(pod), eviction) {
             tracing::debug!(pod = full_name(pod), "is gone, or ends already");
         }

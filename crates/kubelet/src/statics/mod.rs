@@ -211,7 +211,7 @@ impl Writes {
         match answer {
             Ok(()) => drop(self.held.insert(key, (0, Instant::now() + SETTLE))),
             Err(error) => {
-                tracing::debug!(pod = %key, error, "its mirror was not written; trying again");
+                tracing::warn!(pod = %key, error, "failed to write the mirror pod; retrying");
                 let times = self.held.get(&key).map_or(0, |(times, _)| *times);
                 let delay = RETRY.delay(times);
                 self.held.insert(key, (times + 1, Instant::now() + delay));

@@ -87,18 +87,22 @@ pub(crate) async fn prepare(
     pod_ips: &[String],
 ) -> Result<Option<Timestamp>, VolumeError> {
     let mut refresh: Option<Timestamp> = None;
+    let mut first_error = None;
     for volume in spec(pod).volumes.iter().flatten() {
-        if claims::is_claimed(volume) {
+        let prepared = if claims::is_claimed(volume) {
             let place = volume_place(&shared.pod_dir(uid(pod)), volume);
-            claims::prepare(shared, pod, volume, &place).await?;
-            continue;
+            claims::prepare(shared, pod, volume, &place).await.map(|()| None)
+        } else {
+            let prepared = prepare_one(shared, pod, pod_ips, volume).await;
+            prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
+        };
+        // A deleted ConfigMap must not stop the other volumes, such as the token's, from being refreshed.
+        match prepared {
+            Ok(due) => refresh = refresh.into_iter().chain(due).min(),
+            Err(error) => first_error = first_error.or(Some(error)),
         }
-        let due = prepare_one(shared, pod, pod_ips, volume)
-            .await
-            .map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })?;
-        refresh = refresh.into_iter().chain(due).min();
     }
-    Ok(refresh)
+    first_error.map_or(Ok(refresh), Err)
 }
 
 async fn prepare_one(

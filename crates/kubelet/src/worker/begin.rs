@@ -17,6 +17,7 @@ use crate::act;
 use crate::isolation::{IsolationError, PodIsolation};
 use crate::lifecycle::{Action, Backoff, Container, Op, RuntimePod, Waiting, ephemeral_containers, uid};
 use crate::podspec::pod_limits;
+use crate::start_guard::StartGuard;
 
 /// The first delay after something failed, doubled with each failure.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -51,6 +52,8 @@ pub(super) struct Ops {
     tasks: JoinSet<Outcome>,
     running: BTreeMap<Op, AbortHandle>,
     failures: BTreeMap<Op, u32>,
+    /// Of the latest start of each container.
+    start_guards: BTreeMap<Op, StartGuard>,
 }
 
 impl Ops {
@@ -109,7 +112,15 @@ fn start_of(
     let added = ephemeral_containers(pod).iter().find(|added| added.name == name);
     let target = added.and_then(|added| added.target_container_name.clone());
     let target = target.filter(|target| !target.is_empty()).map(|target| (target.clone(), id_of(&target)));
-    act::Start { previous: id_of(&name), name, sandbox, attempt, pod_ips, target }
+    act::Start {
+        previous: id_of(&name),
+        name,
+        sandbox,
+        attempt,
+        pod_ips,
+        target,
+        guard: StartGuard::default(),
+    }
 }
 
 impl Worker {
@@ -135,6 +146,7 @@ impl Worker {
             }
             Action::Start { name, restart_count, sandbox, crash } => {
                 let start = start_of(&pod, runtime, name, sandbox, restart_count, ips);
+                self.ops.start_guards.insert(op.clone(), start.guard.clone());
                 let future = async move { Outcome::Started(crash, act::start(&shared, &pod, &start).await) };
                 self.ops.start(op.clone(), future);
             }
@@ -175,7 +187,9 @@ impl Worker {
     }
 
     fn at_once(&mut self, action: &Action) -> bool {
-        if let Action::Cancel(op) = action {
+        if let Action::Cancel(op) = action
+            && self.ops.start_guards.get(op).is_none_or(StartGuard::cancel)
+        {
             self.ops.abort(op);
             self.memory.in_flight.remove(op);
             self.stale = true;

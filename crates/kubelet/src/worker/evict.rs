@@ -19,7 +19,7 @@ const UNEXPECTED: &str = "UnexpectedAdmissionError";
 /// Why a pod is ended, and how much time it has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Eviction {
-    pub reason: &'static str,
+    pub reason: String,
     pub message: String,
     /// The most time; a pod that wants less gets less.
     pub grace: Duration,
@@ -28,6 +28,12 @@ pub(crate) struct Eviction {
 }
 
 impl Eviction {
+    /// For a pod that the node does not admit.
+    pub fn rejection(reason: &str, message: &str) -> Self {
+        let message = format!("{REJECTED}{message}");
+        Self { reason: reason.to_owned(), message, grace: Duration::from_secs(1), for_the_node: false }
+    }
+
     /// The pod as it is from now on: failed, for this reason. Everything else follows from that.
     pub fn applied(&self, pod: &Pod, now: Timestamp) -> Pod {
         let mut pod = pod.clone();
@@ -40,7 +46,7 @@ impl Eviction {
             return pod;
         }
         status.phase = Some("Failed".to_owned());
-        status.reason = Some(self.reason.to_owned());
+        status.reason = Some(self.reason.clone());
         status.message = Some(self.message.clone());
         if self.for_the_node {
             const KIND: &str = "DisruptionTarget";
@@ -71,8 +77,6 @@ impl Worker {
     /// Fails a pod that this node cannot run.
     pub(super) fn reject(&mut self, reason: &'static str, message: &str) {
         self.shared.pod_event(&self.pod, EventType::Warning, reason, message);
-        let message = format!("{REJECTED}{message}");
-        let grace = Duration::from_secs(1);
-        self.refused = Some(Eviction { reason, message, grace, for_the_node: false });
+        self.refused = Some(Eviction::rejection(reason, message));
     }
 }

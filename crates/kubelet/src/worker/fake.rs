@@ -40,6 +40,7 @@ struct State {
     images: BTreeSet<String>,
     exec_code: i32,
     memory: u64,
+    start_delay: Duration,
     away: bool,
     /// Event streams end as soon as they are opened.
     ends_streams: bool,
@@ -82,6 +83,11 @@ impl FakeRuntime {
     /// What commands in containers exit with.
     pub fn set_exec_code(&self, code: i32) {
         self.lock().exec_code = code;
+    }
+
+    /// How long StartContainer takes.
+    pub fn set_start_delay(&self, delay: Duration) {
+        self.lock().start_delay = delay;
     }
 
     /// What each container uses of memory.
@@ -262,6 +268,10 @@ impl Runtime for FakeRuntime {
     }
 
     async fn start_container(&self, id: &str) -> Result<(), Error> {
+        let delay = self.lock().start_delay;
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         {
             let mut state = self.call("start")?;
             let (status, _) = state.containers.get_mut(id).ok_or_else(|| missing(id))?;

@@ -305,6 +305,11 @@ impl Worker {
         if pod.metadata.generation != self.pod.metadata.generation {
             self.try_again();
         }
+        let (old, new) = (&self.pod.metadata, &pod.metadata);
+        if old.labels != new.labels || old.annotations != new.annotations {
+            // Downward API volumes show them.
+            self.refresh_at = Some(self.now());
+        }
         self.pod = pod;
         self.shared.objects.follow(uid(&self.pod), &self.pod);
     }

@@ -13,7 +13,7 @@ use super::{Signal, Signals};
 use crate::act;
 use crate::lifecycle::{Container, Memory, Probe, Probed, RuntimePod, State, is_sidecar};
 use crate::podspec::spec;
-use crate::probes::{Prober, Subject, Target, Verdict};
+use crate::probes::{Outcome, Prober, Subject, Target, Verdict};
 use crate::shared::Shared;
 
 /// Which prober: the container's name and id, and the kind.
@@ -23,7 +23,7 @@ type Key = (String, Probe, String);
 #[derive(Default)]
 struct News {
     verdict: Option<Verdict>,
-    words: Option<String>,
+    outcome: Option<Outcome>,
 }
 
 type Board = Arc<Mutex<BTreeMap<Key, News>>>;
@@ -34,11 +34,20 @@ pub(super) struct Probing {
     board: Board,
     tasks: JoinSet<()>,
     running: BTreeMap<Key, AbortHandle>,
+    /// The first pass finds the containers that ran before this kubelet. Only their probes are spread out.
+    is_first_pass: bool,
 }
 
 impl Probing {
     pub fn new(shared: Arc<Shared>, signals: Arc<Signals>) -> Self {
-        Self { shared, signals, board: Board::default(), tasks: JoinSet::new(), running: BTreeMap::new() }
+        Self {
+            shared,
+            signals,
+            board: Board::default(),
+            tasks: JoinSet::new(),
+            running: BTreeMap::new(),
+            is_first_pass: true,
+        }
     }
 
     /// Starts and stops probers as containers come and go.
@@ -79,6 +88,7 @@ impl Probing {
                 self.start(key, probed, &ip, subject, now);
             }
         }
+        self.is_first_pass = false;
     }
 
     fn start(
@@ -96,16 +106,16 @@ impl Probing {
             spec: probe,
             target: Target { container_id: found.id, pod_ip: ip.to_owned() },
             age: Duration::try_from(now.duration_since(since)).unwrap_or(Duration::ZERO),
-            jitter: self.shared.context.entropy.unit_f64(),
+            jitter: if self.is_first_pass { self.shared.context.entropy.unit_f64() } else { 0.0 },
             counts: (self.shared.probed.clone(), subject),
         };
         let (board, signals, own) = (self.board.clone(), self.signals.clone(), key.clone());
         let runtime = self.shared.runtime.clone();
-        let tell = move |_, verdict: Option<Verdict>, words: Option<String>| {
+        let tell = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
             let mut board = board.lock().unwrap_or_else(PoisonError::into_inner);
             let news = board.entry(own.clone()).or_default();
             news.verdict = verdict.or(news.verdict);
-            news.words = words.or(news.words.take());
+            news.outcome = outcome.or(news.outcome.take());
             signals.raise(Signal::Probes);
         };
         let handle = self.tasks.spawn(async move { prober.run(runtime.as_ref(), tell).await });
@@ -123,9 +133,17 @@ impl Probing {
             if probed.id != id {
                 continue;
             }
-            if let Some(words) = news.words {
-                let note = format!("{} probe failed: {words}", word(kind));
-                self.shared.container_event(pod, &name, EventType::Warning, "Unhealthy", note);
+            let event = match news.outcome {
+                Some(Outcome::Failure(message)) => Some(("Unhealthy", format!("failed: {message}"))),
+                Some(Outcome::Warning(message)) => Some(("ProbeWarning", format!("warning: {message}"))),
+                Some(Outcome::Unknown(error)) => {
+                    Some(("Unhealthy", format!("errored and resulted in unknown state: {error}")))
+                }
+                Some(Outcome::Success) | None => None,
+            };
+            if let Some((reason, note)) = event {
+                let note = format!("{} probe {note}", word(kind));
+                self.shared.container_event(pod, &name, EventType::Warning, reason, note);
             }
             match (kind, news.verdict) {
                 (_, None) | (Probe::Liveness, Some(Verdict::Good)) => {}

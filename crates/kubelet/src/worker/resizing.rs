@@ -65,6 +65,8 @@ impl Worker {
             Answer::Granted => {
                 grants.clone_from(wanted);
                 self.memory.resizing = Resizing { begun: true, ..Resizing::default() };
+                // Downward API volumes show requests and limits.
+                self.refresh_at = Some(self.now());
                 // What failed before may do now.
                 self.memory.retry_at.remove(&crate::lifecycle::Op::Resize);
                 let note = event(&self.pod, "started", "");

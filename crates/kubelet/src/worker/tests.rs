@@ -31,10 +31,12 @@ use crate::podspec::{ClusterFacts, NodeResources, PodGroups};
 use crate::pressure::{Condition, Conditions};
 use crate::tokens::Tokens;
 
+mod admission;
 mod evictions;
 mod isolation;
 mod pleg;
 mod shutdown;
+mod updates;
 mod volumes;
 
 struct NoMounts;
@@ -86,6 +88,10 @@ impl Node {
 
     fn idle() -> Self {
         let api = FakeApi::default();
+        api.put(
+            "nodes/node-1",
+            json!({"metadata": {"uid": "n"}, "status": {"allocatable": {"cpu": "2", "memory": "1Gi", "pods": "110"}}}),
+        );
         let clock = Clock::simulated("2026-01-01T00:00:00Z".parse().expect("a time"));
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
         let context = Context { client: api.client(), clock, entropy: Entropy::seeded(1), tasks, shutdown };
@@ -160,7 +166,8 @@ impl Node {
             pressure: self.pressure.subscribe(),
             ending: self.ending.subscribe(),
         };
-        let pods = Pods::new(Arc::new(shared), informer(context, "node-1"), workers);
+        let nodes = crate::node::informer(context, "node-1");
+        let pods = Pods::new(Arc::new(shared), informer(context, "node-1"), nodes, workers);
         context.tasks.spawn(pods.run());
     }
 
@@ -470,7 +477,6 @@ async fn static_pods_need_no_api_and_their_mirrors_follow() {
     let folder = node._data.path().join("manifests");
     std::fs::create_dir(&folder).expect("a folder");
     std::fs::write(folder.join("web.yaml"), WEB).expect("a manifest");
-    node.api.put("nodes/node-1", json!({}));
     node.api.set_away(true);
     let config = Config::new("node-1", node._data.path());
     node.start(&Config { static_pod_path: Some(folder.clone()), ..config });

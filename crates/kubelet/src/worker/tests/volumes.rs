@@ -86,7 +86,6 @@ async fn sign(node: &Node, chain: &str, hour: u8) -> Value {
 #[tokio::test(start_paused = true)]
 async fn a_pod_has_a_certificate_of_its_own_and_another_one_in_time() {
     let node = Node::new();
-    node.api.put("nodes/node-1", json!({"metadata": {"uid": "n"}}));
     node.api.put("namespaces/default/serviceaccounts/default", json!({"metadata": {"uid": "s"}}));
     let wanted = json!({"signerName": "example.com/mine", "keyType": "ED25519", "credentialBundlePath": "both.pem",
         "certificateChainPath": "chain.pem", "userAnnotations": {"example.com/a": "b"}});

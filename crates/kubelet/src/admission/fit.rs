@@ -1,0 +1,129 @@
+//! Upstream's admission predicates, in its order and with its reasons and messages. Pure.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{Node, Pod};
+use pod_rules::resources::{Resources, allocatable, allowed_pods, is_extended, spec_requests};
+use pod_rules::{affinity, ports, taints};
+
+use super::preempt;
+use crate::lifecycle::is_mirror;
+use crate::podspec::spec;
+use crate::pressure::is_critical;
+
+/// The reason and message for a pod whose `spec.os` is not Linux.
+pub(crate) const OS_NOT_SUPPORTED: (&str, &str) =
+    ("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS");
+
+/// A pod that holds resources and host ports on this node.
+pub(crate) struct Admitted {
+    pub pod: Arc<Pod>,
+    pub requests: Resources,
+}
+
+/// The result of admission.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Verdict {
+    Admit,
+    /// A critical pod is admitted in place of these.
+    Preempt(Vec<Arc<Pod>>),
+    Reject {
+        reason: String,
+        message: String,
+    },
+}
+
+/// A resource that the node has too little of.
+pub(super) struct Shortage {
+    pub resource: String,
+    requested: i64,
+    used: i64,
+    capacity: i64,
+}
+
+impl Shortage {
+    pub fn missing(&self) -> i64 {
+        self.requested.saturating_sub(self.capacity.saturating_sub(self.used))
+    }
+}
+
+/// How much of a resource a pod with these requests takes.
+pub(super) fn amount(requests: &Resources, resource: &str) -> i64 {
+    match resource {
+        "pods" => 1,
+        "cpu" => requests.milli_cpu,
+        "memory" => requests.memory,
+        "ephemeral-storage" => requests.ephemeral_storage,
+        other => requests.extended.get(other).copied().unwrap_or(0),
+    }
+}
+
+/// Decides about a new pod. `devices` are the resources of device plugins, which the device manager admits.
+pub(crate) fn evaluate(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<String>) -> Verdict {
+    let reject =
+        |reason: &str, message: &str| Verdict::Reject { reason: reason.into(), message: message.into() };
+    let os_label = pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os"));
+    if os_label.is_some_and(|os| os != "linux") {
+        let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
+        return reject("PodOSSelectorNodeLabelDoesNotMatch", message);
+    }
+    if spec(pod).os.as_ref().is_some_and(|os| os.name != "linux") {
+        return reject(OS_NOT_SUPPORTED.0, OS_NOT_SUPPORTED.1);
+    }
+    let shortages = shortages(pod, node, others, devices);
+    if let Some(Shortage { resource, requested, used, capacity }) = shortages.first()
+        && !is_critical(pod)
+    {
+        let message = format!(
+            "Node didn't have enough resource: {resource}, requested: {requested}, used: {used}, capacity: {capacity}"
+        );
+        return reject(&format!("OutOf{resource}"), &message);
+    }
+    if let Some((predicate, why)) = failed_predicate(pod, node, others) {
+        return reject(predicate, &format!("Predicate {predicate} failed: {why}"));
+    }
+    if shortages.is_empty() {
+        return Verdict::Admit;
+    }
+    preempt::victims(pod, others, &shortages).map(Verdict::Preempt).unwrap_or_else(|error| {
+        let message = format!("Unexpected error while attempting to recover from admission failure: {error}");
+        reject("UnexpectedAdmissionError", &message)
+    })
+}
+
+fn shortages(pod: &Pod, node: &Node, others: &[Admitted], devices: &BTreeSet<String>) -> Vec<Shortage> {
+    let (requests, allocatable) = (spec_requests(spec(pod)), allocatable(node));
+    let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
+    let is_claimed = |name: &str| {
+        claim.is_some_and(|claim| claim.request_mappings.iter().any(|one| one.resource_name == name))
+    };
+    // An extended resource that the node does not list is a cluster-level one.
+    let extended = requests.extended.keys().filter(|name| {
+        !is_extended(name)
+            || (allocatable.extended.contains_key(*name) && !devices.contains(*name) && !is_claimed(name))
+    });
+    let resources =
+        ["pods", "cpu", "memory", "ephemeral-storage"].into_iter().chain(extended.map(String::as_str));
+    let all = resources.map(|resource| Shortage {
+        resource: resource.to_owned(),
+        requested: amount(&requests, resource),
+        used: others.iter().map(|other| amount(&other.requests, resource)).fold(0, i64::saturating_add),
+        capacity: if resource == "pods" { allowed_pods(node) } else { amount(&allocatable, resource) },
+    });
+    all.filter(|shortage| shortage.requested > 0 && shortage.missing() > 0).collect()
+}
+
+fn failed_predicate(pod: &Pod, node: &Node, others: &[Admitted]) -> Option<(&'static str, &'static str)> {
+    let taken: Vec<_> = others.iter().flat_map(|other| ports::host_ports(&other.pod)).collect();
+    let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    if !affinity::matches_required(pod, node) {
+        Some(("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"))
+    } else if ports::conflict(&ports::host_ports(pod), &taken) {
+        Some(("NodePorts", "node(s) didn't have free ports for the requested pod ports"))
+    } else if !is_mirror(pod) && taints::untolerated(pod, node_taints, &[taints::NO_EXECUTE]).is_some() {
+        Some(("TaintToleration", "node(s) had taints that the pod didn't tolerate"))
+    } else {
+        None
+    }
+}

@@ -1,0 +1,122 @@
+//! Kubelet admission: whether a pod that is bound to this node fits on it.
+//!
+//! Only new pods are checked. One that has a start time or a sandbox was admitted earlier, so a kubelet restart or upgrade
+//! rejects nothing. A rejection is final, so it is based on a fresh read of the Node and never on the informer's copy.
+
+mod fit;
+mod preempt;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::informer::Informer;
+use component::{Api, ObjectKey};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use retry::Backoff;
+use tokio::task::JoinSet;
+
+pub(crate) use self::fit::{Admitted, OS_NOT_SUPPORTED, Verdict, evaluate};
+use crate::lifecycle::{is_terminal, uid};
+use crate::shared::Shared;
+
+const RECHECK_BACKOFF: Backoff = Backoff::from_millis(200, 5_000);
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whether a pod has yet to pass admission.
+pub(crate) fn is_new(pod: &Pod) -> bool {
+    let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+    !has_started && !is_terminal(pod) && pod.metadata.deletion_timestamp.is_none()
+}
+
+/// Facts that were read after some pods were found not to fit.
+pub(crate) struct Recheck {
+    pub node: Node,
+    /// The UIDs of those pods, and whether each has a sandbox.
+    pub has_sandbox: BTreeMap<String, bool>,
+}
+
+/// New pods that have no worker yet.
+pub(crate) struct AdmissionQueue {
+    nodes: Informer<Node>,
+    pods: BTreeMap<String, Arc<Pod>>,
+    /// At most one task.
+    recheck: JoinSet<Recheck>,
+}
+
+impl AdmissionQueue {
+    pub fn new(nodes: Informer<Node>) -> Self {
+        Self { nodes, pods: BTreeMap::new(), recheck: JoinSet::new() }
+    }
+
+    pub fn insert(&mut self, pod: Arc<Pod>) {
+        self.pods.insert(uid(&pod).to_owned(), pod);
+    }
+
+    /// Returns whether the pod was queued.
+    pub fn remove(&mut self, uid: &str) -> bool {
+        self.pods.remove(uid).is_some()
+    }
+
+    /// The queued pods, oldest first.
+    pub fn pods(&self) -> Vec<Arc<Pod>> {
+        let mut pods: Vec<_> = self.pods.values().cloned().collect();
+        pods.sort_by_key(|pod| {
+            let version =
+                pod.metadata.resource_version.as_ref().and_then(|version| version.parse::<u64>().ok());
+            (pod.metadata.creation_timestamp.as_ref().map(|time| time.0), version)
+        });
+        pods
+    }
+
+    /// The informer's copy of this node.
+    pub fn cached_node(&self, name: &str) -> Option<Arc<Node>> {
+        self.nodes.get(&ObjectKey::new("", name)).filter(|node| has_allocatable(node))
+    }
+
+    /// Starts a recheck for the queued pods, unless one is in progress.
+    pub fn start_recheck(&mut self, shared: &Arc<Shared>) {
+        if self.pods.is_empty() || !self.recheck.is_empty() {
+            return;
+        }
+        let (shared, uids) = (shared.clone(), self.pods.keys().cloned().collect());
+        self.recheck.spawn(async move {
+            let mut backoff = RECHECK_BACKOFF;
+            loop {
+                match tokio::time::timeout(RECHECK_TIMEOUT, recheck(&shared, &uids)).await {
+                    Ok(Ok(recheck)) => return recheck,
+                    Ok(Err(error)) => tracing::warn!(%error, "pod admission is delayed"),
+                    Err(_) => tracing::warn!("pod admission is delayed: reading the node timed out"),
+                }
+                backoff.wait().await;
+            }
+        });
+    }
+
+    /// Waits for the recheck in progress; forever if there is none.
+    pub async fn rechecked(&mut self) -> Option<Recheck> {
+        let Some(result) = self.recheck.join_next().await else { return std::future::pending().await };
+        result.inspect_err(|error| tracing::error!(%error, "the admission recheck failed")).ok()
+    }
+}
+
+fn has_allocatable(node: &Node) -> bool {
+    node.status.as_ref().is_some_and(|status| status.allocatable.is_some())
+}
+
+async fn recheck(
+    shared: &Shared,
+    uids: &BTreeSet<String>,
+) -> Result<Recheck, Box<dyn std::error::Error + Send + Sync>> {
+    let node = Api::<Node>::all(shared.context.client.clone()).get(&shared.config.node_name).await?;
+    if !has_allocatable(&node) {
+        return Err("the node has not reported its allocatable resources yet".into());
+    }
+    let mut has_sandbox = BTreeMap::new();
+    for uid in uids {
+        has_sandbox.insert(uid.clone(), !shared.runtime.sandboxes(Some(uid)).await?.is_empty());
+    }
+    Ok(Recheck { node, has_sandbox })
+}

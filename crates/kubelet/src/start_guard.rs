@@ -1,0 +1,43 @@
+//! Keeps a container start from being aborted inside CreateContainer or StartContainer. The runtime would go on with the
+//! call, and leave a container that cannot be removed yet, that nobody knows of, or that failed with "context canceled".
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+#[derive(Default)]
+struct State {
+    in_runtime: bool,
+    cancelled: bool,
+}
+
+/// Shared by a worker and the task that starts one container.
+#[derive(Clone, Default)]
+pub(crate) struct StartGuard(Arc<Mutex<State>>);
+
+impl StartGuard {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Cancels the start. Returns whether its task may be aborted; if not, the task returns after its current call.
+    pub fn cancel(&self) -> bool {
+        let mut state = self.lock();
+        state.cancelled = true;
+        !state.in_runtime
+    }
+
+    /// Runs a runtime call to its end. Returns `None` if the start was cancelled before or during the call.
+    pub async fn protect<T>(&self, call: impl Future<Output = T>) -> Option<T> {
+        if !self.set_in_runtime(true) {
+            return None;
+        }
+        let result = call.await;
+        self.set_in_runtime(false).then_some(result)
+    }
+
+    /// Returns whether the start goes on.
+    fn set_in_runtime(&self, in_runtime: bool) -> bool {
+        let mut state = self.lock();
+        state.in_runtime = in_runtime;
+        !state.cancelled
+    }
+}

@@ -1,0 +1,94 @@
+//! Pods that are updated or deleted while their containers start, crash or run.
+
+use super::*;
+
+impl Node {
+    fn update(&self, path: &str, change: impl FnOnce(&mut Value)) {
+        let mut pod = self.api.get(path).expect("a pod");
+        change(&mut pod);
+        self.api.put(path, pod);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn downward_api_files_follow_the_pod_even_if_another_volume_fails() {
+    let node = Node::new();
+    let field = |name: &str| json!({"path": name, "fieldRef": {"fieldPath": format!("metadata.{name}")}});
+    let cpu = json!({"containerName": "main", "resource": "limits.cpu", "divisor": "1m"});
+    let items = json!([field("labels"), field("annotations"), {"path": "cpu", "resourceFieldRef": cpu}]);
+    let volumes =
+        json!([{"name": "map", "configMap": {"name": "m"}}, {"name": "v", "downwardAPI": {"items": items}}]);
+    node.api.put("namespaces/default/configmaps/m", json!({}));
+    let path = node.pod(json!({"resources": {"limits": {"cpu": "100m"}}}), json!({"volumes": volumes}));
+    node.status(&path, "ready", is_ready).await;
+    let read = async |name: &str| {
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let volume = node._data.path().join("agent/pods/u/volumes/kubernetes.io~downward-api/v");
+        std::fs::read_to_string(volume.join(name)).expect("a file")
+    };
+    assert_eq!(read("labels").await, "");
+    node.update(&path, |pod| pod["metadata"]["labels"] = json!({"a": "1"}));
+    assert_eq!(read("labels").await, "a=\"1\"");
+    node.update(&path, |pod| pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] = json!("200m"));
+    assert_eq!(read("cpu").await, "200");
+    node.api.delete_pod("namespaces/default/configmaps/m", 0);
+    assert_eq!(read("annotations").await, "");
+    node.update(&path, |pod| pod["metadata"]["annotations"] = json!({"b": "2"}));
+    assert_eq!(read("annotations").await, "b=\"2\"");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_image_resets_the_restart_backoff() {
+    let node = Node::new();
+    node.runtime.set_script(Script { life: Some((Duration::from_secs(1), 1)), ..Script::default() });
+    let path = node.pod(json!({}), json!({}));
+    node.status(&path, "restarted five times", |status| restarts(status) == 5).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    node.update(&path, |pod| pod["spec"]["containers"][0]["image"] = json!("image:2"));
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(node.runtime.calls("pull image:2").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn readiness_is_probed_as_soon_as_the_startup_probe_succeeds() {
+    let node = Node::new();
+    node.runtime.set_exec_code(1);
+    let startup = json!({"exec": {"command": ["started"]}, "periodSeconds": 100, "failureThreshold": 99});
+    let readiness = json!({"exec": {"command": ["ready", "$(A)"]}, "periodSeconds": 3000});
+    let env = json!([{"name": "A", "value": "expanded"}]);
+    let path = node.pod(json!({"startupProbe": startup, "readinessProbe": readiness, "env": env}), json!({}));
+    tokio::time::sleep(Duration::from_secs(3050)).await;
+    node.runtime.set_exec_code(0);
+    node.status(&path, "ready", is_ready).await;
+    let started = seconds(&node.runtime.calls("exec started"));
+    assert_eq!(seconds(&node.runtime.calls("exec ready expanded")), started[started.len() - 1..]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deletion_lets_a_start_in_the_runtime_finish() {
+    let node = Node::new();
+    node.runtime.set_start_delay(Duration::from_secs(10));
+    let hook = json!({"lifecycle": {"postStart": {"exec": {"command": ["hook"]}}}});
+    let path = node.pod(hook, json!({}));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    node.api.delete_pod(&path, 30);
+    node.gone(&path).await;
+    assert_eq!(node.runtime.calls("start").len(), 1, "the call was not dropped");
+    assert!(node.runtime.calls("exec").is_empty());
+    let last = node.api.history(&path).pop().expect("a pod");
+    assert_eq!(last["status"]["containerStatuses"][0]["state"]["terminated"]["reason"], "Completed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn containers_without_limits_follow_the_pod_level_limits() {
+    let node = Node::new();
+    let path = node.pod(json!({}), json!({"resources": {"limits": {"cpu": "1", "memory": "1000"}}}));
+    node.status(&path, "ready", is_ready).await;
+    let created =
+        node.runtime.last_created().config.and_then(|config| config.linux?.resources).expect("limits");
+    assert_eq!((created.cpu_quota, created.memory_limit_in_bytes), (100_000, 1000));
+    node.update(&path, |pod| pod["spec"]["resources"]["limits"]["memory"] = json!("2000"));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let updates = node.runtime.calls("update");
+    assert!(matches!(&updates[..], [one] if one.ends_with("quota=100000 memory=2000")), "{updates:?}");
+}

@@ -292,6 +292,8 @@ pub fn apply(
         changed |= live.is_some_and(|live| updated(&mut managed, None, live, &first));
     }
     let mut stated = typed::stated(applied, Some(write.schema));
+    // With the fields that nobody owns: the name keeps `metadata` when its last owned field goes.
+    let mut owned = stated.clone();
     strip(&mut stated, write.part);
     let me = entry(write, Operation::Apply);
     let last = managed.0.iter().position(|entry| entry.is_same(&me)).map(|at| managed.0.remove(at));
@@ -299,7 +301,6 @@ pub fn apply(
     let before = live.unwrap_or(&nothing);
     let mut object = merge::merge(before, applied, Some(write.schema));
     if let Some(last) = &last {
-        let mut owned = stated.clone();
         for other in &managed.0 {
             owned.add(other.fields.clone());
         }

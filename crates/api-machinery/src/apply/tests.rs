@@ -461,3 +461,17 @@ fn from_kubectls_own_apply_to_the_servers() {
         "that is not what kubectl wrote"
     );
 }
+
+#[test]
+fn metadata_outlives_its_last_owned_field() {
+    for (field, value) in [("labels", json!({"a": "b"})), ("finalizers", json!(["x/y"]))] {
+        let without = thing_of(json!({"replicas": 1}));
+        let mut with = without.clone();
+        with["metadata"][field] = value;
+        let mut live = put_applied(None, &with, &write("a", 1), false).expect("it applies");
+        live["metadata"]["uid"] = "u".into();
+        let mut after = put_applied(Some(&live), &without, &write("a", 2), false).expect("it applies");
+        crate::meta::metadata_mut(&mut after).remove("managedFields");
+        assert_eq!(after["metadata"], json!({"name": "a", "namespace": "n", "uid": "u"}), "{field}");
+    }
+}

@@ -126,6 +126,11 @@ impl Group {
         &self.resources
     }
 
+    /// The CRD of a resource, if it is a custom one.
+    pub fn custom(&self, plural: &str) -> Option<&Arc<Custom>> {
+        self.customs.get(plural)
+    }
+
     /// Its versions, the preferred one first.
     pub fn versions(&self) -> Vec<&str> {
         let mut versions: Vec<&str> = Vec::new();

@@ -89,6 +89,13 @@ impl Writer<'_> {
         if mixed && !out.contains_key("anyOf") {
             out.insert("anyOf".to_owned(), json!([{"type": "integer"}, {"type": "string"}]));
         }
+        // Go leaves out empty lists and maps. A default is a value, and stays.
+        let is_empty = |value: &Value| value.as_array().is_some_and(Vec::is_empty);
+        out.retain(|name, value| match name.as_str() {
+            "default" => true,
+            "properties" => *value != json!({}),
+            _ => !is_empty(value),
+        });
         if self.v2 {
             simplify(&mut out, schema);
         }
@@ -103,15 +110,12 @@ impl Writer<'_> {
         Value::Object(self.schema(schema, depth + 1))
     }
 
-    /// What every object has.
+    /// What every object has. The document adds the standard descriptions.
     fn identity(&mut self, out: &mut Map<String, Value>) {
         let properties = out.entry("properties").or_insert_with(|| json!({}));
         let Some(properties) = properties.as_object_mut() else { return };
-        for (name, what) in [
-            ("apiVersion", "The version of the API in which this object is written."),
-            ("kind", "The kind of this object."),
-        ] {
-            properties.insert(name.to_owned(), json!({"type": "string", "description": what}));
+        for name in ["apiVersion", "kind"] {
+            properties.insert(name.to_owned(), json!({"type": "string"}));
         }
         properties.insert("metadata".to_owned(), (self.reference)(OBJECT_META));
     }
@@ -194,6 +198,19 @@ mod tests {
             "c": {"x-kubernetes-preserve-unknown-fields": true}, "e": {"type": "integer"},
         });
         assert_eq!(spec["properties"], expected);
+    }
+
+    #[test]
+    fn empty_lists_are_left_out() {
+        let spec =
+            json!({"type": "object", "required": [], "properties": {}, "x-kubernetes-validations": []});
+        let list = json!({"type": "array", "items": {"type": "string", "enum": []}, "default": []});
+        let v3 = written(&json!({"type": "object", "properties": {"spec": spec, "list": list}}), false);
+        assert_eq!(v3["properties"]["spec"], json!({"type": "object"}));
+        assert_eq!(
+            v3["properties"]["list"],
+            json!({"type": "array", "items": {"type": "string"}, "default": []})
+        );
     }
 
     #[test]

@@ -345,14 +345,20 @@ impl Parameter {
     }
 }
 
+/// Empty lists are left out: Go clients drop them, so a document with one would not survive a round trip.
+fn set_parameters(out: &mut Map<String, Value>, parameters: Vec<Value>) {
+    if !parameters.is_empty() {
+        out.insert("parameters".to_owned(), parameters.into());
+    }
+}
+
 impl PathItem {
     pub(super) fn to_v2(&self, wanted: &mut BTreeSet<String>) -> Value {
         let mut out = Map::new();
         for operation in &self.operations {
             out.insert(operation.method.to_owned(), operation.to_v2(wanted));
         }
-        let parameters = self.parameters.iter().map(|parameter| parameter.to_v2()).collect();
-        out.insert("parameters".to_owned(), parameters);
+        set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v2()).collect());
         Value::Object(out)
     }
 
@@ -361,8 +367,7 @@ impl PathItem {
         for operation in &self.operations {
             out.insert(operation.method.to_owned(), operation.to_v3(wanted));
         }
-        let parameters = self.parameters.iter().map(|parameter| parameter.to_v3()).collect();
-        out.insert("parameters".to_owned(), parameters);
+        set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v3()).collect());
         Value::Object(out)
     }
 }
@@ -405,15 +410,14 @@ impl Operation {
         out.insert("consumes".to_owned(), json!(self.consumes()));
         out.insert("produces".to_owned(), json!(self.produces()));
         out.insert("schemes".to_owned(), json!(["https"]));
-        out.insert("parameters".to_owned(), parameters.into());
+        set_parameters(&mut out, parameters);
         out.insert("responses".to_owned(), responses.into());
         Value::Object(out)
     }
 
     fn to_v3(&self, wanted: &mut BTreeSet<String>) -> Value {
         let mut out = self.common();
-        let parameters = self.parameters.iter().map(|parameter| parameter.to_v3()).collect();
-        out.insert("parameters".to_owned(), parameters);
+        set_parameters(&mut out, self.parameters.iter().map(|parameter| parameter.to_v3()).collect());
         if let Some((body, required)) = &self.body {
             let schema = reference(body, Style::V3, wanted);
             let content: Map<String, Value> = self

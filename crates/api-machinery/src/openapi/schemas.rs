@@ -7,6 +7,11 @@ use serde_json::{Map, Value, json};
 use crate::resource::{Defined, Resource};
 use crate::schema::{Arena, Descriptions, Extra, Format, Kind, ListType, Node, NodeId};
 
+/// The definitions of metadata, and how the usual description of a field of that type begins.
+const OBJECT_META: (&str, &str) =
+    ("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta", "Standard object's metadata.");
+const LIST_META: (&str, &str) = ("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", "Standard list metadata.");
+
 /// Which OpenAPI.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
@@ -33,7 +38,7 @@ pub(super) struct Catalogue<'a> {
     names: Vec<BTreeMap<NodeId, &'a str>>,
     kinds: BTreeMap<&'a str, Vec<Value>>,
     /// What definitions in the cluster say of their resources; their arenas are not looked into, and so not built.
-    defined: BTreeMap<&'a str, &'a dyn Defined>,
+    defined: BTreeMap<&'a str, (&'a Resource, &'a dyn Defined)>,
     /// Definitions of list kinds that no arena has: what an item is.
     lists: BTreeMap<String, (&'a str, Value)>,
     descriptions: &'a Descriptions,
@@ -61,7 +66,7 @@ impl<'a> Catalogue<'a> {
         for resource in resources {
             catalogue.add_names(resource);
             if let Some(defined) = &resource.defined {
-                catalogue.defined.insert(&resource.definition, &**defined);
+                catalogue.defined.insert(&resource.definition, (*resource, &**defined));
                 continue;
             }
             let number = arenas.iter().position(|arena| std::ptr::eq(*arena, &*resource.schema.arena));
@@ -116,8 +121,15 @@ impl<'a> Catalogue<'a> {
     fn definition(&self, name: &str, style: Style, wanted: &mut BTreeSet<String>) -> Value {
         let lookup = (self.definitions.get(name), self.lists.get(name));
         let mut schema = match lookup {
-            _ if let Some(defined) = self.defined.get(name) => {
-                defined.openapi(style == Style::V2, &mut |name| reference(name, style, wanted))
+            _ if let Some((resource, defined)) = self.defined.get(name) => {
+                let mut schema =
+                    defined.openapi(style == Style::V2, &mut |name| reference(name, style, wanted));
+                self.describe_resources(&mut schema, true, style);
+                if !resource.selectable.is_empty() {
+                    let fields = resource.selectable.iter().map(|field| json!({"fieldPath": field.field}));
+                    schema["x-kubernetes-selectable-fields"] = fields.collect();
+                }
+                schema
             }
             (Some(found), _) => {
                 let mut writer = Writer { catalogue: self, found, style, wanted };
@@ -134,6 +146,45 @@ impl<'a> Catalogue<'a> {
         schema
     }
 
+    /// Gives the standard descriptions to the root of a CRD's schema and to the resources that are embedded in it.
+    fn describe_resources(&self, schema: &mut Value, is_root: bool, style: Style) {
+        if is_root || schema["x-kubernetes-embedded-resource"] == true {
+            self.describe_identity(schema, OBJECT_META, style);
+        }
+        for (keyword, inner) in schema.as_object_mut().into_iter().flatten() {
+            match (keyword.as_str(), inner) {
+                ("properties", Value::Object(all)) => {
+                    all.values_mut().for_each(|one| self.describe_resources(one, false, style));
+                }
+                ("items" | "additionalProperties", inner) => self.describe_resources(inner, false, style),
+                _ => {}
+            }
+        }
+    }
+
+    /// Describes `apiVersion`, `kind` and `metadata` as the first built-in kind does whose metadata is `meta`.
+    fn describe_identity(&self, schema: &mut Value, (meta, wording): (&str, &str), style: Style) {
+        let Some(meta) = self.definitions.get(meta).filter(|meta| meta.number == 0) else { return };
+        let model = meta.arena.definitions().find_map(|(_, id)| {
+            let Kind::Object(fields) = &meta.arena.node(id).kind else { return None };
+            let metadata = fields.iter().find(|field| field.name == "metadata")?;
+            let refers =
+                matches!(meta.arena.node(metadata.node).kind, Kind::Ref(target) if target == meta.node);
+            let standard = self.descriptions.get(metadata.node).starts_with(wording);
+            (refers && standard && fields.iter().any(|field| field.name == "kind")).then_some(fields)
+        });
+        for field in model.into_iter().flatten() {
+            let property =
+                schema.get_mut("properties").and_then(|properties| properties.get_mut(&field.name));
+            if let Some(Value::Object(property)) = property
+                && matches!(field.name.as_str(), "apiVersion" | "kind" | "metadata")
+            {
+                property.insert("description".to_owned(), self.descriptions.get(field.node).into());
+                wrap_reference(property, style);
+            }
+        }
+    }
+
     /// The list of a kind that has no definition of its own.
     fn list(&self, item: &str, style: Style, wanted: &mut BTreeSet<String>) -> Value {
         let mut properties = Map::new();
@@ -141,11 +192,22 @@ impl<'a> Catalogue<'a> {
         properties.insert("kind".to_owned(), json!({"type": "string"}));
         let items = reference(item, style, wanted);
         properties.insert("items".to_owned(), json!({"type": "array", "items": items}));
-        let meta = "io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta";
-        if self.has(meta) {
-            properties.insert("metadata".to_owned(), reference(meta, style, wanted));
+        if self.has(LIST_META.0) {
+            properties.insert("metadata".to_owned(), reference(LIST_META.0, style, wanted));
         }
-        json!({"type": "object", "required": ["items"], "properties": properties})
+        let mut list = json!({"type": "object", "required": ["items"], "properties": properties});
+        self.describe_identity(&mut list, LIST_META, style);
+        list
+    }
+}
+
+/// In v3 nothing may stand beside a reference.
+fn wrap_reference(schema: &mut Map<String, Value>, style: Style) {
+    if style == Style::V3
+        && schema.len() > 1
+        && let Some(target) = schema.remove("$ref")
+    {
+        schema.insert("allOf".to_owned(), json!([{"$ref": target}]));
     }
 }
 
@@ -181,13 +243,7 @@ impl Writer<'_, '_> {
         if node.preserve_unknown {
             out.insert("x-kubernetes-preserve-unknown-fields".to_owned(), true.into());
         }
-        // In v3 nothing may stand beside a reference.
-        if self.style == Style::V3
-            && out.len() > 1
-            && let Some(target) = out.remove("$ref")
-        {
-            out.insert("allOf".to_owned(), json!([{"$ref": target}]));
-        }
+        wrap_reference(&mut out, self.style);
         Value::Object(out)
     }
 

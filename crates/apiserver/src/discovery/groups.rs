@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use api_catalog::custom;
-use api_machinery::resource::{Resource, Verbs};
+use api_machinery::resource::{Resource, Storage, Verbs};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::Tagged;
@@ -261,6 +263,18 @@ fn of_version<'a>(group: &'a Group, version: &str) -> Vec<&'a Resource> {
     found
 }
 
+/// Identifies the version in which a resource is stored, so that clients can tell when objects need migrating.
+fn storage_version_hash(group: &Group, resource: &Resource) -> String {
+    let custom = group.custom(&resource.plural).map(|custom| &custom.definition.storage().resource);
+    let (group, version) = match (resource.view_of, custom) {
+        (Some(view), _) => (view.group, view.version),
+        (None, Some(stored)) => (&*stored.group, &*stored.version),
+        (None, None) => (&*resource.group, &*resource.version),
+    };
+    let kind = format!("{group}/{version}/{}", resource.kind);
+    STANDARD.encode(&ring::digest::digest(&ring::digest::SHA256, kind.as_bytes()).as_ref()[..8])
+}
+
 fn resource_list(group: &Group, version: &str) -> Value {
     let name = api_machinery::resource::group_version(group.name(), version);
     let mut list = Vec::new();
@@ -274,6 +288,9 @@ fn resource_list(group: &Group, version: &str) -> Value {
         }
         if !resource.categories.is_empty() {
             entry["categories"] = texts(&resource.categories).into();
+        }
+        if resource.storage == Storage::Stored {
+            entry["storageVersionHash"] = storage_version_hash(group, resource).into();
         }
         list.push(entry);
         for sub in subresources(resource) {

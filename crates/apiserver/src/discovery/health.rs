@@ -7,6 +7,34 @@ use crate::request::route::Call;
 use crate::server::ApiServer;
 use crate::types::Body;
 
+/// The steps of `ApiServer::start`, each under the names that upstream has for the same work.
+const STARTUP_CHECKS: [&str; 21] = [
+    // The watch cache is loaded, with the CRDs, APIServices and admission configuration in it.
+    "poststarthook/storage-readiness",
+    "poststarthook/generic-apiserver-start-informers",
+    "poststarthook/start-apiserver-admission-initializer",
+    "poststarthook/start-apiextensions-informers",
+    "poststarthook/crd-informer-synced",
+    "poststarthook/start-kube-aggregator-informers",
+    // The bootstrap objects exist.
+    "poststarthook/start-system-namespaces-controller",
+    "poststarthook/start-kubernetes-service-cidr-controller",
+    "poststarthook/bootstrap-controller",
+    "poststarthook/rbac/bootstrap-roles",
+    "poststarthook/scheduling/bootstrap-system-priority-classes",
+    "poststarthook/kube-apiserver-autoregistration",
+    "autoregister-completion",
+    // The server's own controllers are started.
+    "poststarthook/start-service-ip-repair-controllers",
+    "poststarthook/start-apiextensions-controllers",
+    "poststarthook/start-cluster-authentication-info-controller",
+    "poststarthook/apiservice-registration-controller",
+    "poststarthook/apiservice-status-local-available-controller",
+    "poststarthook/apiservice-status-remote-available-controller",
+    "poststarthook/apiservice-discovery-controller",
+    "poststarthook/apiservice-openapi-controller",
+];
+
 struct Check {
     name: &'static str,
     failure: Option<String>,
@@ -37,6 +65,9 @@ async fn checks(server: &ApiServer, endpoint: &str) -> Vec<Check> {
         Check { name: "etcd", failure: store.clone() },
         check("poststarthook/bootstrap-objects", server.is_ready() || endpoint == "livez", "not finished"),
     ];
+    // Like upstream's hooks, these stay finished while the server stops.
+    let started = server.is_ready() || server.shutdown().is_cancelled() || endpoint == "livez";
+    checks.extend(STARTUP_CHECKS.map(|name| check(name, started, "not finished")));
     if endpoint == "readyz" {
         let lag = if store.is_none() { cache_lag(server).await } else { None };
         checks.push(Check { name: "etcd-readiness", failure: store });

@@ -4,7 +4,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::claim;
 use crate::revisions::REVISION_LABEL;
@@ -102,43 +102,8 @@ pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<Claim> {
         .collect()
 }
 
-/// Whether claims go with the set, and whether they go with a pod that is scaled away.
-pub(crate) fn retention(set: &StatefulSet) -> (bool, bool) {
-    let policy = set.spec.persistent_volume_claim_retention_policy.as_ref();
-    let deletes = |when: Option<&String>| when.is_some_and(|when| when == "Delete");
-    policy.map_or((false, false), |policy| {
-        (deletes(policy.when_deleted.as_ref()), deletes(policy.when_scaled.as_ref()))
-    })
-}
-
-/// The owners that a claim is to have besides those that are none of the set's business; `None` if it has them already.
-/// `leaving` is the pod, when it is being scaled away.
-pub(crate) fn owners(
-    set: &StatefulSet,
-    claim: &PersistentVolumeClaim,
-    pod: Option<&Pod>,
-    leaving: bool,
-) -> Option<Vec<OwnerReference>> {
-    let (deleted, scaled) = retention(set);
-    let plain = |reference: OwnerReference| OwnerReference {
-        controller: None,
-        block_owner_deletion: None,
-        ..reference
-    };
-    let ours = |owner: &OwnerReference| {
-        let of_set = owner.kind == "StatefulSet" && owner.name == name(set);
-        let of_pod = owner.kind == "Pod" && ordinal(set, &owner.name).is_some();
-        of_set || of_pod
-    };
-    let now = claim.metadata.owner_references.clone().unwrap_or_default();
-    let mut wanted: Vec<OwnerReference> = now.iter().filter(|owner| !ours(owner)).cloned().collect();
-    if scaled && leaving {
-        wanted.extend(pod.map(|pod| plain(claim::owner_reference(pod))));
-    } else if deleted {
-        wanted.push(plain(claim::owner_reference(set)));
-    }
-    let uids = |owners: &[OwnerReference]| {
-        owners.iter().map(|owner| owner.uid.clone()).collect::<std::collections::BTreeSet<_>>()
-    };
-    (uids(&wanted) != uids(&now)).then_some(wanted)
+/// The names of the sets that a PVC called `TEMPLATE-SET-ORDINAL` may belong to; both names may contain hyphens.
+pub(crate) fn possible_sets(pvc: &str) -> impl Iterator<Item = &str> {
+    let stem = pvc.rsplit_once('-').map_or("", |(stem, _)| stem);
+    stem.match_indices('-').map(move |(at, _)| &stem[at + 1..])
 }

@@ -2,13 +2,14 @@
 //!
 //! Reads StatefulSets, pods, ControllerRevisions and PersistentVolumeClaims. Writes pods (creates, deletes, adopts,
 //! releases), claims (creates, gives owners), revisions, the status of StatefulSets, and events. Woken by StatefulSets, by
-//! their pods, by pods that nobody controls, and when a ready pod becomes available.
+//! their pods, by orphaned pods, by the deletion of their PVCs, and when a ready pod becomes available.
 //!
 //! A name is held until its pod is really gone: a pod that is being deleted on a node that does not answer is not replaced.
 //! Deliberately absent: deciding that it is gone; the pod garbage collector does for nodes that are out of service.
 
 mod identity;
 mod plan;
+mod retention;
 #[cfg(test)]
 mod tests;
 
@@ -21,7 +22,7 @@ use api_machinery::selector::{LabelSelector, SelectorError};
 use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
-use component::informer::Informer;
+use component::informer::{Change, Informer};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
@@ -37,6 +38,7 @@ use crate::indices::ByOwner;
 use crate::revisions::{self, Archive, History, Kept};
 use crate::wiring::{self, Cache};
 use plan::{Action, Revisions};
+use retention::Replica;
 
 const WORKERS: usize = 4;
 
@@ -51,6 +53,8 @@ enum Error {
     Selector(#[from] SelectorError),
     #[error("the revision {0} does not hold a template")]
     Revision(String),
+    #[error("pvc {0} is being deleted")]
+    PvcGoingAway(String),
 }
 
 struct Controller {
@@ -75,6 +79,15 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::wake_by(&queue, &informers.stateful_sets);
     wiring::wake_by_dependents(&queue, &informers.stateful_sets, &informers.pods, |set, labels| {
         labels::selects(Some(&set.spec.selector), labels)
+    });
+    // A pod that waits for its old PVC to be deleted is created as soon as it is.
+    let (sets, keys) = (informers.stateful_sets.clone(), queue.clone());
+    informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
+        let Change { old: Some(pvc), new: None } = change else { return };
+        let namespace = pvc.metadata.namespace.as_deref().unwrap_or_default();
+        let candidates = identity::possible_sets(pvc.metadata.name.as_deref().unwrap_or_default());
+        let candidates = candidates.map(|name| ObjectKey::new(namespace.to_owned(), name.to_owned()));
+        candidates.filter(|key| sets.get(key).is_some()).for_each(|key| keys.add(key));
     });
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -199,11 +212,12 @@ impl Controller {
     ) -> Result<(), Error> {
         match action {
             Action::Create(ordinal, revision) => self.create(key, set, history, ordinal, &revision).await,
-            Action::Keep(ordinal, pod) => self.claims_of(key, set, ordinal, Some(&pod), false).await,
+            Action::Keep(ordinal, pod) => {
+                self.sync_pvcs(key, Replica { set, ordinal, pod: Some(&pod), condemned: false }).await
+            }
             Action::Delete(pod) => self.delete(key, set, &pod).await,
-            Action::Leave(ordinal, pod) => {
-                self.claims_of(key, set, ordinal, Some(&pod), true).await?;
-                self.delete(key, set, &pod).await
+            Action::Condemn(ordinal, pod) => {
+                self.sync_pvcs(key, Replica { set, ordinal, pod: Some(&pod), condemned: true }).await
             }
         }
     }
@@ -216,7 +230,7 @@ impl Controller {
         ordinal: i32,
         revision: &str,
     ) -> Result<(), Error> {
-        self.claims_of(key, set, ordinal, None, false).await?;
+        self.sync_pvcs(key, Replica { set, ordinal, pod: None, condemned: false }).await?;
         let held = history.all.iter().find(|one| one.metadata.name.as_deref() == Some(revision));
         let template = if Some(revision) == history.newest.metadata.name.as_deref() {
             Some(set.spec.template.clone())
@@ -260,24 +274,18 @@ impl Controller {
         }
     }
 
-    /// Makes the claims of a pod that are missing, and gives those that are there the owners they should have.
-    async fn claims_of(
-        &self,
-        key: &ObjectKey,
-        set: &StatefulSet,
-        ordinal: i32,
-        pod: Option<&Pod>,
-        leaving: bool,
-    ) -> Result<(), Error> {
+    /// Creates the missing PVCs of a replica, and applies the retention policy to those that exist.
+    async fn sync_pvcs(&self, key: &ObjectKey, replica: Replica<'_>) -> Result<(), Error> {
+        let Replica { set, ordinal, .. } = replica;
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         for claim in identity::claims(set, ordinal) {
             let mut wanted = claim.object;
             let name = wanted.metadata.name.clone().unwrap_or_default();
             let Some(known) = self.claims.get(&ObjectKey::new(key.namespace.clone(), name.clone())) else {
-                if leaving {
+                if replica.condemned {
                     continue;
                 }
-                wanted.metadata.owner_references = identity::owners(set, &wanted, pod, leaving);
+                wanted.metadata.owner_references = replica.owners(&wanted);
                 match api.create(&PostParams::default(), &wanted).await {
                     Ok(created) => {
                         self.claim_writes.wrote(key, &created);
@@ -291,7 +299,19 @@ impl Controller {
                 }
                 continue;
             };
-            if let Some(owners) = identity::owners(set, &known, pod, leaving) {
+            if replica.pod.is_none() && replica.is_going_away(&known) {
+                let error = Error::PvcGoingAway(name);
+                self.warn(set, "FailedCreate", format!("cannot create Pod {}-{ordinal}: {error}", key.name));
+                return Err(error);
+            }
+            if replica.pod.is_none() && replica.has_foreign_controller(&known) {
+                let note = format!(
+                    "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a managing controller, \
+                     the retention policy is ignored for this claim"
+                );
+                self.warn(set, "ConflictingController", note);
+            }
+            if let Some(owners) = replica.owners(&known) {
                 let mut changed = (*known).clone();
                 changed.metadata.owner_references = Some(owners);
                 let written = api.replace(&name, &PostParams::default(), &changed).await?;

@@ -30,8 +30,8 @@ pub(crate) enum Action {
     Delete(Arc<Pod>),
     /// See to it that the claims of this pod, which stays, are there and belong to whom they should.
     Keep(i32, Arc<Pod>),
-    /// Delete a pod that is scaled away, and let its claims go with it if they are to.
-    Leave(i32, Arc<Pod>),
+    /// Apply the retention policy to the PVCs of a pod that is to be scaled away.
+    Condemn(i32, Arc<Pod>),
 }
 
 /// What one pass does.
@@ -107,10 +107,14 @@ impl World<'_> {
 
     /// From the last one down; `false` when what follows has to wait.
     fn scale_down(&self, ordered: bool, actions: &mut Vec<Action>) -> bool {
+        actions.extend(self.condemned.iter().map(|(ordinal, pod)| Action::Condemn(*ordinal, pod.clone())));
+        let first_unhealthy = self.condemned.iter().find(|(_, pod)| !self.is_healthy(pod)).map(|(at, _)| at);
         for (ordinal, pod) in self.condemned.iter().rev() {
-            // A pod that is on its way out, perhaps on a node that is dead, holds its name until it is really gone.
-            if !status::is_deleting(pod) {
-                actions.push(Action::Leave(*ordinal, pod.clone()));
+            // An ordered set deletes an unhealthy pod only when all pods before it are healthy.
+            let blocked = ordered && !self.is_healthy(pod) && first_unhealthy != Some(ordinal);
+            // A terminating pod, perhaps on a dead node, holds its name until it is really gone.
+            if !blocked && !status::is_deleting(pod) {
+                actions.push(Action::Delete(pod.clone()));
             }
             if ordered {
                 return false;
@@ -219,7 +223,8 @@ impl World<'_> {
 
     fn wake(&self) -> Option<Timestamp> {
         let wait = self.set.spec.min_ready_seconds.unwrap_or(0);
-        let times = self.slots.values().flatten().filter_map(|pod| status::available_at(pod, wait));
+        let pods = self.slots.values().flatten().chain(self.condemned.values());
+        let times = pods.filter_map(|pod| status::available_at(pod, wait));
         times.filter(|at| *at > self.now).min()
     }
 }

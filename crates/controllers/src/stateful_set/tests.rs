@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use serde_json::{Value, json};
 
 use super::identity;
 use super::plan::{Action, Plan, Revisions, plan};
+use super::retention::Replica;
 
 fn now() -> Timestamp {
     "2026-03-01T12:00:00Z".parse().expect("a literal")
@@ -60,8 +61,8 @@ fn told(plan: &Plan) -> String {
     let name = |pod: &Pod| pod.metadata.name.clone().expect("named");
     let words = plan.actions.iter().filter_map(|action| match action {
         Action::Create(ordinal, revision) => Some(format!("+{ordinal}{revision}")),
-        Action::Delete(pod) | Action::Leave(_, pod) => Some(format!("-{}", name(pod))),
-        Action::Keep(..) => None,
+        Action::Delete(pod) => Some(format!("-{}", name(pod))),
+        Action::Keep(..) | Action::Condemn(..) => None,
     });
     words.collect::<Vec<_>>().join(" ")
 }
@@ -93,6 +94,9 @@ fn one_after_the_other() {
         (fewer.clone(), "0 1 2", "-db-2"),
         (fewer.clone(), "0 1 2d", ""),
         (fewer.clone(), "0u 1 2", ""),
+        (fewer.clone(), "0 1 2u", "-db-2"),
+        (fewer.clone(), "0 1u 2u", ""),
+        (json!({"replicas": 0}), "0u 1u 2u", ""),
         (json!({"replicas": 1, "podManagementPolicy": "Parallel"}), "0 1 2", "-db-2 -db-1"),
         // Updating, from the last one.
         (json!({}), "0o 1o 2o", "-db-2"),
@@ -169,13 +173,47 @@ fn claims_go_with_whom_they_should() {
         let claim = identity::claims(&set, 2).remove(0).object;
         let mut pod = identity::pod(&set, &set.spec.template, "new", 2);
         pod.metadata.uid = Some("pod".to_owned());
-        let owners = identity::owners(&set, &claim, Some(&pod), leaving);
+        let replica = Replica { set: &set, ordinal: 2, pod: Some(&pod), condemned: leaving };
+        let owners = replica.owners(&claim);
         let kind = owners.as_ref().and_then(|owners| owners.first()).map(|owner| owner.kind.as_str());
         assert_eq!(kind, expected, "{deleted} {scaled} {leaving}");
         if let Some(owners) = owners {
+            assert_eq!(owners[0].controller, Some(true));
             let mut told = claim.clone();
             told.metadata.owner_references = Some(owners);
-            assert_eq!(identity::owners(&set, &told, Some(&pod), leaving), None, "once is enough");
+            assert_eq!(replica.owners(&told), None, "once is enough");
         }
     }
+}
+
+fn deleting_set() -> StatefulSet {
+    set(&json!({"persistentVolumeClaimRetentionPolicy": {"whenDeleted": "Delete", "whenScaled": "Delete"}}))
+}
+
+fn pvc(owners: &[&Value]) -> PersistentVolumeClaim {
+    serde_json::from_value(json!({"metadata": {"name": "data-db-2", "ownerReferences": owners}}))
+        .expect("a PVC")
+}
+
+#[test]
+fn a_pvc_with_another_controller_is_left_alone() {
+    let set = deleting_set();
+    let replica = Replica { set: &set, ordinal: 2, pod: None, condemned: false };
+    let other = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "c", "uid": "c", "controller": true});
+    assert_eq!(replica.owners(&pvc(&[&other])), None);
+    let ours = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "set"});
+    assert_eq!(replica.owners(&pvc(&[&other, &ours])), pvc(&[&other]).metadata.owner_references);
+    let upgraded = replica.owners(&pvc(&[&ours])).expect("earlier releases did not set `controller`");
+    assert_eq!(upgraded.iter().map(|owner| owner.controller).collect::<Vec<_>>(), [Some(true)]);
+}
+
+#[test]
+fn a_new_pod_waits_for_the_pvc_of_its_scaled_away_predecessor() {
+    let set = deleting_set();
+    let replica = Replica { set: &set, ordinal: 2, pod: None, condemned: false };
+    let doomed = pvc(&[&json!({"apiVersion": "v1", "kind": "Pod", "name": "db-2", "uid": "gone"})]);
+    assert!(replica.is_going_away(&doomed));
+    assert_eq!(replica.owners(&doomed), None);
+    assert!(!replica.is_going_away(&pvc(&[])));
+    assert_eq!(identity::possible_sets("pg-data-my-db-2").collect::<Vec<_>>(), ["data-my-db", "my-db", "db"]);
 }

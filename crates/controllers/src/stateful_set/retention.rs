@@ -1,0 +1,90 @@
+//! The owner references that a StatefulSet's `persistentVolumeClaimRetentionPolicy` puts on its PVCs. Pure.
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+
+use super::identity;
+use crate::claim;
+
+/// One ordinal of a StatefulSet, as its PVCs see it.
+#[derive(Clone, Copy)]
+pub(crate) struct Replica<'a> {
+    pub set: &'a StatefulSet,
+    pub ordinal: i32,
+    /// `None` before the pod is created.
+    pub pod: Option<&'a Pod>,
+    /// Whether the ordinal is outside the set's range, so that the pod is being scaled away.
+    pub condemned: bool,
+}
+
+impl Replica<'_> {
+    /// The owner references that the PVC should have; `None` if it has them.
+    pub(crate) fn owners(&self, pvc: &PersistentVolumeClaim) -> Option<Vec<OwnerReference>> {
+        let current = references(pvc);
+        // The PVC belongs to an earlier set or pod of the same name, and the garbage collector is about to delete it.
+        if current.iter().any(|owner| self.is_stale(owner)) {
+            return None;
+        }
+        let (ours, mut wanted): (Vec<_>, Vec<_>) =
+            current.iter().cloned().partition(|owner| self.names_set(owner) || self.names_pod(owner));
+        let owner = self.policy_owner().filter(|_| !self.has_foreign_controller(pvc));
+        if ours == owner.as_slice() {
+            return None;
+        }
+        wanted.extend(owner);
+        Some(wanted)
+    }
+
+    /// Whether something else controls the PVC, which keeps the policy from being applied to it.
+    pub(crate) fn has_foreign_controller(&self, pvc: &PersistentVolumeClaim) -> bool {
+        let foreign = |owner: &OwnerReference| !self.names_set(owner) && !self.names_pod(owner);
+        claim::controller_of(&pvc.metadata).is_some_and(foreign) && self.policy() != (false, false)
+    }
+
+    /// Whether the PVC is being deleted or is about to be, so that a new pod must wait for a new one.
+    pub(crate) fn is_going_away(&self, pvc: &PersistentVolumeClaim) -> bool {
+        let (_, when_scaled) = self.policy();
+        let scaled_away = references(pvc).iter().any(|owner| self.names_pod(owner) && self.is_stale(owner));
+        pvc.metadata.deletion_timestamp.is_some() || (when_scaled && scaled_away)
+    }
+
+    fn policy_owner(&self) -> Option<OwnerReference> {
+        let (when_deleted, when_scaled) = self.policy();
+        if when_scaled && self.condemned {
+            return self.pod.map(claim::owner_reference);
+        }
+        when_deleted.then(|| claim::owner_reference(self.set))
+    }
+
+    /// Whether PVCs are deleted with the set, and whether they are deleted with a pod that is scaled away.
+    fn policy(&self) -> (bool, bool) {
+        let policy = self.set.spec.persistent_volume_claim_retention_policy.as_ref();
+        let deletes = |when: Option<&String>| when.is_some_and(|when| when == "Delete");
+        policy.map_or((false, false), |policy| {
+            (deletes(policy.when_deleted.as_ref()), deletes(policy.when_scaled.as_ref()))
+        })
+    }
+
+    fn names_set(&self, owner: &OwnerReference) -> bool {
+        owner.api_version == "apps/v1"
+            && owner.kind == "StatefulSet"
+            && owner.name == identity::name(self.set)
+    }
+
+    fn names_pod(&self, owner: &OwnerReference) -> bool {
+        owner.api_version == "v1"
+            && owner.kind == "Pod"
+            && identity::ordinal(self.set, &owner.name) == Some(self.ordinal)
+    }
+
+    fn is_stale(&self, owner: &OwnerReference) -> bool {
+        let pod_uid = self.pod.and_then(|pod| pod.metadata.uid.as_ref());
+        (self.names_set(owner) && self.set.metadata.uid.as_ref() != Some(&owner.uid))
+            || (self.names_pod(owner) && pod_uid != Some(&owner.uid))
+    }
+}
+
+fn references(pvc: &PersistentVolumeClaim) -> &[OwnerReference] {
+    pvc.metadata.owner_references.as_deref().unwrap_or_default()
+}

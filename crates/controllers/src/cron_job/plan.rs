@@ -17,8 +17,6 @@ use crate::job;
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed times than this are told.
 const MANY: usize = 100;
-/// More than this are not counted.
-const TOO_MANY: usize = 10_000;
 
 /// Something to tell.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -148,6 +146,7 @@ struct Times {
     /// The last one that has come and was not used.
     due: Option<Zoned>,
     next: Option<Zoned>,
+    /// Counted only until there are more than [`MANY`].
     missed: usize,
 }
 
@@ -172,16 +171,29 @@ fn times(
             break;
         }
         times.missed += 1;
-        if times.missed > TOO_MANY {
-            // Counting on from now gives the same next time, and the last one is close enough.
-            times.next = schedule.next(&now.to_zoned(zone.clone()));
-            times.due = Some(next);
-            break;
-        }
+        let next = if times.missed == MANY + 1 { skip_towards(now, schedule, next) } else { next };
         times.next = schedule.next(&next);
         times.due = Some(next);
     }
     times
+}
+
+/// A scheduled time shortly before `now` and not before `from`, found by bisection however many lie between. The probes are
+/// whole periods after `from`, so that an `@every` schedule keeps its phase.
+fn skip_towards(now: Timestamp, schedule: &Schedule, from: Zoned) -> Zoned {
+    let Some(following) = schedule.next(&from) else { return from };
+    let start = from.timestamp().as_second();
+    let period = (following.timestamp().as_second() - start).max(1);
+    let due_after = |periods: i64| {
+        let probe = Timestamp::from_second(start + periods * period).ok()?;
+        schedule.next(&probe.to_zoned(from.time_zone().clone())).filter(|due| due.timestamp() <= now)
+    };
+    let (mut low, mut high) = (0, (now.as_second() - start) / period + 1);
+    while high - low > 1 {
+        let middle = low + (high - low) / 2;
+        if due_after(middle).is_some() { low = middle } else { high = middle }
+    }
+    due_after(low).unwrap_or(from)
 }
 
 fn start(

@@ -117,3 +117,21 @@ fn the_status_follows_the_jobs() {
     assert_eq!(plan.status.active.expect("one").len(), 1);
     assert_eq!(plan.status.last_successful_time.expect("one").0, at("10:10:00"));
 }
+
+#[test]
+fn after_a_long_suspension_only_the_latest_missed_run_starts() {
+    for (schedule, latest, next) in [
+        ("* * * * *", "11:50:00", "11:51:00"),
+        ("*/7 9 * * *", "09:56:00", ""),
+        ("0 3 * * *", "03:00:00", ""),
+        ("@every 1h", "11:17:00", "12:17:00"),
+    ] {
+        for last in ["2026-01-30T00:17:00Z", "1971-01-01T00:17:00Z"] {
+            let mut cron = cron(&json!({"schedule": schedule}), "");
+            cron.status = serde_json::from_value(json!({"lastScheduleTime": last})).expect("a status");
+            let plan = plan(&cron, &[], at("11:50:30"));
+            assert_eq!(plan.status.last_schedule_time.expect("a run").0, at(latest), "{schedule} {last}");
+            assert!(next.is_empty() || plan.wake == Some(at(next)), "{schedule} {last}");
+        }
+    }
+}

@@ -46,6 +46,7 @@ bench-stock: setup-tests release ## The same load on Skiff and on the stock Go c
 	scripts/bench-load skiff stock
 
 soak: setup-tests release images ## The same tests with larger counts; results belong into docs/soak.md
+	cargo xtask images --applications
 	SKIFF_SOAK=20 SKIFF_REQUIRE_CONTAINERD=1 cargo nextest run --workspace --profile soak --cargo-profile soak
 
 .PHONY: help setup setup-tests release build images quickstart check test vm-test bench bench-stock soak

@@ -32,6 +32,9 @@ enum Chore {
         /// Folder for the image archives
         #[arg(long, default_value = "out/images")]
         out: PathBuf,
+        /// Also build the images of Traefik and Patroni, after `make setup-tests`
+        #[arg(long)]
+        applications: bool,
     },
     /// Run tests that need a kernel on Debian's, in a virtual machine without KVM and without a network
     Vm(vm::Options),
@@ -40,7 +43,11 @@ enum Chore {
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().chore {
         Chore::Tidy { bless } => tidy::run(&repository(), bless),
-        Chore::Images { out } => images::build(&repository().join(out)),
+        Chore::Images { out, applications } => {
+            let out = repository().join(out);
+            images::build(&out)
+                .and_then(|()| if applications { images::build_applications(&out) } else { Ok(()) })
+        }
         Chore::Vm(options) => vm::run(&repository(), &options),
     };
     match outcome {

@@ -10,21 +10,34 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
+/// How the layer is stored.
+#[derive(Clone, Copy)]
+pub enum Layer {
+    /// Compressed, as registries serve it.
+    Gzip,
+    /// Uncompressed, which is much faster to write and to import.
+    Plain,
+}
+
 /// Archives `root` under `reference`; `config` is the OCI image configuration's `config` object.
-pub fn write(root: &Path, reference: &str, config: Value, archive: &Path) -> Result<()> {
+pub fn write(root: &Path, reference: &str, config: Value, format: Layer, archive: &Path) -> Result<()> {
     let plain = layer(root)?;
-    let layer = gzip(&plain)?;
+    let diff_id = digest(&plain);
+    let (layer, media_type) = match format {
+        Layer::Gzip => (gzip(&plain)?, "application/vnd.oci.image.layer.v1.tar+gzip"),
+        Layer::Plain => (plain, "application/vnd.oci.image.layer.v1.tar"),
+    };
     let config = serde_json::to_vec(&json!({
         "architecture": architecture(),
         "os": "linux",
         "config": config,
-        "rootfs": {"type": "layers", "diff_ids": [digest(&plain)]},
+        "rootfs": {"type": "layers", "diff_ids": [diff_id]},
     }))?;
     let manifest = serde_json::to_vec(&json!({
         "schemaVersion": 2,
         "mediaType": "application/vnd.oci.image.manifest.v1+json",
         "config": descriptor("application/vnd.oci.image.config.v1+json", &config),
-        "layers": [descriptor("application/vnd.oci.image.layer.v1.tar+gzip", &layer)],
+        "layers": [descriptor(media_type, &layer)],
     }))?;
     let mut entry = descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
     entry["annotations"] = json!({"io.containerd.image.name": reference});

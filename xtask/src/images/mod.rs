@@ -2,6 +2,7 @@
 //! and an image that the repository builds is one whose content can be read here. What this does not do: resolve
 //! package dependencies; each image names all it needs.
 
+mod applications;
 mod archive;
 
 use std::fs;
@@ -10,12 +11,16 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
 
+use archive::Layer;
+
 /// One image: what goes into its root and how it starts.
 struct Image {
     /// The reference under which a runtime knows it; also the name of the archive.
     reference: &'static str,
     archive: &'static str,
     packages: &'static [&'static str],
+    /// Installed files or directories: path in the repository, path below the root.
+    copies: &'static [(&'static str, &'static str)],
     /// Further files: path below the root, content.
     files: &'static [(&'static str, &'static str)],
     /// Empty folders that the program expects.
@@ -69,6 +74,7 @@ const IMAGES: &[Image] = &[
             "libgcc-s1",
             "busybox-static",
         ],
+        copies: &[],
         files: &[
             ("etc/passwd", PASSWD),
             ("etc/group", GROUP),
@@ -97,6 +103,7 @@ const IMAGES: &[Image] = &[
         reference: "skiff.local/busybox:1.35",
         archive: "busybox.tar",
         packages: &["busybox-static"],
+        copies: &[],
         files: &[("etc/passwd", PASSWD), ("etc/group", GROUP)],
         folders: &["run", "tmp", "root", "var/tmp"],
         links: &[
@@ -127,9 +134,18 @@ const IMAGES: &[Image] = &[
 
 /// Builds every image that is missing from `out`, or older than this program.
 pub fn build(out: &Path) -> Result<()> {
+    build_all(IMAGES, Layer::Gzip, out)
+}
+
+/// The same for the large images that only tests need. They get a subdirectory, so that other clusters do not import them.
+pub fn build_applications(out: &Path) -> Result<()> {
+    build_all(applications::IMAGES, Layer::Plain, &out.join("applications"))
+}
+
+fn build_all(images: &[Image], layer: Layer, out: &Path) -> Result<()> {
     fs::create_dir_all(out).with_context(|| format!("cannot make {}", out.display()))?;
     let built_by = fs::metadata(std::env::current_exe()?)?.modified()?;
-    for image in IMAGES {
+    for image in images {
         let archive = out.join(image.archive);
         let fresh = fs::metadata(&archive).and_then(|file| file.modified()).is_ok_and(|made| made > built_by);
         if fresh {
@@ -137,7 +153,7 @@ pub fn build(out: &Path) -> Result<()> {
         }
         let root = out.join("root").join(image.archive);
         assemble(image, &root, &out.join("packages"))?;
-        archive::write(&root, image.reference, (image.config)(), &archive)?;
+        archive::write(&root, image.reference, (image.config)(), layer, &archive)?;
         crate::remove_build_output(&root)?;
         println!("{} -> {}", image.reference, archive.display());
     }
@@ -165,6 +181,12 @@ fn assemble(image: &Image, root: &Path, packages: &Path) -> Result<()> {
         if folder.exists() {
             crate::remove_build_output(folder)?;
         }
+    }
+    for (from, to) in image.copies {
+        let to = root.join(to);
+        let to = to.to_str().context("image paths are UTF-8")?;
+        crate::run("cp", &["--recursive", "--dereference", from, to], &crate::repository())
+            .context("run `make setup-tests` first")?;
     }
     for folder in image.folders {
         fs::create_dir_all(root.join(folder))?;

@@ -69,8 +69,12 @@ pub fn times<T>(usually: T, in_a_soak: T) -> T {
 
 /// Whether these files of `out/` exist. A missing one fails the test under `make test`, and skips it loudly elsewhere.
 pub fn installed(files: &[&str]) -> bool {
-    let exists =
-        |file: &&str| require(repository().join(file).exists(), &format!("{file} (make setup-tests images)"));
+    let exists = |file: &&str| {
+        require(
+            repository().join(file).exists(),
+            &format!("{file} (make setup-tests; cargo xtask images --applications)"),
+        )
+    };
     files.iter().all(exists)
 }
 

@@ -4,6 +4,7 @@
 
 mod adopted;
 mod api;
+mod applications;
 mod bootstrap;
 mod clients;
 mod cloud;

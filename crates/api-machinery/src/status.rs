@@ -149,6 +149,7 @@ struct Inner {
     code: u16,
     message: String,
     details: Option<Details>,
+    continue_token: Option<String>,
 }
 
 impl fmt::Debug for ApiError {
@@ -169,7 +170,13 @@ fn about(group: &str, kind: &str, name: &str) -> Details {
 impl ApiError {
     /// Any reason with its usual code and no details.
     pub fn new(reason: Reason, message: impl Into<String>) -> ApiError {
-        ApiError(Box::new(Inner { reason, code: reason.code(), message: message.into(), details: None }))
+        ApiError(Box::new(Inner {
+            reason,
+            code: reason.code(),
+            message: message.into(),
+            details: None,
+            continue_token: None,
+        }))
     }
 
     /// Adds or replaces the details.
@@ -395,7 +402,16 @@ impl ApiError {
         if let Some(details) = &self.0.details {
             status["details"] = details.to_value();
         }
+        if let Some(token) = &self.0.continue_token {
+            status["metadata"]["continue"] = token.as_str().into();
+        }
         status
+    }
+
+    /// Adds the token with which a client can resume a list that has expired.
+    pub fn with_continue_token(mut self, token: String) -> ApiError {
+        self.0.continue_token = Some(token);
+        self
     }
 
     /// The whole `Status` object as JSON.

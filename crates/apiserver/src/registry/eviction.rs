@@ -70,7 +70,7 @@ async fn attempt(
     let mut delete = options.clone();
     let pod = current(server, call).await?.and_then(|pod| pod.value()).ok_or_else(|| not_found(call))?;
     let budgets = budgets_of(server, call, &pod).await?;
-    if budgets.len() > 1 {
+    if budgets.len() > 1 && !ignores_budgets(&pod) {
         return Err(ApiError::internal(
             "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
         ));
@@ -89,10 +89,66 @@ async fn attempt(
     delete.uid = delete.uid.or_else(|| Some(meta::uid(&pod).to_owned()));
     let mut target = call.about(&call.namespace, &call.info.name);
     target.info_mut().subresource.clear();
-    match delete_object(server, &target, &delete, warnings).await {
+    let deleted = async {
+        if !delete.dry_run {
+            let revision = mark_disrupted(server, call, &delete).await?;
+            delete.resource_version = delete.resource_version.as_ref().map(|_| revision.to_string());
+        }
+        delete_object(server, &target, &delete, warnings).await
+    };
+    match deleted.await {
         Err(error) if unasked && error.code() == 409 => Ok(false),
         deleted => deleted.map(|_| true),
     }
+}
+
+/// Gives the pod the `DisruptionTarget` condition, if it meets the deletion's preconditions. Returns its new revision.
+async fn mark_disrupted(
+    server: &ApiServer,
+    call: &ResourceCall,
+    options: &DeleteOptions,
+) -> Result<u64, ApiError> {
+    let target = status_of(server, call, ("", "v1", "pods"), &call.info.name)?;
+    let owner = Owner::of(server, &target, &Lens::Status, SERVER);
+    let change = Change {
+        call: &target,
+        lens: &Lens::Status,
+        dry_run: false,
+        options: json!({}),
+        admit: false,
+        owner: &owner,
+    };
+    let now = server.clock().now();
+    let marked = |pod: &Value| {
+        options.check(&target, pod)?;
+        // No field manager owns the condition.
+        Ok(Wanted {
+            object: with_disruption_target(pod.clone(), now),
+            owners: Some(owner.track(Some(pod), pod)),
+        })
+    };
+    Ok(change.run(server, &mut Vec::new(), &marked).await?.into_object().revision)
+}
+
+fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
+    let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    let mut condition = json!({
+        "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
+        "message": "Eviction API: evicting", "lastProbeTime": null, "lastTransitionTime": rfc3339(now),
+    });
+    match conditions.iter_mut().find(|known| known["type"] == "DisruptionTarget") {
+        Some(known) => {
+            if known["status"] == "True" {
+                condition["lastTransitionTime"] = known["lastTransitionTime"].take();
+            }
+            *known = condition;
+        }
+        None => conditions.push(condition),
+    }
+    if let Some(status) = api_catalog::fill::object_at(&mut pod, &["status"]) {
+        status["conditions"] = conditions.into();
+    }
+    pod
 }
 
 /// The budgets of the namespace that guard a pod, as they are now.
@@ -114,11 +170,16 @@ fn number(budget: &Value, pointer: &str) -> i64 {
     budget.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
 }
 
-/// Whether losing the pod costs its budget anything. Pods that have ended, or never began, disrupt nothing; one that is
-/// not healthy, nothing while enough others are, or when the budget says so.
+/// Evicting a pod that has terminated, or never started, disrupts nothing.
+fn ignores_budgets(pod: &Value) -> bool {
+    meta::is_deleting(pod)
+        || matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed" | "Pending"))
+}
+
+/// Whether losing the pod costs its budget anything. An unhealthy pod costs nothing while enough others are healthy, or
+/// when the budget says so.
 fn must_ask(pod: &Value, budget: &Value) -> bool {
-    let phase = pod.pointer("/status/phase").and_then(Value::as_str).unwrap_or_default();
-    if meta::is_deleting(pod) || matches!(phase, "Succeeded" | "Failed" | "Pending") {
+    if ignores_budgets(pod) {
         return false;
     }
     let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Reason};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,11 @@ const CHUNK: usize = 500;
 const WATCH_SECONDS: u64 = 1800;
 /// The longest that a watch may ask for.
 const WATCH_SECONDS_MAX: u64 = 24 * 3600;
+
+const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. \
+    You can start a new list without the continue parameter, or use the continue token in this response to retrieve \
+    the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that \
+    were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
 /// A list, or a part of one.
 #[derive(Debug)]
@@ -67,7 +72,8 @@ impl Page {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContinueToken {
     v: String,
-    rv: u64,
+    /// `None` resumes at the newest revision.
+    rv: Option<u64>,
     start: String,
     of: String,
 }
@@ -76,7 +82,7 @@ impl ContinueToken {
     fn new(of: &str, revision: u64, after: &str) -> ContinueToken {
         ContinueToken {
             v: "meta.k8s.io/v1".to_owned(),
-            rv: revision,
+            rv: Some(revision),
             start: after.to_owned(),
             of: of.to_owned(),
         }
@@ -94,7 +100,7 @@ impl ContinueToken {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad("not base64"))?;
         let token: ContinueToken =
             serde_json::from_slice(&bytes).map_err(|_| bad("not a token of this server"))?;
-        if token.v != "meta.k8s.io/v1" || token.rv == 0 || token.start.is_empty() {
+        if token.v != "meta.k8s.io/v1" || token.rv == Some(0) || token.start.is_empty() {
             return Err(bad("not a token of this server"));
         }
         if token.of != of {
@@ -133,14 +139,7 @@ pub async fn list(server: &ApiServer, call: &ResourceCall) -> Result<Answer, Api
     let list = List { server, call, selection, limit: options.limit };
     let mut freshness = Freshness::Newest;
     let page = if let Some(token) = &options.continue_token {
-        let token = ContinueToken::decode(token, &list.prefix())?;
-        let future = |_| {
-            ApiError::bad_request(
-                "invalid continue token: continue key is not valid: a revision that is not there yet",
-            )
-        };
-        server.cache().reach(token.rv).await.map_err(future)?;
-        list.read_store(token.rv, Some(&token.start)).await?
+        list.resume(ContinueToken::decode(token, &list.prefix())?).await?
     } else {
         match (options.resource_version, options.version_match) {
             (Some(revision), Match::Exact) => list.read_store(revision, None).await?,
@@ -173,6 +172,30 @@ struct List<'a> {
 impl List<'_> {
     fn prefix(&self) -> String {
         format!("{}{}", self.call.prefix(), self.selection.key_prefix())
+    }
+
+    /// The next page. If its revision is compacted, the error carries a token that goes on without consistency.
+    async fn resume(&self, token: ContinueToken) -> Result<Page, ApiError> {
+        let revision = match token.rv {
+            Some(revision) => revision,
+            None => {
+                let options = store::ListOptions { at: None, limit: 1, after: None };
+                self.server.store().list(&self.prefix(), options).await.map_err(store_error)?.revision
+            }
+        };
+        let future = |_| {
+            ApiError::bad_request(
+                "invalid continue token: continue key is not valid: a revision that is not there yet",
+            )
+        };
+        self.server.cache().reach(revision).await.map_err(future)?;
+        match self.read_store(revision, Some(&token.start)).await {
+            Err(error) if error.reason() == Reason::Expired => {
+                let newest = ContinueToken { rv: None, ..token };
+                Err(ApiError::expired(EXPIRED_CONTINUE).with_continue_token(newest.encode()))
+            }
+            page => page,
+        }
     }
 
     async fn read_cache(&self) -> Result<Page, ApiError> {

@@ -68,7 +68,9 @@ pub fn store_error(error: StoreError) -> ApiError {
             let text = format!("Internal error occurred: nothing was stored: {error}");
             ApiError::new(Reason::InternalError, text).with_code(507)
         }
-        StoreError::Compacted { .. } => ApiError::expired(EXPIRED_LIST),
+        StoreError::Compacted { .. } => {
+            ApiError::expired("The resourceVersion for the provided list is too old.")
+        }
         // Upstream hands etcd's words on with a bare 500, and so that nobody repeats what may have happened without looking,
         // nothing is said about trying again.
         StoreError::Unavailable(_) | StoreError::OutcomeUnknown(_) => {
@@ -82,6 +84,3 @@ pub fn store_error(error: StoreError) -> ApiError {
         }
     }
 }
-
-/// Upstream's words for a continue token whose revision is gone.
-pub const EXPIRED_LIST: &str = "The provided continue parameter is too old to display a consistent list result. You must start a new list without the continue parameter.";

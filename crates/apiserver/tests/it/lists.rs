@@ -31,6 +31,12 @@ async fn a_page_whose_revision_is_gone_is_410() {
             .as_str()
             .is_some_and(|text| text.starts_with("The provided continue parameter is too old"))
     );
+    let token = status["metadata"]["continue"].as_str().expect("a token that resumes at the newest revision");
+    let rest = fixture.must("GET", &format!("{MAPS}?limit=2&continue={token}"), None).await;
+    let names: Vec<&Value> =
+        rest["items"].as_array().into_iter().flatten().map(|map| &map["metadata"]["name"]).collect();
+    assert_eq!(names, ["m0002", "m0004"]);
+    assert_eq!(rest["metadata"]["resourceVersion"], fixture.store.current_revision().to_string());
 }
 
 #[tokio::test(start_paused = true)]

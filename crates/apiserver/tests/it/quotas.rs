@@ -133,3 +133,24 @@ async fn changes_are_charged() {
         fields.iter().any(|entry| entry["manager"] == "kube-apiserver" && entry["subresource"] == "status")
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_that_moves_into_a_scope_is_charged() {
+    let servers = servers_of(&store(), 1).await;
+    let server = &servers[0];
+    let spec = json!({"hard": {"pods": "1"}, "scopes": ["Terminating"]});
+    must(server, "POST", "resourcequotas", json!({"metadata": {"name": "q"}, "spec": spec})).await;
+    let status = json!({"metadata": {"name": "q"}, "status": {"hard": {"pods": "1"}, "used": {"pods": "0"}}});
+    must(server, "PUT", "resourcequotas/q/status", status).await;
+    server.lookup().fresh().await.expect("the cache follows");
+    for (name, deadlines, expected) in [("a", [100, 50], 200), ("b", [100, 50], 403)] {
+        must(server, "POST", "pods", pod(name)).await;
+        for deadline in deadlines {
+            let mut changed = pod(name);
+            changed["spec"]["activeDeadlineSeconds"] = deadline.into();
+            let (code, status) = send(server, "PUT", &format!("pods/{name}"), changed).await;
+            assert_eq!(code, expected, "{status}");
+        }
+    }
+    assert_eq!(used(server, "q").await, json!({"pods": "1"}));
+}

@@ -71,7 +71,7 @@ struct Charged {
 }
 
 /// Whether a write is of a kind that quotas look at.
-fn kind(admission: &Admission<'_>) -> Option<Kind> {
+fn kind(admission: &Admission<'_>, object: &Value) -> Option<Kind> {
     let (call, operation) = (admission.call, admission.operation);
     if call.namespace.is_empty() {
         return None;
@@ -79,6 +79,11 @@ fn kind(admission: &Admission<'_>) -> Option<Kind> {
     let kind = Kind::of(&call.stored.group, &call.stored.plural)?;
     let looks = match (&kind, call.info.subresource.as_str()) {
         (Kind::Service | Kind::Claim, "") => matches!(operation, Operation::Create | Operation::Update),
+        // A deadline moves a pod from the `NotTerminating` scope into `Terminating`.
+        (Kind::Pod, "") if operation == Operation::Update => {
+            let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
+            admission.old.is_some_and(|old| has_deadline(old) != has_deadline(object))
+        }
         (Kind::Pod | Kind::Other(..), "") => operation == Operation::Create,
         (Kind::Pod, "resize") => operation == Operation::Update,
         _ => false,
@@ -94,7 +99,7 @@ pub async fn charge<'a>(
     object: &Value,
 ) -> Result<Charge<'a>, ApiError> {
     let nothing = Ok(Charge::nothing());
-    let Some(kind) = kind(admission) else { return nothing };
+    let Some(kind) = kind(admission, object) else { return nothing };
     let catalog = server.catalog();
     let resource = catalog.find("", "v1", "resourcequotas");
     let Some(cache) = resource.and_then(|resource| server.cache().resource(resource)) else { return nothing };

@@ -1,6 +1,7 @@
 //! Tables and bare metadata: what a client sees that asked for something else than the objects.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_machinery::negotiate::Transform;
 use api_machinery::table::{self, IncludeObject};
@@ -148,7 +149,7 @@ pub fn render(server: &Arc<ApiServer>, call: &ResourceCall) -> Arc<dyn Render> {
             api_version: call.resource.api_version(),
         });
     }
-    Arc::new(Shaped { server: server.clone(), call: call.clone() })
+    Arc::new(Shaped { server: server.clone(), call: call.clone(), sent_columns: AtomicBool::new(false) })
 }
 
 /// Objects as they are stored.
@@ -171,6 +172,8 @@ impl Render for Plain {
 struct Shaped {
     server: Arc<ApiServer>,
     call: ResourceCall,
+    /// Of the tables in a watch, only the first has column definitions.
+    sent_columns: AtomicBool,
 }
 
 impl Render for Shaped {
@@ -192,7 +195,13 @@ impl Render for Shaped {
         };
         let shaped = match self.call.accept.transform {
             Transform::None => value,
-            Transform::Table => table(&self.server, &self.call, std::slice::from_ref(&value), None),
+            Transform::Table => {
+                let mut table = table(&self.server, &self.call, std::slice::from_ref(&value), None);
+                if self.sent_columns.swap(true, Ordering::Relaxed) {
+                    table["columnDefinitions"] = Value::Null;
+                }
+                table
+            }
             Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => metadata_of(&value),
         };
         write(out, &shaped);

@@ -34,7 +34,7 @@ const CORS: [HeaderName; 4] = [
 /// By which a front proxy or a caller with two identities says who somebody is.
 const IDENTITY: [&str; 2] = ["impersonate-", "x-remote-"];
 /// How browsers send a token along with a WebSocket.
-const WEBSOCKET_TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
+pub const WEBSOCKET_TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
@@ -160,7 +160,8 @@ impl Redirects<'_> {
         }
     }
 
-    fn location(&self, location: &str) -> Option<String> {
+    /// The URL below the prefix, or `None` if it needs no change.
+    pub fn location(&self, location: &str) -> Option<String> {
         let end = location.find(['?', '#']).unwrap_or(location.len());
         let start = location[..end].find("//").filter(|at| *at == 0 || location[..*at].ends_with(':'));
         let (host, path) = match start {

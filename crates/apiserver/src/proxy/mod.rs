@@ -1,9 +1,10 @@
 //! Requests that are passed on to what runs in the cluster: `proxy` of pods, Services and nodes, streams of pods, and logs.
 //!
-//! Who is asked, `target`, `streams` and `kubelet` say; which way, `egress`. What passes is not looked into: no redirect is
-//! followed, no page rewritten, and an upgraded connection is bytes in both directions. The exception is `translation`.
+//! Who is asked, `target`, `streams` and `kubelet` say; which way, `egress`. No redirect is followed, and bodies
+//! and upgraded connections pass unchanged. The exceptions are `html` and `translation`.
 
 pub(crate) mod headers;
+mod html;
 mod kubelet;
 mod log;
 pub mod streams;
@@ -20,7 +21,7 @@ use api_machinery::status::{ApiError, Reason};
 use bytes::Bytes;
 use http::header::{HOST, HeaderValue, LOCATION};
 use http::request::Parts;
-use http::{Request, Response, StatusCode, Version};
+use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -74,7 +75,7 @@ pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<
     if !upgrading && stream {
         return Err(ApiError::bad_request("Upgrade request required"));
     }
-    if !upgrading && tail.is_empty() {
+    if !upgrading && tail.is_empty() && matches!(parts.method, Method::GET | Method::HEAD) {
         return Ok(to_root(&parts));
     }
     let client = parts.extensions.remove::<OnUpgrade>().filter(|_| upgrading);
@@ -108,6 +109,9 @@ pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<
         host: host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default(),
         prefix: path.strip_suffix(&tail).unwrap_or(path),
     };
+    if !stream && parts.method != Method::HEAD {
+        response = html::rewrite_links(response, &redirects).await?;
+    }
     Ok(answer(response, &warnings, Some(redirects)).map(|body| held(body, permit)))
 }
 

@@ -17,7 +17,10 @@ pub mod redact;
 pub mod respond;
 pub mod route;
 pub mod storable;
+mod timeout;
 pub mod validate;
+mod warning_limits;
+mod websocket;
 
 use std::sync::Arc;
 
@@ -82,8 +85,13 @@ async fn serve(server: &Arc<ApiServer>, parts: Parts, body: RequestBody) -> Resu
             Box::pin(proxy::pass(server, passing)).await
         }
         Route::Read(call) => {
+            let upgrade = websocket::Upgrade::of(&call, parts)?;
             let answer = registry::read(server, &call).await?;
-            respond::send(server, &call, answer, permit).await
+            let response = respond::send(server, &call, answer, permit).await?;
+            Ok(match upgrade {
+                Some(upgrade) => upgrade.accept(server, response),
+                None => response,
+            })
         }
         Route::Write(call) => {
             let reading = decode::read(&parts.headers, body, server.config().max_body);

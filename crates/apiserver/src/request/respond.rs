@@ -123,7 +123,7 @@ pub async fn send(
 
 /// Adds `Warning` headers.
 pub fn warn(response: &mut Response<Body>, warnings: &[String]) {
-    for warning in warnings.iter().take(super::decode::MAX_WARNINGS) {
+    for warning in super::warning_limits::select(warnings) {
         if let Some(value) = warning_header(warning) {
             response.headers_mut().append(WARNING, value);
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api_machinery::negotiate::Offer;
-use api_machinery::resource::{Resource, Verb, Verbs};
+use api_machinery::resource::{Resource, Storage, Verb, Verbs};
 use api_machinery::status::ApiError;
 use http::request::Parts;
 use http::{HeaderMap, Method, Uri};
@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::negotiate::Accept;
 use super::path::Parsed;
 use super::query::Query;
+use super::timeout;
 use crate::catalog::{self, Catalog};
 use crate::custom::Custom;
 use crate::proxy::streams;
@@ -155,7 +156,7 @@ pub async fn find(
     user: UserInfo,
 ) -> Result<Route, ApiError> {
     let Parsed { info, rest, tail } = parsed;
-    let deadline = Instant::now() + server.config().request_timeout;
+    let deadline = Instant::now() + timeout::of(&info, &query, server.config().request_timeout)?;
     let (method, target, headers) = (parts.method.clone(), parts.uri.clone(), parts.headers.clone());
     let call = Call { info, rest, query, user, method, target, headers, deadline };
     if !call.info.is_resource {
@@ -182,7 +183,7 @@ pub async fn find(
         return Ok(Route::Proxy(call, tail));
     }
     // Before anything is done: a client that cannot read the answer changes nothing.
-    let offer = Offer { transforms: true, protobuf: custom.is_none() };
+    let offer = Offer { transforms: resource.storage != Storage::Review, protobuf: custom.is_none() };
     let accept = Accept::of(&call.headers, offer)?;
     let call = ResourceCall { call, resource, stored, custom, deprecation, accept, namespace };
     Ok(if reads { Route::Read(call) } else { Route::Write(call) })

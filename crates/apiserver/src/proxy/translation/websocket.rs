@@ -259,6 +259,11 @@ impl Sender {
         self.put(BINARY, pieces).await
     }
 
+    /// Sends a text message, which must be UTF-8.
+    pub async fn send_text(&mut self, text: &[u8]) -> io::Result<()> {
+        self.put(TEXT, &[text]).await
+    }
+
     /// Waits for a ping, which is to be answered.
     pub async fn pinged(&mut self) -> Bytes {
         match self.pings.changed().await {

@@ -114,6 +114,11 @@ async fn answer(
     };
     match parts.uri.path() {
         "/login" => respond(302, &[("location", "/welcome?a=b")], String::new()),
+        "/page" => respond(
+            200,
+            &[("content-type", "text/html; charset=utf-8")],
+            "<a href=\"/next\">/next</a>".into(),
+        ),
         "/away" => respond(307, &[("location", "http://169.254.169.254/latest")], String::new()),
         "/broken" => respond(
             500,
@@ -372,7 +377,7 @@ async fn a_pod_is_asked_what_was_asked_for() {
         assert_eq!((got, message(&text).as_str()), (code, words), "{rest}");
     }
     assert!(backend.asked().is_empty());
-    for (method, query) in [("GET", ""), ("POST", "?a=b"), ("OPTIONS", ""), ("DELETE", "")] {
+    for (method, query) in [("GET", ""), ("HEAD", "?a=b")] {
         let path = format!("{PODS}/web/proxy");
         let (code, headers, _) =
             read(ask(&machine, &root, &format!("{method} {path}{query}"), &[], "").await).await;
@@ -382,6 +387,12 @@ async fn a_pod_is_asked_what_was_asked_for() {
         );
     }
     assert!(backend.asked().is_empty(), "the root of a page is below a slash, which the client is told");
+    for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS"] {
+        let response = ask(&machine, &root, &format!("{method} {PODS}/web/proxy?a=b"), &[], "").await;
+        assert_eq!((read(response).await.0, backend.asked()), (200, vec![format!("{method} /?a=b ")]));
+    }
+    let (_, _, page) = read(ask(&machine, &root, &format!("GET {PODS}/web/proxy/page"), &[], "").await).await;
+    assert_eq!(page, format!("<a href=\"{PODS}/web/proxy/next\">/next</a>"));
     machine.stop().await;
 }
 

@@ -216,3 +216,39 @@ async fn what_follows_a_refused_upgrade_is_never_read() {
     }
     machine.stop().await;
 }
+
+#[tokio::test]
+async fn logs_and_watches_are_served_over_websockets() {
+    let machine = Machine::start(local()).await;
+    let root = root(&machine);
+    let open = async |path: &str, protocol: &str| {
+        let headers = [&WEBSOCKET[..], &[("sec-websocket-protocol", protocol)]].concat();
+        ask(&machine, &root, &format!("GET {path}"), &headers, "").await
+    };
+    let log = format!("{POD}/log?container=plain");
+    // An empty message, the log, and a normal closure.
+    let table: [(&str, &[u8]); 2] = [
+        ("binary.k8s.io", b"\x82\x00\x82\x08one\ntwo\n\x88\x02\x03\xe8"),
+        ("base64.binary.k8s.io", b"\x81\x00\x81\x0cb25lCnR3bwo=\x88\x02\x03\xe8"),
+    ];
+    for (protocol, expected) in table {
+        let response = open(&log, &format!("other, {protocol}")).await;
+        assert_eq!(response.headers()["sec-websocket-protocol"], protocol);
+        assert_eq!(response.headers()["sec-websocket-accept"], "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+        let mut frames = Vec::new();
+        let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
+        stream.read_to_end(&mut frames).await.expect("it ends");
+        assert_eq!(frames, expected);
+    }
+    assert_eq!(open(&log, "other").await.status(), 400);
+    assert_eq!(open(&format!("{POD}/log?container=broken"), "binary.k8s.io").await.status(), 500);
+    let response = open("/api/v1/namespaces/default/pods?watch=1", "").await;
+    let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
+    assert_eq!(stream.read_u16().await.expect("a frame"), 0x817e, "a text message with a 16-bit length");
+    let mut event = vec![0; stream.read_u16().await.expect("a length").into()];
+    stream.read_exact(&mut event).await.expect("a message");
+    let event: Value = serde_json::from_slice(&event).expect("one event");
+    assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!("p")));
+    drop(stream);
+    machine.stop().await;
+}

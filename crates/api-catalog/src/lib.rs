@@ -29,6 +29,7 @@ mod registration;
 mod schemas;
 mod storage;
 mod usage;
+mod warnings;
 
 use std::sync::Arc;
 
@@ -64,5 +65,6 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all.extend(migration::entries(arena));
     all.extend(usage::entries(arena));
     all.extend(explanations::entries(arena));
+    all.iter_mut().for_each(warnings::install);
     all
 }

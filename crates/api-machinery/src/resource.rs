@@ -347,8 +347,10 @@ pub struct Rules {
     pub prepare_update: fn(new: &mut Value, old: &Value),
     /// Resets what clients may not change through `/status`, such as spec.
     pub prepare_status: fn(new: &mut Value, old: &Value),
+    /// The fields that the server sets. A reference, like `warnings`, because each version of each CRD has its own `Rules`.
+    pub derive: &'static DerivedFields,
     /// Warnings for the client about what is accepted but unwise.
-    pub warnings: fn(new: &Value, old: Option<&Value>) -> Vec<String>,
+    pub warnings: &'static WarningRules,
     /// What names look like.
     pub name: NameRule,
     /// Whether PUT to a name that does not exist creates the object.
@@ -363,6 +365,41 @@ pub struct Rules {
     pub cleanup: Option<&'static str>,
     /// Subresources other than `status` through which a part of the object itself is changed, such as `approval`.
     pub parts: &'static [Part],
+}
+
+/// Sets the fields that the server derives, after mutating admission and before validation. No field manager owns them.
+#[derive(Clone, Copy, Debug)]
+pub struct DerivedFields {
+    /// Runs once on a new object that has its name and creation time. Returns warnings.
+    pub on_create: fn(&mut Value) -> Vec<String>,
+    /// Runs on an update of the object or of any subresource. `now` is in RFC 3339 form.
+    pub on_update: fn(new: &mut Value, old: &Value, now: &str),
+}
+
+impl DerivedFields {
+    /// Sets nothing.
+    pub const NONE: DerivedFields = DerivedFields { on_create: |_| Vec::new(), on_update: |_, _, _| {} };
+}
+
+/// The warnings of a kind, about valid requests.
+#[derive(Clone, Copy, Debug)]
+pub struct WarningRules {
+    /// About a create or an update of the main resource.
+    pub object: fn(new: &Value, old: Option<&Value>) -> Vec<String>,
+    /// About an update through `/status`.
+    pub status: fn(&Value) -> Vec<String>,
+    /// About a deletion that does not choose a propagation policy.
+    pub default_propagation: Option<&'static str>,
+}
+
+impl WarningRules {
+    /// No warnings.
+    pub const NONE: WarningRules = WarningRules::about(|_, _| Vec::new());
+
+    /// Warnings about the main resource only.
+    pub const fn about(object: fn(&Value, Option<&Value>) -> Vec<String>) -> WarningRules {
+        WarningRules { object, status: |_| Vec::new(), default_propagation: None }
+    }
 }
 
 /// A subresource that shows the whole object and lets a part of it be changed.
@@ -387,7 +424,8 @@ impl Default for Rules {
             prepare_create: drop_status,
             prepare_update: keep_status,
             prepare_status: keep_all_but_status,
-            warnings: |_, _| Vec::new(),
+            derive: &DerivedFields::NONE,
+            warnings: &WarningRules::NONE,
             name: names::dns_subdomain_name,
             allow_create_on_update: false,
             allow_unconditional_update: true,

@@ -249,7 +249,7 @@ pub(crate) fn forgettable(
 ) -> Vec<Arc<ControllerRevision>> {
     let name = |revision: &ControllerRevision| revision.metadata.name.clone().unwrap_or_default();
     let unused: Vec<_> = revisions.iter().filter(|revision| !used.contains(&name(revision))).collect();
-    let surplus = unused.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
+    let surplus = unused.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
     unused.into_iter().take(surplus).cloned().collect()
 }
 
@@ -299,5 +299,6 @@ mod tests {
         let gone: Vec<_> = forgettable(&known, &used, 1).iter().map(|one| one.revision).collect();
         assert_eq!(gone, [Some(2), Some(3)]);
         assert!(forgettable(&known, &used, 3).is_empty());
+        assert!(forgettable(&known, &used, -1).is_empty(), "a negative limit retains all");
     }
 }

@@ -1,7 +1,8 @@
 //! DaemonSets.
 
 use api_machinery::field::Errors;
-use api_machinery::resource::{Cell, Column};
+use api_machinery::meta;
+use api_machinery::resource::{Cell, Column, DerivedFields};
 use serde_json::{Value, json};
 
 use crate::at::At;
@@ -73,6 +74,33 @@ pub(crate) const COUNTS: [&str; 7] = [
 pub(crate) fn prepare_create(object: &mut Value) {
     let status = json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0, "numberReady": 0});
     set(object, "status", status);
+    if let Ok(generation) = meta::annotation(object, TEMPLATE_GENERATION).unwrap_or("1").parse::<i64>() {
+        meta::set_annotation(object, TEMPLATE_GENERATION, &generation.max(1).to_string());
+    }
+}
+
+/// Counts the changes of `spec.template`. Clients may choose its first value only.
+const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+
+pub(crate) fn validate_create(object: &Value, e: &mut Errors) {
+    let root = At::root(object);
+    if meta::annotation(object, TEMPLATE_GENERATION).is_some_and(|value| value.parse::<i64>().is_err()) {
+        root.get("metadata").get("annotations").key(TEMPLATE_GENERATION).invalid(e, "must be an integer");
+    }
+}
+
+pub(crate) const DERIVED: DerivedFields =
+    DerivedFields { on_update: count_template_change, ..DerivedFields::NONE };
+
+/// A DaemonSet that was stored without the annotation gets it with the next change of its template.
+fn count_template_change(new: &mut Value, old: &Value, _now: &str) {
+    let stored = meta::annotation(old, TEMPLATE_GENERATION);
+    if !check::same(new.pointer("/spec/template"), old.pointer("/spec/template")) {
+        let generation: i64 = stored.and_then(|value| value.parse().ok()).unwrap_or(1);
+        meta::set_annotation(new, TEMPLATE_GENERATION, &generation.saturating_add(1).to_string());
+    } else if let Some(stored) = stored {
+        meta::set_annotation(new, TEMPLATE_GENERATION, stored);
+    }
 }
 
 pub(crate) fn validate(set: &Value, e: &mut Errors) {

@@ -55,6 +55,8 @@ fn daemon_set(apps: &Family) -> Resource {
             validate_update: validate_selector_update,
             validate_status_update: |new, old, e| counts(new, old, &daemon_set::COUNTS, &[], "", e),
             prepare_create: daemon_set::prepare_create,
+            validate_create: daemon_set::validate_create,
+            derive: &daemon_set::DERIVED,
             ..Rules::default()
         },
         ..apps.kind("DaemonSet", "daemonsets")

@@ -9,7 +9,7 @@ use crate::at::At;
 use crate::check;
 use crate::core::volume_claim_defaults;
 use crate::entry::{columns, computed};
-use crate::fill::{Fill, each_mut, fill, object_at, set, set_if_absent, text};
+use crate::fill::{Fill, at_mut, each_mut, fill, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, number};
 
 pub(crate) fn table() -> Vec<Column> {
@@ -37,9 +37,13 @@ pub(crate) fn default(object: &mut Value) {
         ],
     );
     if let Some(strategy) = object_at(spec, &["updateStrategy"]) {
-        fill(strategy, &[("type", Fill::Text("RollingUpdate"))]);
+        // An explicit type gets no `rollingUpdate`: nobody would own it, and it would block an apply of `OnDelete`.
+        if text(strategy, "type").is_empty() {
+            set(strategy, "type", "RollingUpdate");
+            fill(strategy, &[("rollingUpdate", Fill::Object)]);
+        }
         if text(strategy, "type") == "RollingUpdate"
-            && let Some(rolling) = object_at(strategy, &["rollingUpdate"])
+            && let Some(rolling) = at_mut(strategy, &["rollingUpdate"])
         {
             set_if_absent(rolling, "partition", 0);
         }
@@ -86,7 +90,6 @@ pub(crate) fn validate(set: &Value, e: &mut Errors) {
     strategy(&spec.get("updateStrategy"), e);
     check::not_negative(&spec.get("replicas"), e);
     check::not_negative(&spec.get("minReadySeconds"), e);
-    check::not_negative(&spec.get("revisionHistoryLimit"), e);
     let ordinals = spec.get("ordinals");
     check::not_negative(&ordinals.get("start"), e);
     let retention = spec.get("persistentVolumeClaimRetentionPolicy");

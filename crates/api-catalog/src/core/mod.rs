@@ -233,6 +233,7 @@ fn volume_entries(v1: &Family) -> [Resource; 2] {
             validate: volume::validate_volume,
             validate_update: volume::validate_volume_update,
             prepare_create: volume::prepare_volume_create,
+            derive: &volume::PHASE_DATES,
             ..Rules::default()
         },
         ..v1.kind("PersistentVolume", "persistentvolumes")

@@ -189,8 +189,12 @@ fn reversed(group: &str) -> String {
 }
 
 fn rules(status: bool) -> Rules {
-    let common =
-        Rules { prepare_status: keep_all_but_status, allow_unconditional_update: false, ..Rules::default() };
+    let common = Rules {
+        prepare_status: keep_all_but_status,
+        warnings: &crate::warnings::CUSTOM_RESOURCE,
+        allow_unconditional_update: false,
+        ..Rules::default()
+    };
     match status {
         true => Rules { prepare_create: drop_status, prepare_update: keep_status, ..common },
         false => Rules { prepare_create: |_| {}, prepare_update: |_, _| {}, ..common },

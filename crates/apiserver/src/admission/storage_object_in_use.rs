@@ -4,20 +4,24 @@
 
 use serde_json::{Value, json};
 
-use super::{created, list_mut};
-use crate::types::AdmissionRequest;
+use super::list_mut;
+use crate::types::{AdmissionRequest, Operation};
 
-/// What is held, and by which finalizer.
+/// The protected resources, with their groups, and their finalizers.
 const HELD: [(&str, &str); 3] = [
     ("persistentvolumes", "kubernetes.io/pv-protection"),
     ("persistentvolumeclaims", "kubernetes.io/pvc-protection"),
-    ("volumeattributesclasses", "kubernetes.io/vac-protection"),
+    ("volumeattributesclasses.storage.k8s.io", "kubernetes.io/vac-protection"),
 ];
 
 /// Adds the finalizer.
 pub fn admit(request: &mut AdmissionRequest<'_>) {
-    for (plural, finalizer) in HELD {
-        let Some(object) = created(request, plural) else { continue };
+    if request.operation != Operation::Create || !request.info.subresource.is_empty() {
+        return;
+    }
+    let resource = request.resource.qualified_plural();
+    for (_, finalizer) in HELD.into_iter().filter(|(held, _)| *held == resource) {
+        let Some(object) = request.object.as_deref_mut() else { continue };
         if !object["metadata"].is_object() {
             object["metadata"] = json!({});
         }
@@ -33,7 +37,6 @@ pub fn admit(request: &mut AdmissionRequest<'_>) {
 mod tests {
     use super::super::testing::{Write, resource};
     use super::*;
-    use crate::types::Operation;
     use api_machinery::resource::Scope;
 
     #[test]
@@ -59,7 +62,8 @@ mod tests {
             (Operation::Create, "configmaps", json!({"metadata": {}}), Value::Null),
         ];
         for (operation, plural, object, want) in table {
-            let kind = resource("", "Kind", plural, Scope::Namespaced);
+            let group = if plural == "volumeattributesclasses" { "storage.k8s.io" } else { "" };
+            let kind = resource(group, "Kind", plural, Scope::Namespaced);
             let mut write = Write::new(operation, kind, "a", Some(object), None);
             admit(&mut write.request());
             let found = write.object.expect("still there")["metadata"]["finalizers"].take();

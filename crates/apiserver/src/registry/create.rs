@@ -11,8 +11,9 @@ use serde_json::Value;
 
 use super::lens::Lens;
 use super::owner::Owner;
-use super::quota;
+use super::owner_references::Stage;
 use super::update::Wanted;
+use super::{owner_references, quota};
 use crate::allocation;
 use crate::custom::convert;
 use crate::request::admit::Admission;
@@ -65,12 +66,16 @@ pub async fn create_object(
         dry_run: options.dry_run,
         options: &options.to_value("CreateOptions"),
     };
+    let mut has_revision = super::names_revision(&object);
+    warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
     prepare(call, &mut object)?;
     // What admission sets belongs to nobody.
     let owners =
         owners.unwrap_or_else(|| Owner::of(server, call, &Lens::Main, &options.manager).track(None, &object));
     meta::metadata_mut(&mut object).remove("managedFields");
     if admission.mutate(server, Some(&mut object), warnings).await? {
+        has_revision |= super::names_revision(&object);
+        warnings.extend(owner_references::deduplicate(&mut object, Stage::Admission));
         prepare(call, &mut object)?;
         meta::metadata_mut(&mut object).remove("managedFields");
     }
@@ -85,9 +90,10 @@ pub async fn create_object(
         // its uid, as a job's selector does.
         (call.stored.rules.prepare_create)(&mut attempt);
         decode::default(&call.stored, &mut attempt);
+        warnings.extend((call.stored.rules.derive.on_create)(&mut attempt));
         date_conditions(&mut attempt);
         taken = meta::name(&attempt).to_owned();
-        match create_named(server, &admission, attempt, &owners, warnings).await? {
+        match create_named(server, &admission, attempt, &owners, has_revision, warnings).await? {
             Some(made) => return Ok(made),
             None => continue,
         }
@@ -103,9 +109,6 @@ pub async fn create_object(
 /// Takes out of an object what clients may not set, before admission and again after webhooks have changed it there.
 fn prepare(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
     let resource = &*call.stored;
-    if super::names_revision(object) {
-        return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"));
-    }
     place(resource, &call.namespace, object)?;
     let metadata = meta::metadata_mut(object);
     for field in [
@@ -178,12 +181,14 @@ fn being_deleted(call: &ResourceCall, name: &str) -> ApiError {
     error.with_details(taken.details().cloned().unwrap_or_default())
 }
 
-/// Validation and commit for an admitted object with its final name; `None` when the name is taken.
+/// Validation and commit for an admitted object with its final name; `None` when the name is taken. `has_revision`
+/// says that the request set a `resourceVersion`: as upstream, that is refused last, and not in a dry run.
 async fn create_named(
     server: &ApiServer,
     admission: &Admission<'_>,
     mut attempt: Value,
     owners: &Tracked,
+    has_revision: bool,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Cached>, ApiError> {
     let call = admission.call;
@@ -191,7 +196,7 @@ async fn create_named(
     validate::created(call, &attempt)?;
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
-    warnings.extend((call.stored.rules.warnings)(object, None));
+    warnings.extend((call.stored.rules.warnings.object)(object, None));
     warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, object));
     let name = meta::name(object).to_owned();
     // What somebody else was faster to claim is chosen anew.
@@ -204,6 +209,9 @@ async fn create_named(
         let claims = allocation::plan(server, call, None, Some(&mut attempt)).await?;
         admission.check(server, Some(&mut attempt), warnings).await?;
         let charge = quota::charge(server, call, admission, &attempt).await?;
+        if has_revision && !admission.dry_run {
+            return Err(ApiError::bad_request("resourceVersion should not be set on objects to be created"));
+        }
         let bytes = commit::encode_with(&*convert::storable(server, call, &attempt).await?, owners)?;
         storable::check_limits(&bytes, &[])?;
         // A tree is ten times its text, and many writes wait for the disk together.

@@ -105,7 +105,7 @@ impl DeleteOptions {
         })
     }
 
-    fn check(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
+    pub(super) fn check(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
         let (group, plural) = call.names();
         let conflict = |what: &str, wanted: &str, found: &str| {
             let why = format!(
@@ -161,7 +161,7 @@ fn from_query(call: &ResourceCall) -> Result<Value, ApiError> {
 /// DELETE of one object.
 pub async fn delete(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = DeleteOptions::parse(call, body)?;
-    let mut warnings = Vec::new();
+    let mut warnings = propagation_warning(call, &options);
     let (removed, object) = match delete_object(server, call, &options, &mut warnings).await {
         Err(error) if error.reason() == Reason::StorageReadError => {
             return Box::pin(unreadable::delete(server, call, &options, error)).await;
@@ -175,6 +175,11 @@ pub async fn delete(server: &ApiServer, call: &ResourceCall, body: &Body) -> Res
     let accepted = !removed && options.cascades;
     let code = if accepted { StatusCode::ACCEPTED } else { StatusCode::OK };
     Ok(Answer::object(object.into()).with_code(code).with_warnings(warnings))
+}
+
+fn propagation_warning(call: &ResourceCall, options: &DeleteOptions) -> Vec<String> {
+    let warning = call.stored.rules.warnings.default_propagation.filter(|_| options.policy.is_none());
+    warning.into_iter().map(str::to_owned).collect()
 }
 
 fn success(call: &ResourceCall, object: &Value) -> Value {
@@ -360,7 +365,7 @@ pub async fn delete_collection(
     let selection = super::list::selection(call)?;
     server.cache().catch_up().await?;
     let Found { objects, revision, .. } = server.cache().snapshot(&cache, &selection, usize::MAX).await?;
-    let mut warnings = Vec::new();
+    let mut warnings = propagation_warning(call, &options);
     let mut deleted = Vec::new();
     let mut read_error = None;
     for object in objects {
@@ -373,5 +378,6 @@ pub async fn delete_collection(
             Err(error) => return Err(error),
         }
     }
-    read_error.map_or_else(|| Ok(Answer::list(super::Page::whole(deleted, revision))), Err)
+    read_error
+        .map_or_else(|| Ok(Answer::list(super::Page::whole(deleted, revision)).with_warnings(warnings)), Err)
 }

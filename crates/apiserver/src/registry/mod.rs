@@ -11,6 +11,7 @@ mod eviction;
 mod lens;
 mod list;
 mod owner;
+mod owner_references;
 mod patch;
 mod quota;
 mod review;

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::lens::Lens;
 use super::owner::Owner;
+use super::owner_references::{self, Stage};
 use super::quota::{self, Charge};
 use super::{create, current, not_found};
 use crate::allocation;
@@ -191,6 +192,8 @@ impl Change<'_> {
             }
             self.check_revision(&new, &old)?;
             self.prepare(&mut new, &old)?;
+            let stage = if self.call.info.verb == "patch" { Stage::Admission } else { Stage::Request };
+            warnings.extend(owner_references::deduplicate(&mut new, stage));
             let owners = owners.unwrap_or_else(|| self.owner.track(Some(&old), &new));
             meta::metadata_mut(&mut new).remove("managedFields");
             // What the change was based on may be something else than the object: a client that insists on a revision has its
@@ -254,6 +257,20 @@ impl Change<'_> {
         Ok(())
     }
 
+    /// The warnings about a valid change.
+    fn warnings(&self, new: &Value, old: &Value) -> Vec<String> {
+        let resource = &*self.call.stored;
+        let mut warnings = match self.lens {
+            Lens::Main | Lens::Scale(_) => (resource.rules.warnings.object)(new, Some(old)),
+            Lens::Status => (resource.rules.warnings.status)(new),
+            Lens::Part(_) | Lens::Finalize => Vec::new(),
+        };
+        if matches!(self.lens, Lens::Main | Lens::Part(_)) {
+            warnings.extend(field_support::api::warnings(&resource.group, &resource.kind, new));
+        }
+        warnings
+    }
+
     /// Admission, validation and commit; `None` when the stored object has changed meanwhile.
     async fn finish(
         &self,
@@ -274,17 +291,16 @@ impl Change<'_> {
         if self.admit {
             if admission.mutate(server, Some(&mut new), warnings).await? {
                 self.prepare(&mut new, old)?;
+                warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
                 meta::metadata_mut(&mut new).remove("managedFields");
             }
             decode::default(&call.stored, &mut new);
         }
+        (call.stored.rules.derive.on_update)(&mut new, old, &server.clock().now_rfc3339());
         allocation::settle(server, call, Some(old), &mut new)?;
         validate::updated(call, self.lens, &new, old)?;
         storable::complete(call, &mut new, Some(old))?;
-        warnings.extend((call.stored.rules.warnings)(&new, Some(old)));
-        if matches!(self.lens, Lens::Main | Lens::Part(_)) {
-            warnings.extend(field_support::api::warnings(&call.stored.group, &call.stored.kind, &new));
-        }
+        warnings.extend(self.warnings(&new, old));
         let claims = allocation::plan(server, call, Some(old), Some(&mut new)).await?;
         let mut charge = Charge::nothing();
         if self.admit {

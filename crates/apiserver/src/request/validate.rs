@@ -2,13 +2,18 @@
 //!
 //! Types were checked when the object was decoded.
 
-use api_machinery::field::Errors;
-use api_machinery::meta;
+use std::collections::BTreeSet;
+
+use api_machinery::field::{Errors, FieldError, Path};
 use api_machinery::status::ApiError;
+use api_machinery::{meta, names};
 use serde_json::Value;
 
 use super::route::ResourceCall;
 use crate::registry::Lens;
+
+/// Fits the limit for request paths even if every byte is percent-encoded.
+const MAX_NAME_BYTES: usize = 2048;
 
 /// Checks an object that is about to be created.
 pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
@@ -24,7 +29,25 @@ pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     if let Some(defined) = &call.resource.defined {
         defined.validate(object, None, &mut errors);
     }
+    if errors.is_empty() {
+        addressable(meta::name(object), &mut errors);
+    }
     verdict(call, object, errors)
+}
+
+/// Refuses a name that the kind allows but no request path can hold: the object could not be read or deleted.
+fn addressable(name: &str, errors: &mut Errors) {
+    let metadata = Path::new("metadata");
+    let path = metadata.child("name");
+    for message in names::is_path_segment(name) {
+        errors.invalid(&path, name, message);
+    }
+    if name.contains(|letter: char| letter == '\\' || letter.is_control()) {
+        errors.invalid(&path, name, "may not contain '\\' or control characters");
+    }
+    if name.len() > MAX_NAME_BYTES {
+        errors.too_long(&path, MAX_NAME_BYTES);
+    }
 }
 
 /// Checks a change.
@@ -36,7 +59,7 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
         // A write to a subresource, or an older version, may have stored what the kind's rules reject.
         Lens::Main if only_finalizes(new, old) => {}
         Lens::Main | Lens::Scale(_) => {
-            (rules.validate)(new, &mut errors);
+            errors.extend(new_violations(rules.validate, new, old));
             (rules.validate_update)(new, old, &mut errors);
         }
         Lens::Status => (rules.validate_status_update)(new, old, &mut errors),
@@ -51,6 +74,21 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
         defined.validate(new, Some(old), &mut errors);
     }
     verdict(call, new, errors)
+}
+
+/// The errors of `new` that `old` does not have too: an earlier release may have stored what a newer rule refuses.
+fn new_violations(validate: fn(&Value, &mut Errors), new: &Value, old: &Value) -> Vec<FieldError> {
+    let check = |object| {
+        let mut errors = Errors::new();
+        validate(object, &mut errors);
+        errors.into_vec()
+    };
+    let mut errors = check(new);
+    if !errors.is_empty() {
+        let known: BTreeSet<String> = check(old).iter().map(FieldError::to_string).collect();
+        errors.retain(|error| !known.contains(&error.to_string()));
+    }
+    errors
 }
 
 /// Whether an update of an object that is being deleted changes nothing but its finalizers.

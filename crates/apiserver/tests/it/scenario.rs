@@ -19,6 +19,9 @@
 //!
 //! A file that begins with `#! RANGE RANGE` is for a server whose Services have addresses of two families.
 
+mod upgrade;
+mod warnings;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -1,11 +1,57 @@
-//! Validation of the deprecated AppArmor annotations. They select a container's profile, so they are as immutable as the
+//! The deprecated AppArmor annotations. They select a container's profile, so they are as immutable as the
 //! `appArmorProfile` field. Their format is checked only on create: stored pods stay updatable.
 
 use api_machinery::field::Errors;
+use api_machinery::meta;
+use serde_json::{Value, json};
 
 use crate::at::At;
+use crate::fill::{at, each_mut, object_at, set, text};
 
-const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
+pub(crate) const PREFIX: &str = "container.apparmor.security.beta.kubernetes.io/";
+pub(crate) const DEPRECATED: &str = r#"deprecated since v1.30; use the "appArmorProfile" field instead"#;
+
+/// The `appArmorProfile` that the value of an annotation stands for, if it is a valid one.
+pub(crate) fn profile_of(annotation: &str) -> Option<Value> {
+    match (annotation, annotation.strip_prefix("localhost/")) {
+        ("unconfined", _) => Some(json!({"type": "Unconfined"})),
+        ("runtime/default", _) => Some(json!({"type": "RuntimeDefault"})),
+        (_, Some(name)) if !name.is_empty() && name.trim() == name => {
+            Some(json!({"type": "Localhost", "localhostProfile": name}))
+        }
+        _ => None,
+    }
+}
+
+/// Sets the field of each container that has only the annotation. Returns the deprecation warnings.
+pub(super) fn copy_to_fields(pod: &mut Value) -> Vec<String> {
+    const FIELD: [&str; 2] = ["securityContext", "appArmorProfile"];
+    let annotated = meta::annotations(pod).filter(|all| all.keys().any(|key| key.starts_with(PREFIX)));
+    let (Some(annotations), Some(spec)) = (annotated.cloned(), pod.get_mut("spec")) else {
+        return Vec::new();
+    };
+    if spec["os"]["name"] == "windows" {
+        return Vec::new();
+    }
+    let pod_profile = at(spec, &FIELD).cloned();
+    let mut warnings = Vec::new();
+    for list in ["initContainers", "containers"] {
+        for container in each_mut(spec, list).filter(|container| at(container, &FIELD).is_none()) {
+            let key = format!("{PREFIX}{}", text(container, "name"));
+            let Some(annotation) = annotations.get(&key).and_then(Value::as_str) else { continue };
+            if let Some(profile) = profile_of(annotation) {
+                if Some(&profile) == pod_profile.as_ref() {
+                    continue;
+                }
+                if let Some(context) = object_at(container, &["securityContext"]) {
+                    set(context, "appArmorProfile", profile);
+                }
+            }
+            warnings.push(format!("metadata.annotations[{key}]: {DEPRECATED}"));
+        }
+    }
+    warnings
+}
 
 /// Each annotation names a container and a profile, and agrees with that container's field.
 pub(super) fn validate_create(pod: &At, e: &mut Errors) {
@@ -56,8 +102,6 @@ pub(super) fn validate_update(new: &At, old: &At, e: &mut Errors) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
-
     use super::super::{update, validate};
     use super::*;
 

@@ -23,6 +23,9 @@ pub fn pod(pod: &mut Value) {
     }
     pod_requests_from_limits(spec);
     set_if_absent(spec, "enableServiceLinks", true);
+    if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
+        set(spec, "terminationGracePeriodSeconds", 1);
+    }
 }
 
 /// Defaults of a pod template, at `spec.template` of what holds it.

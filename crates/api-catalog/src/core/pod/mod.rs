@@ -1,12 +1,13 @@
 //! Pods: defaults, validation, what may change, and what tables show. Templates share defaults and validation.
 
-mod app_armor;
+pub(crate) mod app_armor;
 pub(crate) mod binding;
 pub(crate) mod columns;
 pub(crate) mod containers;
 pub(crate) mod defaults;
 mod ephemeral;
 pub(crate) mod handlers;
+mod label_keys;
 mod resize;
 pub(crate) mod scheduling;
 pub(crate) mod security;
@@ -14,12 +15,21 @@ pub(crate) mod status;
 pub(crate) mod update;
 pub(crate) mod validate;
 pub(crate) mod volumes;
+mod windows;
 
-use api_machinery::resource::{Rules, Selectable, copy_field, drop_status};
+use api_machinery::resource::{DerivedFields, Rules, Selectable, copy_field, drop_status};
 use serde_json::{Value, json};
 
 use crate::entry::{selectable as plain, selectable_flag};
 use crate::fill::{keep_old, set, text};
+
+const DERIVED: DerivedFields = DerivedFields {
+    on_create: |pod| {
+        label_keys::merge_into_selectors(pod);
+        app_armor::copy_to_fields(pod)
+    },
+    ..DerivedFields::NONE
+};
 
 pub(crate) fn rules() -> Rules {
     Rules {
@@ -29,6 +39,7 @@ pub(crate) fn rules() -> Rules {
         validate_update: update::validate,
         validate_status_update: update::validate_status,
         prepare_create,
+        derive: &DERIVED,
         graceful_delete: Some(grace_period),
         parts: &[ephemeral::PART, resize::PART],
         ..Rules::default()

@@ -19,19 +19,44 @@ const LISTS: [&str; 2] = ["containers", "initContainers"];
 const ONLY: &str = "only cpu and memory resources are mutable";
 const ONLY_SIDECARS: &str = "only cpu and memory resources for sidecar containers are mutable";
 
-/// Nothing but resources and their policies is taken over, by the names of containers.
+/// Nothing but resources and their policies is taken over. A list with other containers, or in another order, is kept as it
+/// was sent, for validation to refuse.
 fn prepare(new: &mut Value, old: &Value) {
     let wanted = super::restored(new, old);
     let spec = &mut new["spec"];
     keep_old(spec, &wanted, "resources");
     for list in LISTS {
-        for container in each_mut(spec, list) {
-            let mut same = wanted[list].as_array().into_iter().flatten();
-            let Some(wanted) = same.find(|one| one["name"] == container["name"]) else { continue };
+        if !names(&wanted[list]).eq(names(spec.get(list).unwrap_or(&Value::Null))) {
+            keep_old(spec, &wanted, list);
+            continue;
+        }
+        for (container, wanted) in each_mut(spec, list).zip(wanted[list].as_array().into_iter().flatten()) {
             keep_old(container, wanted, "resources");
             keep_old(container, wanted, "resizePolicy");
         }
     }
+}
+
+fn names(containers: &Value) -> impl Iterator<Item = &str> {
+    containers.as_array().into_iter().flatten().map(|container| text(container, "name"))
+}
+
+/// Reports containers that were added, removed, renamed or reordered, and says whether there were none.
+fn same_containers(spec: &At, before: &At, e: &mut Errors) -> bool {
+    let errors = e.len();
+    for list in LISTS {
+        let (new, old) = (spec.get(list), before.get(list));
+        if new.len() != old.len() {
+            new.forbidden(e, &format!("{list} may not be added or removed on resize"));
+            continue;
+        }
+        for (new, old) in new.items().zip(old.items()) {
+            if new.get("name").text() != old.get("name").text() {
+                new.get("name").forbidden(e, &format!("{list} may not be renamed or reordered on resize"));
+            }
+        }
+    }
+    e.len() == errors
 }
 
 fn resized(new: &Value, old: &Value, e: &mut Errors) {
@@ -53,6 +78,9 @@ fn resized(new: &Value, old: &Value, e: &mut Errors) {
     }
     if !is_supported(old) {
         spec.forbidden(e, "Pod running on node without support for resize");
+    }
+    if !same_containers(&spec, &before, e) {
+        return;
     }
     only_compute(&spec, &spec, &before, ONLY, e);
     for (now, then) in spec.get("containers").items().zip(before.get("containers").items()) {

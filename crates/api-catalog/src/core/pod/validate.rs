@@ -6,7 +6,7 @@
 use api_machinery::field::Errors;
 use serde_json::Value;
 
-use super::{containers, scheduling, security, volumes};
+use super::{containers, scheduling, security, volumes, windows};
 use crate::at::At;
 use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
@@ -130,6 +130,7 @@ fn pod_spec(spec: &At, holder: Holder, e: &mut Errors) {
     scheduling::affinity(&spec.get("affinity"), e);
     dns_config(spec, e);
     follow(spec, AFTER_DNS, e);
+    windows::host_process(spec, e);
     host_users(spec, e);
     hostname_override(spec, e);
     follow(spec, REST, e);

@@ -78,6 +78,9 @@ fn ports(service: &Value, _: Timestamp) -> Value {
 pub(crate) fn default(service: &mut Value) {
     let Some(spec) = object_at(service, &["spec"]) else { return };
     fill(spec, &[("sessionAffinity", Fill::Text("None")), ("type", Fill::Text(CLUSTER_IP))]);
+    if text(spec, "sessionAffinity") == "None" {
+        remove(spec, "sessionAffinityConfig");
+    }
     if text(spec, "sessionAffinity") == "ClientIP"
         && let Some(client) = object_at(spec, &["sessionAffinityConfig", "clientIP"])
     {
@@ -297,18 +300,14 @@ fn affinity(spec: &At, e: &mut Errors) {
     let affinity = spec.get("sessionAffinity");
     check::required_one_of(&affinity, &["ClientIP", "None"], e);
     let config = spec.get("sessionAffinityConfig");
-    match affinity.text() {
-        "ClientIP" => {
-            let client = config.get("clientIP");
-            let timeout = client.get("timeoutSeconds");
-            match timeout.int() {
-                None => timeout.required(e, "when session affinity type is ClientIP"),
-                Some(1..=86_400) => {}
-                Some(_) => timeout.invalid(e, "must be greater than 0 and less than 86400"),
-            }
+    if affinity.text() == "ClientIP" {
+        let client = config.get("clientIP");
+        let timeout = client.get("timeoutSeconds");
+        match timeout.int() {
+            None => timeout.required(e, "when session affinity type is ClientIP"),
+            Some(1..=86_400) => {}
+            Some(_) => timeout.invalid(e, "must be greater than 0 and less than 86400"),
         }
-        "None" if config.is_set() => config.forbidden(e, "must not be set when session affinity is None"),
-        _ => {}
     }
 }
 

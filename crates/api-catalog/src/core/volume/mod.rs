@@ -2,7 +2,7 @@
 
 mod validate;
 
-use api_machinery::resource::{Cell, Column};
+use api_machinery::resource::{Cell, Column, DerivedFields};
 use serde_json::{Value, json};
 
 use crate::entry::{columns, computed};
@@ -151,4 +151,30 @@ pub(crate) fn volume_defaults(volume: &mut Value) {
 
 pub(crate) fn prepare_volume_create(volume: &mut Value) {
     set(volume, "status", json!({"phase": "Pending"}));
+}
+
+const PHASE_TIME: &str = "lastPhaseTransitionTime";
+
+pub(crate) const PHASE_DATES: DerivedFields =
+    DerivedFields { on_create: date_first_phase, on_update: date_phase_change };
+
+fn date_first_phase(volume: &mut Value) -> Vec<String> {
+    let created = volume["metadata"]["creationTimestamp"].clone();
+    if let Some(status) = volume.get_mut("status") {
+        set(status, PHASE_TIME, created);
+    }
+    Vec::new()
+}
+
+/// A new phase is dated now, unless the client sets another time.
+fn date_phase_change(new: &mut Value, old: &Value, now: &str) {
+    let (Some(status), before) = (new.get_mut("status"), &old["status"]) else { return };
+    let sent = get(status, PHASE_TIME);
+    if text(status, "phase") == text(before, "phase") {
+        if sent.is_none() {
+            crate::fill::keep_old(status, before, PHASE_TIME);
+        }
+    } else if sent.is_none() || sent == get(before, PHASE_TIME) {
+        set(status, PHASE_TIME, now);
+    }
 }

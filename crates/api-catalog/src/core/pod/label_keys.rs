@@ -1,0 +1,37 @@
+//! `matchLabelKeys` and `mismatchLabelKeys` of a new pod become requirements of the label selectors beside them.
+
+use api_machinery::meta;
+use serde_json::{Map, Value, json};
+
+use crate::fill::{at_mut, each_mut, set_if_absent};
+
+/// Merges the keys of all pod affinity terms and topology spread constraints, with the values of the pod's own labels.
+pub(super) fn merge_into_selectors(pod: &mut Value) {
+    let (Some(labels), Some(spec)) = (meta::labels(pod).cloned(), pod.get_mut("spec")) else { return };
+    for kind in ["podAffinity", "podAntiAffinity"] {
+        let Some(affinity) = at_mut(spec, &["affinity", kind]) else { continue };
+        each_mut(affinity, "requiredDuringSchedulingIgnoredDuringExecution")
+            .for_each(|term| merge(term, &labels));
+        each_mut(affinity, "preferredDuringSchedulingIgnoredDuringExecution")
+            .filter_map(|weighted| weighted.get_mut("podAffinityTerm"))
+            .for_each(|term| merge(term, &labels));
+    }
+    each_mut(spec, "topologySpreadConstraints").for_each(|constraint| merge(constraint, &labels));
+}
+
+fn merge(term: &mut Value, labels: &Map<String, Value>) {
+    let mut requirements = Vec::new();
+    for (field, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
+        let keys = term.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        let known = keys.filter_map(|key| labels.get_key_value(key));
+        requirements
+            .extend(known.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
+    }
+    let Some(selector) = at_mut(term, &["labelSelector"]).filter(|_| !requirements.is_empty()) else {
+        return;
+    };
+    set_if_absent(selector, "matchExpressions", json!([]));
+    if let Some(expressions) = selector.get_mut("matchExpressions").and_then(Value::as_array_mut) {
+        expressions.extend(requirements);
+    }
+}

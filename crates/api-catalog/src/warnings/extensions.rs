@@ -1,0 +1,64 @@
+//! Warnings about CRDs and custom resources.
+
+use std::collections::BTreeSet;
+
+use api_machinery::field::go_quote;
+use api_machinery::{meta, names};
+use serde_json::Value;
+
+use super::collector::Warnings;
+
+/// The string formats that are validated. Dashes in a format's name do not count.
+const FORMATS: &str = "bsonobjectid uri email hostname ipv4 ipv6 cidr mac uuid uuid3 uuid4 uuid5 isbn isbn10 isbn13 \
+    creditcard ssn hexcolor rgbcolor byte password date duration datetime k8sshortname k8slongname";
+
+/// String formats that this write introduces and that nothing validates.
+pub(super) fn crd(new: &Value, old: Option<&Value>) -> Vec<String> {
+    let known = old.map(unrecognized_formats).unwrap_or_default();
+    Warnings::collect(new, |_, w| {
+        for format in unrecognized_formats(new).difference(&known) {
+            w.add(format_args!("unrecognized format {}", go_quote(format)));
+        }
+    })
+}
+
+fn unrecognized_formats(crd: &Value) -> BTreeSet<&str> {
+    let versions = crd["spec"]["versions"].as_array().into_iter().flatten();
+    let mut pending: Vec<&Value> = versions.map(|version| &version["schema"]["openAPIV3Schema"]).collect();
+    let mut found = BTreeSet::new();
+    while let Some(schema) = pending.pop() {
+        let format =
+            schema["format"].as_str().filter(|format| !format.is_empty() && schema["type"] == "string");
+        found.extend(format.filter(|format| {
+            let name = format.replace('-', "");
+            !FORMATS.split(' ').any(|known| known == name)
+        }));
+        pending.extend(["items", "additionalProperties", "not"].iter().filter_map(|field| schema.get(field)));
+        pending.extend(
+            ["allOf", "anyOf", "oneOf"].iter().filter_map(|field| schema[field].as_array()).flatten(),
+        );
+        pending.extend(schema["properties"].as_object().into_iter().flat_map(|fields| fields.values()));
+    }
+    found
+}
+
+/// Finalizers that this write adds and that a built-in kind would refuse.
+pub(super) fn custom_resource(new: &Value, old: Option<&Value>) -> Vec<String> {
+    let known: BTreeSet<&str> = old.into_iter().flat_map(meta::finalizers).collect();
+    let added: BTreeSet<&str> =
+        meta::finalizers(new).into_iter().filter(|name| !known.contains(name)).collect();
+    Warnings::collect(new, |_, w| {
+        for name in added {
+            let mut messages = names::is_qualified_name(name);
+            if !name.contains('/') && !matches!(name, "kubernetes" | "orphan" | "foregroundDeletion") {
+                let path = if name.contains('.') { " including a path (/)" } else { "" };
+                messages.push(format!(
+                    "prefer a domain-qualified finalizer name{path} to avoid accidental conflicts with other finalizer writers"
+                ));
+            }
+            for message in messages {
+                w.add(format_args!("metadata.finalizers: {}: {message}", go_quote(name)));
+            }
+        }
+    })
+}

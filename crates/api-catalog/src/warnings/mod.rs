@@ -1,0 +1,58 @@
+//! Warnings about objects that are valid but probably wrong or deprecated, with upstream's texts and conditions.
+//!
+//! This file says which kind has which warnings.
+
+mod cluster;
+mod collector;
+mod extensions;
+mod ip;
+mod mount_paths;
+mod networking;
+mod node_labels;
+mod pod;
+mod storage;
+mod tls;
+mod workloads;
+
+use api_machinery::resource::{Resource, WarningRules};
+
+pub(crate) const CUSTOM_RESOURCE: WarningRules = WarningRules::about(extensions::custom_resource);
+const INGRESS: WarningRules =
+    WarningRules { status: networking::load_balancer_status, ..WarningRules::about(networking::ingress) };
+const JOB: WarningRules = WarningRules {
+    default_propagation: Some(workloads::JOB_ORPHANS_PODS),
+    ..WarningRules::about(workloads::job)
+};
+const POD: WarningRules =
+    WarningRules { status: networking::pod_status, ..WarningRules::about(workloads::pod) };
+const SERVICE: WarningRules =
+    WarningRules { status: networking::load_balancer_status, ..WarningRules::about(networking::service) };
+
+/// Sets the warning rules of a built-in resource.
+pub(crate) fn install(resource: &mut Resource) {
+    resource.rules.warnings = match &*resource.kind {
+        "CSIStorageCapacity" => &const { WarningRules::about(storage::capacity) },
+        "CronJob" => &const { WarningRules::about(workloads::cron_job) },
+        "CustomResourceDefinition" => &const { WarningRules::about(extensions::crd) },
+        "DaemonSet" => &const { WarningRules::about(workloads::daemon_set) },
+        "Deployment" | "ReplicaSet" => &const { WarningRules::about(workloads::replica_set) },
+        "EndpointSlice" => &const { WarningRules::about(networking::endpoint_slice) },
+        "Endpoints" => &const { WarningRules::about(networking::endpoints) },
+        "Ingress" => &INGRESS,
+        "Job" => &JOB,
+        "NetworkPolicy" => &const { WarningRules::about(networking::network_policy) },
+        "Node" => &const { WarningRules::about(cluster::node) },
+        "PersistentVolume" => &const { WarningRules::about(storage::volume) },
+        "PersistentVolumeClaim" => &const { WarningRules::about(storage::claim) },
+        "Pod" => &POD,
+        "PodTemplate" => &const { WarningRules::about(workloads::pod_template) },
+        "ReplicationController" => &const { WarningRules::about(workloads::replication_controller) },
+        "RuntimeClass" => &const { WarningRules::about(cluster::runtime_class) },
+        "Secret" => &const { WarningRules::about(tls::secret) },
+        "Service" => &SERVICE,
+        "ServiceAccount" => &const { WarningRules::about(cluster::service_account) },
+        "StatefulSet" => &const { WarningRules::about(workloads::stateful_set) },
+        "StorageClass" => &const { WarningRules::about(storage::class) },
+        _ => return,
+    };
+}

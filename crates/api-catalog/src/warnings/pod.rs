@@ -1,0 +1,214 @@
+//! Warnings about the spec and the annotations of a pod or a pod template.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api_machinery::field::go_quote;
+use api_machinery::names;
+
+use super::collector::{Warnings, visit};
+use super::{ip, mount_paths, node_labels, storage};
+use crate::at::At;
+use crate::core::pod::app_armor;
+
+const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
+const CONTAINERS: [&str; 3] = ["initContainers.*", "containers.*", "ephemeralContainers.*"];
+const IN_BYTES: [&str; 2] = ["memory", "ephemeral-storage"];
+const USE_SECCOMP_FIELD: &str = r#"non-functional in v1.27+; use the "seccompProfile" field instead"#;
+const USE_SYSCTLS_FIELD: &str = r#"non-functional in v1.11+; use the "sysctls" field instead"#;
+/// A port is compared with at most this many earlier ones of the same number and protocol.
+const MAX_COMPARED_PORTS: usize = 256;
+
+/// What holds the spec.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Holder {
+    Pod,
+    Template,
+}
+
+/// All warnings, in upstream's order.
+pub(super) fn spec_and_metadata(pod: &At, holder: Holder, w: &mut Warnings) {
+    let (metadata, spec) = (pod.get("metadata"), pod.get("spec"));
+    let annotations = metadata.get("annotations");
+    node_selection(&spec, w);
+    let advice = r#"non-functional in v1.16+; use the "priorityClassName" field instead"#;
+    w.if_set(&annotations.key("scheduler.alpha.kubernetes.io/critical-pod"), advice);
+    w.if_set(&annotations.key("security.alpha.kubernetes.io/sysctls"), USE_SYSCTLS_FIELD);
+    w.if_set(&annotations.key("security.alpha.kubernetes.io/unsafe-sysctls"), USE_SYSCTLS_FIELD);
+    for volume in spec.get("volumes").items() {
+        storage::removed_source(&volume, w);
+        w.if_set(&volume.get("gitRepo"), "deprecated in v1.11, and disabled by default in v1.33+");
+        visit(&volume, "ephemeral.volumeClaimTemplate.spec.resources", &mut |at| {
+            storage::claim_resources(at, w)
+        });
+    }
+    spec.get("volumes").items().for_each(|volume| mount_paths::overlaps(&volume, w));
+    duplicates(&spec.get("hostAliases"), "ip", w);
+    duplicates(&spec.get("imagePullSecrets"), "name", w);
+    for secret in spec.get("imagePullSecrets").items().filter(|secret| secret.get("name").is_empty()) {
+        w.at(&secret.get("name"), r#"invalid empty name """#);
+    }
+    for resource in IN_BYTES {
+        w.fractional_bytes(&spec.get("overhead").key(resource));
+    }
+    if !spec.get("securityContext").get("seccompProfile").is_set() {
+        w.if_set(&annotations.key("seccomp.security.alpha.kubernetes.io/pod"), USE_SECCOMP_FIELD);
+    }
+    for path in CONTAINERS {
+        visit(&spec, path, &mut |container| {
+            security_annotations(container, &spec, &annotations, holder, w);
+            for resource in IN_BYTES {
+                for side in ["limits", "requests"] {
+                    w.fractional_bytes(&container.get("resources").get(side).key(resource));
+                }
+            }
+            hidden_variables(&container.get("env"), w);
+        });
+    }
+    port_numbers(&spec, w);
+    port_names(&spec, w);
+    let grace_period = spec.get("terminationGracePeriodSeconds");
+    if grace_period.int().is_some_and(i64::is_negative) {
+        w.at(&grace_period, "must be >= 0; negative values are invalid and will be treated as 1");
+    }
+    for path in ["affinity.podAffinity", "affinity.podAntiAffinity"] {
+        visit(&spec, path, &mut |affinity| {
+            visit(&affinity.get(REQUIRED), "*", &mut |term| null_selector(term, w));
+            visit(&affinity.get(PREFERRED), "*.podAffinityTerm", &mut |term| null_selector(term, w));
+        });
+    }
+    for path in ["dnsConfig.nameservers.*", "hostAliases.*.ip"] {
+        visit(&spec, path, &mut |at| ip::address(at, w));
+    }
+}
+
+fn node_selection(spec: &At, w: &mut Warnings) {
+    for (key, label) in spec.get("nodeSelector").entries() {
+        if let Some(message) = node_labels::deprecation(key) {
+            w.at(&label, message);
+        }
+    }
+    visit(spec, "affinity.nodeAffinity", &mut |affinity| {
+        node_labels::selector(&affinity.get(REQUIRED), w);
+        visit(&affinity.get(PREFERRED), "*.preference.matchExpressions.*", &mut |requirement| {
+            node_labels::key(&requirement.get("key"), w);
+            for value in requirement.get("values").items() {
+                for message in names::is_valid_label_value(value.text()) {
+                    w.at(&value, format_args!("{} is invalid, {message}", value.text()));
+                }
+            }
+        });
+    });
+    for constraint in spec.get("topologySpreadConstraints").items() {
+        node_labels::key(&constraint.get("topologyKey"), w);
+        null_selector(&constraint, w);
+    }
+}
+
+fn null_selector(term: &At, w: &mut Warnings) {
+    let selector = term.get("labelSelector");
+    if !selector.is_set() {
+        w.at(&selector, "a null labelSelector results in matching no pod");
+    }
+}
+
+fn duplicates(list: &At, field: &str, w: &mut Warnings) {
+    let mut seen = BTreeSet::new();
+    for item in list.items() {
+        let key = item.get(field);
+        if !seen.insert(key.text()) {
+            w.at(&key, format_args!("duplicate {field} {}", go_quote(key.text())));
+        }
+    }
+}
+
+fn security_annotations(container: &At, spec: &At, annotations: &At, holder: Holder, w: &mut Warnings) {
+    let (name, context) = (container.get("name").text(), container.get("securityContext"));
+    if !context.get("seccompProfile").is_set() {
+        let key = format!("container.seccomp.security.alpha.kubernetes.io/{name}");
+        w.if_set(&annotations.key(&key), USE_SECCOMP_FIELD);
+    }
+    // A pod gets this warning when its annotation is copied to the field.
+    if holder == Holder::Template && !context.get("appArmorProfile").is_set() {
+        let key = format!("{}{name}", app_armor::PREFIX);
+        let annotation = annotations.key(&key);
+        let of_pod = spec.get("securityContext").get("appArmorProfile").value();
+        if of_pod.is_none() || of_pod != app_armor::profile_of(annotation.text()).as_ref() {
+            w.if_set(&annotation, app_armor::DEPRECATED);
+        }
+    }
+}
+
+/// A repeated variable is fine if it extends the earlier value, as in `PATH=$(PATH):/bin`.
+fn hidden_variables(env: &At, w: &mut Warnings) {
+    let mut seen = BTreeSet::new();
+    for variable in env.items() {
+        let (name, value) = (variable.get("name").text(), variable.get("value").text());
+        if seen.insert(name) {
+            continue;
+        }
+        let reference = format!("$({name})");
+        if variable.get("valueFrom").is_set() || value == reference || !value.contains(&reference) {
+            let name = go_quote(name);
+            w.at(
+                &variable,
+                format_args!("hides previous definition of {name}, which may be dropped when using apply"),
+            );
+        }
+    }
+}
+
+fn each_port<'v>(spec: &At<'_, 'v>, visitor: &mut dyn FnMut(&At<'_, 'v>)) {
+    for path in CONTAINERS {
+        visit(spec, path, &mut |container| visit(container, "ports.*", visitor));
+    }
+}
+
+struct HostBinding<'v> {
+    path: String,
+    ip: &'v str,
+    port: i64,
+}
+
+fn port_numbers(spec: &At, w: &mut Warnings) {
+    let mut seen: BTreeMap<(i64, &str), Vec<HostBinding>> = BTreeMap::new();
+    each_port(spec, &mut |at| {
+        let (ip, port) = (at.get("hostIP").text(), at.get("hostPort").int().unwrap_or(0));
+        let (number, protocol) = (at.get("containerPort").int().unwrap_or(0), at.get("protocol").text());
+        if !ip.is_empty() && port == 0 {
+            let name = at.get("name").text();
+            let shown =
+                format!("{{Name:{name} HostPort:0 ContainerPort:{number} Protocol:{protocol} HostIP:{ip}}}");
+            w.at(at, format_args!("hostIP set without hostPort: {shown}"));
+        }
+        let earlier = seen.entry((number, protocol)).or_default();
+        for other in earlier.iter() {
+            let problem = if ip == other.ip && port == other.port {
+                "duplicate"
+            } else if port == 0 || other.port == 0 {
+                "overlapping"
+            } else if port == other.port && ip.is_empty() != other.ip.is_empty() {
+                "dangerously ambiguous"
+            } else {
+                continue;
+            };
+            w.at(at, format_args!("{problem} port definition with {}", other.path));
+        }
+        if earlier.len() < MAX_COMPARED_PORTS {
+            earlier.push(HostBinding { path: at.path(), ip, port });
+        }
+    });
+}
+
+fn port_names(spec: &At, w: &mut Warnings) {
+    let mut seen: BTreeMap<&str, String> = BTreeMap::new();
+    each_port(spec, &mut |at| {
+        let name = at.get("name").text();
+        if let Some(first) = seen.get(name) {
+            let effect = "services and probes that select ports by name will use";
+            w.at(at, format_args!("duplicate port name {} with {first}, {effect} {first}", go_quote(name)));
+        } else if !name.is_empty() {
+            seen.insert(name, at.path());
+        }
+    });
+}

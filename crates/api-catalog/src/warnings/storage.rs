@@ -1,0 +1,88 @@
+//! Warnings about PersistentVolumes, PVCs, StorageClasses and CSIStorageCapacities.
+
+use serde_json::Value;
+
+use super::collector::{Warnings, visit};
+use super::node_labels;
+use crate::at::At;
+
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+const USE_CLASS_NAME: &str = r#"deprecated since v1.8; use "storageClassName" attribute instead"#;
+
+/// Volume sources whose plugins were removed: the field, and the minor versions of deprecation and removal.
+const REMOVED_SOURCES: [(&str, u8, u8); 8] = [
+    ("cephfs", 28, 31),
+    ("flocker", 22, 25),
+    ("glusterfs", 25, 26),
+    ("photonPersistentDisk", 11, 16),
+    ("quobyte", 22, 25),
+    ("rbd", 28, 31),
+    ("scaleIO", 16, 22),
+    ("storageos", 22, 25),
+];
+
+/// Warns of a removed source in a pod's volume or a PersistentVolume's spec.
+pub(super) fn removed_source(volume: &At, w: &mut Warnings) {
+    for (field, deprecated, removed) in REMOVED_SOURCES {
+        let name = if field == "storageos" { "storageOS" } else { field };
+        let source = volume.at(name, volume.get(field).value());
+        w.if_set(&source, format_args!("deprecated in v1.{deprecated}, non-functional in v1.{removed}+"));
+    }
+}
+
+pub(super) fn volume(volume: &Value, _: Option<&Value>) -> Vec<String> {
+    Warnings::collect(volume, |root, w| {
+        let (metadata, spec) = (root.get("metadata"), root.get("spec"));
+        let annotations = metadata.get("annotations");
+        w.if_set(&annotations.key(CLASS_ANNOTATION), USE_CLASS_NAME);
+        let advice = r#"deprecated since v1.31; use "mountOptions" attribute instead"#;
+        w.if_set(&annotations.key("volume.beta.kubernetes.io/mount-options"), advice);
+        let policy = spec.get("persistentVolumeReclaimPolicy");
+        if policy.text() == "Recycle" {
+            let advice = "Instead, the recommended approach is to use dynamic provisioning.";
+            w.at(&policy, format_args!("The Recycle reclaim policy is deprecated. {advice}"));
+        }
+        node_labels::selector(&spec.get("nodeAffinity").get("required"), w);
+        // Upstream warns of these two in pods only.
+        if !spec.get("flocker").is_set() && !spec.get("quobyte").is_set() {
+            removed_source(&spec, w);
+        }
+    })
+}
+
+pub(super) fn claim(claim: &Value, _: Option<&Value>) -> Vec<String> {
+    Warnings::collect(claim, |root, w| {
+        w.if_set(&root.get("metadata").get("annotations").key(CLASS_ANNOTATION), USE_CLASS_NAME);
+        claim_resources(&root.get("spec").get("resources"), w);
+    })
+}
+
+/// The `resources` of a PVC or of a template for one.
+pub(super) fn claim_resources(resources: &At, w: &mut Warnings) {
+    for side in ["requests", "limits"] {
+        w.fractional_bytes(&resources.get(side).key("storage"));
+    }
+}
+
+pub(super) fn class(class: &Value, _: Option<&Value>) -> Vec<String> {
+    Warnings::collect(class, |root, w| {
+        visit(root, "allowedTopologies.*.matchLabelExpressions.*.key", &mut |key| {
+            if let Some(message) = node_labels::deprecation(key.text()) {
+                w.at(key, message);
+            }
+        });
+    })
+}
+
+pub(super) fn capacity(capacity: &Value, _: Option<&Value>) -> Vec<String> {
+    Warnings::collect(capacity, |root, w| {
+        let topology = root.get("nodeTopology");
+        visit(&topology, "matchExpressions.*.key", &mut |key| node_labels::key(key, w));
+        let labels = topology.get("matchLabels");
+        for (key, _) in labels.entries() {
+            if let Some(message) = node_labels::deprecation(key) {
+                w.at(&labels.get(key), message);
+            }
+        }
+    })
+}

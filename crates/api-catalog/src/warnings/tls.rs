@@ -1,0 +1,143 @@
+//! The warning about a TLS Secret whose certificate and key are no pair. The texts are those of Go's `crypto/tls`, and
+//! never hold key material.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use pem::Pem;
+use ring::signature::{Ed25519KeyPair, KeyPair};
+use serde_json::Value;
+use x509_parser::asn1_rs::{Any, FromDer, Tag};
+
+use crate::fill::text;
+
+// Object identifiers of key algorithms, as DER contents.
+const RSA: &[u8] = b"\x2a\x86\x48\x86\xf7\x0d\x01\x01\x01";
+const ECDSA: &[u8] = b"\x2a\x86\x48\xce\x3d\x02\x01";
+const ED25519: &[u8] = b"\x2b\x65\x70";
+
+pub(super) fn secret(secret: &Value, _: Option<&Value>) -> Vec<String> {
+    if secret["type"] != "kubernetes.io/tls" {
+        return Vec::new();
+    }
+    let read = |key| pem_blocks(&STANDARD.decode(text(&secret["data"], key)).unwrap_or_default());
+    check_pair(&read("tls.crt"), &read("tls.key")).err().into_iter().collect()
+}
+
+/// The well-formed blocks; Go skips the others.
+fn pem_blocks(bytes: &[u8]) -> Vec<Pem> {
+    let text = String::from_utf8_lossy(bytes);
+    text.split("-----BEGIN ")
+        .skip(1)
+        .filter_map(|rest| pem::parse(format!("-----BEGIN {rest}")).ok())
+        .collect()
+}
+
+fn tags(blocks: &[Pem]) -> String {
+    blocks.iter().map(Pem::tag).collect::<Vec<_>>().join(" ")
+}
+
+fn find_certificate(blocks: &[Pem]) -> Result<&Pem, String> {
+    blocks.iter().find(|block| block.tag() == "CERTIFICATE").ok_or_else(|| match blocks {
+        [] => "tls: failed to find any PEM data in certificate input".to_owned(),
+        [only] if only.tag().ends_with("PRIVATE KEY") => "tls: failed to find certificate PEM data in certificate input, \
+            but did find a private key; PEM inputs may have been switched"
+            .to_owned(),
+        _ => format!(
+            "tls: failed to find \"CERTIFICATE\" PEM block in certificate input after skipping PEM blocks of the following types: [{}]",
+            tags(blocks)
+        ),
+    })
+}
+
+fn find_key(blocks: &[Pem]) -> Result<&Pem, String> {
+    let is_key = |block: &&Pem| block.tag() == "PRIVATE KEY" || block.tag().ends_with(" PRIVATE KEY");
+    blocks.iter().find(is_key).ok_or_else(|| match blocks {
+        [] => "tls: failed to find any PEM data in key input".to_owned(),
+        [only] if only.tag() == "CERTIFICATE" => {
+            "tls: found a certificate rather than a key in the PEM for the private key".to_owned()
+        }
+        _ => format!(
+            "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input after skipping PEM blocks of the following types: [{}]",
+            tags(blocks)
+        ),
+    })
+}
+
+fn check_pair(certificates: &[Pem], keys: &[Pem]) -> Result<(), String> {
+    let (certificate, key) = (find_certificate(certificates)?, find_key(keys)?);
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate.contents())
+        .map_err(|_| "x509: malformed certificate")?;
+    let key = PrivateKey::parse(key.contents()).ok_or("tls: failed to parse private key")?;
+    let info = certificate.public_key();
+    let (algorithm, bits) = (info.algorithm.algorithm.as_bytes(), &*info.subject_public_key.data);
+    if ![RSA, ECDSA, ED25519].contains(&algorithm) {
+        return Err("tls: unknown public key algorithm".to_owned());
+    }
+    if algorithm != key.algorithm {
+        return Err("tls: private key type does not match public key type".to_owned());
+    }
+    let public =
+        if algorithm == RSA { sequence(bits).first().map(|modulus| modulus.data) } else { Some(bits) };
+    if key.public.is_some_and(|own| Some(own.as_slice()) != public) {
+        return Err("tls: private key does not match public key".to_owned());
+    }
+    Ok(())
+}
+
+/// The first elements of a DER sequence, as many as any key has; none if it is no sequence.
+fn sequence(der: &[u8]) -> Vec<Any<'_>> {
+    let outer = Any::from_der(der).ok().filter(|(_, outer)| outer.tag() == Tag::Sequence);
+    let mut rest = outer.map_or(&[][..], |(_, outer)| outer.data);
+    let next = || {
+        let (after, element) = Any::from_der(rest).ok()?;
+        rest = after;
+        Some(element)
+    };
+    std::iter::from_fn(next).take(9).collect()
+}
+
+struct PrivateKey {
+    algorithm: &'static [u8],
+    /// The RSA modulus or the public point. An ECDSA key may leave its point out, and is then not compared.
+    public: Option<Vec<u8>>,
+}
+
+impl PrivateKey {
+    /// Reads PKCS #8, PKCS #1 or SEC 1.
+    fn parse(der: &[u8]) -> Option<PrivateKey> {
+        match sequence(der).as_slice() {
+            [_, algorithm, key, ..] if algorithm.tag() == Tag::Sequence => {
+                match Any::from_der(algorithm.data).ok()?.1.data {
+                    RSA => PrivateKey::rsa(key.data),
+                    ECDSA => PrivateKey::ecdsa(key.data),
+                    ED25519 => PrivateKey::ed25519(key.data),
+                    _ => None,
+                }
+            }
+            _ => PrivateKey::rsa(der).or_else(|| PrivateKey::ecdsa(der)),
+        }
+    }
+
+    fn rsa(der: &[u8]) -> Option<PrivateKey> {
+        let fields = sequence(der);
+        let valid = fields.len() == 9 && fields.iter().all(|field| field.tag() == Tag::Integer);
+        valid.then(|| PrivateKey { algorithm: RSA, public: Some(fields[1].data.to_vec()) })
+    }
+
+    fn ecdsa(der: &[u8]) -> Option<PrivateKey> {
+        let fields = sequence(der);
+        let [_, scalar, optional @ ..] = fields.as_slice() else { return None };
+        let bits = optional
+            .iter()
+            .find(|field| field.tag() == Tag(1))
+            .and_then(|field| Any::from_der(field.data).ok());
+        // A bit string begins with the number of its unused bits.
+        let public = bits.and_then(|(_, bits)| bits.data.get(1..)).map(<[u8]>::to_vec);
+        (scalar.tag() == Tag::OctetString).then_some(PrivateKey { algorithm: ECDSA, public })
+    }
+
+    fn ed25519(der: &[u8]) -> Option<PrivateKey> {
+        let pair = Ed25519KeyPair::from_seed_unchecked(Any::from_der(der).ok()?.1.data).ok()?;
+        Some(PrivateKey { algorithm: ED25519, public: Some(pair.public_key().as_ref().to_vec()) })
+    }
+}

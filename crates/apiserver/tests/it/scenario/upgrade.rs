@@ -1,0 +1,28 @@
+//! Objects that an earlier release stored, and that newer rules would refuse, stay updatable.
+
+use api_machinery::encode;
+use serde_json::json;
+use store::{Store, Txn};
+
+use crate::fixture::Fixture;
+
+#[tokio::test(start_paused = true)]
+async fn only_new_violations_refuse_an_update() {
+    let fixture = Fixture::new().await;
+    let path = "/api/v1/namespaces/default/pods";
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let mut pod = fixture.must("POST", &format!("{path}?dryRun=All"), Some(&pod)).await;
+    pod["spec"]["securityContext"] = json!({"windowsOptions": {"hostProcess": true}});
+    pod["spec"]["terminationGracePeriodSeconds"] = (-1).into();
+    let txn = Txn::new().put("/registry/pods/default/p", encode::stored(&pod).expect("encoded"));
+    fixture.store.commit(txn).await.expect("written");
+    for (patch, expected) in [
+        (json!({"metadata": {"labels": {"a": "b"}}}), 200),
+        (json!({"spec": {"tolerations": [{"operator": "Nonsense"}]}}), 422),
+    ] {
+        let (code, status) = fixture
+            .send_as("PATCH", &format!("{path}/p"), "application/merge-patch+json", patch.to_string())
+            .await;
+        assert_eq!(code, expected, "{status}");
+    }
+}

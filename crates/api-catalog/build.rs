@@ -15,8 +15,9 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 use k8s_openapi::schemars::generate::{SchemaGenerator, SchemaSettings};
 use serde_json::{Map, Value, json};
 
-/// Marks fields whose objects are there even when nothing is in them.
-const ALWAYS: &str = "x-always";
+/// How Go holds each field, and the key under which a schema says so.
+const PRESENCE_FILE: &str = "src/presence.txt";
+const PRESENCE: &str = "x-presence";
 
 type Definitions = BTreeMap<String, Value>;
 
@@ -30,6 +31,7 @@ macro_rules! roots {
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed=src/facts");
+    println!("cargo:rerun-if-changed={PRESENCE_FILE}");
     for file in WRITTEN_HERE {
         println!("cargo:rerun-if-changed={file}");
     }
@@ -41,6 +43,7 @@ fn main() {
         let text = std::fs::read_to_string(&file).expect("fact file is readable");
         apply_facts(&mut definitions, &file, &text);
     }
+    apply_presence(&mut definitions);
     let mut structure = String::new();
     let mut descriptions = String::new();
     for (name, schema) in &mut definitions {
@@ -49,7 +52,6 @@ fn main() {
             required.retain(|field| field != "metadata");
         }
         describe_metadata(schema);
-        mark_always(schema);
         let texts = take_descriptions(schema);
         structure.push_str(&format!("{}\n", json!([name, schema])));
         descriptions.push_str(&format!("{}\n", json!([name, texts])));
@@ -65,15 +67,38 @@ fn describe_metadata(schema: &mut Value) {
     }
 }
 
-/// In Go, a kind holds its three parts by value: they are there even when nothing is in them.
-fn mark_always(schema: &mut Value) {
-    let Some(properties) = schema.get_mut("properties").and_then(Value::as_object_mut) else { return };
-    if !["apiVersion", "kind", "metadata"].iter().all(|field| properties.contains_key(*field)) {
-        return;
+/// Marks how Go holds each field. The head of the file explains its format.
+fn apply_presence(definitions: &mut Definitions) {
+    let properties =
+        definitions.values_mut().filter_map(|schema| schema.get_mut("properties")?.as_object_mut());
+    for property in properties.flat_map(Map::values_mut) {
+        let is_map = property["additionalProperties"].is_object();
+        if is_map {
+            property["additionalProperties"][PRESENCE] = "always".into();
+        }
+        if is_map || property["type"] == "array" {
+            property[PRESENCE] = "omitempty".into();
+        }
     }
-    for part in ["metadata", "spec", "status"] {
-        if let Some(property) = properties.get_mut(part).filter(|property| !property["$ref"].is_null()) {
-            property[ALWAYS] = true.into();
+    let text = std::fs::read_to_string(PRESENCE_FILE).expect("it is part of this crate");
+    let mut prefix = "";
+    for (number, line) in text.lines().enumerate().filter(|(_, line)| !line.starts_with('#')) {
+        if let Some(section) = line.strip_prefix('[').and_then(|l| l.strip_suffix(']')) {
+            prefix = section;
+            continue;
+        }
+        let place = format!("{PRESENCE_FILE}:{}", number + 1);
+        let (kind, fields) = line.split_once(':').unwrap_or_else(|| panic!("{place}: no type"));
+        for field in fields.split_whitespace() {
+            let presence = match field.chars().last() {
+                Some('!') => "always",
+                Some('*') => "nullable",
+                Some('?') => "optional",
+                _ => "omitempty",
+            };
+            let field = field.trim_end_matches(['!', '*', '?']);
+            property(definitions, &format!("{prefix}.{kind}"), field, &place)
+                .insert(PRESENCE.into(), presence.into());
         }
     }
 }
@@ -175,8 +200,8 @@ fn fact_files() -> Vec<PathBuf> {
     files
 }
 
-/// Each line is `Type.field fact...`, `Type atomic: field...` (lists), `Type always: field...` (objects that Go holds by
-/// value) or `atomic types: Type...` (owned as a whole); a `[prefix]` line sets what precedes `Type`.
+/// Each line is `Type.field fact...`, `Type atomic: field...` (lists) or `atomic types: Type...` (owned as a whole); a
+/// `[prefix]` line sets what precedes `Type`.
 fn apply_facts(definitions: &mut Definitions, file: &Path, text: &str) {
     let mut prefix = String::new();
     for (number, line) in text.lines().enumerate() {
@@ -197,11 +222,6 @@ fn apply_facts(definitions: &mut Definitions, file: &Path, text: &str) {
             for field in fields.split_whitespace() {
                 let target = property(definitions, &format!("{prefix}.{kind}"), field, &place);
                 target.insert("x-kubernetes-list-type".into(), "atomic".into());
-            }
-        } else if let Some((kind, fields)) = line.split_once(" always:") {
-            for field in fields.split_whitespace() {
-                let target = property(definitions, &format!("{prefix}.{kind}"), field, &place);
-                target.insert(ALWAYS.into(), true.into());
             }
         } else {
             let (target, facts) = line.split_once(' ').unwrap_or_else(|| panic!("{place}: no fact"));

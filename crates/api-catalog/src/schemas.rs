@@ -8,7 +8,7 @@ use std::io::Read as _;
 use std::sync::Arc;
 
 use api_machinery::schema::{
-    Arena, Descriptions, Field, Format, Kind, ListType, Node, NodeId, PatchStrategy,
+    Arena, Descriptions, Field, Format, Kind, ListType, Node, NodeId, PatchStrategy, Presence,
 };
 use serde_json::Value;
 
@@ -16,6 +16,15 @@ const STRUCTURE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/structure.jso
 const DESCRIPTIONS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptions.jsonl.z"));
 
 const REFERENCE: &str = "#/definitions/";
+const JSON_SCHEMA_PROPS: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
+
+/// Go structs without fields, which OpenAPI publishes as free-form objects.
+const EMPTY_STRUCTS: [&str; 4] = [
+    "CustomResourceSubresourceStatus",
+    "WorkloadPodGroupAllDisruptionMode",
+    "WorkloadPodGroupBasicSchedulingPolicy",
+    "WorkloadPodGroupSingleDisruptionMode",
+];
 
 /// Reads the structure of all definitions.
 pub(crate) fn load() -> Arc<Arena> {
@@ -33,6 +42,12 @@ pub(crate) fn load() -> Arc<Arena> {
         match name.rsplit('.').next() {
             Some("Quantity") => node.kind = Kind::Quantity,
             Some("MicroTime") => node.format = Format::MicroTime,
+            Some("JSONSchemaPropsOrArray" | "JSONSchemaPropsOrBool" | "JSONSchemaPropsOrStringArray") => {
+                node.extra_mut().decoded_as = arena.definition(JSON_SCHEMA_PROPS);
+            }
+            Some(kind) if EMPTY_STRUCTS.contains(&kind) => {
+                node.extra_mut().decoded_as = Some(arena.add(Node::of(Kind::Object(Vec::new()))));
+            }
             _ => {}
         }
         let id = arena.definition(name).expect("defined above");
@@ -83,6 +98,12 @@ fn read(arena: &mut Arena, schema: &Value) -> Node {
         "byte" => Format::Byte,
         "date-time" => Format::DateTime,
         _ => Format::None,
+    };
+    node.presence = match schema["x-presence"].as_str() {
+        Some("always") => Presence::Always,
+        Some("nullable") => Presence::Nullable,
+        Some("omitempty") => Presence::OmitEmpty,
+        _ => Presence::Optional,
     };
     read_extra(&mut node, schema);
     node
@@ -146,9 +167,6 @@ fn read_extra(node: &mut Node, schema: &Value) {
         Some("atomic") => node.extra_mut().map_atomic = true,
         Some("granular") => node.extra_mut().map_granular = true,
         _ => {}
-    }
-    if schema["x-always"] == true {
-        node.extra_mut().always = true;
     }
     if let Some(strategy) = schema["x-kubernetes-patch-strategy"].as_str() {
         node.extra_mut().patch = Some(PatchStrategy {

@@ -16,6 +16,7 @@ pub mod field;
 pub mod meta;
 pub mod names;
 pub mod negotiate;
+pub mod normalize;
 pub mod openapi;
 pub mod patch;
 pub mod places;

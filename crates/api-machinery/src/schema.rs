@@ -132,6 +132,27 @@ pub enum ListType {
     Map,
 }
 
+/// How upstream's Go type holds a field, which decides what [`crate::normalize`] does with absent and zero values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Presence {
+    /// A pointer with `omitempty`, or no Go field at all: a zero value is kept, and an absent one stays absent.
+    #[default]
+    Optional,
+    /// A pointer without `omitempty`: written as `null` when absent.
+    Nullable,
+    /// A scalar, list or map with `omitempty`: dropped when it is zero or empty.
+    OmitEmpty,
+    /// A struct, the value of a map entry, or anything else without `omitempty`: written as its zero value when absent.
+    Always,
+}
+
+impl Presence {
+    /// Whether Go writes the field even when it is not set.
+    pub fn is_written(self) -> bool {
+        matches!(self, Presence::Nullable | Presence::Always)
+    }
+}
+
 /// `x-kubernetes-patch-strategy` and its key. One that says nothing is `replace`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PatchStrategy {
@@ -160,6 +181,9 @@ pub struct Node {
     /// Whether fields that the schema does not know are kept and not unknown.
     #[serde(default, skip_serializing_if = "is_false")]
     pub preserve_unknown: bool,
+    /// How Go holds the field that this node describes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub presence: Presence,
     /// What most nodes lack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extra: Option<Box<Extra>>,
@@ -189,9 +213,9 @@ pub struct Extra {
     /// The opposite, for a field whose type is atomic elsewhere: `x-kubernetes-map-type: granular`.
     #[serde(default, skip_serializing_if = "is_false")]
     pub map_granular: bool,
-    /// An object that upstream's types hold by value: there even when nothing is in it.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub always: bool,
+    /// For a free-form value: the struct that Go decodes an object here as, or each object of a list here.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub decoded_as: Option<NodeId>,
 }
 
 /// A named field of an object.
@@ -398,9 +422,14 @@ impl<'a> View<'a> {
             .unwrap_or_default()
     }
 
-    /// Whether an object is there even when nothing is in it.
-    pub fn always(self) -> bool {
-        self.chain().filter_map(|node| node.extra.as_deref()).any(|extra| extra.always)
+    /// How Go holds this field.
+    pub fn presence(self) -> Presence {
+        self.node().presence
+    }
+
+    /// The struct that Go decodes a free-form value as, if there is one.
+    pub fn decoded_as(self) -> Option<View<'a>> {
+        self.extra(|extra| extra.decoded_as).map(|id| self.arena.view(id))
     }
 
     /// How to read strings and numbers.
@@ -408,9 +437,9 @@ impl<'a> View<'a> {
         self.chain().map(|node| node.format).find(|format| *format != Format::None).unwrap_or_default()
     }
 
-    /// Whether `null` is a value.
+    /// Whether `null` is a value, or stands for a zero value that Go writes.
     pub fn nullable(self) -> bool {
-        self.chain().any(|node| node.nullable)
+        self.presence().is_written() || self.chain().any(|node| node.nullable)
     }
 
     /// Whether unknown fields are kept.

@@ -13,7 +13,7 @@ use crate::field::{Errors, Path};
 use crate::quantity::Quantity;
 use crate::schema::{Field, Format, Kind, View};
 use crate::status::ApiError;
-use crate::timestamp;
+use crate::{normalize, timestamp};
 
 /// What is done about unknown and duplicate fields: the `fieldValidation` of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,31 +92,6 @@ fn prune_at(value: &mut Value, schema: View<'_>, path: &Path<'_>, findings: &mut
     }
 }
 
-/// Writes quantities as upstream does, whatever their senders wrote: `1024Mi` is `1Gi`, and 1 is `"1"`. Also normalizes times.
-pub fn canonical(value: &mut Value, schema: View<'_>) {
-    match value {
-        Value::Object(fields) => {
-            for (key, value) in fields.iter_mut() {
-                if let Some(inner) = schema.field(key) {
-                    canonical(value, inner);
-                }
-            }
-        }
-        Value::Array(items) => {
-            if let Some(inner) = schema.items() {
-                items.iter_mut().for_each(|item| canonical(item, inner));
-            }
-        }
-        amount if *schema.kind() == Kind::Quantity => {
-            if let Some(quantity) = Quantity::from_json(amount) {
-                *amount = quantity.to_string().into();
-            }
-        }
-        Value::String(text) => timestamp::normalize(text, schema.format()),
-        _ => {}
-    }
-}
-
 /// Fills in the schema's defaults, outermost first, so that a default object gets its own fields' defaults.
 pub fn apply_defaults(value: &mut Value, schema: View<'_>) {
     if !schema.is_defaulted() {
@@ -128,8 +103,8 @@ pub fn apply_defaults(value: &mut Value, schema: View<'_>) {
             for field in fields.iter().filter(|field| inner(field).is_defaulted()) {
                 let inner = inner(field);
                 match object.get_mut(&field.name) {
-                    Some(value) => apply_defaults(value, inner),
-                    None => {
+                    Some(value) if !normalize::is_unset(value, inner) => apply_defaults(value, inner),
+                    _ => {
                         if let Some(default) = inner.default() {
                             let mut default = default.clone();
                             apply_defaults(&mut default, inner);

@@ -40,18 +40,22 @@ fn has_go_layout(text: &[u8], format: Format) -> bool {
     fits(seconds, b"9999-19-39T29:59:59") && zone_fits && (format != Format::MicroTime || digits == 6)
 }
 
-/// Rewrites a time that Go would not decode. Text of any other format is left alone.
-pub(crate) fn normalize(text: &mut String, format: Format) {
-    let write = match format {
-        Format::DateTime => clock::rfc3339,
-        Format::MicroTime => clock::rfc3339_micro,
-        _ => return,
+/// Whether this canonical text is Go's zero time.
+pub(crate) fn is_zero(text: &str) -> bool {
+    text == ZERO || text == "0001-01-01T00:00:00.000000Z"
+}
+
+/// A time as Go writes it: in UTC, to the second or microsecond. `None` if the text is that already, or is no such time.
+pub(crate) fn canonical(text: &str, format: Format) -> Option<String> {
+    let (write, length): (fn(Timestamp) -> String, _) = match format {
+        Format::DateTime => (clock::rfc3339, ZERO.len()),
+        Format::MicroTime => (clock::rfc3339_micro, ZERO.len() + ".000000".len()),
+        _ => return None,
     };
-    if !has_go_layout(text.as_bytes(), format)
-        && let Some(time) = clock::parse(text)
-    {
-        *text = write(time);
+    if text.len() == length && text.ends_with('Z') && has_go_layout(text.as_bytes(), format) {
+        return None;
     }
+    clock::parse(text).filter(is_in_range).map(write)
 }
 
 /// Sets absent times that the schema requires, such as `lastTransitionTime` of a `metav1.Condition`, to [`ZERO`].

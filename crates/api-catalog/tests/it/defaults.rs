@@ -3,6 +3,8 @@
 //! A file holds pairs of YAML documents: what a client sends, and what is stored, as far as defaults and
 //! `prepare_create` are concerned. A third document after the pair would start the next one.
 
+use api_machinery::normalize;
+
 use crate::fixture::{files, resource_of, yaml};
 
 #[test]
@@ -20,6 +22,22 @@ fn what_clients_leave_out_is_filled_in() {
             let once = object.clone();
             (rules.default)(&mut object);
             assert_eq!(object, once, "{file}: defaulting twice must change nothing");
+        }
+    }
+}
+
+/// Defaulting must take the zero value that Go writes for an unset field as unset.
+#[test]
+fn normalizing_first_changes_no_default() {
+    for (file, text) in files("defaults") {
+        for document in text.split("\n---\n").step_by(2) {
+            let (mut sparse, mut normal) = (yaml(document), yaml(document));
+            let resource = resource_of(&sparse);
+            normalize::object(&resource, &mut normal);
+            normalize::with_defaults(&resource, &mut normal);
+            normalize::with_defaults(&resource, &mut sparse);
+            assert_eq!(normal, sparse, "{file}");
+            assert!(!normalize::object(&resource, &mut normal), "{file}: {normal} is not normal");
         }
     }
 }

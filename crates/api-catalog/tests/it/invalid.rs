@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use api_catalog::catalog;
 use api_machinery::field::Errors;
-use api_machinery::meta;
 use api_machinery::resource::{Resource, Storage};
+use api_machinery::{meta, normalize};
 use serde_json::Value;
 
 use crate::fixture::{files, resource_of, set, yaml};
@@ -74,7 +74,8 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
     let view = resource_of(&object).view_of;
     let (mut object, resource) = stored(object);
     let rules = &resource.rules;
-    (rules.default)(&mut object);
+    normalize::object(&resource, &mut object);
+    normalize::with_defaults(&resource, &mut object);
     let mut errors = Errors::new();
     if case.updates.is_empty() {
         if resource.storage == Storage::Stored {
@@ -93,7 +94,8 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
         set(&mut new, pointer, value.clone());
     }
     let (mut new, _) = stored(new);
-    (rules.default)(&mut new);
+    normalize::object(&resource, &mut new);
+    normalize::with_defaults(&resource, &mut new);
     meta::set_text(&mut new, "resourceVersion", "1");
     meta::set_text(&mut object, "resourceVersion", "1");
     meta::validate_meta_update(&new, &object, &mut errors);

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::schema::{Arena, Field, Format, Kind, ListType, Node, NodeId, SchemaRef};
+use crate::schema::{Arena, Field, Format, Kind, ListType, Node, NodeId, Presence, SchemaRef};
 
 /// A schema with everything that is owned in its own way.
 pub(super) static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
@@ -31,7 +31,7 @@ fn list(arena: &mut Arena, items: NodeId, list_type: ListType, keys: &[&str]) ->
 
 fn always(arena: &mut Arena, id: NodeId) -> NodeId {
     let mut node = Node::of(Kind::Ref(id));
-    node.extra_mut().always = true;
+    node.presence = Presence::Always;
     arena.add(node)
 }
 

@@ -10,6 +10,7 @@ use serde_json::{Map, Value};
 
 use super::set::{Element, FieldSet, compare_values, in_order};
 use crate::field::go_quote;
+use crate::normalize;
 use crate::schema::{Kind, ListType, View};
 
 /// How the value of a place is owned.
@@ -177,6 +178,7 @@ pub(super) fn difference<'a>(
 impl<'a> Difference<'a> {
     fn of(before: Option<&'a Value>, after: Option<&'a Value>, schema: Option<View<'a>>) -> Difference<'a> {
         let mut here = Difference::default();
+        let (before, after) = (null_as_empty(before, after, schema), null_as_empty(after, before, schema));
         let Some(value) = after.or(before) else { return here };
         match (shape(schema, value), before, after) {
             (_, Some(before), Some(after)) if before == after => return here,
@@ -238,7 +240,8 @@ impl<'a> Difference<'a> {
             let mut after = right.next_if(|(known, _)| *known == name).map(|(_, value)| value);
             let (inner, _) = child(schema, name);
             // What is there even when it is empty is not added by what comes to be in it.
-            let empty = if both { always_there(schema, inner, name) } else { None };
+            let absent = both && (before.is_none() || after.is_none());
+            let empty = if absent { always_there(schema, inner, name) } else { None };
             before = before.or(empty);
             after = after.or(empty);
             self.push(Element::Field(Cow::Borrowed(name)), Difference::of(before, after, inner));
@@ -282,14 +285,30 @@ impl<'a> Difference<'a> {
     }
 }
 
-/// The empty value of a field that is there even when nobody sets it: an object that is always there, or a required list.
+/// A null list or map is an empty one beside another state that is owned in parts.
+fn null_as_empty<'a>(
+    value: Option<&'a Value>,
+    other: Option<&Value>,
+    schema: Option<View<'_>>,
+) -> Option<&'a Value> {
+    match (value, other) {
+        (Some(Value::Null), Some(other)) => match shape(schema, other) {
+            Shape::Fields => Some(&NO_FIELDS),
+            Shape::Items => Some(&NO_ITEMS),
+            Shape::Leaf => value,
+        },
+        _ => value,
+    }
+}
+
+/// The value of a field that is there even when nobody sets it: one that Go always writes, or a required list.
 fn always_there<'a>(schema: Option<View<'_>>, field: Option<View<'_>>, name: &str) -> Option<&'a Value> {
-    let field = field?;
-    match field.kind() {
-        Kind::Object(_) if field.always() => Some(&NO_FIELDS),
-        Kind::Array(_) if schema?.fields().iter().any(|known| known.required && known.name == name) => {
-            Some(&NO_ITEMS)
-        }
-        _ => None,
+    static ZEROS: LazyLock<[Value; 6]> =
+        LazyLock::new(|| [Value::Null, NO_FIELDS.clone(), "".into(), "0".into(), 0.into(), false.into()]);
+    let (schema, field) = (schema?, field?);
+    let known = schema.fields().iter().find(|known| known.name == name)?;
+    match normalize::absent_value(field) {
+        Some(absent) => ZEROS.iter().find(|zero| **zero == absent),
+        None => (known.required && matches!(field.kind(), Kind::Array(_))).then_some(&NO_ITEMS),
     }
 }

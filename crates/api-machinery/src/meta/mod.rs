@@ -7,8 +7,6 @@ mod validation;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::clock;
-
 pub use validation::{
     ANNOTATIONS_MAX_BYTES, validate_annotations, validate_embedded_meta, validate_immutable, validate_labels,
     validate_meta, validate_meta_update, validate_owners_of_finalizers,
@@ -38,34 +36,6 @@ fn as_map(value: &mut Value) -> &mut Map<String, Value> {
         *value = Value::Object(Map::new());
     }
     value.as_object_mut().expect("was just made an object")
-}
-
-/// Drops what says nothing: upstream stores no empty labels, annotations, finalizers or owners.
-pub fn drop_empty(object: &mut Value) {
-    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
-    for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
-        let empty = match metadata.get(field) {
-            Some(Value::Object(entries)) => entries.is_empty(),
-            Some(Value::Array(items)) => items.is_empty(),
-            Some(Value::Null) => true,
-            _ => false,
-        };
-        if empty {
-            metadata.remove(field);
-        }
-    }
-}
-
-/// Writes the server's own times as it writes them: clients that have read them may send them back with a fraction.
-pub fn whole_seconds(object: &mut Value) {
-    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
-    for field in ["creationTimestamp", "deletionTimestamp"] {
-        if let Some(Value::String(text)) = metadata.get_mut(field)
-            && let Some(time) = clock::parse(text)
-        {
-            *text = clock::rfc3339(time);
-        }
-    }
 }
 
 /// Sets or, when empty, removes a text field of `metadata`.
@@ -267,28 +237,5 @@ mod tests {
             assert_eq!(at(&value, pointer), value.pointer(pointer), "{pointer}");
         }
         assert_eq!(at(&value, "/a/b/0/c"), Some(&json!(1)));
-    }
-
-    #[test]
-    fn what_says_nothing_is_dropped() {
-        let table = [
-            (json!({"metadata": {"name": "a", "labels": {}, "annotations": null}}), json!({"name": "a"})),
-            (json!({"metadata": {"finalizers": [], "ownerReferences": []}}), json!({})),
-            (
-                json!({"metadata": {"labels": {"a": ""}, "finalizers": ["x/y"], "uid": ""}}),
-                json!({"labels": {"a": ""}, "finalizers": ["x/y"], "uid": ""}),
-            ),
-        ];
-        for (mut object, wanted) in table {
-            drop_empty(&mut object);
-            assert_eq!(object["metadata"], wanted);
-        }
-        let mut times = json!({"metadata": {"creationTimestamp": "2026-01-01T02:00:00.000+02:00", "deletionTimestamp": "soon"}});
-        whole_seconds(&mut times);
-        let wanted = json!({"creationTimestamp": "2026-01-01T00:00:00Z", "deletionTimestamp": "soon"});
-        assert_eq!(times["metadata"], wanted);
-        let mut none = json!({"kind": "Odd"});
-        drop_empty(&mut none);
-        assert_eq!(none, json!({"kind": "Odd"}));
     }
 }

@@ -13,7 +13,7 @@ pub fn apply(value: &Value, patch: &Value) -> Value {
 fn merge(value: &mut Value, patch: &Value) {
     let Value::Object(changes) = patch else {
         *value = patch.clone();
-        return;
+        return drop_nulls(value);
     };
     if !value.is_object() {
         *value = Value::Object(Map::new());
@@ -25,6 +25,18 @@ fn merge(value: &mut Value, patch: &Value) {
         } else {
             merge(fields.entry(key.as_str()).or_insert(Value::Null), change);
         }
+    }
+}
+
+/// Unlike the RFC, upstream also takes `null` as a removal in the objects of a list.
+fn drop_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(drop_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        _ => {}
     }
 }
 

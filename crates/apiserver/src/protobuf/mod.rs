@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use api_machinery::clock::{rfc3339, rfc3339_micro};
 use api_machinery::decode::{self, DecodeError, Held, MAX_DEPTH};
 use api_machinery::resource::Resource;
-use api_machinery::schema::{Format, Kind, View};
+use api_machinery::schema::{Format, Kind, Presence, View};
 use api_machinery::status::ApiError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -28,81 +28,6 @@ pub use self::write::{List, answer, events};
 
 /// What every body begins with.
 const MAGIC: &[u8] = b"k8s\0";
-
-/// Fields whose zero is a statement and not absence. Of all others, zero values are sent without anybody having set them.
-const ZERO_COUNTS: [&str; 71] = [
-    "activeDeadlineSeconds",
-    "allocateLoadBalancerNodePorts",
-    "allowPrivilegeEscalation",
-    "attachRequired",
-    "automountServiceAccountToken",
-    "averageUtilization",
-    "backoffLimit",
-    "backoffLimitPerIndex",
-    "blockOwnerDeletion",
-    "borrowingLimitPercent",
-    "completions",
-    "controller",
-    "currentCPUUtilizationPercentage",
-    "defaultMode",
-    "deletionGracePeriodSeconds",
-    "enableServiceLinks",
-    "endPort",
-    "errorCode",
-    "expirationSeconds",
-    "failedJobsHistoryLimit",
-    "fsGroup",
-    "gracePeriodSeconds",
-    "hostProcess",
-    "hostUsers",
-    "immutable",
-    "leaseTransitions",
-    "lendablePercent",
-    "lun",
-    "maxFailedIndexes",
-    "maxItems",
-    "maxLength",
-    "maxProperties",
-    "maximum",
-    "minDomains",
-    "minItems",
-    "minLength",
-    "minProperties",
-    "minReplicas",
-    "minimum",
-    "mode",
-    "multipleOf",
-    "nodeAllocatableUpdatePeriodSeconds",
-    "nominalConcurrencyShares",
-    "optional",
-    "orphanDependents",
-    "parallelism",
-    "priority",
-    "privileged",
-    "progressDeadlineSeconds",
-    "readOnlyRootFilesystem",
-    "ready",
-    "replicas",
-    "revisionHistoryLimit",
-    "runAsGroup",
-    "runAsNonRoot",
-    "runAsUser",
-    "serving",
-    "shareProcessNamespace",
-    "stabilizationWindowSeconds",
-    "started",
-    "startingDeadlineSeconds",
-    "storageClassName",
-    "succeededCount",
-    "successfulJobsHistoryLimit",
-    "suspend",
-    "targetCPUUtilizationPercentage",
-    "terminating",
-    "terminatingReplicas",
-    "terminationGracePeriodSeconds",
-    "tolerationSeconds",
-    "ttlSecondsAfterFinished",
-];
 
 /// The object in a body whose kind the path says.
 pub fn object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
@@ -235,8 +160,7 @@ fn message(
             Some(Entry::Inline(inner)) => message(schema, inner, wire.bytes()?, out, at.deeper())?,
             Some(Entry::Field(field)) => {
                 let Some(inner) = schema.field(field) else { continue };
-                let required = schema.fields().iter().any(|known| known.name == *field && known.required);
-                add(inner, field, required, wire, out, at)?;
+                add(inner, field, wire, out, at)?;
             }
             None if wire.is_zero() => {}
             None => return Err(Malformed(format!("unknown field number {number} in {name}"))),
@@ -249,7 +173,6 @@ fn message(
 fn add(
     schema: View<'_>,
     field: &str,
-    required: bool,
     wire: Wire<'_>,
     out: &mut Map<String, Value>,
     at: At<'_>,
@@ -273,8 +196,8 @@ fn add(
             }
         }
         _ => {
-            let zero = wire.is_zero() && !matches!(schema.kind(), Kind::Object(_));
-            if zero && !required && !ZERO_COUNTS.contains(&field) {
+            // Go sends what it holds by value even when nobody has set it.
+            if wire.is_zero() && schema.presence() == Presence::OmitEmpty {
                 return Ok(());
             }
             if let Some(found) = value(schema, wire, at)? {
@@ -298,7 +221,7 @@ fn entry(values: View<'_>, bytes: &[u8], at: At<'_>) -> Result<(String, Value), 
                 let mut list = Map::from_iter([("items".to_owned(), json!([]))]);
                 let mut inner = Reader::new(wire.bytes()?);
                 while let Some((_, wire)) = inner.next()? {
-                    add(values, "items", true, wire, &mut list, at.deeper())?;
+                    add(values, "items", wire, &mut list, at.deeper())?;
                 }
                 item = list.remove("items");
             }
@@ -332,6 +255,8 @@ fn value(schema: View<'_>, wire: Wire<'_>, at: At<'_>) -> Result<Option<Value>, 
         },
         Kind::IntOrString => int_or_string(wire.bytes()?)?,
         Kind::Any if let Some(union) = Union::of(schema) => union.read(wire.bytes()?, at.deeper())?,
+        // A struct without fields.
+        Kind::Any if schema.decoded_as().is_some() => json!({}),
         // Free-form JSON travels as bytes in a message of its own.
         Kind::Any => match first(wire.bytes()?)? {
             Some(raw) => {

@@ -86,27 +86,6 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// Fields that are newer than the published numbers. A body that sets one is refused, so nothing is dropped silently.
-    const WITHOUT_NUMBER: &str = "\
-        authentication.v1.TokenRequestSpec.attestations \
-        autoscaling.v2.HorizontalPodAutoscalerCondition.observedGeneration batch.v1.JobSpec.scheduling \
-        core.v1.ClusterTrustBundleProjection.user core.v1.ConfigMapVolumeSource.defaultUser \
-        core.v1.DownwardAPIVolumeFile.user core.v1.DownwardAPIVolumeSource.defaultUser core.v1.EmptyDirVolumeSource.mode \
-        core.v1.GRPCAction.mode core.v1.HTTPGetAction.protocol core.v1.KeyToPath.user \
-        core.v1.NodeSpec.podPreemptionPolicy core.v1.NodeSystemInfo.runningInUserNamespace \
-        core.v1.PersistentVolumeClaimStatus.healthStatus core.v1.PodCertificateProjection.user \
-        core.v1.PodSpec.evictionResponders core.v1.PodSpec.schedulingGroup \
-        core.v1.PodStatus.nodeAllocatableResourceClaimStatuses core.v1.PodStatus.volumeHealth \
-        core.v1.ProjectedVolumeSource.defaultUser core.v1.ResourceHealth.message core.v1.SecretVolumeSource.defaultUser \
-        core.v1.ServiceAccountTokenProjection.user core.v1.VolumeMount.bindMountOptions \
-        core.v1.VolumeMountStatus.volumeStatus meta.v1.ListMeta.shardInfo resource.v1.Device.nodeAllocatableResources \
-        resource.v1.DeviceAttribute.bools resource.v1.DeviceAttribute.ints resource.v1.DeviceAttribute.strings \
-        resource.v1.DeviceAttribute.versions resource.v1.DeviceCounterConsumption.compatibilityGroups \
-        resource.v1.DeviceRequestAllocationResult.skipNodeOperations resource.v1.DeviceSubRequest.derivedAttributes \
-        resource.v1.ExactDeviceRequest.derivedAttributes resource.v1.ResourceSliceSpec.partitionTypeAttribute \
-        resource.v1.ResourceSliceSpec.skipNodeOperations storage.v1.CSIDriverSpec.preventPodSchedulingIfMissing \
-        storage.v1.CSINode.status";
-
     #[test]
     fn every_field_has_its_number() {
         let catalog = api_catalog::catalog();
@@ -130,13 +109,16 @@ mod tests {
                     continue;
                 }
                 let inner = catalog.arena().view(field.node);
-                let inner = definition(inner.items().unwrap_or(inner));
+                let inner = match inner.kind() {
+                    Kind::Array(id) | Kind::Map(id) => catalog.arena().view(*id),
+                    _ => inner,
+                };
+                let inner = definition(inner);
                 let messages = inner.is_none_or(|inner| MESSAGES.contains_key(inner) || !is_message(inner));
                 assert!(messages, "{path} is a {inner:?}");
             }
         }
-        let expected: BTreeSet<String> = WITHOUT_NUMBER.split_whitespace().map(str::to_owned).collect();
-        assert_eq!(missing, expected);
+        assert_eq!(missing, BTreeSet::new());
     }
 
     fn is_message(name: &str) -> bool {

@@ -131,7 +131,7 @@ fn what_is_wrong_is_refused() {
     assert_eq!(any(&body("v9", "Nothing", b"")).expect_err("no such kind").code(), 400);
 }
 
-/// A value of a schema with everything in it that has a number, and nothing that is what an unset field holds. What holds
+/// A value of a schema with everything in it, and nothing that is what an unset field holds. What holds
 /// itself is empty the second time; `within` are the definitions around it.
 fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
     let inner = |id| full(schema.arena.view(id), within);
@@ -151,6 +151,7 @@ fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
             Some(Union::Schemas) => json!([{"type": "string"}, {"maxLength": 5}]),
             Some(Union::Allowed) => json!({"type": "string"}),
             Some(Union::Names) => json!(["a", "b"]),
+            None if schema.decoded_as().is_some() => json!({}),
             None => json!({"free": [1, "form"]}),
         },
         Kind::Array(items) => json!([inner(*items)]),
@@ -160,8 +161,12 @@ fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
             if within.contains(&name) {
                 return json!({});
             }
-            let (known, within) = (tags::fields(name), [within, &[name]].concat());
-            let known = fields.iter().filter(|field| known.contains(field.name.as_str()));
+            let (numbered, within) = (tags::fields(name), [within, &[name]].concat());
+            // The version and kind of an object have no number; those of a reference do.
+            let known = fields.iter().filter(|field| {
+                !matches!(field.name.as_str(), "apiVersion" | "kind")
+                    || numbered.contains(field.name.as_str())
+            });
             let filled =
                 known.map(|field| (field.name.clone(), full(schema.arena.view(field.node), &within)));
             Value::Object(filled.collect())
@@ -179,6 +184,40 @@ fn every_kind_comes_back_as_it_was_written() {
         written["kind"] = resource.kind.as_ref().into();
         let bytes = answer(&written).unwrap_or_else(|error| panic!("{}: {error}", resource.kind));
         assert_eq!(object(&bytes, resource), Ok(written), "{}", resource.kind);
+    }
+}
+
+/// The same value with every scalar replaced by Go's zero value.
+fn zeroed(value: &Value, schema: View<'_>) -> Value {
+    match (value, schema.kind()) {
+        (Value::Object(fields), Kind::Object(_) | Kind::Map(_)) => {
+            let zero = |(name, value): (&String, &Value)| {
+                (name.clone(), zeroed(value, schema.field(name).expect("made from the schema")))
+            };
+            Value::Object(fields.iter().map(zero).collect())
+        }
+        (Value::Array(items), Kind::Array(inner)) => {
+            items.iter().map(|item| zeroed(item, schema.arena.view(*inner))).collect()
+        }
+        (_, Kind::String) if matches!(schema.format(), Format::None | Format::Byte) => "".into(),
+        (_, Kind::Integer | Kind::Number | Kind::IntOrString) => 0.into(),
+        (_, Kind::Boolean) => false.into(),
+        (_, Kind::Quantity) => "0".into(),
+        _ => value.clone(),
+    }
+}
+
+#[test]
+fn zero_values_mean_the_same_in_json_and_protobuf() {
+    for resource in api_catalog::catalog().iter().filter(|resource| resource.group != "metrics.k8s.io") {
+        let schema = resource.schema.view();
+        let mut json = zeroed(&full(schema, &[]), schema);
+        json["apiVersion"] = resource.api_version().into();
+        json["kind"] = resource.kind.as_ref().into();
+        let mut protobuf = object(&answer(&json).expect("has numbers"), resource).expect("decodes");
+        api_machinery::normalize::object(resource, &mut json);
+        api_machinery::normalize::object(resource, &mut protobuf);
+        assert_eq!(protobuf, json, "{}", resource.kind);
     }
 }
 
@@ -203,9 +242,10 @@ fn lists_events_and_errors() {
 
 #[test]
 fn what_has_no_number_is_not_left_out() {
-    let mut job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": {"scheduling": {}}});
+    let mut job =
+        json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": {"future": {}}});
     let error = answer(&job).expect_err("newer than the numbers");
-    assert_eq!((error.code(), error.message().contains("no number for scheduling")), (406, true), "{error}");
+    assert_eq!((error.code(), error.message().contains("no number for future")), (406, true), "{error}");
     let line = json!({"type": "MODIFIED", "object": job}).to_string();
     let frame = events(line.as_bytes());
     assert!(frame.windows(5).any(|part| part == b"ERROR"));

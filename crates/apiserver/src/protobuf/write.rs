@@ -212,6 +212,8 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
             let mut free = Writer::default();
             match Union::of(schema) {
                 Some(union) => union.write(value, &mut free)?,
+                // A struct without fields.
+                None if schema.decoded_as().is_some() => {}
                 None => free.bytes(1, value.to_string().as_bytes()),
             }
             out.bytes(number, &free.0);

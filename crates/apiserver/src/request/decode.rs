@@ -8,7 +8,7 @@ use api_machinery::negotiate::PROTOBUF;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks, FieldValidation};
-use api_machinery::{meta, resource};
+use api_machinery::{meta, normalize};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName};
@@ -109,14 +109,10 @@ pub fn pruned(resource: &Resource, mut value: Value) -> Result<(Value, Vec<Strin
     Ok((value, findings))
 }
 
-/// An object without unknown fields, once its fields have the right types, as it is written here.
+/// The normal form of an object without unknown fields, if its fields have the right types.
 pub fn checked(resource: &Resource, mut value: Value) -> Result<Value, ApiError> {
+    normalize::object(resource, &mut value);
     types(resource, &value)?;
-    if resource.defined.is_none() {
-        structural::canonical(&mut value, resource.schema.view());
-    }
-    meta::drop_empty(&mut value);
-    meta::whole_seconds(&mut value);
     Ok(value)
 }
 
@@ -178,8 +174,7 @@ fn types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
     Err(ApiError::invalid(&resource.group, &resource.kind, meta::name(value), errors))
 }
 
-/// Fills in what the schema and then the kind's own rule say.
-pub fn default(resource: &resource::Resource, object: &mut Value) {
-    structural::apply_defaults(object, resource.schema.view());
-    (resource.rules.default)(object);
+/// Fills in what the schema and then the kind's own rule say, and keeps the object in its normal form.
+pub fn default(resource: &Resource, object: &mut Value) {
+    normalize::with_defaults(resource, object);
 }

@@ -4,6 +4,7 @@ use api_catalog::catalog;
 use api_machinery::apply::{Part, Write};
 use api_machinery::decode::{self, DecodeError, Decoded};
 use api_machinery::field::Errors;
+use api_machinery::normalize;
 use api_machinery::patch::{json as json_patch, merge, strategic};
 use api_machinery::resource::Resource;
 use api_machinery::structural::{self, Checks};
@@ -75,17 +76,14 @@ pub fn objects(input: &[u8]) -> String {
     let Some(resource) = found else { return "no such kind".to_owned() };
     let decoded = decode::json(input, Some(resource.schema.view())).expect("it is JSON");
     let mut object = decoded.value;
+    normalize::object(resource, &mut object);
     let mut errors = Errors::new();
     structural::validate(&object, resource.schema.view(), Checks::BUILT_IN, &mut errors);
     if !errors.is_empty() {
         return format!("{kind}: {}", errors.iter().map(|error| error.kind.reason()).collect::<String>());
     }
-    meta::drop_empty(&mut object);
     let rules = &resource.rules;
-    let fill = |object: &mut Value| {
-        structural::apply_defaults(object, resource.schema.view());
-        (rules.default)(object);
-    };
+    let fill = |object: &mut Value| normalize::with_defaults(resource, object);
     fill(&mut object);
     let mut again = object.clone();
     fill(&mut again);

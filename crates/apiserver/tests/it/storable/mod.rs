@@ -1,6 +1,7 @@
 //! Whatever the API stores, clients can decode and the API can delete: known edge cases here, generated ones in `property`.
 
 mod generate;
+mod normal_form;
 mod property;
 
 use api_machinery::encode;

@@ -15,7 +15,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("field-support", &[]),
     ("pod-rules", &["api-machinery"]),
     ("component", &["api-machinery"]),
-    ("controllers", &["api-machinery", "component", "pod-rules"]),
+    ("controllers", &["api-catalog", "api-machinery", "component", "pod-rules"]),
     ("cloud", &["api-machinery", "component", "pod-rules"]),
     ("scheduler", &["api-machinery", "component", "pod-rules"]),
     ("hollow-node", &["api-machinery", "component", "pod-rules"]),

@@ -18,13 +18,24 @@ pub(crate) fn rules(
         if !selectors.iter().any(selected) {
             continue;
         }
-        for rule in part.rules.iter().flatten() {
-            if !wanted.contains(rule) {
-                wanted.push(rule.clone());
+        for rule in part.rules.iter().flatten().map(without_empty_lists) {
+            if !wanted.contains(&rule) {
+                wanted.push(rule);
             }
         }
     }
     let known = sum.rules.as_deref().unwrap_or_default();
     let same = known.len() == wanted.len() && wanted.iter().all(|rule| known.contains(rule));
     (!same).then_some(wanted)
+}
+
+/// A rule as the API server stores it. An earlier release kept empty lists.
+fn without_empty_lists(rule: &PolicyRule) -> PolicyRule {
+    let mut rule = rule.clone();
+    for list in
+        [&mut rule.api_groups, &mut rule.resources, &mut rule.resource_names, &mut rule.non_resource_urls]
+    {
+        list.take_if(|list| list.is_empty());
+    }
+    rule
 }

@@ -47,3 +47,10 @@ fn a_sum_has_the_rules_of_its_parts() {
     }
     assert_eq!(verbs(&role("a", &["get"])), None, "what is no sum is left alone");
 }
+
+#[test]
+fn an_empty_list_in_a_part_is_no_difference() {
+    let mut part = (*role("a", &["get"])).clone();
+    part.rules.as_mut().expect("rules")[0].resource_names = Some(Vec::new());
+    assert_eq!(plan::rules(&sum(&["a"], &["get"]), [Arc::new(part)]), None);
+}

@@ -4,14 +4,18 @@
 //! The hash is our own and need not be upstream's: equality of templates decides, and a set that another server made is
 //! found by it all the same.
 
-use std::sync::Arc;
+use std::cmp::Reverse;
+use std::sync::{Arc, LazyLock};
 
+use api_machinery::normalize;
+use api_machinery::resource::Resource;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use serde_json::Value;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
+use super::revision;
 use crate::claim;
 
 /// The label by which the pods of a Deployment's ReplicaSets are told apart.
@@ -20,18 +24,27 @@ pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 const SAFE: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
 
-/// The template as a value in which what the API takes for the same is the same: absent, null and an empty list or map,
-/// with or without the hash label.
-fn normalised(template: &PodTemplateSpec) -> Value {
+/// The template as JSON, without the hash label.
+fn without_hash_label(template: &PodTemplateSpec) -> Value {
     let mut template = template.clone();
     if let Some(labels) = template.metadata.as_mut().and_then(|metadata| metadata.labels.as_mut()) {
         labels.remove(HASH_LABEL);
     }
-    let mut value = serde_json::to_value(template).expect("a typed object is always JSON");
-    prune(&mut value);
-    value
+    serde_json::to_value(template).expect("a typed object is always JSON")
 }
 
+/// The template as the API server would store it now. An earlier release stored zero values, and they stay in a ReplicaSet
+/// or ControllerRevision after the next write has dropped them from its owner.
+fn normal_form(template: &PodTemplateSpec) -> Value {
+    static POD_TEMPLATES: LazyLock<&Resource> =
+        LazyLock::new(|| api_catalog::catalog().get("", "v1", "podtemplates").expect("a built-in resource"));
+    let mut object = json!({});
+    object["template"] = without_hash_label(template);
+    normalize::with_defaults(&POD_TEMPLATES, &mut object);
+    object
+}
+
+/// Drops nulls and empty lists and maps. Hashes of released versions depend on exactly this.
 fn prune(value: &mut Value) {
     match value {
         Value::Object(fields) => {
@@ -63,16 +76,17 @@ fn prune(value: &mut Value) {
 
 /// Whether two templates make the same pods.
 pub(crate) fn same(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
-    one == two || normalised(one) == normalised(two)
+    one == two || normal_form(one) == normal_form(two)
 }
 
-/// The oldest set with the Deployment's template.
+/// The set with the Deployment's template. An earlier release may have created several that differ in zero values only:
+/// the one that was rolled out last has the pods. Of those with the same revision it is the oldest.
 pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Option<usize> {
-    let wanted = normalised(&deployment.spec.template);
+    let wanted = normal_form(&deployment.spec.template);
     let equal =
-        |set: &ReplicaSet| set.spec.template.as_ref().is_some_and(|template| normalised(template) == wanted);
-    let found = sets.iter().enumerate().filter(|(_, set)| equal(set));
-    found.min_by(|(_, a), (_, b)| age(a).cmp(&age(b))).map(|(index, _)| index)
+        |set: &ReplicaSet| set.spec.template.as_ref().is_some_and(|template| normal_form(template) == wanted);
+    let found = (0..sets.len()).filter(|index| equal(&sets[*index]));
+    found.min_by_key(|index| (Reverse(revision::of(&sets[*index].metadata)), age(&sets[*index])))
 }
 
 /// Sorts older sets first.
@@ -83,7 +97,9 @@ pub(crate) fn age(set: &ReplicaSet) -> (Option<jiff::Timestamp>, Option<&str>) {
 /// A short name of the template. `collisions` counts how often the name was taken by something else.
 pub(crate) fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let mut digest = Sha256::new();
-    digest.update(normalised(template).to_string());
+    let mut value = without_hash_label(template);
+    prune(&mut value);
+    digest.update(value.to_string());
     if let Some(collisions) = collisions {
         digest.update(collisions.to_be_bytes());
     }
@@ -124,5 +140,80 @@ pub(crate) fn new_set(deployment: &Deployment) -> ReplicaSet {
             template: Some(template),
         },
         status: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::apps::v1::ControllerRevision;
+    use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+
+    use super::*;
+    use crate::revisions::{self, Newest};
+
+    fn template(spec: Value) -> PodTemplateSpec {
+        serde_json::from_value(json!({"metadata": {"labels": {"app": "a"}}, "spec": spec}))
+            .expect("a template")
+    }
+
+    /// As the first release stored it.
+    fn with_zero_values() -> PodTemplateSpec {
+        template(json!({"hostNetwork": false, "tolerations": [],
+            "volumes": [{"name": "v", "rbd": {"image": "i", "monitors": ["m"], "pool": ""}}],
+            "containers": [{"name": "c", "image": "i", "env": [{"name": "A", "value": ""}],
+                "volumeMounts": [{"name": "v", "mountPath": "/v", "readOnly": false}]}]}))
+    }
+
+    /// The same after any write.
+    fn rewritten() -> PodTemplateSpec {
+        template(json!({"volumes": [{"name": "v", "rbd": {"image": "i", "monitors": ["m"], "pool": "rbd"}}],
+            "containers": [{"name": "c", "image": "i", "env": [{"name": "A"}], "resources": {},
+                "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]}))
+    }
+
+    fn deployment(template: PodTemplateSpec) -> Deployment {
+        let mut deployment = Deployment::default();
+        deployment.spec.template = template;
+        deployment
+    }
+
+    fn set(template: PodTemplateSpec, revision: i64) -> Arc<ReplicaSet> {
+        let mut set = new_set(&deployment(template));
+        set.metadata.annotations = Some([(revision::REVISION.to_owned(), revision.to_string())].into());
+        set.metadata.name = Some(format!("set-{revision}"));
+        Arc::new(set)
+    }
+
+    #[test]
+    fn a_rewritten_deployment_keeps_its_replica_set() {
+        assert_eq!(find_new(&deployment(rewritten()), &[set(with_zero_values(), 1)]), Some(0));
+        assert_eq!(find_new(&deployment(with_zero_values()), &[set(rewritten(), 1)]), Some(0));
+    }
+
+    #[test]
+    fn of_equal_replica_sets_the_one_rolled_out_last_stays() {
+        let sets = [set(with_zero_values(), 1), set(rewritten(), 2)];
+        assert_eq!(find_new(&deployment(rewritten()), &sets), Some(1));
+    }
+
+    #[test]
+    fn a_rewritten_owner_keeps_its_controller_revision() {
+        let newest = |template: &PodTemplateSpec, known: &[Arc<ControllerRevision>]| {
+            revisions::newest(&ObjectMeta::default(), OwnerReference::default(), template, known, 0, "hash")
+        };
+        let Newest::Create(stored) = newest(&with_zero_values(), &[]) else { panic!("there is no revision") };
+        let stored = [Arc::new(*stored)];
+        assert_eq!(newest(&rewritten(), &stored), Newest::Is(stored[0].clone()));
+    }
+
+    #[test]
+    fn a_zero_behind_a_pointer_is_another_template() {
+        let automount = json!({"containers": [], "automountServiceAccountToken": false});
+        assert!(!same(&template(automount), &template(json!({"containers": []}))));
+    }
+
+    #[test]
+    fn hashes_are_those_of_the_first_release() {
+        assert_eq!(hash(&with_zero_values(), None), "x6lclw5594");
     }
 }

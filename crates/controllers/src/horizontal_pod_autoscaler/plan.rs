@@ -183,7 +183,7 @@ impl<'a> Pass<'a> {
                 (if late { bounds.least } else { limited }, why)
             }
         };
-        self.status.current_replicas = Some(from);
+        self.status.current_replicas = Some(from).filter(|replicas| *replicas != 0);
         if case != Case::Measured {
             self.status.current_metrics = None;
         }
@@ -263,7 +263,7 @@ impl<'a> Pass<'a> {
 
     fn gives_up<T>(&mut self, view: &View<'_>, statuses: Vec<MetricStatus>, event: String) -> Option<T> {
         self.warn("FailedComputeMetricsReplicas", event);
-        self.status.current_replicas = Some(view.current());
+        self.status.current_replicas = Some(view.current()).filter(|replicas| *replicas != 0);
         self.status.current_metrics = (!statuses.is_empty()).then_some(statuses);
         self.status.observed_generation = self.autoscaler.metadata.generation;
         None

@@ -314,7 +314,9 @@ fn autoscalers_say_what_they_do() {
         let (to, told) = pass(&mut autoscaler, size, &values, &mut History::default(), at(0));
         assert_eq!((to, told, conditions(&autoscaler)), (expected, notes, said), "{size} {values:?}");
         let status = autoscaler.status.expect("it was written");
-        assert_eq!((status.current_replicas, status.observed_generation), (Some(size), Some(3)));
+        // Zero replicas are stored as none.
+        let current = Some(size).filter(|size| *size != 0);
+        assert_eq!((status.current_replicas, status.observed_generation), (current, Some(3)));
     }
 }
 

@@ -161,7 +161,7 @@ impl Controller {
         let parsed = Quota::of(&wire(&quota)?);
         let now = self.context.clock.now();
         let (counted, recheck) = self.count(&key.namespace, &parsed, revision, now).await?;
-        if let Some(status) = plan::status(&quota, &parsed, counted) {
+        if let Some(status) = plan::status(&parsed, counted) {
             let changed = ResourceQuota { status: Some(status), ..quota };
             match api.replace_status(&key.name, &PostParams::default(), &changed).await {
                 Ok(_) => {}

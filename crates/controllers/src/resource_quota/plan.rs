@@ -10,9 +10,15 @@ use pod_rules::status::{is_deleting, is_terminal};
 
 /// Whether the quota has never been counted as it is now: then nothing of it is enforced.
 pub fn is_new(quota: &ResourceQuota) -> bool {
-    let wanted = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
+    let wanted = quota.spec.as_ref().and_then(|spec| amounts(&spec.hard));
     let status = quota.status.as_ref();
-    status.is_none_or(|status| status.hard.as_ref() != wanted || status.used.is_none())
+    status.and_then(|status| amounts(&status.hard)) != wanted
+        || (wanted.is_some() && status.is_none_or(|status| status.used.is_none()))
+}
+
+/// An empty map is stored as none.
+fn amounts(map: &Option<BTreeMap<String, Quantity>>) -> Option<&BTreeMap<String, Quantity>> {
+    map.as_ref().filter(|map| !map.is_empty())
 }
 
 /// Whether a pod may cost less, or soon will, after it has changed so. What it costs more has been charged.
@@ -29,12 +35,11 @@ pub fn may_give_back(old: Option<&Pod>, new: Option<&Pod>) -> bool {
 }
 
 /// The status that is missing. What could not be counted stays as it was last seen.
-pub fn status(quota: &ResourceQuota, parsed: &Quota, counted: Amounts) -> Option<ResourceQuotaStatus> {
+pub fn status(parsed: &Quota, counted: Amounts) -> Option<ResourceQuotaStatus> {
     let mut used = parsed.used.clone();
     used.extend(counted);
     used.retain(|name, _| parsed.wanted.contains_key(name));
-    let told = quota.status.as_ref().is_some_and(|status| status.hard.is_some() && status.used.is_some());
-    if told && parsed.hard == parsed.wanted && parsed.used == used {
+    if parsed.hard == parsed.wanted && parsed.used == used {
         return None;
     }
     let written = |amounts: &Amounts| -> BTreeMap<String, Quantity> {

@@ -41,11 +41,12 @@ fn statuses() {
             json!({"pods": "1"}),
             json!({"hard": {"pods": "5", "count/x.example.com": "3"}, "used": {"pods": "1", "count/x.example.com": "2"}}),
         ),
-        (json!({}), json!({}), json!({}), json!({"hard": {}, "used": {}})),
+        // The API server stores no empty map.
+        (json!({}), json!({}), json!({}), Value::Null),
     ];
     for (hard, status, counted, want) in table {
         let (typed, parsed) = quota(hard, status);
-        let found = plan::status(&typed, &parsed, amounts::read(Some(&counted)));
+        let found = plan::status(&parsed, amounts::read(Some(&counted)));
         assert_eq!(serde_json::to_value(found).expect("a status"), want, "{typed:?}");
     }
 }
@@ -55,6 +56,7 @@ fn what_was_never_counted() {
     let counted = json!({"hard": {"pods": "5"}, "used": {"pods": "0"}});
     for (hard, status, new) in [
         (json!({"pods": "5"}), json!({}), true),
+        (json!({}), json!({}), false),
         (json!({"pods": "5"}), counted.clone(), false),
         (json!({"pods": "6"}), counted, true),
         (json!({"pods": "5"}), json!({"hard": {"pods": "5"}}), true),

@@ -309,7 +309,11 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
             ours.map(|name| list.as_ref().and_then(|list| list.get(name)).cloned()).collect::<Vec<_>>()
         };
         let runtime = status.node_info.clone();
-        let images = status.images.clone().unwrap_or_default();
+        // The API server stores no empty list and no size of zero, and fills in a port of zero.
+        let images = status.images.iter().flatten();
+        let images =
+            images.map(|image| (image.names.clone().unwrap_or_default(), image.size_bytes.unwrap_or(0)));
+        let endpoint = status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
         // The default handler's empty name may be stored as no name.
         let handlers = status.runtime_handlers.clone().into_iter().flatten();
         // None that are wanted are the cloud's to say.
@@ -318,9 +322,9 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
             amounts(&status.capacity, &wanted.capacity),
             amounts(&status.allocatable, &wanted.allocatable),
             runtime,
-            images,
+            images.collect::<Vec<_>>(),
             addresses,
-            status.daemon_endpoints.clone(),
+            endpoint.map_or(0, |endpoint| endpoint.port),
             status.volumes_in_use.clone().unwrap_or_default(),
             handlers.map(|handler| (handler.name.unwrap_or_default(), handler.features)).collect::<Vec<_>>(),
             status.features.clone(),
@@ -391,6 +395,18 @@ mod tests {
     fn told(config: &Config, facts: &Facts, old: &NodeStatus, second: i64) -> NodeStatus {
         let now = Timestamp::from_second(second).expect("a time");
         node_status(config, &["192.0.2.1".parse().expect("an address")], Some(10250), facts, old, now)
+    }
+
+    #[test]
+    fn the_stored_form_of_a_status_is_no_change() {
+        let mut wanted = status(&facts(), &NodeStatus::default(), 1);
+        wanted.daemon_endpoints = None;
+        wanted.images = Some(vec![ContainerImage { names: Some(Vec::new()), size_bytes: Some(0) }]);
+        let mut shown = wanted.clone();
+        shown.daemon_endpoints =
+            Some(NodeDaemonEndpoints { kubelet_endpoint: Some(DaemonEndpoint { port: 0 }) });
+        shown.images = Some(vec![ContainerImage::default()]);
+        assert!(!differs(Some(&shown), &wanted));
     }
 
     fn condition(status: &NodeStatus, kind: &str) -> (String, String, String, i64) {

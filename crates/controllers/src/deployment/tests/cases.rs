@@ -298,7 +298,8 @@ fn templates_are_the_same_whatever_stands_for_nothing() {
     let different = [
         json!({"metadata": {"labels": {"tier": "x"}}}),
         json!({"metadata": {"annotations": {"a": "b"}}}),
-        json!({"spec": {"securityContext": {}}}),
+        // An empty struct behind a pointer, unless it is a default as `securityContext` is.
+        json!({"spec": {"affinity": {}}}),
         json!({"spec": {"containers": [{"name": "c", "image": "web:2"}]}}),
     ];
     for changes in different {

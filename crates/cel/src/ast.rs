@@ -11,6 +11,47 @@ pub struct Expr {
     pub depth: u32,
     /// What it is.
     pub node: Node,
+    /// The kind of its type: set by the checker.
+    pub class: Class,
+}
+
+/// As much of a type as the cost estimate depends on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Class {
+    /// A number, boolean, timestamp or duration, or an optional one.
+    Scalar,
+    /// A list of strings or of bytes.
+    TextList,
+    /// Any other list.
+    List,
+    /// A map.
+    Map,
+    /// An object with named fields.
+    Object,
+    /// Any other optional value.
+    Optional,
+    /// A type that only functions know.
+    Opaque,
+    /// Anything else, including `dyn`.
+    #[default]
+    Other,
+}
+
+impl Class {
+    /// The class of a type.
+    pub fn of(ty: &Type) -> Class {
+        match ty {
+            scalar if scalar.is_scalar() => Class::Scalar,
+            Type::Optional(inner) if Class::of(inner) == Class::Scalar => Class::Scalar,
+            Type::Optional(_) => Class::Optional,
+            Type::List(items) if matches!(**items, Type::String | Type::Bytes) => Class::TextList,
+            Type::List(_) => Class::List,
+            Type::Map(..) => Class::Map,
+            Type::Object(_) => Class::Object,
+            Type::Opaque(_) => Class::Opaque,
+            _ => Class::Other,
+        }
+    }
 }
 
 /// What a node is.
@@ -161,6 +202,7 @@ pub enum Fold {
     TransformList,
     TransformMap,
     TransformMapEntry,
+    SortBy,
 }
 
 /// What a macro costs beside its range and its body.
@@ -185,9 +227,9 @@ impl Fold {
             Fold::ExistsOne => Price { once: 2, each: 0, taken: 2, skipped: 1 },
             Fold::Map | Fold::TransformList => Price { once: 11, each: 0, taken: 12, skipped: 1 },
             Fold::Filter => Price { once: 11, each: 0, taken: 13, skipped: 1 },
-            Fold::TransformMap | Fold::TransformMapEntry => {
-                Price { once: 31, each: 0, taken: 32, skipped: 1 }
-            }
+            Fold::TransformMap => Price { once: 31, each: 0, taken: 3, skipped: 1 },
+            Fold::TransformMapEntry => Price { once: 31, each: 0, taken: 2, skipped: 1 },
+            Fold::SortBy => Price { once: 34, each: 0, taken: 12, skipped: 1 },
         }
     }
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::ast::{Bind, Call, Comprehension, Entry, Expr, Fold, Literal, Message, Node, Select};
+use crate::ast::{Bind, Call, Class, Comprehension, Entry, Expr, Fold, Literal, Message, Node, Select};
 use crate::library::{self, Function};
 use crate::mutation;
 use crate::pattern::Pattern;
@@ -31,6 +31,7 @@ pub(crate) fn check(expr: &mut Expr, variables: &BTreeMap<String, Arc<Schema>>, 
     let mut checker = Checker {
         variables,
         makes,
+        in_format: false,
         scopes: Vec::new(),
         bindings: Vec::new(),
         issues: Vec::new(),
@@ -65,10 +66,23 @@ pub(crate) fn type_named(name: &str) -> Option<Type> {
     })
 }
 
+/// Of two types that are assignable to each other, whether the first allows more.
+fn is_wider(one: &Type, other: &Type) -> bool {
+    match (one, other) {
+        (_, Type::Dyn) => false,
+        (Type::Dyn, _) | (_, Type::Null) => true,
+        (Type::List(a), Type::List(b)) | (Type::Optional(a), Type::Optional(b)) => is_wider(a, b),
+        (Type::Map(a, b), Type::Map(c, d)) => is_wider(a, c) || is_wider(b, d),
+        _ => false,
+    }
+}
+
 struct Checker<'e> {
     variables: &'e BTreeMap<String, Arc<Schema>>,
     /// Whether objects and patches may be made.
     makes: bool,
+    /// Inside a call of `format`, where literals may mix types.
+    in_format: bool,
     scopes: Vec<(String, Type)>,
     /// What type parameters stand for, by their number.
     bindings: Vec<Option<Type>>,
@@ -123,27 +137,34 @@ impl Checker<'_> {
 
     /// Whether a value of type `from` may be where `to` is wanted; binds parameters on the way.
     fn assignable(&mut self, from: &Type, to: &Type) -> bool {
-        let (from, target) = (self.resolved(from), self.resolved(to));
-        match (&from, &target) {
+        match (from, to) {
             (Type::Param(a), Type::Param(b)) if a == b => true,
-            (_, Type::Param(number)) => self.bind(*number, &from),
-            (Type::Param(number), _) => self.bind(*number, &target),
-            (Type::Dyn, _) => {
-                // What held something known until now may hold anything.
-                if let Type::Param(number) = to {
-                    self.bindings[*number as usize] = Some(Type::Dyn);
-                }
-                true
-            }
-            (_, Type::Dyn) => true,
-            (Type::Null, other) => {
-                use Type::{Duration, Null, Object, Opaque, Timestamp};
-                matches!(other, Null | Timestamp | Duration | Object(_) | Opaque(_))
+            (other, Type::Param(number)) | (Type::Param(number), other) => self.unify(*number, other),
+            (Type::Dyn, _) | (_, Type::Dyn) => true,
+            (Type::Null, other) | (other, Type::Null) => {
+                use Type::{Duration, Null, Object, Opaque, Optional, Timestamp};
+                matches!(other, Null | Timestamp | Duration | Object(_) | Opaque(_) | Optional(_))
             }
             (Type::List(a), Type::List(b)) | (Type::Optional(a), Type::Optional(b)) => self.assignable(a, b),
             (Type::Map(a, b), Type::Map(c, d)) => self.assignable(a, c) && self.assignable(b, d),
             (Type::Type(_), Type::Type(_)) => true,
             (a, b) => a == b,
+        }
+    }
+
+    /// Makes a parameter stand for `ty` too. One that is bound already is widened to the more general type.
+    fn unify(&mut self, number: u32, ty: &Type) -> bool {
+        let (bound, ty) = (self.resolved(&Type::Param(number)), self.resolved(ty));
+        match (&bound, &ty) {
+            (Type::Param(a), Type::Param(b)) if a == b => true,
+            (Type::Param(free), other) | (other, Type::Param(free)) => self.bind(*free, other),
+            _ => {
+                let fits = self.assignable(&ty, &bound);
+                if fits && is_wider(&ty, &bound) {
+                    self.bind(number, &self.resolved(&ty));
+                }
+                fits
+            }
         }
     }
 
@@ -166,26 +187,23 @@ impl Checker<'_> {
 
     /// The type that holds both, if there is one.
     fn joined(&mut self, so_far: &Type, next: &Type) -> Option<Type> {
-        let next = self.resolved(next);
-        if next == Type::Dyn {
-            return Some(Type::Dyn);
-        }
         let saved = self.bindings.clone();
-        if self.assignable(&next, so_far) {
-            return Some(self.resolved(so_far));
+        if !self.assignable(next, so_far) {
+            self.bindings = saved;
+            return self.in_format.then_some(Type::Dyn);
         }
-        self.bindings = saved;
-        self.assignable(so_far, &next).then_some(next)
+        let (so_far, next) = (self.resolved(so_far), self.resolved(next));
+        Some(if is_wider(&next, &so_far) { next } else { so_far })
     }
 
     fn at(&mut self, expr: &mut Expr) -> Type {
         let offset = expr.offset;
-        match &mut expr.node {
+        let ty = match &mut expr.node {
             Node::Literal(literal) => literal.ty(),
             Node::Ident(name) => self.name(name).unwrap_or_else(|| self.undeclared(offset, &name.clone())),
             Node::Select(_) => self.select(expr),
             Node::Call(call) => self.call(call, offset),
-            Node::List(items) => self.list(items, false),
+            Node::List(items) => self.list(items),
             Node::Map(entries) => self.map(entries),
             Node::Message(message) => self.message(message, offset),
             Node::Fold(fold) => self.fold(fold, offset),
@@ -194,7 +212,9 @@ impl Checker<'_> {
                 self.scoped(vec![(bind.name.clone(), value)], &mut bind.body)
             }
             Node::OptionalMap(bind, flat) => self.optional_map(bind, *flat, offset),
-        }
+        };
+        expr.class = Class::of(&self.resolved(&ty));
+        ty
     }
 
     fn scoped(&mut self, names: Vec<(String, Type)>, body: &mut Expr) -> Type {
@@ -221,15 +241,19 @@ impl Checker<'_> {
     }
 
     fn select(&mut self, expr: &mut Expr) -> Type {
-        let dotted = expr.dotted();
         let offset = expr.offset;
         let Node::Select(select) = &mut expr.node else { return Type::Dyn };
+        let dotted = select.operand.dotted().map(|operand| format!("{operand}.{}", select.field));
         let local = |name: &String| name.split('.').next().is_some_and(|root| self.is_local(root));
         if let Some(name) = dotted.filter(|name| !local(name))
             && let Some(ty) = self.name(&name)
         {
             select.variable = Some(name);
-            return ty;
+            return match (select.test, select.optional) {
+                (true, _) => Type::Bool,
+                (false, true) => Type::optional(ty),
+                (false, false) => ty,
+            };
         }
         self.select_field(select, offset)
     }
@@ -246,7 +270,7 @@ impl Checker<'_> {
             Type::Dyn | Type::Param(_) => Type::Dyn,
             Type::Map(_, value) => Type::clone(value),
             Type::Object(object) if self.makes && mutation::is_open(&object.name) => Type::Dyn,
-            Type::Object(object) => match object.fields.get(&select.field) {
+            Type::Object(object) => match object.field(&select.field) {
                 Some(field) => field.schema.ty.clone(),
                 None => self.issue(offset, format!("undefined field '{}'", select.field)),
             },
@@ -267,16 +291,12 @@ impl Checker<'_> {
             call.function = name;
         }
         let mut types = Vec::new();
-        if let Some(target) = &mut call.target {
-            types.push(self.at(target));
+        let outside = self.in_format;
+        self.in_format |= call.function == "format";
+        for operand in call.target.iter_mut().chain(&mut call.arguments) {
+            types.push(self.at(operand));
         }
-        let formats = call.function == "format";
-        for argument in &mut call.arguments {
-            types.push(match &mut argument.node {
-                Node::List(items) if formats => self.list(items, true),
-                _ => self.at(argument),
-            });
-        }
+        self.in_format = outside;
         let Some(function) = self.function(&call.function) else {
             return self.undeclared(offset, &call.function.clone());
         };
@@ -417,14 +437,14 @@ impl Checker<'_> {
         })
     }
 
-    fn list(&mut self, items: &mut [(bool, Expr)], any: bool) -> Type {
+    fn list(&mut self, items: &mut [(bool, Expr)]) -> Type {
         let mut inner = None;
         for (optional, item) in items {
             let mut ty = self.at(item);
             if *optional {
                 ty = self.unwrapped(ty, item.offset);
             }
-            inner = if any { Some(Type::Dyn) } else { self.mixed(inner, ty, item.offset) };
+            inner = self.mixed(inner, ty, item.offset);
         }
         let inner = inner.unwrap_or_else(|| self.fresh());
         Type::list(inner)
@@ -525,11 +545,29 @@ impl Checker<'_> {
             Fold::All | Fold::Exists | Fold::ExistsOne => Type::Bool,
             Fold::Map | Fold::TransformList => Type::list(body),
             Fold::Filter => Type::list(one),
+            Fold::SortBy => self.sorted(range, &body, offset),
             Fold::TransformMap => Type::map(key, body),
             Fold::TransformMapEntry => match self.resolved(&body) {
                 Type::Map(..) | Type::Dyn => body,
                 other => self.issue(offset, format!("expected type 'map(dyn, dyn)' but found '{other}'")),
             },
+        }
+    }
+
+    /// The result of `sortBy`, whose range must be a list and whose keys must be comparable.
+    fn sorted(&mut self, range: Type, key: &Type, offset: u32) -> Type {
+        let (list, key) = (self.settled(&range), self.settled(key));
+        let comparable = key.is_scalar() || matches!(key, Type::String | Type::Bytes | Type::Dyn);
+        match list {
+            Type::List(_) if comparable => range,
+            Type::Dyn if comparable => Type::list(Type::Dyn),
+            _ => {
+                let applied = format!("applied to '{list}.(list({key}))'");
+                self.issue(
+                    offset,
+                    format!("found no matching overload for '@sortByAssociatedKeys' {applied}"),
+                )
+            }
         }
     }
 

@@ -9,7 +9,7 @@ use api_machinery::field::{Errors, Path};
 use serde_json::{Value as Json, json};
 
 use crate::authorizer::{authorizer_type, request_resource_type};
-use crate::schema::declare;
+use crate::schema::{declare, declare_named};
 use crate::types::{Field, Object, Schema, Type};
 use crate::value::Value;
 use crate::{Activation, Environment, PER_CALL_LIMIT, Program};
@@ -17,7 +17,7 @@ use crate::{Activation, Environment, PER_CALL_LIMIT, Program};
 /// The most that all conditions together may cost.
 pub const BUDGET: u64 = 2_500_000;
 
-/// The variables of admission: `object`, `oldObject`, `request`, `authorizer` and `authorizer.requestResource`.
+/// The variables of admission: `object`, `oldObject`, `request`, `namespaceObject`, `authorizer` and `authorizer.requestResource`.
 pub fn environment() -> Environment {
     objects()
         .with_type("authorizer", authorizer_type())
@@ -27,7 +27,33 @@ pub fn environment() -> Environment {
 /// The same where nobody may ask the authorizer.
 pub(crate) fn objects() -> Environment {
     let environment = Environment::new().with_type("object", Type::Dyn).with_type("oldObject", Type::Dyn);
-    environment.with("request", request_schema())
+    environment.with("request", request_schema()).with("namespaceObject", namespace_schema())
+}
+
+/// The declared type of `namespaceObject`: upstream's fields, and as `dyn` the others that a Namespace has.
+fn namespace_schema() -> Arc<Schema> {
+    static NAMESPACE: LazyLock<Arc<Schema>> = LazyLock::new(|| {
+        let (text, number) = (json!({"type": "string"}), json!({"type": "integer"}));
+        let any = json!({"x-kubernetes-int-or-string": true});
+        let object = |properties: Json| json!({"type": "object", "properties": properties});
+        let list = |items: &Json| json!({"type": "array", "items": items});
+        let map = json!({"type": "object", "additionalProperties": text});
+        let condition = object(
+            json!({"type": text, "status": text, "reason": text, "message": text, "lastTransitionTime": any}),
+        );
+        let metadata = object(json!({
+            "name": text, "generateName": text, "namespace": text, "uid": text, "UID": text, "resourceVersion": text,
+            "labels": map, "annotations": map, "finalizers": list(&text), "generation": number,
+            "deletionGracePeriodSeconds": number, "creationTimestamp": any, "deletionTimestamp": any,
+            "ownerReferences": any, "managedFields": any,
+        }));
+        let namespace = object(json!({
+            "apiVersion": text, "kind": text, "metadata": metadata, "spec": object(json!({"finalizers": list(&text)})),
+            "status": object(json!({"phase": text, "conditions": list(&condition)})),
+        }));
+        declare_named(&namespace, false, "kubernetes.Namespace").expect("the schema above is an object's")
+    });
+    Arc::clone(&NAMESPACE)
 }
 
 /// The declared type of the variable `request`; its value is an AdmissionRequest as JSON under this schema.
@@ -179,6 +205,8 @@ mod tests {
         let fine = [
             "request.operation == 'CREATE' && !('none' in request.userInfo.groups) && oldObject == null",
             "object.metadata.labels.app == 'web' && request.options.kind == 'CreateOptions'",
+            "request.namespace == 'ns' && request.__namespace__ == 'ns' && has(request.namespace)",
+            "!has(oldObject.spec) && oldObject.?spec.replicas.orValue(1) == 1",
             "authorizer.requestResource.check('get').allowed()",
             "!authorizer.group('').resource('pods').namespace('other').check('get').allowed()",
             "!authorizer.serviceAccount('ns', 'a').path('/x').check('get').allowed()",

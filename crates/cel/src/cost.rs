@@ -17,6 +17,10 @@ pub struct Range {
 const CHARACTER: f64 = 0.1;
 /// What a character of a pattern multiplies with.
 const PATTERN: f64 = 0.25;
+/// What creating a list costs.
+pub(crate) const NEW_LIST: u64 = 10;
+/// What creating a map costs.
+pub(crate) const NEW_MAP: u64 = 30;
 /// An address has four bytes or sixteen.
 const ADDRESS: Range = Range { min: 4, max: 16 };
 
@@ -29,6 +33,17 @@ impl Range {
     /// A range of one number.
     pub const fn exactly(value: u64) -> Range {
         Range { min: value, max: value }
+    }
+
+    /// From zero to a number.
+    pub const fn up_to(max: u64) -> Range {
+        Range { min: 0, max }
+    }
+
+    /// With both ends no higher than `most`.
+    #[must_use]
+    pub fn at_most(self, most: u64) -> Range {
+        Range { min: self.min.min(most), max: self.max.min(most) }
     }
 
     /// The sum.
@@ -83,6 +98,8 @@ pub enum Charge {
     Authorization,
     /// A walk over a text; the result is no longer.
     Text(usize),
+    /// A walk over the first text, which the estimate counts as one.
+    Parse,
     /// As many walks as that over the first text; the result has up to that many parts.
     Split,
     /// Two walks; the length of the result follows from what is replaced.
@@ -91,6 +108,8 @@ pub enum Charge {
     Join,
     /// The first text by the second as a pattern.
     Matches,
+    /// The same, which the estimate counts as one.
+    MatchesFunction,
     /// The same, with parts of the text as the result.
     Find,
     /// The first text by the second.
@@ -129,6 +148,7 @@ impl Charge {
             Charge::One => (one, None),
             Charge::Authorization => (Range::exactly(350_000), None),
             Charge::Text(index) => (size(index).walked(), Some(Range { min: 0, max: size(index).max })),
+            Charge::Parse => (size(0).walked(), None),
             Charge::Split => (size(0).scaled(2.0 * CHARACTER), Some(Range { min: 0, max: size(0).max })),
             Charge::Replace => (size(0).scaled(2.0 * CHARACTER), Some(replaced(size(0), size(1), size(2)))),
             Charge::Join => {
@@ -137,7 +157,7 @@ impl Charge {
                 let length = size(0).times(elements.unwrap_or(Range::ZERO)).plus(size(1).times(separators));
                 (length.walked(), Some(length))
             }
-            Charge::Matches => (pattern(size(0), size(1)), None),
+            Charge::Matches | Charge::MatchesFunction => (pattern(size(0), size(1)), None),
             Charge::Find => (pattern(size(0), size(1)), Some(Range { min: 0, max: size(0).max })),
             Charge::Contains => (size(0).walked().times(size(1).walked()), None),
             Charge::Items(index) => (size(index), None),
@@ -164,6 +184,11 @@ impl Charge {
         };
         Estimate { cost, result }
     }
+}
+
+/// Comparing each item of a list with each other one.
+pub(crate) fn pairwise(size: Range, texts: bool) -> Range {
+    size.times(size).scaled(if texts { 2.0 + CHARACTER } else { 2.0 })
 }
 
 /// An empty text is matched too, so that an expensive pattern is never free.

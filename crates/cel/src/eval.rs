@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::ast::{Bind, Call, Comprehension, Entry, Expr, Fold, Literal, Message, Node, Select};
-use crate::cost::{Charge, Range};
+use crate::cost::{Charge, NEW_LIST, NEW_MAP, Range};
 use crate::library::{self, Outcome};
 use crate::mutation;
 use crate::pattern::Pattern;
@@ -162,8 +162,12 @@ impl<'p, 'a> Context<'p, 'a> {
 
     fn select(&mut self, select: &'a Select) -> Outcome<'a> {
         if let Some(name) = &select.variable {
-            let found = self.name(name);
-            return if select.test { found.map(|_| Value::Bool(true)) } else { found };
+            let found = self.name(name)?;
+            return Ok(match (select.test, select.optional) {
+                (true, _) => Value::Bool(true),
+                (false, true) => Value::some(found),
+                (false, false) => found,
+            });
         }
         let operand = self.eval(&select.operand)?;
         if !select.test {
@@ -196,16 +200,27 @@ impl<'p, 'a> Context<'p, 'a> {
                     _ => Err(EvalError::NoOverload),
                 };
             }
+            ("or" | "orValue", [fallback]) => return self.or_else(call, fallback),
             _ => {}
         }
         let mut values = Vec::with_capacity(call.arguments.len() + 1);
         for argument in call.target.iter().chain(&call.arguments) {
             values.push(self.eval(argument)?);
         }
+        self.apply(call, &values)
+    }
+
+    /// Calls the first overload that fits the values.
+    fn apply(&mut self, call: &'a Call, values: &[Value<'a>]) -> Outcome<'a> {
+        // Indexing takes any kind of number, and tells a missing key from a wrong operand itself.
+        if let (function @ ("_[_]" | "_[?_]"), [operand, key]) = (call.function.as_str(), values) {
+            self.charge(1)?;
+            return library::index(operand, key, function == "_[?_]");
+        }
         let function = call.resolved.function.ok_or(EvalError::NoOverload)?;
         let candidates = call.resolved.overloads.iter().map(|index| &function.overloads[*index]);
         let mut fitting =
-            candidates.filter(|o| o.params.iter().zip(&values).all(|(ty, value)| library::fits(ty, value)));
+            candidates.filter(|o| o.params.iter().zip(values).all(|(ty, value)| library::fits(ty, value)));
         let overload = fitting.next().ok_or(EvalError::NoOverload)?;
         let cost = match overload.charge {
             Charge::Free => 0,
@@ -217,7 +232,17 @@ impl<'p, 'a> Context<'p, 'a> {
             }
         };
         self.charge(cost)?;
-        (overload.call)(self, &values)
+        (overload.call)(self, values)
+    }
+
+    /// `or` and `orValue`, which evaluate their argument only for an empty optional.
+    fn or_else(&mut self, call: &'a Call, fallback: &'a Expr) -> Outcome<'a> {
+        match self.eval(call.target.as_ref().ok_or(EvalError::NoOverload)?)? {
+            Value::Optional(None) => self.eval(fallback),
+            Value::Optional(Some(inner)) if call.function == "orValue" => Ok(Value::clone(&inner)),
+            present @ Value::Optional(_) => Ok(present),
+            _ => Err(EvalError::NoOverload),
+        }
     }
 
     /// `&&` and `||`: one side that decides is enough, even if the other one fails.
@@ -239,7 +264,7 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 
     fn list(&mut self, items: &'a [(bool, Expr)]) -> Outcome<'a> {
-        self.charge(10)?;
+        self.charge(NEW_LIST)?;
         let mut values = Vec::with_capacity(items.len());
         for (optional, item) in items {
             match self.eval(item)? {
@@ -252,7 +277,7 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 
     fn map(&mut self, entries: &'a [Entry]) -> Outcome<'a> {
-        self.charge(30)?;
+        self.charge(NEW_MAP)?;
         let mut map = BTreeMap::new();
         for entry in entries {
             let key = self.eval(&entry.key)?;
@@ -264,7 +289,7 @@ impl<'p, 'a> Context<'p, 'a> {
                 _ if entry.optional => return Err(EvalError::NoOverload),
                 value => value,
             };
-            insert(&mut map, key, value)?;
+            map.insert(key, value);
         }
         Ok(Value::Map(Map::Owned(Rc::new(map))))
     }
@@ -338,7 +363,7 @@ impl<'p, 'a> Context<'p, 'a> {
                 break;
             }
         }
-        state.finish()
+        state.finish(self)
     }
 
     /// One item; whether no more need be looked at.
@@ -371,6 +396,7 @@ impl<'p, 'a> Context<'p, 'a> {
                 }
             }
             State::List(items) => items.push(found?),
+            State::Keyed(pairs) => pairs.push((found?, self.locals[variables].1.clone())),
             State::Map(map) if fold.fold == Fold::TransformMap => {
                 let key = Key::of(&self.locals[variables].1).ok_or(EvalError::NoOverload)?;
                 map.insert(key, found?);
@@ -396,6 +422,8 @@ enum State<'a> {
     },
     Count(u64),
     List(Vec<Value<'a>>),
+    /// `sortBy`: keys and their items.
+    Keyed(Vec<(Value<'a>, Value<'a>)>),
     Map(BTreeMap<Key<'a>, Value<'a>>),
 }
 
@@ -405,16 +433,18 @@ impl<'a> State<'a> {
             Fold::All => State::Any { decides: false, decided: false, failed: None },
             Fold::Exists => State::Any { decides: true, decided: false, failed: None },
             Fold::ExistsOne => State::Count(0),
+            Fold::SortBy => State::Keyed(Vec::new()),
             Fold::Map | Fold::Filter | Fold::TransformList => State::List(Vec::new()),
             Fold::TransformMap | Fold::TransformMapEntry => State::Map(BTreeMap::new()),
         }
     }
 
-    fn finish(self) -> Outcome<'a> {
+    fn finish(self, cx: &mut Context<'_, 'a>) -> Outcome<'a> {
         match self {
             State::Any { decides, decided: true, .. } => Ok(Value::Bool(decides)),
             State::Any { failed: Some(error), .. } => Err(error),
             State::Any { decides, .. } => Ok(Value::Bool(!decides)),
+            State::Keyed(pairs) => library::sort_by_keys(cx, pairs),
             State::Count(count) => Ok(Value::Bool(count == 1)),
             State::List(items) => Ok(Value::List(List::Owned(Rc::new(items)))),
             State::Map(map) => Ok(Value::Map(Map::Owned(Rc::new(map)))),
@@ -435,7 +465,10 @@ fn insert<'a>(
     value: Value<'a>,
 ) -> Result<(), EvalError> {
     if map.contains_key(&key) {
-        return Err(EvalError::failed("Failed with repeated key"));
+        return Err(EvalError::failed(format!(
+            "insert failed: key {} already exists",
+            library::shown(&key.value())
+        )));
     }
     map.insert(key, value);
     Ok(())
@@ -444,7 +477,9 @@ fn insert<'a>(
 fn field<'a>(operand: &Value<'a>, name: &str) -> Result<Option<Value<'a>>, EvalError> {
     match operand {
         Value::Map(map) => Ok(map.field(name)),
-        _ => Err(EvalError::NoOverload),
+        Value::List(_) => Err(EvalError::failed("unsupported index type 'string' in list")),
+        // Null and scalars have no fields, so `has(oldObject.spec)` is false on create.
+        _ => Ok(None),
     }
 }
 

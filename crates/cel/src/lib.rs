@@ -15,6 +15,7 @@ pub mod conditions;
 mod cost;
 mod estimate;
 mod eval;
+mod field_path;
 pub mod library;
 pub mod mutation;
 mod parse;
@@ -24,6 +25,7 @@ pub mod rules;
 pub mod schema;
 mod source;
 pub mod time;
+pub mod type_check;
 pub mod types;
 pub mod value;
 

@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 
 use crate::conditions::{self, Conditions, Verdict};
 use crate::mutation::{self, to_json};
-use crate::types::{Schema, Type};
+use crate::types::{Object, Type};
 use crate::value::{EvalError, Value};
 use crate::{Activation, Environment, PER_CALL_LIMIT, Program};
 
@@ -21,6 +21,7 @@ use crate::{Activation, Environment, PER_CALL_LIMIT, Program};
 const BUDGET: u64 = 10_000_000;
 /// The longest message and the longest annotation that an expression may make.
 const MOST_TEXT: usize = 5 << 10;
+const VARIABLES: &str = "variables.";
 
 /// A policy's expressions, compiled.
 #[derive(Debug, Default)]
@@ -87,26 +88,18 @@ pub struct Complaint {
     pub failed: bool,
 }
 
-/// The variables of a policy that has parameters or not, about objects of which nothing is known or just that; messages may
-/// not ask the authorizer.
-fn environment(params: bool, authorizer: bool, object: Option<&Arc<Schema>>) -> Environment {
-    let mut environment = if authorizer { conditions::environment() } else { conditions::objects() };
-    for name in ["object", "oldObject"] {
-        if let Some(schema) = object {
-            environment = environment.with(name, schema.clone());
-        }
-    }
-    let environment = environment.with_type("namespaceObject", Type::Dyn);
+/// The variables of a policy, apart from those that it defines itself. Messages may not use the authorizer.
+pub(crate) fn environment(params: bool, authorizer: bool) -> Environment {
+    let environment = if authorizer { conditions::environment() } else { conditions::objects() };
+    // Each variable is declared by its dotted name; this makes any other one an undefined field.
+    let variables = Object { name: "kubernetes.variables".to_owned(), fields: BTreeMap::new() };
+    let environment = environment.with_type("variables", Type::Object(Arc::new(variables)));
     if params { environment.with_type("params", Type::Dyn) } else { environment }
 }
 
-/// What is wrong with the validations of a policy and their messages where objects are of this type: field and reason.
-pub fn check(spec: &Json, object: &Arc<Schema>) -> Vec<(String, String)> {
-    let mut errors = Errors::new();
-    Policy::compile_for(spec, Some(object), &Path::new("spec"), &mut errors);
-    let errors = errors.into_vec().into_iter();
-    let about = errors.filter(|error| error.field.starts_with("spec.validations["));
-    about.map(|error| (error.field, error.detail)).collect()
+/// The name by which expressions refer to an item of `spec.variables`.
+pub(crate) fn variable_name(variable: &Json) -> String {
+    format!("{VARIABLES}{}", text(variable, "name"))
 }
 
 /// Compiles an expression that must give one of `wanted`, of which `described` tells.
@@ -128,11 +121,11 @@ fn compile(
     None
 }
 
-fn items<'a>(spec: &'a Json, field: &str) -> impl Iterator<Item = (usize, &'a Json)> {
+pub(crate) fn items<'a>(spec: &'a Json, field: &str) -> impl Iterator<Item = (usize, &'a Json)> {
     spec[field].as_array().into_iter().flatten().enumerate()
 }
 
-fn text<'a>(value: &'a Json, field: &str) -> &'a str {
+pub(crate) fn text<'a>(value: &'a Json, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()
 }
 
@@ -140,18 +133,9 @@ impl Policy {
     /// Compiles the expressions of a policy's spec, whose place is `path`. What is wrong goes into `errors`; expressions that
     /// are not there are left out.
     pub fn compile(spec: &Json, path: &Path<'_>, errors: &mut Errors) -> Policy {
-        Policy::compile_for(spec, None, path, errors)
-    }
-
-    fn compile_for(
-        spec: &Json,
-        object: Option<&Arc<Schema>>,
-        path: &Path<'_>,
-        errors: &mut Errors,
-    ) -> Policy {
         let params = spec["paramKind"].is_object();
-        let mut full = environment(params, true, object);
-        let mut bare = environment(params, false, object);
+        let mut full = environment(params, true);
+        let mut bare = environment(params, false);
         let conditions =
             Conditions::compile(&spec["matchConditions"], &full, &path.child("matchConditions"), errors);
         let mut variables = Vec::new();
@@ -164,7 +148,7 @@ impl Policy {
             let Some(compiled) = compile(&full, &item.child("expression"), source, &[], "", errors) else {
                 continue;
             };
-            let name = format!("variables.{}", text(variable, "name"));
+            let name = variable_name(variable);
             full = full.with_type(&name, compiled.program.result().clone());
             bare = bare.with_type(&name, compiled.program.result().clone());
             variables.push((name, compiled.program));
@@ -378,7 +362,13 @@ impl<'a> Activation<'a> for Scope<'_, 'a> {
             return Some(value.clone());
         }
         // A variable speaks of earlier ones only, so this ends.
-        let value = self.evaluate(program);
+        let value = self.evaluate(program).map_err(|error| match error {
+            EvalError::CostExceeded => error,
+            _ => {
+                let name = own.trim_start_matches(VARIABLES);
+                EvalError::failed(format!("composited variable {name:?} fails to evaluate: {error}"))
+            }
+        });
         self.values.borrow_mut().insert(own, value.clone());
         Some(value)
     }
@@ -443,6 +433,29 @@ mod tests {
         let findings = judge(&spec, &json!({})).expect("it applies");
         let why = "expression 'object.kind == 'a'' resulted in error: no such key: kind";
         assert_eq!(findings.complaints, [complaint(0, why, "Invalid", true)]);
+    }
+
+    #[test]
+    fn variables_can_be_tested_and_selected_optionally() {
+        let spec = json!({
+            "variables": [{"name": "one", "expression": "1"}, {"name": "broken", "expression": "object.nothing"}],
+            "validations": [
+                {"expression": "has(variables.one) && variables.?one.orValue(2) == 1"},
+                {"expression": "true", "messageExpression": "namespaceObject.metadata.name"},
+                {"expression": "variables.broken == 1"},
+            ],
+        });
+        let complaints = judge(&spec, &json!({})).expect("it applies").complaints;
+        let why = "expression 'variables.broken == 1' resulted in error: composited variable \"broken\" fails to \
+                   evaluate: no such key: nothing";
+        assert_eq!(complaints, [Complaint::failure(2, why.to_owned())]);
+        let mut errors = Errors::new();
+        Policy::compile(
+            &json!({"validations": [{"expression": "has(variables.two)"}]}),
+            &Path::root(),
+            &mut errors,
+        );
+        assert!(errors.into_vec()[0].detail.contains("undefined field 'two'"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::correlate::Earlier;
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use serde_json::Value as Json;
 
 use crate::schema::{MAX_REQUEST, declare};
@@ -39,8 +39,6 @@ struct Level {
     rules: Vec<Rule>,
     properties: BTreeMap<String, Level>,
     inner: Option<Box<Level>>,
-    /// Whether entries of old and new belong together by their names.
-    granular: bool,
     /// The fields that tell items apart, if they can be told apart.
     keys: Vec<String>,
 }
@@ -159,11 +157,10 @@ impl Compiler<'_> {
             return None;
         }
         let type_name = schema["type"].as_str().unwrap_or_default().to_owned();
-        let granular = schema["x-kubernetes-map-type"] != "atomic";
         let keys = schema["x-kubernetes-list-map-keys"].as_array().into_iter().flatten();
         let keys = keys.filter(|_| schema["x-kubernetes-list-type"] == "map").filter_map(Json::as_str);
         let keys = keys.map(str::to_owned).collect();
-        Some(Level { declared, type_name, rules, properties, inner: inner.map(Box::new), granular, keys })
+        Some(Level { declared, type_name, rules, properties, inner: inner.map(Box::new), keys })
     }
 
     fn rule(
@@ -193,17 +190,20 @@ impl Compiler<'_> {
         let times = count.unwrap_or(MAX_REQUEST / (declared.min_size + 1));
         self.spend(&program, times, "estimated rule cost", &path.child("rule"));
         let mut message_expression = None;
-        if let Some(source) = rule["messageExpression"].as_str() {
+        if let Some(source) = rule["messageExpression"].as_str().filter(|source| !source.is_empty()) {
             let at = path.child("messageExpression");
             let program = self.program(&environment, (rule, source), &Type::String, &at)?;
-            self.spend(&program, times, "estimated messageExpression cost", &at);
+            self.spend(&program, 1, "estimated messageExpression cost", &at);
             message_expression = Some(program);
         }
         self.transition(rule, &program, path);
-        let field_path = rule["fieldPath"].as_str();
-        if let Some(text) = field_path.filter(|text| !refers(schema, text)) {
-            self.errors.invalid(&path.child("fieldPath"), text, "must be a valid path");
-            return None;
+        let mut field_path = None;
+        if let Some(text) = rule["fieldPath"].as_str().filter(|text| !text.is_empty()) {
+            field_path = crate::field_path::resolve(schema, text);
+            if field_path.is_none() {
+                self.errors.invalid(&path.child("fieldPath"), text, "must be a valid path");
+                return None;
+            }
         }
         Some(Rule {
             source: source.trim().to_owned(),
@@ -214,7 +214,7 @@ impl Compiler<'_> {
                 .filter(|text| !text.is_empty()),
             message_expression,
             reason: rule["reason"].as_str().map(str::to_owned),
-            field_path: field_path.map(|text| text.trim_start_matches('.').to_owned()),
+            field_path,
             optional_old,
         })
     }
@@ -251,7 +251,10 @@ impl Compiler<'_> {
                 self.errors.invalid(path, rule.clone(), "cel expression must evaluate to a bool")
             }
             Ok(_) => self.errors.invalid(path, rule.clone(), "messageExpression must evaluate to a string"),
-            Err(error) => self.errors.invalid(path, rule.clone(), format!("compilation failed: {error}")),
+            Err(error) => {
+                let what = if *ty == Type::Bool { "compilation" } else { "messageExpression compilation" };
+                self.errors.invalid(path, rule.clone(), format!("{what} failed: {error}"));
+            }
         }
         None
     }
@@ -259,26 +262,13 @@ impl Compiler<'_> {
     fn spend(&mut self, program: &Program, times: u64, name: &str, path: &Path<'_>) {
         let cost = program.estimated_cost().max.saturating_mul(times);
         self.total = self.total.saturating_add(cost);
-        self.costs.push((cost, path.to_string()));
+        if cost >= SCHEMA_LIMIT / 100 {
+            self.costs.push((cost, path.to_string()));
+        }
         if cost > RULE_LIMIT {
             self.errors.forbidden(path, excess(name, cost, RULE_LIMIT));
         }
     }
-}
-
-/// Whether a path such as `.a.b` leads to a property.
-fn refers(schema: &Json, path: &str) -> bool {
-    let Some(rest) = path.strip_prefix('.') else { return false };
-    let mut at = schema;
-    for name in rest.split('.') {
-        let inner =
-            if at["properties"].is_object() { &at["properties"][name] } else { &at["additionalProperties"] };
-        if !inner.is_object() {
-            return false;
-        }
-        at = inner;
-    }
-    true
 }
 
 /// What came of the rules of one object.
@@ -340,9 +330,8 @@ impl Run {
         }
         match pair.new {
             Json::Object(entries) => {
-                let old = pair.old.filter(|_| level.granular);
                 for (name, value) in entries {
-                    let before = old.and_then(|old| old.get(name)).filter(|old| !old.is_null());
+                    let before = pair.old.and_then(|old| old.get(name)).filter(|old| !old.is_null());
                     if let Some(inner) = level.properties.get(name) {
                         self.level(inner, pair.below(value, before), &path.child(name))?;
                     } else if let Some(inner) = &level.inner {
@@ -415,17 +404,20 @@ impl Run {
     fn fail(&mut self, rule: &Rule, shown: &str, detail: String, unchanged: bool, path: &Path<'_>) {
         let below = rule.field_path.as_deref().map(|below| path.child(below));
         let path = below.as_ref().unwrap_or(path);
-        let mut found = Errors::new();
-        match rule.reason.as_deref() {
-            Some("FieldValueForbidden") => found.forbidden(path, detail),
-            Some("FieldValueRequired") => found.required(path, detail),
-            Some("FieldValueDuplicate") => found.duplicate(path, shown),
-            _ => found.invalid(path, shown, detail),
+        let value = Some(&Json::from(shown));
+        let mut found = match rule.reason.as_deref() {
+            Some("FieldValueForbidden") => FieldError::new(ErrorKind::Forbidden, path, None, detail),
+            Some("FieldValueRequired") => FieldError::new(ErrorKind::Required, path, None, detail),
+            Some("FieldValueDuplicate") => FieldError::new(ErrorKind::Duplicate, path, value, ""),
+            _ => FieldError::new(ErrorKind::Invalid, path, value, detail),
+        };
+        if found.field.is_empty() {
+            found.field = "<nil>".to_owned();
         }
         if unchanged {
-            self.findings.warnings.extend(found.iter().map(ToString::to_string));
+            self.findings.warnings.push(found.to_string());
         } else {
-            self.findings.errors.extend(found.into_vec());
+            self.findings.errors.push(found);
         }
     }
 
@@ -536,6 +528,32 @@ mod tests {
         let (errors, warnings) = judged(json!({"rule": "self.a > self.b"}), &old, Some(&old));
         let expected = "spec: Invalid value: \"object\": failed rule: self.a > self.b".to_owned();
         assert_eq!((errors, warnings), (Vec::new(), vec![expected]));
+    }
+
+    #[test]
+    fn transition_rules_apply_inside_atomic_maps() {
+        let name = json!({"type": "string", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
+        let schema =
+            json!({"type": "object", "x-kubernetes-map-type": "atomic", "properties": {"name": name}});
+        let rules = compile(&schema, &Path::root(), &mut Errors::new());
+        let findings = validate(&rules, &json!({"name": "b"}), Some(&json!({"name": "a"})), &Path::root());
+        let errors: Vec<String> = findings.errors.iter().map(ToString::to_string).collect();
+        assert_eq!(errors, ["name: Invalid value: \"string\": failed rule: self == oldSelf"]);
+    }
+
+    #[test]
+    fn a_message_expression_is_charged_once_for_all_items() {
+        let rule = json!({"rule": "self != ''", "messageExpression": "'wrong: ' + self"});
+        let item = json!({"type": "string", "x-kubernetes-validations": [rule]});
+        let mut errors = Errors::new();
+        compile(&json!({"type": "array", "items": item}), &Path::root(), &mut errors);
+        assert_eq!(errors.into_vec(), []);
+    }
+
+    #[test]
+    fn a_null_field_is_absent() {
+        let rule = json!({"rule": "!has(self.s) && self.?s.orValue('none') == 'none'"});
+        assert_eq!(judged(rule, &json!({"spec": {"s": null}}), None).0, Vec::<String>::new());
     }
 
     #[test]

@@ -24,7 +24,12 @@ const DATE: u64 = 12;
 /// The declared type of a schema, or nothing if expressions do not see it. Roots (`root`, or embedded resources) have
 /// `apiVersion`, `kind`, `metadata.name` and `metadata.generateName` whether the schema says so or not.
 pub fn declare(schema: &Json, root: bool) -> Option<Arc<Schema>> {
-    at(schema, root, "object", 0).map(Arc::new)
+    declare_named(schema, root, "object")
+}
+
+/// Like [`declare`], with a name that tells the type from those of other schemas.
+pub fn declare_named(schema: &Json, root: bool, name: &str) -> Option<Arc<Schema>> {
+    at(schema, root, name, 0).map(Arc::new)
 }
 
 fn at(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
@@ -32,7 +37,8 @@ fn at(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema> {
         return None;
     }
     if is(schema, "x-kubernetes-int-or-string") {
-        return Some(sized(Type::Dyn, MAX_REQUEST - 2, 1));
+        let most = bound(schema, "maxLength").map_or(MAX_REQUEST - 2, |length| length.saturating_mul(4));
+        return Some(sized(Type::Dyn, most.min(MAX_REQUEST - 2), 1));
     }
     match schema["type"].as_str()? {
         "array" => array(schema, name, depth),
@@ -109,15 +115,18 @@ fn object(schema: &Json, root: bool, name: &str, depth: usize) -> Option<Schema>
     Some(sized(Type::Object(Arc::new(object)), 0, min_size))
 }
 
-/// What every resource has.
+/// Adds what every resource has, where the schema does not declare it.
 fn add_identity(properties: &mut BTreeMap<&str, Cow<'_, Json>>) {
-    properties.insert("apiVersion", Cow::Owned(json!({"type": "string"})));
-    properties.insert("kind", Cow::Owned(json!({"type": "string"})));
-    let declared = properties.get("metadata").map(|metadata| &metadata["properties"]);
-    let mut metadata = serde_json::Map::new();
+    let text = json!({"type": "string"});
+    for name in ["apiVersion", "kind"] {
+        if properties.get(name).is_none_or(|declared| declared["type"] != "string") {
+            properties.insert(name, Cow::Owned(text.clone()));
+        }
+    }
+    let declared = properties.get("metadata").and_then(|metadata| metadata["properties"].as_object());
+    let mut metadata = declared.cloned().unwrap_or_default();
     for name in ["name", "generateName"] {
-        let known = declared.map(|declared| &declared[name]).filter(|known| known.is_object());
-        metadata.insert(name.to_owned(), known.cloned().unwrap_or(json!({"type": "string"})));
+        metadata.entry(name).or_insert_with(|| text.clone());
     }
     let metadata = json!({"type": "object", "properties": metadata});
     properties.insert("metadata", Cow::Owned(metadata));
@@ -161,7 +170,8 @@ mod tests {
                 "items": {"type": "object", "properties": {"p": {"type": "integer"}, "v": {"type": "string"}}}},
             "labels": {"type": "object", "additionalProperties": {"type": "string", "maxLength": 5}},
             "anything": {"x-kubernetes-preserve-unknown-fields": true},
-            "template": {"type": "object", "x-kubernetes-embedded-resource": true},
+            "template": {"type": "object", "x-kubernetes-embedded-resource": true,
+                "properties": {"metadata": {"type": "object", "properties": {"namespace": {"type": "string"}}}}},
         }}}})
     }
 
@@ -179,6 +189,9 @@ mod tests {
         let rules = [
             "self.spec.replicas > 2 && self.metadata.name == 'n' && self.kind == 'A'",
             "self.spec.my__dash__name == 'x' && self.spec.__namespace__ == 'ns'",
+            "self.spec.namespace == 'ns' && has(self.spec.namespace) && self.spec.?namespace.hasValue()",
+            "type(self.spec) == map && !has(self.spec.template.metadata.namespace)",
+            "self.spec.names + ['c'] == ['c', 'b', 'a']",
             "self.spec.port == 'http' && type(self.spec.port) == string",
             "self.spec.until.getFullYear() == 2026 && self.spec.wait == duration('300s')",
             "self.spec.data == b'ab'",

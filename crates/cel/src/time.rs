@@ -1,26 +1,68 @@
 //! Durations and timestamps as Go writes them, with its ranges: nanoseconds in 64 bits, years 1 to 9999.
 
+use std::cmp::Ordering;
 use std::fmt;
 
-use jiff::tz::{Offset, TimeZone};
+use jiff::SignedDuration;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 
 /// Nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Duration(pub i64);
 
-/// An instant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Timestamp(jiff::Timestamp);
+/// An instant. jiff's own type ends a day before the year 9999 does.
+#[derive(Clone, Copy, Debug)]
+pub struct Timestamp {
+    /// Since 1970.
+    seconds: i64,
+    nanos: i32,
+    /// The UTC offset that it was written with, in seconds. Only its text depends on that.
+    offset: i32,
+}
 
 const SECOND: i128 = 1_000_000_000;
+const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// Seconds of 0001-01-01T00:00:00Z and of the last second of 9999.
 const FIRST: i64 = -62_135_596_800;
 const LAST: i64 = 253_402_300_799;
+/// Units of the format `duration`: abbreviations, the start of the word, nanoseconds.
+const UNITS: [(&[&str], &str, i64); 8] = [
+    (&["ns"], "nano", 1),
+    (&["us", "µs"], "micro", 1_000),
+    (&["ms"], "milli", 1_000_000),
+    (&["s"], "sec", 1_000_000_000),
+    (&["m"], "min", 60_000_000_000),
+    (&["h", "hr", "hrs"], "hour", 3_600_000_000_000),
+    (&["d"], "day", 86_400_000_000_000),
+    (&["w", "wk", "wks"], "week", 604_800_000_000_000),
+];
 
 impl Duration {
     /// Go's notation: `1h30m`, `1.5s`, `-300ms`, `0`.
     pub fn parse(text: &str) -> Option<Duration> {
         api_machinery::duration::nanoseconds(text).map(Duration)
+    }
+
+    /// A string of the OpenAPI format `duration`: Go's notation, or counts with units such as `1d` and `2 weeks`.
+    pub fn parse_format(text: &str) -> Option<Duration> {
+        if let Some(duration) = Duration::parse(text) {
+            return Some(duration);
+        }
+        let (mut rest, mut total) = (text.trim(), None::<i64>);
+        while !rest.is_empty() {
+            let (count, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+            let after = after.trim_start();
+            let (word, after) =
+                after.split_at(after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len()));
+            let word = word.to_lowercase();
+            let (.., unit) = UNITS
+                .iter()
+                .find(|(short, long, _)| short.contains(&word.as_str()) || word.starts_with(long))?;
+            total = Some(total.unwrap_or(0).checked_add(count.parse::<i64>().ok()?.checked_mul(*unit)?)?);
+            rest = after.trim_start();
+        }
+        total.map(Duration)
     }
 }
 
@@ -39,19 +81,34 @@ impl fmt::Display for Duration {
 }
 
 impl Timestamp {
-    fn checked(instant: jiff::Timestamp) -> Option<Timestamp> {
-        (FIRST..=LAST).contains(&instant.as_second()).then_some(Timestamp(instant))
+    fn from_nanos(nanos: i128, offset: i32) -> Option<Timestamp> {
+        let seconds = i64::try_from(nanos.div_euclid(SECOND)).ok()?;
+        let nanos = i32::try_from(nanos.rem_euclid(SECOND)).ok()?;
+        (FIRST..=LAST).contains(&seconds).then_some(Timestamp { seconds, nanos, offset })
+    }
+
+    fn as_nanos(self) -> i128 {
+        i128::from(self.seconds) * SECOND + i128::from(self.nanos)
     }
 
     /// RFC 3339.
     pub fn parse(text: &str) -> Option<Timestamp> {
-        // jiff reads more than the standard has.
-        let strict = text.len() >= 20 && text.as_bytes().get(10) == Some(&b'T');
-        let zoned = text.ends_with('Z') || text.get(text.len().saturating_sub(6)..).is_some_and(is_offset);
-        if !strict || !zoned {
+        let (local, offset) = match text.strip_suffix('Z') {
+            Some(local) => (local, 0),
+            None => {
+                let (local, zone) = text.split_at_checked(text.len().checked_sub(6)?)?;
+                (local, fixed_offset(zone).filter(|_| zone.starts_with(['+', '-']))?)
+            }
+        };
+        // jiff reads more than the standard has, but no digits beyond nanoseconds.
+        let (whole, fraction) = local.split_at_checked(19)?;
+        let shape = whole.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
+        let strict = shape.eq(*b"0000-00-00T00:00:00") && !whole.ends_with("60");
+        if !strict || !fraction.bytes().skip(1).all(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        text.parse().ok().and_then(Timestamp::checked)
+        let local: DateTime = local.get(..local.len().min(29))?.parse().ok()?;
+        Timestamp::from_nanos(local.duration_since(EPOCH).as_nanos() - i128::from(offset) * SECOND, offset)
     }
 
     /// A day, at its start.
@@ -61,53 +118,83 @@ impl Timestamp {
 
     /// So many seconds after 1970.
     pub fn from_seconds(seconds: i64) -> Option<Timestamp> {
-        jiff::Timestamp::from_second(seconds).ok().and_then(Timestamp::checked)
+        Timestamp::from_nanos(i128::from(seconds) * SECOND, 0)
     }
 
     /// Seconds after 1970, the fraction cut off.
     pub fn seconds(self) -> i64 {
-        let nanos = self.0.as_nanosecond();
-        i64::try_from(nanos.div_euclid(SECOND)).unwrap_or(i64::MAX)
+        self.seconds
+    }
+
+    /// Whether it is Go's zero time, the start of the year 1.
+    pub fn is_zero(self) -> bool {
+        self.seconds == FIRST && self.nanos == 0
     }
 
     /// Later.
     pub fn plus(self, duration: Duration) -> Option<Timestamp> {
-        let nanos = self.0.as_nanosecond() + i128::from(duration.0);
-        jiff::Timestamp::from_nanosecond(nanos).ok().and_then(Timestamp::checked)
+        Timestamp::from_nanos(self.as_nanos() + i128::from(duration.0), self.offset)
     }
 
     /// The time from the other to this one.
     pub fn since(self, other: Timestamp) -> Option<Duration> {
-        i64::try_from(self.0.as_nanosecond() - other.0.as_nanosecond()).ok().map(Duration)
+        i64::try_from(self.as_nanos() - other.as_nanos()).ok().map(Duration)
     }
 
-    /// As a calendar shows it in a zone: UTC, or a fixed offset such as `+02:00`.
-    pub fn at(self, zone: &str) -> Option<jiff::Zoned> {
+    /// The local time in a zone: a fixed offset such as `+02:00`, or a name from the bundled IANA database.
+    pub fn at(self, zone: &str) -> Option<DateTime> {
         let offset = match zone {
-            "" | "UTC" | "Z" => Offset::UTC,
-            text => {
-                let (sign, digits) = match text.strip_prefix('-') {
-                    Some(digits) => (-1, digits),
-                    None => (1, text.strip_prefix('+').unwrap_or(text)),
-                };
-                let (hours, minutes) = digits.split_once(':')?;
-                let (hours, minutes): (i32, i32) = (hours.parse().ok()?, minutes.parse().ok()?);
-                Offset::from_seconds(sign * (hours.checked_mul(3600)?.checked_add(minutes.checked_mul(60)?)?))
-                    .ok()?
+            "" | "UTC" | "Z" | "Local" => 0,
+            fixed if fixed.contains(':') => fixed_offset(fixed)?,
+            name => {
+                let zone = TimeZone::get(name).ok().filter(|zone| zone.iana_name() == Some(name))?;
+                let instant = jiff::Timestamp::from_second(self.seconds).unwrap_or(jiff::Timestamp::MAX);
+                zone.to_offset(instant).seconds()
             }
         };
-        Some(self.0.to_zoned(TimeZone::fixed(offset)))
+        self.local(offset)
+    }
+
+    fn local(self, offset: i32) -> Option<DateTime> {
+        EPOCH.checked_add(SignedDuration::new(self.seconds + i64::from(offset), self.nanos)).ok()
     }
 }
 
-fn is_offset(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    bytes.len() == 6 && matches!(bytes[0], b'+' | b'-') && bytes[3] == b':'
+/// The seconds of an offset such as `-02:30`.
+fn fixed_offset(text: &str) -> Option<i32> {
+    let (sign, digits) = text.strip_prefix('-').map_or((1, text), |digits| (-1, digits));
+    let (hours, minutes) = digits.split_once(':')?;
+    let (hours, minutes): (u8, u8) = (hours.parse().ok()?, minutes.parse().ok()?);
+    (hours <= 24 && minutes <= 60).then(|| sign * (i32::from(hours) * 3600 + i32::from(minutes) * 60))
+}
+
+impl PartialEq for Timestamp {
+    fn eq(&self, other: &Timestamp) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for Timestamp {}
+
+impl PartialOrd for Timestamp {
+    fn partial_cmp(&self, other: &Timestamp) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Timestamp {
+    fn cmp(&self, other: &Timestamp) -> Ordering {
+        self.as_nanos().cmp(&other.as_nanos())
+    }
 }
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(out)
+        let (sign, minutes) = (if self.offset < 0 { '-' } else { '+' }, self.offset.abs() / 60);
+        match self.local(self.offset).filter(|_| self.offset != 0) {
+            Some(local) => write!(out, "{local}{sign}{:02}:{:02}", minutes / 60, minutes % 60),
+            None => write!(out, "{}Z", self.local(0).unwrap_or(DateTime::MAX)),
+        }
     }
 }
 
@@ -137,10 +224,25 @@ mod tests {
     }
 
     #[test]
+    fn durations_in_schemas_may_have_days_and_words() {
+        let cases = [
+            ("1d", Some("86400s")),
+            ("1 week 2 Hours", Some("612000s")),
+            ("1.5h", Some("5400s")),
+            ("3 cats", None),
+        ];
+        for (text, expected) in cases {
+            assert_eq!(Duration::parse_format(text).map(|d| d.to_string()).as_deref(), expected, "{text}");
+        }
+    }
+
+    #[test]
     fn timestamps() {
         let cases = [
             ("2023-01-02T03:04:05Z", Some("2023-01-02T03:04:05Z")),
-            ("2023-01-02T03:04:05.25+02:00", Some("2023-01-02T01:04:05.25Z")),
+            ("2023-01-02T03:04:05.25+02:00", Some("2023-01-02T03:04:05.25+02:00")),
+            ("9999-12-31T23:59:59.9999999999Z", Some("9999-12-31T23:59:59.999999999Z")),
+            ("2023-01-02T03:04:60Z", None),
             ("0001-01-01T00:00:00Z", Some("0001-01-01T00:00:00Z")),
             ("0000-12-31T23:59:59Z", None),
             ("2023-01-02", None),

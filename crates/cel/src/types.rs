@@ -110,6 +110,14 @@ pub struct Object {
     pub fields: BTreeMap<String, Field>,
 }
 
+impl Object {
+    /// A field by its escaped name. A reserved word such as `namespace` needs no escaping.
+    pub fn field(&self, name: &str) -> Option<&Field> {
+        let reserved = || RESERVED.contains(&name).then(|| self.fields.get(&format!("__{name}__")))?;
+        self.fields.get(name).or_else(reserved)
+    }
+}
+
 /// A field of an [`Object`].
 #[derive(Clone, Debug)]
 pub struct Field {
@@ -152,10 +160,15 @@ impl Schema {
         Schema { ty, max_elements: 0, min_size: 0, inner: None, list: ListKind::Atomic }
     }
 
+    /// Whether it allows any JSON value, including null.
+    pub(crate) fn is_untyped(&self) -> bool {
+        self.ty == Type::Dyn && self.min_size == 0
+    }
+
     /// The field of an object, by the name that expressions use.
     pub fn field(&self, name: &str) -> Option<&Field> {
         match &self.ty {
-            Type::Object(object) => object.fields.get(name),
+            Type::Object(object) => object.field(name),
             _ => None,
         }
     }

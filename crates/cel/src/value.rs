@@ -62,6 +62,8 @@ pub enum List<'a> {
     Json(&'a [Json], Option<&'a Schema>),
     /// Made.
     Owned(Rc<Vec<Value<'a>>>),
+    /// The sum of a set or map list and another list, which is unordered too.
+    Merged(Rc<Vec<Value<'a>>>, &'a ListKind),
 }
 
 /// A map, or an object with fields.
@@ -210,9 +212,6 @@ impl<'a> Value<'a> {
             Value::Timestamp(_) => Type::Timestamp,
             Value::Duration(_) => Type::Duration,
             Value::List(_) => Type::list(Type::Dyn),
-            Value::Map(Map::Json(_, Some(schema))) if matches!(schema.ty, Type::Object(_)) => {
-                schema.ty.clone()
-            }
             Value::Map(Map::Message(message)) => Type::Object(Arc::clone(&message.ty)),
             Value::Map(_) => Type::map(Type::Dyn, Type::Dyn),
             Value::Optional(_) => Type::optional(Type::Dyn),
@@ -226,10 +225,10 @@ impl<'a> Value<'a> {
 fn formatted<'a>(text: &str, ty: &Type) -> Option<Value<'a>> {
     match ty {
         Type::Bytes => STANDARD.decode(text).ok().map(|bytes| Value::Bytes(bytes.into())),
-        Type::Duration => Duration::parse(text).map(Value::Duration),
-        Type::Timestamp => {
-            Timestamp::parse(text).or_else(|| Timestamp::parse_date(text)).map(Value::Timestamp)
-        }
+        Type::Duration => Duration::parse_format(text).map(Value::Duration),
+        Type::Timestamp => Timestamp::parse(&text.to_ascii_uppercase())
+            .or_else(|| Timestamp::parse_date(text))
+            .map(Value::Timestamp),
         _ => None,
     }
 }
@@ -239,7 +238,7 @@ impl<'a> List<'a> {
     pub fn len(&self) -> usize {
         match self {
             List::Json(items, _) => items.len(),
-            List::Owned(items) => items.len(),
+            List::Owned(items) | List::Merged(items, _) => items.len(),
         }
     }
 
@@ -252,7 +251,7 @@ impl<'a> List<'a> {
     pub fn get(&self, index: usize) -> Option<Value<'a>> {
         match self {
             List::Json(items, schema) => items.get(index).map(|item| Value::from_json(item, inner(*schema))),
-            List::Owned(items) => items.get(index).cloned(),
+            List::Owned(items) | List::Merged(items, _) => items.get(index).cloned(),
         }
     }
 
@@ -265,6 +264,7 @@ impl<'a> List<'a> {
     pub fn kind(&self) -> &'a ListKind {
         match self {
             List::Json(_, Some(schema)) => &schema.list,
+            List::Merged(_, kind) => kind,
             _ => &ListKind::Atomic,
         }
     }
@@ -308,7 +308,10 @@ impl<'a> Map<'a> {
             }
             Map::Json(entries, Some(schema)) if matches!(schema.ty, Type::Object(_)) => {
                 let field = schema.field(name)?;
-                entries.get(&field.json).map(|value| Value::from_json(value, Some(&field.schema)))
+                // A nullable field that is null counts as absent.
+                let value =
+                    entries.get(&field.json).filter(|value| !value.is_null() || field.schema.is_untyped())?;
+                Some(Value::from_json(value, Some(&field.schema)))
             }
             Map::Json(entries, schema) => {
                 entries.get(name).map(|value| Value::from_json(value, inner(*schema)))

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use api_machinery::meta;
 use api_machinery::resource::{Resource, keep_status};
 use api_machinery::schema::{Format, Kind, NodeId, View};
+use cel::type_check::{Mismatch, check};
 use cel::types::{Field, Object, Schema, Type, escape};
 use serde_json::{Value, json};
 
@@ -45,27 +46,21 @@ pub fn prepare_update(new: &mut Value, old: &Value) {
 fn checked(policy: &Value) -> Value {
     let spec = &policy["spec"];
     let expressions = spec["validations"].as_array().map_or(0, Vec::len).max(1);
-    let mut warnings: BTreeMap<(usize, String), Vec<String>> = BTreeMap::new();
+    let mut warnings: BTreeMap<(usize, &str), Vec<String>> = BTreeMap::new();
     for resource in kinds(spec).into_iter().take(MOST_CHECKS / expressions) {
         let schema = Types::default().at(resource.schema.view(), &resource.kind, 0);
         let Resource { group, version, kind, .. } = &*resource;
-        for (place, (field, why)) in cel::policy::check(spec, &schema).into_iter().enumerate() {
-            let of = warnings.entry((place, field)).or_default();
-            of.push(format!("{group}/{version}, Kind={kind}: {why}"));
+        for Mismatch { validation, field, message } in check(spec, &schema, None) {
+            let warning = format!("{group}/{version}, Kind={kind}: {message}\n");
+            warnings.entry((validation, field)).or_default().push(warning);
         }
     }
-    let mut by_field: Vec<(String, Vec<String>)> = Vec::new();
-    for ((_, field), texts) in warnings {
-        match by_field.iter_mut().find(|(known, _)| *known == field) {
-            Some((_, known)) => known.extend(texts),
-            None => by_field.push((field, texts)),
-        }
-    }
-    if by_field.is_empty() {
+    if warnings.is_empty() {
         return json!({});
     }
-    let shown =
-        by_field.into_iter().map(|(field, texts)| json!({"fieldRef": field, "warning": texts.join("\n")}));
+    let shown = warnings.into_iter().map(|((index, field), texts)| {
+        json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": texts.join("\n")})
+    });
     json!({"expressionWarnings": shown.collect::<Vec<_>>()})
 }
 
@@ -166,7 +161,7 @@ mod tests {
         let fields: Vec<&Value> = warnings.iter().map(|warning| &warning["fieldRef"]).collect();
         assert_eq!(fields, ["spec.validations[1].expression", "spec.validations[1].messageExpression"]);
         let text = warnings[0]["warning"].as_str().expect("text");
-        let begins = "apps/v1, Kind=Deployment: compilation failed: ERROR: <input>:1:22: found no matching overload for '_>_'";
+        let begins = "apps/v1, Kind=Deployment: ERROR: <input>:1:22: found no matching overload for '_>_'";
         assert!(text.starts_with(begins), "{text}");
         assert!(
             warnings[1]["warning"].as_str().is_some_and(|text| text.contains("undefined field 'nothing'"))

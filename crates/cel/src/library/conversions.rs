@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use super::{Line, Outcome, text};
-use crate::cost::Charge::{Decode, Encode, One, Text as Walked};
+use crate::cost::Charge::{Decode, Encode, One, Parse};
 use crate::eval::Context;
 use crate::time::{Duration, Timestamp};
 use crate::value::{EvalError, Value};
@@ -52,13 +52,13 @@ pub(super) const LINES: &[Line] = &[
         let found = Timestamp::from_seconds(super::int(&args[0])?);
         found.map(Value::Timestamp).ok_or(EvalError::failed("timestamp overflow"))
     }),
-    ("timestamp", "(string) -> timestamp", Walked(0), |_, args| {
+    ("timestamp", "(string) -> timestamp", Parse, |_, args| {
         let found = Timestamp::parse(text(&args[0])?).map(Value::Timestamp);
         found.ok_or_else(|| EvalError::failed(format!("invalid timestamp: {:?}", shown(&args[0]))))
     }),
     ("duration", "(duration) -> duration", One, same),
     ("duration", "(int) -> duration", One, |_, args| Ok(Value::Duration(Duration(super::int(&args[0])?)))),
-    ("duration", "(string) -> duration", Walked(0), |_, args| {
+    ("duration", "(string) -> duration", Parse, |_, args| {
         let found = Duration::parse(text(&args[0])?).map(Value::Duration);
         found.ok_or_else(|| EvalError::failed(format!("time: invalid duration {:?}", shown(&args[0]))))
     }),
@@ -129,7 +129,7 @@ fn to_string<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 /// A scalar as text.
-pub(super) fn shown(value: &Value<'_>) -> String {
+pub(crate) fn shown(value: &Value<'_>) -> String {
     match value {
         Value::Null => "null".to_owned(),
         Value::Bool(value) => value.to_string(),
@@ -166,7 +166,7 @@ fn double(value: f64) -> String {
         return if value > 0.0 { "+Inf".to_owned() } else { "-Inf".to_owned() };
     }
     let magnitude = value.abs();
-    if value == 0.0 || (1e-4..1e21).contains(&magnitude) || value.is_nan() {
+    if value == 0.0 || (1e-4..1e6).contains(&magnitude) || value.is_nan() {
         return value.to_string();
     }
     let text = format!("{value:e}");

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use api_machinery::names;
 use base64::Engine as _;
 
-use super::{Line, Opaque, Outcome, text};
+use super::{Line, Opaque, Outcome, Url, text};
 use crate::cost::Charge::{One, Text as Walked};
 use crate::time::Timestamp;
 use crate::value::{EvalError, Value};
@@ -27,7 +27,7 @@ fn one(fine: bool, message: &str) -> Vec<String> {
     if fine { Vec::new() } else { vec![message.to_owned()] }
 }
 
-static FORMATS: [Named; 12] = [
+static FORMATS: [Named; 13] = [
     Named { name: "dns1123Label", check: names::is_dns1123_label },
     Named { name: "dns1123Subdomain", check: names::is_dns1123_subdomain },
     Named { name: "dns1035Label", check: names::is_dns1035_label },
@@ -46,6 +46,10 @@ static FORMATS: [Named; 12] = [
     },
     Named { name: "date", check: |value| one(Timestamp::parse_date(value).is_some(), "invalid date") },
     Named { name: "datetime", check: |value| one(Timestamp::parse(value).is_some(), "invalid datetime") },
+    Named {
+        name: "uri",
+        check: |value| one(Url::parse(value).is_some(), &format!("parse {value:?}: invalid URI for request")),
+    },
 ];
 
 fn is_uuid(value: &str) -> bool {
@@ -81,6 +85,7 @@ pub(super) const LINES: &[Line] = named! {
     "format.byte" => 9,
     "format.date" => 10,
     "format.datetime" => 11,
+    "format.uri" => 12,
 };
 
 fn value<'a>(format: &'static Named) -> Value<'a> {

@@ -92,7 +92,7 @@ pub(super) const LINES: &[Line] = &{
     lines
 };
 
-fn list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, EvalError> {
+pub(super) fn list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, EvalError> {
     match value {
         Value::List(list) => Ok(list),
         _ => Err(EvalError::NoOverload),

@@ -6,6 +6,7 @@
 
 mod conversions;
 mod formats;
+mod list_extensions;
 mod lists;
 mod net;
 mod operators;
@@ -21,8 +22,11 @@ mod url;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+pub(crate) use conversions::shown;
 pub use formats::Named;
+pub(crate) use list_extensions::sort_by_keys;
 pub use net::Cidr;
+pub(crate) use operators::index;
 pub use operators::{equal, join_lists};
 pub use semver::Semver;
 pub use url::Url;
@@ -123,6 +127,7 @@ static FUNCTIONS: LazyLock<BTreeMap<&'static str, Function>> = LazyLock::new(|| 
         times::LINES,
         strings::LINES,
         lists::LINES,
+        list_extensions::LINES,
         optionals::LINES,
         patterns::LINES,
         url::LINES,
@@ -233,7 +238,8 @@ pub(crate) fn fits(ty: &Type, value: &Value<'_>) -> bool {
         | (Type::Type(_), Value::Type(_))
         | (Type::Optional(_), Value::Optional(_)) => true,
         (Type::List(inner), Value::List(list)) => match **inner {
-            Type::Dyn | Type::Param(_) => true,
+            // `flatten` leaves items that are no lists as they are.
+            Type::Dyn | Type::Param(_) | Type::List(_) => true,
             _ => list.get(0).is_none_or(|first| fits(inner, &first)),
         },
         (Type::Opaque(name), Value::Opaque(opaque)) => opaque.ty() == Type::Opaque(name),

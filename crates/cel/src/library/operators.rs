@@ -41,10 +41,9 @@ const GREATER: [Line; 14] = comparison!("_>_", Ordering::is_gt);
 const GREATER_EQUAL: [Line; 14] = comparison!("_>=_", Ordering::is_ge);
 
 const OTHERS: [Line; 41] = [
-    // The evaluator decides these three itself, since not every argument is evaluated.
-    ("_&&_", "(bool, bool) -> bool", Free, |_, _| Err(EvalError::NoOverload)),
-    ("_||_", "(bool, bool) -> bool", Free, |_, _| Err(EvalError::NoOverload)),
-    ("_?_:_", "(bool, A, A) -> A", Free, |_, _| Err(EvalError::NoOverload)),
+    ("_&&_", "(bool, bool) -> bool", Free, intrinsic),
+    ("_||_", "(bool, bool) -> bool", Free, intrinsic),
+    ("_?_:_", "(bool, A, A) -> A", Free, intrinsic),
     ("!_", "(bool) -> bool", One, |_, args| match args {
         [Value::Bool(value)] => Ok(Value::Bool(!value)),
         _ => Err(EvalError::NoOverload),
@@ -53,14 +52,14 @@ const OTHERS: [Line; 41] = [
     ("_!=_", "(A, A) -> bool", Compare, |cx, args| Ok(Value::Bool(!equal(cx, &args[0], &args[1])?))),
     ("@in", "(A, list(A)) -> bool", Items(1), is_in),
     ("@in", "(A, map(A, B)) -> bool", One, is_in),
-    ("_[_]", "(list(A), int) -> A", One, index),
-    ("_[_]", "(map(A, B), A) -> B", One, index),
-    ("_[_]", "(optional_type(list(A)), int) -> optional_type(A)", One, optional_index),
-    ("_[_]", "(optional_type(map(A, B)), A) -> optional_type(B)", One, optional_index),
-    ("_[?_]", "(list(A), int) -> optional_type(A)", One, optional_index),
-    ("_[?_]", "(map(A, B), A) -> optional_type(B)", One, optional_index),
-    ("_[?_]", "(optional_type(list(A)), int) -> optional_type(A)", One, optional_index),
-    ("_[?_]", "(optional_type(map(A, B)), A) -> optional_type(B)", One, optional_index),
+    ("_[_]", "(list(A), int) -> A", One, intrinsic),
+    ("_[_]", "(map(A, B), A) -> B", One, intrinsic),
+    ("_[_]", "(optional_type(list(A)), int) -> optional_type(A)", One, intrinsic),
+    ("_[_]", "(optional_type(map(A, B)), A) -> optional_type(B)", One, intrinsic),
+    ("_[?_]", "(list(A), int) -> optional_type(A)", One, intrinsic),
+    ("_[?_]", "(map(A, B), A) -> optional_type(B)", One, intrinsic),
+    ("_[?_]", "(optional_type(list(A)), int) -> optional_type(A)", One, intrinsic),
+    ("_[?_]", "(optional_type(map(A, B)), A) -> optional_type(B)", One, intrinsic),
     ("_+_", "(int, int) -> int", One, arithmetic),
     ("_+_", "(uint, uint) -> uint", One, arithmetic),
     ("_+_", "(double, double) -> double", One, |_, args| doubles(args, |a, b| a + b)),
@@ -173,7 +172,7 @@ fn moved<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
             at.plus(*by).map(Value::Timestamp).ok_or(EvalError::failed("timestamp overflow"))
         }
         [Value::Duration(a), Value::Duration(b)] => {
-            let sum = a.0.checked_add(b.0).ok_or(EvalError::failed("duration overflow"))?;
+            let sum = a.0.checked_add(b.0).ok_or(EvalError::failed("integer overflow"))?;
             Ok(Value::Duration(crate::time::Duration(sum)))
         }
         _ => Err(EvalError::NoOverload),
@@ -186,7 +185,7 @@ fn moved_back<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
             a.since(*b).map(Value::Duration).ok_or(EvalError::failed("timestamp overflow"))
         }
         [first, Value::Duration(by)] => {
-            let back = by.0.checked_neg().ok_or(EvalError::failed("duration overflow"))?;
+            let back = by.0.checked_neg().ok_or(EvalError::failed("integer overflow"))?;
             moved(cx, &[first.clone(), Value::Duration(crate::time::Duration(back))])
         }
         _ => Err(EvalError::NoOverload),
@@ -228,15 +227,9 @@ fn numeric(a: &Value<'_>, b: &Value<'_>) -> Option<Option<Ordering>> {
     }
 }
 
-/// A double and a whole number, exactly.
+/// A double and a whole number. The language rounds the latter to a double.
 fn against_whole(double: f64, whole: i128) -> Option<Ordering> {
-    if double.is_nan() {
-        return None;
-    }
-    // Conversions from floating point saturate far outside of what 64 bits hold.
-    let floor = double.floor();
-    let order = (floor as i128).cmp(&whole);
-    Some(if order.is_eq() && double > floor { Ordering::Greater } else { order })
+    double.partial_cmp(&(whole as f64))
 }
 
 /// Whether two values are equal. Values of different types are not; numbers are compared as numbers. Charges for
@@ -274,15 +267,17 @@ fn equal_lists<'a>(cx: &mut Context<'_, 'a>, a: &List<'a>, b: &List<'a>) -> Resu
         return Ok(false);
     }
     cx.charge_work(a.len())?;
-    match a.kind() {
-        ListKind::Atomic => {
-            for (a, b) in a.iter().zip(b.iter()) {
-                if !equal(cx, &a, &b)? {
-                    return Ok(false);
-                }
-            }
-            Ok(true)
+    // Unordered lists are usually in the same order too, which saves comparing all pairs.
+    let mut in_order = true;
+    for (a, b) in a.iter().zip(b.iter()) {
+        if !equal(cx, &a, &b)? {
+            in_order = false;
+            break;
         }
+    }
+    match a.kind() {
+        _ if in_order => Ok(true),
+        ListKind::Atomic => Ok(false),
         ListKind::Set => {
             cx.charge_work(a.len().saturating_mul(a.len()))?;
             for item in a.iter() {
@@ -357,20 +352,27 @@ fn is_in<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn index<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    match args {
-        [Value::List(list), position] => {
-            let found = whole_index(position)?;
-            let item = usize::try_from(found).ok().and_then(|found| list.get(found));
-            item.ok_or_else(|| EvalError::failed(format!("index out of bounds: {found}")))
+/// Stands in for functions that the evaluator computes itself, such as those that short-circuit.
+pub(super) fn intrinsic<'a>(_: &mut Context<'_, 'a>, _: &[Value<'a>]) -> Outcome<'a> {
+    Err(EvalError::NoOverload)
+}
+
+/// `operand[key]`, or `operand[?key]` if `optional`.
+pub(crate) fn index<'a>(operand: &Value<'a>, key: &Value<'a>, optional: bool) -> Outcome<'a> {
+    let missing = || EvalError::NoKey(super::conversions::shown(key));
+    let found = match operand {
+        Value::Optional(None) => return Ok(Value::Optional(None)),
+        Value::Optional(Some(inner)) => return index(inner, key, true),
+        Value::List(list) => {
+            let position = whole_index(key)?;
+            let item = usize::try_from(position).ok().and_then(|position| list.get(position));
+            item.ok_or_else(|| EvalError::failed(format!("index out of bounds: {position}")))
         }
-        [Value::Map(map), key] => {
-            // What cannot be a key is a key that no map has.
-            let found = Key::of(key).and_then(|found| map.get(&found));
-            found.ok_or_else(|| EvalError::NoKey(super::conversions::shown(key)))
-        }
-        _ => Err(EvalError::NoOverload),
-    }
+        // What cannot be a key is a key that no map has.
+        Value::Map(map) => Key::of(key).and_then(|key| map.get(&key)).ok_or_else(missing),
+        _ => Err(missing()),
+    };
+    if optional { Ok(found.map_or(Value::Optional(None), Value::some)) } else { found }
 }
 
 fn whole_index(position: &Value<'_>) -> Result<i64, EvalError> {
@@ -378,20 +380,8 @@ fn whole_index(position: &Value<'_>) -> Result<i64, EvalError> {
         Value::Int(index) => Ok(*index),
         Value::Uint(index) => Ok(i64::try_from(*index).unwrap_or(i64::MAX)),
         Value::Double(index) if index.fract() == 0.0 => Ok(*index as i64),
-        _ => Err(EvalError::NoOverload),
-    }
-}
-
-fn optional_index<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    let inner = match &args[0] {
-        Value::Optional(None) => return Ok(Value::Optional(None)),
-        Value::Optional(Some(inner)) => Value::clone(inner),
-        other => other.clone(),
-    };
-    match index(cx, &[inner, args[1].clone()]) {
-        Ok(value) => Ok(Value::some(value)),
-        Err(EvalError::NoOverload) => Err(EvalError::NoOverload),
-        Err(_) => Ok(Value::Optional(None)),
+        Value::Double(index) => Err(EvalError::failed(format!("unsupported index value {index} in list"))),
+        other => Err(EvalError::failed(format!("unsupported index type '{}' in list", other.ty()))),
     }
 }
 
@@ -419,5 +409,5 @@ pub fn join_lists<'a>(cx: &mut Context<'_, 'a>, a: &List<'a>, b: &List<'a>) -> O
             }
         }
     }
-    Ok(Value::List(List::Owned(Rc::new(items))))
+    Ok(Value::List(List::Merged(Rc::new(items), a.kind())))
 }

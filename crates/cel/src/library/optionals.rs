@@ -1,5 +1,7 @@
 //! Values that may be absent.
 
+use super::lists::list;
+use super::operators::intrinsic;
 use super::{Line, Outcome};
 use crate::cost::Charge::One;
 use crate::eval::Context;
@@ -19,20 +21,29 @@ pub(super) const LINES: &[Line] = &[
     ("hasValue", "optional_type(A).() -> bool", One, |_, args| {
         Ok(Value::Bool(matches!(&args[0], Value::Optional(Some(_)))))
     }),
-    ("orValue", "optional_type(A).(A) -> A", One, |_, args| match args {
-        [Value::Optional(Some(inner)), _] => Ok(Value::clone(inner)),
-        [_, other] => Ok(other.clone()),
-        _ => Err(EvalError::NoOverload),
+    ("orValue", "optional_type(A).(A) -> A", One, intrinsic),
+    ("or", "optional_type(A).(optional_type(A)) -> optional_type(A)", One, intrinsic),
+    ("first", "list(A).() -> optional_type(A)", One, |_, args| {
+        Ok(list(&args[0])?.get(0).map_or(Value::Optional(None), Value::some))
     }),
-    ("or", "optional_type(A).(optional_type(A)) -> optional_type(A)", One, either),
+    ("last", "list(A).() -> optional_type(A)", One, |_, args| {
+        let list = list(&args[0])?;
+        Ok(list.get(list.len().saturating_sub(1)).map_or(Value::Optional(None), Value::some))
+    }),
+    ("optional.unwrap", "(list(optional_type(A))) -> list(A)", One, present),
+    ("unwrapOpt", "list(optional_type(A)).() -> list(A)", One, present),
 ];
 
-fn either<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    match args {
-        [Value::Optional(None), other] => Ok(other.clone()),
-        [found, _] => Ok(found.clone()),
-        _ => Err(EvalError::NoOverload),
+/// The values of those optionals of a list that have one.
+fn present<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    let list = list(&args[0])?;
+    cx.charge_made(list.len())?;
+    let mut values = Vec::new();
+    for item in list.iter() {
+        let Value::Optional(inner) = item else { return Err(EvalError::NoOverload) };
+        values.extend(inner.as_deref().cloned());
     }
+    Ok(Value::list(values))
 }
 
 fn is_zero(value: &Value<'_>) -> bool {
@@ -40,6 +51,7 @@ fn is_zero(value: &Value<'_>) -> bool {
         Value::Null | Value::Bool(false) | Value::Int(0) | Value::Uint(0) | Value::Optional(None) => true,
         Value::Double(value) => *value == 0.0,
         Value::Duration(value) => value.0 == 0,
+        Value::Timestamp(value) => value.is_zero(),
         Value::String(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_) => value.size() == 0,
         _ => false,
     }

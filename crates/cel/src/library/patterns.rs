@@ -1,12 +1,12 @@
 //! Regular expressions.
 
 use super::{Line, Outcome, int, text};
-use crate::cost::Charge::{Find, Matches};
+use crate::cost::Charge::{Find, Matches, MatchesFunction};
 use crate::eval::Context;
 use crate::value::Value;
 
 pub(super) const LINES: &[Line] = &[
-    ("matches", "(string, string) -> bool", Matches, matches),
+    ("matches", "(string, string) -> bool", MatchesFunction, matches),
     ("matches", "string.(string) -> bool", Matches, matches),
     ("find", "string.(string) -> string", Find, |cx, args| {
         let subject = text(&args[0])?;

@@ -19,6 +19,9 @@ pub(super) const LINES: &[Line] = &[
     ("sign", "kubernetes.Quantity.() -> int", One, |_, args| {
         Ok(Value::Int(of(&args[0])?.nanos().signum() as i64))
     }),
+    ("sign", "(kubernetes.Quantity) -> int", One, |_, args| {
+        Ok(Value::Int(of(&args[0])?.nanos().signum() as i64))
+    }),
     ("isInteger", "kubernetes.Quantity.() -> bool", One, |_, args| {
         Ok(Value::Bool(units(&args[0])?.is_some()))
     }),
@@ -72,7 +75,11 @@ fn whole(value: &Value<'_>) -> Result<Quantity, EvalError> {
 
 fn units(value: &Value<'_>) -> Result<Option<i64>, EvalError> {
     let nanos = of(value)?.nanos();
-    Ok((nanos % 1_000_000_000 == 0).then(|| i64::try_from(nanos / 1_000_000_000).ok()).flatten())
+    // Parsing caps larger amounts at `i64::MAX`, so that one is not known to fit.
+    let units = i64::try_from(nanos / 1_000_000_000)
+        .ok()
+        .filter(|units| units.unsigned_abs() < i64::MAX.unsigned_abs());
+    Ok(units.filter(|_| nanos % 1_000_000_000 == 0))
 }
 
 fn compared(args: &[Value<'_>]) -> Result<Ordering, EvalError> {

@@ -59,7 +59,6 @@ impl Semver {
 
     /// Without a leading `v`, missing parts or leading zeros.
     fn normalised(source: &str) -> String {
-        let source = source.trim();
         let source = source.strip_prefix('v').unwrap_or(source);
         let end = source.find(['-', '+']).unwrap_or(source.len());
         let (core, rest) = source.split_at(end);

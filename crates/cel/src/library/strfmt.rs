@@ -1,5 +1,7 @@
 //! `"...%s...".format([...])`.
 
+use super::conversions::{shown, type_name};
+use super::strings::quote;
 use super::{Outcome, text};
 use crate::eval::Context;
 use crate::value::{EvalError, Value};
@@ -47,8 +49,20 @@ fn problem(what: &str) -> EvalError {
     EvalError::failed(format!("could not parse formatting clause: {what}"))
 }
 
-fn refused(verb: &str, value: &Value<'_>) -> EvalError {
-    EvalError::failed(format!("error during formatting: {verb} clause can't be used on {}", value.ty()))
+fn refused(verb: char, value: &Value<'_>) -> EvalError {
+    let rule = match verb {
+        'd' => "decimal clause can only be used on integers",
+        'f' => "fixed-point clause can only be used on doubles",
+        'e' => "scientific clause can only be used on doubles",
+        'b' => "only integers and bools can be formatted as binary",
+        'o' => "octal clause can only be used on integers",
+        'x' | 'X' => "only integers, byte buffers, and strings can be formatted as hex",
+        _ => {
+            "string clause can only be used on strings, bools, bytes, ints, doubles, maps, lists, types, \
+             durations, and timestamps"
+        }
+    };
+    EvalError::failed(format!("error during formatting: {rule}, was given {}", type_name(&value.ty())))
 }
 
 fn clause<'a>(
@@ -63,32 +77,36 @@ fn clause<'a>(
         'd' => match value {
             Value::Int(number) => out.push_str(&number.to_string()),
             Value::Uint(number) => out.push_str(&number.to_string()),
-            _ => return Err(refused("decimal", value)),
+            _ => return Err(refused(verb, value)),
         },
         'f' | 'e' => {
             let number = match value {
                 Value::Double(number) => *number,
                 Value::Int(number) => *number as f64,
                 Value::Uint(number) => *number as f64,
-                _ => return Err(refused("fixed-point", value)),
+                Value::String(text) if text.as_str() == "NaN" => f64::NAN,
+                Value::String(text) if text.as_str() == "Infinity" => f64::INFINITY,
+                Value::String(text) if text.as_str() == "-Infinity" => f64::NEG_INFINITY,
+                _ => return Err(refused(verb, value)),
             };
             let precision = precision.unwrap_or(6);
-            out.push_str(&if verb == 'f' {
-                format!("{number:.precision$}")
-            } else {
-                scientific(number, precision)
+            out.push_str(&match verb {
+                _ if number.is_nan() => "NaN".to_owned(),
+                _ if number.is_infinite() => if number > 0.0 { "∞" } else { "-∞" }.to_owned(),
+                'f' => fixed_point(number, precision),
+                _ => scientific(number, precision),
             });
         }
         'b' => match value {
             Value::Int(number) => out.push_str(&signed(*number, |n| format!("{n:b}"))),
             Value::Uint(number) => out.push_str(&format!("{number:b}")),
             Value::Bool(flag) => out.push(if *flag { '1' } else { '0' }),
-            _ => return Err(refused("binary", value)),
+            _ => return Err(refused(verb, value)),
         },
         'o' => match value {
             Value::Int(number) => out.push_str(&signed(*number, |n| format!("{n:o}"))),
             Value::Uint(number) => out.push_str(&format!("{number:o}")),
-            _ => return Err(refused("octal", value)),
+            _ => return Err(refused(verb, value)),
         },
         'x' | 'X' => {
             let digits = match value {
@@ -96,7 +114,7 @@ fn clause<'a>(
                 Value::Uint(number) => format!("{number:x}"),
                 Value::String(text) => text.as_str().bytes().map(|byte| format!("{byte:02x}")).collect(),
                 Value::Bytes(bytes) => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
-                _ => return Err(refused("hex", value)),
+                _ => return Err(refused(verb, value)),
             };
             out.push_str(&if verb == 'X' { digits.to_uppercase() } else { digits });
         }
@@ -110,14 +128,32 @@ fn signed(number: i64, digits: impl Fn(u64) -> String) -> String {
     format!("{sign}{}", digits(number.unsigned_abs()))
 }
 
-fn scientific(number: f64, precision: usize) -> String {
-    let text = format!("{number:.precision$e}");
+/// `1.500000×10⁰³`. Upstream takes the precision for a width.
+fn scientific(number: f64, width: usize) -> String {
+    const SUPERSCRIPTS: [char; 10] = ['⁰', '¹', '²', '³', '⁴', '⁵', '⁶', '⁷', '⁸', '⁹'];
+    let text = format!("{number:.6e}");
     let Some((mantissa, exponent)) = text.split_once('e') else { return text };
-    let (sign, digits) = exponent.strip_prefix('-').map_or(('+', exponent), |digits| ('-', digits));
-    format!("{mantissa}e{sign}{digits:0>2}")
+    let (sign, digits) = exponent.strip_prefix('-').map_or(("", exponent), |digits| ("⁻", digits));
+    let digits: String =
+        format!("{digits:0>2}").bytes().map(|digit| SUPERSCRIPTS[usize::from(digit - b'0')]).collect();
+    format!("{:>width$}", format!("{mantissa}×10{sign}{digits}"))
 }
 
-/// Values as `%s` shows them; text within lists and maps as it is. As deep as values can be.
+/// Digits before the point in groups of three, as in upstream's `en_US` locale.
+fn fixed_point(number: f64, precision: usize) -> String {
+    let text = format!("{:.precision$}", number.abs());
+    let whole = text.find('.').unwrap_or(text.len());
+    let mut out = String::from(if number < 0.0 { "-" } else { "" });
+    for (index, digit) in text.char_indices() {
+        if index > 0 && index < whole && (whole - index) % 3 == 0 {
+            out.push(',');
+        }
+        out.push(digit);
+    }
+    out
+}
+
+/// Values as `%s` shows them: inside lists and maps, as literals.
 fn plain<'a>(
     cx: &mut Context<'_, 'a>,
     value: &Value<'a>,
@@ -140,25 +176,40 @@ fn plain<'a>(
             out.push(']');
         }
         Value::Map(map) => {
+            let mut entries: Vec<_> = map.iter().map(|(key, item)| (literal(&key.value()), item)).collect();
+            entries.sort_by(|(a, _), (b, _)| a.cmp(b));
             out.push('{');
-            for (index, (key, item)) in map.iter().enumerate() {
-                cx.charge_work(1)?;
+            for (index, (key, item)) in entries.iter().enumerate() {
+                cx.charge_work(1 + key.len() / 2)?;
                 if index > 0 {
                     out.push_str(", ");
                 }
-                out.push_str(&super::conversions::shown(&key.value()));
-                out.push_str(": ");
-                plain(cx, &item, out, depth + 1)?;
+                out.push_str(key);
+                out.push(':');
+                plain(cx, item, out, depth + 1)?;
             }
             out.push('}');
         }
-        Value::Bytes(bytes) => out.push_str(&String::from_utf8_lossy(bytes)),
-        Value::Double(number) if number.is_nan() => out.push_str("NaN"),
-        Value::Double(number) if number.is_infinite() => {
-            out.push_str(if *number > 0.0 { "Infinity" } else { "-Infinity" });
+        Value::Optional(_) | Value::Opaque(_) => return Err(refused('s', value)),
+        scalar if depth > 0 => {
+            let text = literal(scalar);
+            cx.charge_work(text.len() / 2)?;
+            out.push_str(&text);
         }
-        Value::Optional(_) | Value::Opaque(_) => return Err(refused("string", value)),
-        scalar => out.push_str(&super::conversions::shown(scalar)),
+        Value::Bytes(bytes) => out.push_str(&String::from_utf8_lossy(bytes)),
+        scalar => out.push_str(&shown(scalar)),
     }
     Ok(())
+}
+
+fn literal(scalar: &Value<'_>) -> String {
+    match scalar {
+        Value::String(text) => quote(text.as_str()),
+        Value::Bytes(bytes) => format!("b{}", quote(&String::from_utf8_lossy(bytes))),
+        Value::Double(number) if number.is_finite() => format!("{number:.6}"),
+        Value::Double(_) => quote(&shown(scalar)),
+        Value::Timestamp(at) => format!("timestamp(\"{at}\")"),
+        Value::Duration(length) => format!("duration(\"{length}\")"),
+        other => shown(other),
+    }
 }

@@ -1,7 +1,7 @@
 //! Strings. Positions and lengths count characters, not bytes.
 
 use super::{Line, Outcome, int, text};
-use crate::cost::Charge::{Contains, Join, Quote, Replace, Split, Text as Walked};
+use crate::cost::Charge::{Contains, Join, Parse, Quote, Replace, Split, Text as Walked};
 use crate::eval::Context;
 use crate::value::{EvalError, Value};
 
@@ -15,7 +15,7 @@ pub(super) const LINES: &[Line] = &[
     ("endsWith", "string.(string) -> bool", Walked(1), |_, args| {
         Ok(Value::Bool(text(&args[0])?.ends_with(text(&args[1])?)))
     }),
-    ("charAt", "string.(int) -> string", Walked(0), char_at),
+    ("charAt", "string.(int) -> string", Parse, char_at),
     ("indexOf", "string.(string) -> int", Walked(0), index_of),
     ("indexOf", "string.(string, int) -> int", Walked(0), index_of),
     ("lastIndexOf", "string.(string) -> int", Walked(0), last_index_of),
@@ -153,7 +153,7 @@ fn join<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::text(joined))
 }
 
-fn quote(source: &str) -> String {
+pub(super) fn quote(source: &str) -> String {
     let mut out = String::with_capacity(source.len() + 2);
     out.push('"');
     for character in source.chars() {

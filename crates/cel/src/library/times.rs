@@ -1,6 +1,6 @@
 //! What calendars and clocks show of timestamps and durations.
 
-use jiff::Zoned;
+use jiff::civil::DateTime;
 
 use super::{Line, Outcome, text};
 use crate::cost::Charge::One;
@@ -33,11 +33,11 @@ pub(super) const LINES: &[Line] = parts! {
     "getMilliseconds" => |at| i64::from(at.millisecond());
 };
 
-fn part<'a>(args: &[Value<'a>], part: fn(&Zoned) -> i64) -> Outcome<'a> {
+fn part<'a>(args: &[Value<'a>], part: fn(&DateTime) -> i64) -> Outcome<'a> {
     let zone = args.get(1).map(text).transpose()?.unwrap_or("UTC");
     match &args[0] {
         Value::Timestamp(at) => match at.at(zone) {
-            Some(zoned) => Ok(Value::Int(part(&zoned))),
+            Some(local) => Ok(Value::Int(part(&local))),
             None => Err(EvalError::failed(format!("unknown time zone {zone}"))),
         },
         _ => Err(EvalError::NoOverload),

@@ -1,10 +1,10 @@
-//! URLs: absolute ones with a host, or absolute paths.
+//! URLs: absolute ones, or absolute paths.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::{Line, Opaque, Outcome, text};
-use crate::cost::Charge::{One, Text as Walked};
+use crate::cost::Charge::{One, Parse, Text as Walked};
 use crate::eval::Context;
 use crate::value::{EvalError, Key, Map, Text, Value};
 
@@ -17,9 +17,7 @@ pub(super) const LINES: &[Line] = &[
         })?;
         Ok(Value::Opaque(Rc::new(Opaque::Url(url))))
     }),
-    ("isURL", "(string) -> bool", Walked(0), |_, args| {
-        Ok(Value::Bool(Url::parse(text(&args[0])?).is_some()))
-    }),
+    ("isURL", "(string) -> bool", Parse, |_, args| Ok(Value::Bool(Url::parse(text(&args[0])?).is_some()))),
     ("getScheme", "kubernetes.URL.() -> string", One, |_, args| {
         of(args).map(|url| Value::text(url.scheme.as_str()))
     }),
@@ -48,23 +46,32 @@ pub struct Url {
 }
 
 impl Url {
-    fn parse(source: &str) -> Option<Url> {
-        let plain = |c: char| !c.is_control() && c != ' ' && c != '\u{7f}';
-        if !source.chars().all(plain) {
+    pub(super) fn parse(source: &str) -> Option<Url> {
+        if source.chars().any(|c| c.is_ascii_control()) {
             return None;
         }
         let (rest, _) = source.split_once('#').unwrap_or((source, ""));
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
-        if rest.starts_with('/') && !rest.starts_with("//") {
-            let path = escaped_path(rest)?;
-            return Some(Url { scheme: String::new(), host: String::new(), path, query: query.to_owned() });
-        }
-        let (scheme, rest) = rest.split_once("://")?;
-        let scheme_fits = scheme.starts_with(|c: char| c.is_ascii_alphabetic())
-            && scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
-        if !scheme_fits {
-            return None;
-        }
+        let is_scheme = |text: &str| {
+            text.starts_with(|c: char| c.is_ascii_alphabetic())
+                && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+        };
+        let (scheme, rest) =
+            rest.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).unwrap_or(("", rest));
+        let Some(rest) = rest.strip_prefix("//") else {
+            let path = match rest {
+                path if path.starts_with('/') || source == "*" => escaped_path(path)?,
+                // An opaque URL, such as `mailto:a@example.com`.
+                _ if !scheme.is_empty() => String::new(),
+                _ => return None,
+            };
+            return Some(Url {
+                scheme: scheme.to_ascii_lowercase(),
+                host: String::new(),
+                path,
+                query: query.to_owned(),
+            });
+        };
         let end = rest.find('/').unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
         let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);

@@ -40,6 +40,7 @@ fn fold(name: &str, arguments: usize) -> Option<Fold> {
         ("exists_one", 2 | 3) | ("existsOne", 2 | 3) => Fold::ExistsOne,
         ("map", 2 | 3) => Fold::Map,
         ("filter", 2) => Fold::Filter,
+        ("sortBy", 2) => Fold::SortBy,
         ("transformList", 3 | 4) => Fold::TransformList,
         ("transformMap", 3 | 4) => Fold::TransformMap,
         ("transformMapEntry", 3 | 4) => Fold::TransformMapEntry,
@@ -74,11 +75,11 @@ fn variable(expr: &Expr, prefix: &str) -> Result<String, Issue> {
 }
 
 fn has(argument: Expr) -> Parsed {
-    let Expr { offset, depth, node } = argument;
+    let Expr { offset, depth, node, class } = argument;
     match node {
         Node::Select(mut select) if !select.test => {
             select.test = true;
-            Ok(Expr { offset, depth, node: Node::Select(select) })
+            Ok(Expr { offset, depth, node: Node::Select(select), class })
         }
         _ => Err(Issue { offset, message: "invalid argument to has() macro".to_owned() }),
     }

@@ -8,7 +8,7 @@ mod macros;
 
 use lexer::{Kind, Token};
 
-use crate::ast::{Call, Entry, Expr, Literal, Member, Message, Node, Select};
+use crate::ast::{Call, Class, Entry, Expr, Literal, Member, Message, Node, Select};
 use crate::source::{CompileError, Issue};
 
 /// The longest source, in characters.
@@ -94,7 +94,7 @@ fn tree(offset: u32, node: Node, below: u32) -> Parsed {
         let message = format!("expression recursion limit exceeded: {MAX_DEPTH}");
         return Err(Issue { offset, message });
     }
-    Ok(Expr { offset, depth, node })
+    Ok(Expr { offset, depth, node, class: Class::Other })
 }
 
 fn call(offset: u32, function: &str, target: Option<Expr>, arguments: Vec<Expr>) -> Parsed {

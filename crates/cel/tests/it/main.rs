@@ -2,5 +2,6 @@
 //!
 //! Values are compared through the language itself: the expected one is an expression too.
 
+mod estimates;
 mod random;
 mod tables;

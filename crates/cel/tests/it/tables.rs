@@ -5,7 +5,7 @@ use cel::value::Value;
 use cel::{Environment, PER_CALL_LIMIT, Variables};
 
 /// Lines that say something.
-fn lines(table: &str) -> impl Iterator<Item = (&str, &str)> {
+pub fn lines(table: &str) -> impl Iterator<Item = (&str, &str)> {
     table
         .lines()
         .map(str::trim)

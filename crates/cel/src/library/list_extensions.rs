@@ -1,0 +1,126 @@
+//! cel-go's lists extension: `slice`, `flatten`, `sort`, `reverse`, `distinct` and `lists.range`.
+//!
+//! Each function charges for its work before it does it.
+
+use std::cmp::Ordering;
+
+use super::lists::list;
+use super::operators::{compare, equal};
+use super::{Line, Outcome, int};
+use crate::cost::Charge::One;
+use crate::cost::{NEW_LIST, Range, pairwise};
+use crate::eval::{Context, MAX_VALUE_DEPTH};
+use crate::value::{EvalError, List, Value};
+
+pub(super) const LINES: &[Line] = &[
+    ("slice", "list(A).(int, int) -> list(A)", One, slice),
+    ("flatten", "list(list(A)).() -> list(A)", One, flatten),
+    ("flatten", "list(dyn).(int) -> list(dyn)", One, flatten),
+    ("sort", "list(int).() -> list(int)", One, sort),
+    ("sort", "list(uint).() -> list(uint)", One, sort),
+    ("sort", "list(double).() -> list(double)", One, sort),
+    ("sort", "list(bool).() -> list(bool)", One, sort),
+    ("sort", "list(duration).() -> list(duration)", One, sort),
+    ("sort", "list(timestamp).() -> list(timestamp)", One, sort),
+    ("sort", "list(string).() -> list(string)", One, sort),
+    ("sort", "list(bytes).() -> list(bytes)", One, sort),
+    ("distinct", "list(A).() -> list(A)", One, distinct),
+    ("reverse", "list(A).() -> list(A)", One, |cx, args| {
+        let list = list(&args[0])?;
+        cx.charge(NEW_LIST + list.len() as u64)?;
+        Ok(Value::list((0..list.len()).rev().filter_map(|index| list.get(index)).collect()))
+    }),
+    ("lists.range", "(int) -> list(int)", One, |cx, args| {
+        let end = int(&args[0])?.max(0);
+        cx.charge(NEW_LIST + end.unsigned_abs())?;
+        Ok(Value::list((0..end).map(Value::Int).collect()))
+    }),
+];
+
+fn slice<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    let (list, start, end) = (list(&args[0])?, int(&args[1])?, int(&args[2])?);
+    let refused = |why: &str| Err(EvalError::failed(format!("cannot slice({start}, {end}), {why}")));
+    let (Ok(start), Ok(end)) = (usize::try_from(start), usize::try_from(end)) else {
+        return refused("negative indexes not supported");
+    };
+    if start > end {
+        return refused("start index must be less than or equal to end index");
+    }
+    if end > list.len() {
+        return refused(&format!("list is length {}", list.len()));
+    }
+    cx.charge(NEW_LIST + (end - start) as u64)?;
+    Ok(Value::list((start..end).filter_map(|index| list.get(index)).collect()))
+}
+
+fn flatten<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    let levels = usize::try_from(args.get(1).map_or(Ok(1), int)?);
+    let levels = levels.map_err(|_| EvalError::failed("level must be non-negative"))?;
+    let list = list(&args[0])?;
+    cx.charge(NEW_LIST + list.len() as u64)?;
+    let mut items = Vec::new();
+    flatten_into(cx, list, (0, levels), &mut items)?;
+    Ok(Value::list(items))
+}
+
+fn flatten_into<'a>(
+    cx: &mut Context<'_, 'a>,
+    list: &List<'a>,
+    (depth, levels): (usize, usize),
+    items: &mut Vec<Value<'a>>,
+) -> Result<(), EvalError> {
+    if depth > MAX_VALUE_DEPTH {
+        return Err(EvalError::failed("value nests too deeply"));
+    }
+    cx.charge_work(2 * list.len())?;
+    for item in list.iter() {
+        match item {
+            Value::List(inner) if depth < levels => flatten_into(cx, &inner, (depth + 1, levels), items)?,
+            other => items.push(other),
+        }
+    }
+    Ok(())
+}
+
+fn distinct<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    let list = list(&args[0])?;
+    cx.charge(NEW_LIST)?;
+    cx.charge(pairwise(Range::exactly(list.len() as u64), false).max)?;
+    let mut unique: Vec<Value<'a>> = Vec::new();
+    'items: for item in list.iter() {
+        for seen in &unique {
+            if equal(cx, &item, seen)? {
+                continue 'items;
+            }
+        }
+        unique.push(item);
+    }
+    Ok(Value::list(unique))
+}
+
+fn sort<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    cx.charge(NEW_LIST)?;
+    sort_by_keys(cx, list(&args[0])?.iter().map(|item| (item.clone(), item)).collect())
+}
+
+/// The items of `(key, item)` pairs in the order of their keys.
+pub(crate) fn sort_by_keys<'a>(
+    cx: &mut Context<'_, 'a>,
+    mut pairs: Vec<(Value<'a>, Value<'a>)>,
+) -> Outcome<'a> {
+    cx.charge(pairwise(Range::exactly(pairs.len() as u64), false).max)?;
+    if let Some((first, _)) = pairs.first() {
+        if compare(first, first).is_err() {
+            return Err(EvalError::failed("list elements must be comparable"));
+        }
+        if pairs.iter().any(|(key, _)| std::mem::discriminant(key) != std::mem::discriminant(first)) {
+            return Err(EvalError::failed("list elements must have the same type"));
+        }
+    }
+    pairs.sort_by(|(a, _), (b, _)| match (a, b) {
+        // Sorting needs a total order, also of NaN.
+        (Value::Double(a), Value::Double(b)) => a.total_cmp(b),
+        _ => compare(a, b).ok().flatten().unwrap_or(Ordering::Equal),
+    });
+    Ok(Value::list(pairs.into_iter().map(|(_, item)| item).collect()))
+}

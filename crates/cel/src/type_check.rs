@@ -1,0 +1,57 @@
+//! Type-checking of a ValidatingAdmissionPolicy against the schema of a kind that it matches.
+
+use std::sync::Arc;
+
+use serde_json::Value as Json;
+
+use crate::policy::{environment, items, text, variable_name};
+use crate::types::{Schema, Type};
+
+/// An expression that does not compile against a schema.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mismatch {
+    /// The index in `spec.validations`.
+    pub validation: usize,
+    /// `expression` or `messageExpression`.
+    pub field: &'static str,
+    /// The compiler's message.
+    pub message: String,
+}
+
+/// Compiles a policy's validations with `object` and `oldObject` of one type, and `params` of another if that is known.
+pub fn check(spec: &Json, object: &Arc<Schema>, params: Option<&Arc<Schema>>) -> Vec<Mismatch> {
+    let mut environment = environment(spec["paramKind"].is_object(), true)
+        .with("object", Arc::clone(object))
+        .with("oldObject", Arc::clone(object));
+    if let Some(params) = params {
+        environment = environment.with("params", Arc::clone(params));
+    }
+    for (_, variable) in items(spec, "variables") {
+        // Upstream reports nothing about variables, and takes one that does not compile to be `dyn`.
+        let compiled = environment.compile(text(variable, "expression"));
+        let ty = compiled.map_or(Type::Dyn, |program| erased(program.result()));
+        environment = environment.with_type(&variable_name(variable), ty);
+    }
+    let mut mismatches = Vec::new();
+    for (validation, one) in items(spec, "validations") {
+        for field in ["expression", "messageExpression"] {
+            let source = text(one, field);
+            if !source.trim().is_empty()
+                && let Err(error) = environment.compile(source)
+            {
+                mismatches.push(Mismatch { validation, field, message: error.to_string() });
+            }
+        }
+    }
+    mismatches
+}
+
+/// The type of a variable upstream, which keeps only primitive types, lists and maps.
+fn erased(ty: &Type) -> Type {
+    match ty {
+        Type::List(items) => Type::list(erased(items)),
+        Type::Map(keys, values) => Type::map(erased(keys), erased(values)),
+        Type::Object(_) | Type::Optional(_) | Type::Opaque(_) | Type::Type(_) => Type::Dyn,
+        primitive => primitive.clone(),
+    }
+}

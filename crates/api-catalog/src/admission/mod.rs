@@ -4,7 +4,6 @@
 
 mod policy;
 mod rule;
-mod types;
 pub(crate) mod webhook;
 
 use std::sync::Arc;
@@ -108,11 +107,6 @@ fn policies(family: &Family) -> Vec<Resource> {
         Resource {
             subresources: with_status(),
             columns: shown("Validations", computed(|policy, _| count(&policy["spec"]["validations"]))),
-            rules: Rules {
-                prepare_create: types::prepare_create,
-                prepare_update: types::prepare_update,
-                ..validating.rules
-            },
             ..validating
         },
         binding(

@@ -14,6 +14,7 @@ mod mutations;
 mod policies;
 mod review;
 mod subject;
+pub mod type_check;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};

@@ -208,3 +208,37 @@ async fn policies_have_no_say_in_who_may_do_what() {
     assert_eq!(asked.len(), 1, "webhooks have");
     assert_eq!(asked[0].1["kind"]["kind"], "SelfSubjectAccessReview");
 }
+
+#[tokio::test]
+async fn policies_and_their_parameters_are_type_checked_against_crds() {
+    let fixture = Fixture::new().await;
+    let spec = json!({"type": "object", "properties": {"replicas": {"type": "integer"}}});
+    let version = json!({"name": "v1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}});
+    let crd = json!({"metadata": {"name": "tabs.example.org"}, "spec": {"group": "example.org", "scope": "Cluster",
+        "names": {"plural": "tabs", "kind": "Tab"}, "versions": [version]}});
+    fixture.must("POST", "/apis/apiextensions.k8s.io/v1/customresourcedefinitions", Some(&crd)).await;
+    fixture.must("GET", "/apis/example.org/v1/tabs", None).await;
+    let expressions = [
+        "object.spec.replicas <= params.spec.replicas && object.metadata.labels['a'] == object.metadata.namespace",
+        "object.spec.replicas > '1'",
+        "params.spec.retries < 10",
+    ];
+    let rule = json!({"apiGroups": ["example.org"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["tabs"]});
+    let policy = json!({"metadata": {"name": "p"}, "spec": {
+        "paramKind": {"apiVersion": "example.org/v1", "kind": "Tab"}, "matchConstraints": {"resourceRules": [rule]},
+        "validations": expressions.map(|expression| json!({"expression": expression}))}});
+    let path = format!("{GROUP}/validatingadmissionpolicies");
+    let mut made = fixture.must("POST", &path, Some(&policy)).await;
+    let warnings = made["status"]["typeChecking"]["expressionWarnings"].as_array().expect("warnings");
+    let lines: Vec<&str> =
+        warnings.iter().filter_map(|one| one["warning"].as_str()?.lines().next()).collect();
+    let expected = [
+        "example.org/v1, Kind=Tab: ERROR: <input>:1:22: found no matching overload for '_>_' applied to '(int, string)'",
+        "example.org/v1, Kind=Tab: ERROR: <input>:1:12: undefined field 'retries'",
+    ];
+    assert_eq!(lines, expected);
+    made["spec"]["validations"] = json!([{"expression": expressions[0]}]);
+    let updated = fixture.must("PUT", &format!("{path}/p"), Some(&made)).await;
+    assert_eq!(updated["status"], json!({"observedGeneration": 2, "typeChecking": {}}));
+}

@@ -1,89 +1,84 @@
-//! Whether a policy's expressions fit the kinds that it is about: what its status says.
+//! `status.typeChecking` of a ValidatingAdmissionPolicy: its expressions against the kinds that it matches, built in or
+//! custom.
 //!
-//! Upstream has a controller for that. Nothing but the policy and the schemas of built-in kinds is needed, so here the status
-//! is there as soon as the policy is. Kinds that are not built in are not looked at.
+//! Upstream has a controller for this. Here the status is written together with the spec. As upstream, a policy is checked
+//! again only when its spec changes, not when a CRD does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_machinery::meta;
-use api_machinery::resource::{Resource, keep_status};
+use api_machinery::resource::Resource;
 use api_machinery::schema::{Format, Kind, NodeId, View};
 use cel::type_check::{Mismatch, check};
 use cel::types::{Field, Object, Schema, Type, escape};
 use serde_json::{Value, json};
 
-use super::policy;
+use crate::catalog::Catalog;
 
-/// The most kinds of one rule that are looked at, as upstream does.
-const MOST_KINDS: usize = 10;
-/// The most expressions times kinds; a policy with more is not checked to its end.
-const MOST_CHECKS: usize = 1000;
-/// Where schemas that hold themselves end.
+/// The most kinds that a policy is checked against, as upstream.
+const MAX_KINDS: usize = 10;
+/// The most expressions times kinds; a policy with more is checked against fewer kinds.
+const MAX_CHECKS: usize = 1000;
+/// Where recursive schemas end.
 const MAX_DEPTH: usize = 32;
 
-pub fn prepare_create(policy: &mut Value) {
-    if policy.is_object() {
-        policy["status"] = json!({"observedGeneration": 1, "typeChecking": checked(policy)});
-    }
-}
-
-pub fn prepare_update(new: &mut Value, old: &Value) {
-    keep_status(new, old);
-    policy::default_policy(new);
-    if !new.is_object() || new["spec"] == old["spec"] {
+/// Sets the status of a policy that is new or whose spec differs from that of `old`. Does nothing to other kinds.
+pub fn update_status(catalog: &Catalog, resource: &Resource, object: &mut Value, old: Option<&Value>) {
+    let is_policy =
+        resource.plural == "validatingadmissionpolicies" && resource.group == "admissionregistration.k8s.io";
+    if !is_policy || !object.is_object() || old.is_some_and(|old| old["spec"] == object["spec"]) {
         return;
     }
-    let checking = checked(new);
-    if !new["status"].is_object() {
-        new["status"] = json!({});
+    let warnings = warnings(catalog, &object["spec"]);
+    if !object["status"].is_object() {
+        object["status"] = json!({});
     }
-    new["status"]["typeChecking"] = checking;
-    new["status"]["observedGeneration"] = meta::generation(old).saturating_add(1).into();
+    object["status"]["observedGeneration"] = meta::generation(object).into();
+    object["status"]["typeChecking"] =
+        if warnings.is_empty() { json!({}) } else { json!({"expressionWarnings": warnings}) };
 }
 
-/// `TypeChecking` of a policy.
-fn checked(policy: &Value) -> Value {
-    let spec = &policy["spec"];
-    let expressions = spec["validations"].as_array().map_or(0, Vec::len).max(1);
+/// One `ExpressionWarning` for each expression that does not fit one of the kinds.
+fn warnings(catalog: &Catalog, spec: &Value) -> Vec<Value> {
+    let param_kind = |field: &str| spec["paramKind"][field].as_str().unwrap_or_default();
+    let params = catalog.of_kind(param_kind("apiVersion"), param_kind("kind")).map(|params| declared(params));
+    let expressions: usize =
+        ["validations", "variables"].iter().map(|list| spec[list].as_array().map_or(0, Vec::len)).sum();
     let mut warnings: BTreeMap<(usize, &str), Vec<String>> = BTreeMap::new();
-    for resource in kinds(spec).into_iter().take(MOST_CHECKS / expressions) {
-        let schema = Types::default().at(resource.schema.view(), &resource.kind, 0);
-        let Resource { group, version, kind, .. } = &*resource;
-        for Mismatch { validation, field, message } in check(spec, &schema, None) {
+    for resource in kinds(catalog, spec).into_iter().take(MAX_CHECKS / expressions.max(1)) {
+        let Resource { group, version, kind, .. } = resource;
+        for Mismatch { validation, field, message } in check(spec, &declared(resource), params.as_ref()) {
             let warning = format!("{group}/{version}, Kind={kind}: {message}\n");
             warnings.entry((validation, field)).or_default().push(warning);
         }
     }
-    if warnings.is_empty() {
-        return json!({});
-    }
-    let shown = warnings.into_iter().map(|((index, field), texts)| {
+    let warnings = warnings.into_iter().map(|((index, field), texts)| {
         json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": texts.join("\n")})
     });
-    json!({"expressionWarnings": shown.collect::<Vec<_>>()})
+    warnings.collect()
 }
 
-/// The built-in kinds that a policy names, without those that it has by a wildcard only.
-fn kinds(spec: &Value) -> Vec<Arc<Resource>> {
-    let mut found: BTreeMap<(String, String, String), Arc<Resource>> = BTreeMap::new();
-    let rules = spec.pointer("/matchConstraints/resourceRules").and_then(Value::as_array);
-    for rule in rules.into_iter().flatten() {
+/// The kinds that a policy names. Rules with a wildcard group or version name none.
+fn kinds<'a>(catalog: &'a Catalog, spec: &Value) -> Vec<&'a Resource> {
+    let mut found: BTreeMap<(&str, &str, &str), &Resource> = BTreeMap::new();
+    for rule in spec["matchConstraints"]["resourceRules"].as_array().into_iter().flatten() {
         let words = |field: &str| -> BTreeSet<&str> {
             rule[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
         };
-        let (groups, versions, plurals) = (words("apiGroups"), words("apiVersions"), words("resources"));
-        let named = groups.iter().flat_map(|group| {
-            versions.iter().flat_map(|version| plurals.iter().map(|plural| (*group, *version, *plural)))
-        });
-        for (group, version, plural) in named.take(MOST_KINDS) {
-            if let Some(resource) = crate::catalog().get(group, version, plural) {
-                let key = (group.to_owned(), version.to_owned(), resource.kind.to_string());
-                found.insert(key, resource.clone());
+        let (versions, plurals) = (words("apiVersions"), words("resources"));
+        let groups = words("apiGroups").into_iter().filter_map(|group| catalog.group(group));
+        for resource in groups.flat_map(|group| group.resources()) {
+            if versions.contains(&*resource.version) && plurals.contains(&*resource.plural) {
+                found.insert((&resource.group, &resource.version, &resource.kind), resource);
             }
         }
     }
-    found.into_values().take(MOST_KINDS).collect()
+    found.into_values().take(MAX_KINDS).collect()
+}
+
+fn declared(resource: &Resource) -> Arc<Schema> {
+    Types::default().at(resource.schema.view(), &resource.kind, 0)
 }
 
 /// The types of schemas, each made once.
@@ -147,16 +142,22 @@ mod tests {
         json!({"metadata": {"name": "p", "generation": 1}, "spec": spec})
     }
 
+    fn checked(mut policy: Value, old: Option<&Value>) -> Value {
+        let catalog = Catalog::built_in();
+        let resource = catalog.find("admissionregistration.k8s.io", "v1", "validatingadmissionpolicies");
+        update_status(&catalog, resource.expect("it is built in"), &mut policy, old);
+        policy
+    }
+
     #[test]
-    fn what_does_not_fit_the_kinds_that_are_named() {
+    fn expressions_that_do_not_fit_the_named_kinds_get_warnings() {
         let validations = json!([
             {"expression": "object.spec.replicas > 1 && object.metadata.labels.all(k, k != 'a')"},
             {"expression": "object.spec.replicas > '1'", "messageExpression": "'at most ' + object.spec.nothing"},
             {"expression": "variables.replicas < 5 && object.metadata.creationTimestamp < timestamp('2030-01-01T00:00:00Z')"},
             {"expression": "object.spec.template.spec.containers.all(c, c.image.size() < 100)"},
         ]);
-        let mut made = policy(json!(["deployments", "deployments/scale", "*"]), validations.clone());
-        prepare_create(&mut made);
+        let made = checked(policy(json!(["deployments", "deployments/scale", "*"]), validations), None);
         let warnings = made["status"]["typeChecking"]["expressionWarnings"].as_array().expect("warnings");
         let fields: Vec<&Value> = warnings.iter().map(|warning| &warning["fieldRef"]).collect();
         assert_eq!(fields, ["spec.validations[1].expression", "spec.validations[1].messageExpression"]);
@@ -167,9 +168,8 @@ mod tests {
             warnings[1]["warning"].as_str().is_some_and(|text| text.contains("undefined field 'nothing'"))
         );
         // Of several kinds each is named.
-        let mut made =
-            policy(json!(["pods", "deployments"]), json!([{"expression": "object.spec.nothing == 1"}]));
-        prepare_create(&mut made);
+        let validations = json!([{"expression": "object.spec.nothing == 1"}]);
+        let made = checked(policy(json!(["pods", "deployments"]), validations), None);
         let warning = &made["status"]["typeChecking"]["expressionWarnings"][0]["warning"];
         let lines: Vec<&str> =
             warning.as_str().expect("text").lines().filter(|line| line.contains("Kind=")).collect();
@@ -180,27 +180,36 @@ mod tests {
     }
 
     #[test]
+    fn correct_expressions_get_no_warnings() {
+        // The variable does not compile for a ConfigMap, which upstream does not report either.
+        let validations = json!([
+            {"expression": "!has(variables.replicas) || variables.replicas == 1"},
+            {"expression": "object.metadata.namespace == request.namespace && (oldObject == null || null != object)"},
+            {"expression": "object.?data['a'].orValue('') != namespaceObject.metadata.name"},
+        ]);
+        let made = checked(policy(json!(["configmaps"]), validations), None);
+        assert_eq!(made["status"], json!({"observedGeneration": 1, "typeChecking": {}}));
+    }
+
+    #[test]
     fn the_status_is_that_of_the_newest_spec() {
-        let mut old = policy(json!(["deployments"]), json!([{"expression": "object.spec.replicas > 1"}]));
-        policy::default_policy(&mut old);
-        prepare_create(&mut old);
-        assert_eq!(old["status"], json!({"observedGeneration": 1, "typeChecking": {}}));
-        let mut same = old.clone();
-        same["status"] = json!({"observedGeneration": 9});
-        prepare_update(&mut same, &old);
-        assert_eq!(same["status"], old["status"]);
+        let old = checked(
+            policy(json!(["deployments"]), json!([{"expression": "object.spec.replicas > 1"}])),
+            None,
+        );
         let mut new = old.clone();
+        new["metadata"]["generation"] = 2.into();
+        assert_eq!(checked(new.clone(), Some(&old))["status"], old["status"]);
         new["spec"]["validations"][0]["expression"] = "object.spec.size > 1".into();
-        prepare_update(&mut new, &old);
+        let new = checked(new, Some(&old));
         assert_eq!(new["status"]["observedGeneration"], 2);
         assert_eq!(new["status"]["typeChecking"]["expressionWarnings"].as_array().map(Vec::len), Some(1));
     }
 
     #[test]
     fn every_built_in_kind_has_a_type() {
-        for resource in crate::catalog().iter() {
-            let schema = Types::default().at(resource.schema.view(), &resource.kind, 0);
-            assert!(matches!(schema.ty, Type::Object(_)), "{}", resource.kind);
+        for resource in api_catalog::catalog().iter() {
+            assert!(matches!(declared(resource).ty, Type::Object(_)), "{}", resource.kind);
         }
     }
 }

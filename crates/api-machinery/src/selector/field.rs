@@ -19,6 +19,14 @@ pub struct FieldTerm {
     pub value: String,
 }
 
+impl FromIterator<FieldTerm> for FieldSelector {
+    fn from_iter<I: IntoIterator<Item = FieldTerm>>(terms: I) -> FieldSelector {
+        let mut terms: Vec<FieldTerm> = terms.into_iter().collect();
+        terms.sort();
+        FieldSelector(terms)
+    }
+}
+
 impl FieldSelector {
     /// Selects everything.
     pub fn everything() -> FieldSelector {

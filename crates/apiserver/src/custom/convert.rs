@@ -19,7 +19,7 @@ use super::Custom;
 use crate::request::commit;
 use crate::request::route::ResourceCall;
 use crate::server::ApiServer;
-use crate::watch::Cached;
+use crate::watch::{Cached, Selection};
 use crate::webhooks::call;
 use crate::webhooks::endpoint::Endpoint;
 
@@ -112,6 +112,25 @@ pub async fn shown(
         }
     }
     Ok(objects)
+}
+
+/// Those stored objects that have the selection's deferred fields in the version of the call.
+pub async fn selected(
+    server: &ApiServer,
+    call: &ResourceCall,
+    selection: &Selection,
+    objects: Vec<Arc<Cached>>,
+) -> Result<Vec<Arc<Cached>>, ApiError> {
+    if !selection.has_deferred_fields() {
+        return Ok(objects);
+    }
+    let mut selected = Vec::new();
+    for chunk in objects.chunks(CHUNK) {
+        let pairs = chunk.iter().zip(shown(server, call, chunk.to_vec()).await?);
+        let matching = pairs.filter(|(_, converted)| selection.matches_converted(call.cached(), converted));
+        selected.extend(matching.map(|(stored, _)| stored.clone()));
+    }
+    Ok(selected)
 }
 
 /// Stored objects, brought up and converted.

@@ -368,7 +368,7 @@ pub async fn delete_collection(
     let mut warnings = propagation_warning(call, &options);
     let mut deleted = Vec::new();
     let mut read_error = None;
-    for object in objects {
+    for object in convert::selected(server, call, &selection, objects).await? {
         let one = call.about(object.namespace(), object.name());
         match delete_object(server, &one, &options, &mut warnings).await {
             Ok((_, object)) => deleted.push(object.into()),

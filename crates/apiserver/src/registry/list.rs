@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::unreadable::accepts_placeholders;
+use crate::custom::convert;
 use crate::request::commit::store_error;
 use crate::request::query::{ListOptions, Match};
 use crate::request::respond::Answer;
@@ -120,12 +121,12 @@ pub(crate) fn selection(call: &ResourceCall) -> Result<Selection, ApiError> {
         // A watch on one object by its path.
         fields = format!("metadata.name={}", call.info.name);
     }
-    let parse = |resource| Selection::parse(resource, &call.namespace, &call.info.label_selector, &fields);
-    // What one version selects by, others need not.
-    if !Arc::ptr_eq(call.cached(), &call.stored) {
-        parse(&call.stored)?;
-    }
-    parse(call.cached())
+    let selection = Selection::parse(&call.resource, &call.namespace, &call.info.label_selector, &fields)?;
+    // Fields are those of the requested version, which need not be the stored one.
+    Ok(match call.custom {
+        Some(_) => selection.deferring_fields(),
+        None => selection.stored_as(&call.resource, &call.stored),
+    })
 }
 
 fn cache(server: &ApiServer, call: &ResourceCall) -> Result<Arc<ResourceCache>, ApiError> {
@@ -138,7 +139,7 @@ pub async fn list(server: &ApiServer, call: &ResourceCall) -> Result<Answer, Api
     let selection = selection(call)?;
     let list = List { server, call, selection, limit: options.limit };
     let mut freshness = Freshness::Newest;
-    let page = if let Some(token) = &options.continue_token {
+    let mut page = if let Some(token) = &options.continue_token {
         list.resume(ContinueToken::decode(token, &list.prefix())?).await?
     } else {
         match (options.resource_version, options.version_match) {
@@ -156,6 +157,7 @@ pub async fn list(server: &ApiServer, call: &ResourceCall) -> Result<Answer, Api
             }
         }
     };
+    page.objects = convert::selected(server, call, &list.selection, page.objects).await?;
     if !accepts_placeholders(call) {
         page.objects.iter().try_for_each(|object| object.require_readable(&call.stored))?;
     }

@@ -1,7 +1,7 @@
 //! Which objects of a resource a list or watch is about.
 
 use api_machinery::resource::Resource;
-use api_machinery::selector::{FieldSelector, LabelSelector};
+use api_machinery::selector::{FieldSelector, FieldTerm, LabelSelector};
 use api_machinery::status::ApiError;
 
 use super::object::Cached;
@@ -14,6 +14,8 @@ pub struct Selection {
     pub namespace: String,
     labels: LabelSelector,
     fields: FieldSelector,
+    /// Terms that apply to a custom resource once it is converted to the requested version. The cache ignores them.
+    deferred: FieldSelector,
 }
 
 impl Selection {
@@ -45,7 +47,42 @@ impl Selection {
                 }));
             }
         }
-        Ok(Selection { namespace: namespace.to_owned(), labels, fields })
+        Ok(Selection {
+            namespace: namespace.to_owned(),
+            labels,
+            fields,
+            deferred: FieldSelector::everything(),
+        })
+    }
+
+    /// The same with the fields of a view, such as an Event of `events.k8s.io`, under the stored resource's names.
+    pub fn stored_as(self, view: &Resource, stored: &Resource) -> Selection {
+        let renamed = self.fields.terms().iter().map(|term| {
+            let own = view.selectable.iter().find(|field| field.field == term.field);
+            let same =
+                own.and_then(|own| stored.selectable.iter().find(|field| field.pointers == own.pointers));
+            FieldTerm { field: same.map_or(&*term.field, |same| &same.field).to_owned(), ..term.clone() }
+        });
+        Selection { fields: renamed.collect(), ..self }
+    }
+
+    /// The same with all fields outside of `metadata` left to [`Selection::matches_converted`].
+    pub fn deferring_fields(self) -> Selection {
+        let terms = |metadata: bool| {
+            let terms = self.fields.terms().iter();
+            terms.filter(|term| term.field.starts_with("metadata.") == metadata).cloned().collect()
+        };
+        Selection { fields: terms(true), deferred: terms(false), ..self }
+    }
+
+    /// Whether objects that match must also pass [`Selection::matches_converted`].
+    pub fn has_deferred_fields(&self) -> bool {
+        !self.deferred.is_empty()
+    }
+
+    /// Whether an object in the requested version has the deferred fields. Unreadable ones cannot be ruled out.
+    pub fn matches_converted(&self, resource: &Resource, object: &Cached) -> bool {
+        object.is_unreadable() || fields_match(&self.deferred, resource, object)
     }
 
     /// Everything in a namespace, or everywhere.
@@ -54,6 +91,7 @@ impl Selection {
             namespace: namespace.to_owned(),
             labels: LabelSelector::everything(),
             fields: FieldSelector::everything(),
+            deferred: FieldSelector::everything(),
         }
     }
 
@@ -69,7 +107,7 @@ impl Selection {
 
     /// Whether anything but the namespace is asked for.
     pub fn is_filtered(&self) -> bool {
-        !self.labels.is_empty() || !self.fields.is_empty()
+        !self.labels.is_empty() || !self.fields.is_empty() || self.has_deferred_fields()
     }
 
     /// The one name that is selected, if the field selector says so.
@@ -119,21 +157,21 @@ impl Selection {
                     .exact("metadata.namespace")
                     .is_none_or(|namespace| namespace == object.namespace());
         }
-        self.fields_match(resource, object)
+        fields_match(&self.fields, resource, object)
             && (self.labels.is_empty() || {
                 let index = object.selected(resource);
                 self.labels.matches_with(|key| index.label(key))
             })
     }
+}
 
-    fn fields_match(&self, resource: &Resource, object: &Cached) -> bool {
-        self.fields.matches(|path| match path {
-            "metadata.name" => Some(object.name()),
-            "metadata.namespace" => Some(object.namespace()),
-            other => {
-                let at = resource.selectable.iter().position(|field| field.field == other)?;
-                object.selected(resource).field(at)
-            }
-        })
-    }
+fn fields_match(fields: &FieldSelector, resource: &Resource, object: &Cached) -> bool {
+    fields.matches(|path| match path {
+        "metadata.name" => Some(object.name()),
+        "metadata.namespace" => Some(object.namespace()),
+        other => {
+            let at = resource.selectable.iter().position(|field| field.field == other)?;
+            object.selected(resource).field(at)
+        }
+    })
 }

@@ -98,7 +98,12 @@ pub fn watch_body(request: WatchRequest) -> Body {
         Err(lost) => return Full::new(error_frame(lost)).map_err(|never| match never {}).boxed_unsync(),
     };
     let stream = futures::stream::unfold(watcher, |mut watcher| async move {
-        let bytes = watcher.next().await?;
+        let mut bytes = watcher.next().await?;
+        while bytes.is_empty() {
+            // No object of the batch was selected after conversion.
+            tokio::task::yield_now().await;
+            bytes = watcher.next().await?;
+        }
         Some((Ok::<_, BoxError>(http_body::Frame::data(bytes)), watcher))
     });
     StreamBody::new(stream).boxed_unsync()
@@ -118,6 +123,8 @@ fn frame_of(error: &ApiError) -> Bytes {
 struct Batch {
     kinds: Vec<&'static str>,
     objects: Vec<Arc<Cached>>,
+    /// The states before the MODIFIED events, in their order; only if the selection has deferred fields.
+    previous: Vec<Arc<Cached>>,
     bytes: usize,
     /// What comes behind them and ends the watch.
     error: Option<Bytes>,
@@ -255,13 +262,14 @@ impl Watcher {
         batch
     }
 
-    /// A batch as it is sent, if there is anything in it. Whoever cannot be shown an object cannot be shown what comes after.
+    /// A batch as it is sent (empty, if nothing is selected after conversion), if there is anything in it. Whoever cannot be shown an object cannot be shown what comes after.
     async fn written(&mut self, batch: Batch) -> Option<Bytes> {
-        let Batch { kinds, mut objects, bytes, error } = batch;
+        let Batch { kinds, mut objects, previous, bytes, error } = batch;
         if objects.is_empty() {
             return error;
         }
         let mut out = BytesMut::with_capacity(bytes + 64 * kinds.len());
+        objects.extend(previous);
         if let Some(converting) = self.request.render.converted(&objects) {
             let converted = self.request.shutdown.run_until_cancelled(converting).await;
             match converted {
@@ -272,8 +280,20 @@ impl Watcher {
                 }
             }
         }
-        for (kind, object) in kinds.iter().zip(&objects) {
-            self.write(&mut out, kind, object);
+        let (objects, previous) = objects.split_at(kinds.len());
+        let mut previous = previous.iter();
+        let WatchPlan { selection, cache, .. } = &self.request.plan;
+        let selected = |object: &Cached| selection.matches_converted(cache.resource(), object);
+        for (kind, object) in kinds.into_iter().zip(objects) {
+            let before = if kind == "MODIFIED" { previous.next() } else { None };
+            match (before, selected(object)) {
+                (Some(before), true) if !selected(before) => self.write(&mut out, "ADDED", object),
+                (_, true) => self.write(&mut out, kind, object),
+                (Some(before), false) if selected(before) => {
+                    self.write(&mut out, "DELETED", &before.at(object.revision))
+                }
+                (_, false) => {}
+            }
         }
         out.extend_from_slice(&error.unwrap_or_default());
         Some(out.freeze())
@@ -299,7 +319,12 @@ impl Watcher {
                 self.fail(batch, &ApiError::expired("an unreadable object was deleted or replaced"));
             }
             (false, true, _) => batch.push("ADDED", event.object.clone()),
-            (true, true, _) => batch.push("MODIFIED", event.object.clone()),
+            (true, true, previous) => {
+                batch.push("MODIFIED", event.object.clone());
+                if self.request.plan.selection.has_deferred_fields() {
+                    batch.previous.extend(previous.clone());
+                }
+            }
             (true, false, Some(previous)) => batch.push("DELETED", Arc::new(previous.at(event.revision))),
             _ => {}
         }

@@ -269,3 +269,43 @@ async fn those_who_have_a_say_are_shown_the_version_that_they_know() {
         "{refused}"
     );
 }
+
+#[tokio::test]
+async fn field_selectors_apply_to_the_requested_version() {
+    let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
+    let mut definition = moons(&receiver, "convert");
+    definition["spec"]["versions"][0]["selectableFields"] = json!([{"jsonPath": ".radius"}]);
+    definition["spec"]["versions"][1]["selectableFields"] = json!([{"jsonPath": ".diameter"}]);
+    fixture.must("POST", DEFINITIONS, Some(&definition)).await;
+    for (name, diameter) in [("a", 20), ("b", 40), ("c", 40)] {
+        fixture.must("POST", V2, Some(&moon(name, diameter))).await;
+    }
+    let names = async |method: &str, path: String| {
+        let list = fixture.must(method, &path, None).await;
+        let items = list["items"].as_array().into_iter().flatten();
+        items.filter_map(|item| item["metadata"]["name"].as_str()).collect::<String>()
+    };
+    let wide = format!("{V2}?fieldSelector=diameter%3D40");
+    assert_eq!(names("GET", wide.clone()).await, "bc");
+    assert_eq!(names("GET", format!("{V1}?fieldSelector=radius%3D10")).await, "a");
+    assert_eq!(fixture.send("GET", &format!("{V2}?fieldSelector=radius%3D10"), None).await.0, 400);
+
+    let mut events = fixture.watch(&format!("{wide}&watch=1")).await;
+    fixture.must("POST", V2, Some(&moon("d", 2))).await;
+    for (name, change) in
+        [("a", json!({"diameter": 40})), ("b", json!({"note": "x"})), ("c", json!({"diameter": 8}))]
+    {
+        assert_eq!(patch(&fixture, "merge-patch+json", &format!("{V2}/{name}"), &change).await.0, 200);
+    }
+    for (kind, name) in [("ADDED", "b"), ("ADDED", "c"), ("ADDED", "a"), ("MODIFIED", "b"), ("DELETED", "c")]
+    {
+        let event = events.next().await.expect("an event");
+        let object = &event["object"];
+        assert_eq!(
+            (&event["type"], &object["metadata"]["name"], &object["diameter"]),
+            (&json!(kind), &json!(name), &json!(40))
+        );
+    }
+    assert_eq!(names("DELETE", wide).await, "ab");
+    assert_eq!(names("GET", V2.to_owned()).await, "cd");
+}

@@ -1,9 +1,10 @@
-//! A document's tree as a serde deserializer. Errors carry the line of the innermost node.
+//! A document's tree as a serde deserializer. Errors carry the line and the key of the innermost node.
 
+use std::borrow::Cow;
 use std::fmt;
 
-use serde::de::value::{MapAccessDeserializer, MapDeserializer, SeqDeserializer};
-use serde::de::{self, Deserializer, IntoDeserializer, Visitor};
+use serde::de::value::{MapAccessDeserializer, SeqDeserializer, StrDeserializer};
+use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, Visitor};
 
 use super::scalar::{Resolved, whole};
 use super::tree::{Content, Node};
@@ -12,14 +13,14 @@ use super::tree::{Content, Node};
 pub(super) struct Error {
     message: String,
     line: Option<usize>,
+    key: Option<String>,
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.line {
-            Some(line) => write!(out, "yaml: line {line}: {}", self.message),
-            None => write!(out, "yaml: {}", self.message),
-        }
+        let line = self.line.map(|line| format!("line {line}: ")).unwrap_or_default();
+        let key = self.key.as_ref().map(|key| format!("{key}: ")).unwrap_or_default();
+        write!(out, "yaml: {line}{key}{}", self.message)
     }
 }
 
@@ -27,7 +28,7 @@ impl std::error::Error for Error {}
 
 impl de::Error for Error {
     fn custom<T: fmt::Display>(message: T) -> Self {
-        Self { message: message.to_string(), line: None }
+        Self { message: message.to_string(), line: None, key: None }
     }
 }
 
@@ -40,17 +41,39 @@ impl<'a> Node<'a> {
         result.map_err(|error| Error { line: error.line.or(Some(self.line)), ..error })
     }
 
-    /// The entries of a mapping, except the null ones among `fields`.
-    fn entries<'n>(
-        &'n self,
-        fields: &'static [&'static str],
-    ) -> impl Iterator<Item = (&'n str, &'n Node<'a>)> {
-        let entries = match &self.content {
-            Content::Mapping(entries) => &entries[..],
+    fn entries<'n>(&'n self, fields: &'static [&'static str]) -> Entries<'n, 'a> {
+        let entries: &[_] = match &self.content {
+            Content::Mapping(entries) => entries,
             _ => &[],
         };
-        let entries = entries.iter().map(|(key, node)| (&**key, node));
-        entries.filter(move |(key, node)| !(node.is_null() && fields.iter().any(|field| field == key)))
+        Entries { rest: entries.iter(), current: None, fields }
+    }
+}
+
+/// The entries of a mapping, except the null ones among a struct's `fields`.
+struct Entries<'n, 'a> {
+    rest: std::slice::Iter<'n, (Cow<'a, str>, Node<'a>)>,
+    current: Option<&'n (Cow<'a, str>, Node<'a>)>,
+    fields: &'static [&'static str],
+}
+
+impl<'de> MapAccess<'de> for Entries<'_, '_> {
+    type Error = Error;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
+        let fields = self.fields;
+        self.current =
+            self.rest.find(|(key, node)| !(node.is_null() && fields.iter().any(|field| key == field)));
+        let Some((key, node)) = self.current else { return Ok(None) };
+        node.located(seed.deserialize(StrDeserializer::new(key))).map(Some)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
+        let Some((key, node)) = self.current.take() else {
+            return Err(de::Error::custom("a value has no key"));
+        };
+        let value = node.located(seed.deserialize(node));
+        value.map_err(|error| Error { key: error.key.or_else(|| Some(key.to_string())), ..error })
     }
 }
 
@@ -98,7 +121,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
         self.located(match &self.content {
             Content::Scalar(text, resolved) => visit_scalar(text, *resolved, visitor),
             Content::Sequence(items) => SeqDeserializer::new(items.iter()).deserialize_any(visitor),
-            Content::Mapping(_) => visitor.visit_map(MapDeserializer::new(self.entries(&[]))),
+            Content::Mapping(_) => visitor.visit_map(self.entries(&[])),
         })
     }
 
@@ -136,7 +159,7 @@ impl<'de> Deserializer<'de> for &Node<'_> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         if self.is_null() || matches!(self.content, Content::Mapping(_)) {
-            return self.located(visitor.visit_map(MapDeserializer::new(self.entries(fields))));
+            return self.located(visitor.visit_map(self.entries(fields)));
         }
         self.deserialize_any(visitor)
     }
@@ -148,8 +171,8 @@ impl<'de> Deserializer<'de> for &Node<'_> {
         visitor: V,
     ) -> Result<V::Value, Error> {
         self.located(match &self.content {
-            Content::Scalar(text, _) => visitor.visit_enum(de::value::StrDeserializer::new(text)),
-            _ => visitor.visit_enum(MapAccessDeserializer::new(MapDeserializer::new(self.entries(&[])))),
+            Content::Scalar(text, _) => visitor.visit_enum(StrDeserializer::new(text)),
+            _ => visitor.visit_enum(MapAccessDeserializer::new(self.entries(&[]))),
         })
     }
 

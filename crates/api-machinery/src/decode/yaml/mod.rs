@@ -4,6 +4,7 @@
 //! type as keys, UTF-8 or UTF-16, and only the first document. `granit_parser` parses the syntax; `tree` applies the limits.
 
 mod deserializer;
+mod dialect;
 mod scalar;
 #[cfg(test)]
 mod tests;

@@ -31,9 +31,8 @@ impl Resolved {
             ".nan" | ".NaN" | ".NAN" => Self::Float(f64::NAN),
             ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => Self::Float(f64::INFINITY),
             "-.inf" | "-.Inf" | "-.INF" => Self::Float(f64::NEG_INFINITY),
-            _ if text
-                .starts_with(|first: char| first.is_ascii_digit() || matches!(first, '+' | '-' | '.')) =>
-            {
+            _ if text.starts_with('.') => float(text).unwrap_or(Self::String),
+            _ if text.starts_with(|first: char| first.is_ascii_digit() || matches!(first, '+' | '-')) => {
                 let digits = text.replace('_', "");
                 integer(&digits).or_else(|| float(&digits)).unwrap_or(Self::String)
             }

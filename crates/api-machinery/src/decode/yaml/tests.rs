@@ -28,7 +28,8 @@ fn scalars_follow_yaml_1_1() {
             assert_eq!(read(&format!("a: {text}")).value["a"], expected, "{text}");
         }
     }
-    for text in "12345e678 yEs nULL 1:30 2001-01-01 1.2.3 0x 0x+1 1e +inf nan _1 . + << = 500m".split(' ') {
+    for text in "12345e678 yEs nULL 1:30 2001-01-01 1.2.3 0x 0x+1 1e +inf nan _1 ._5 . + << = 500m".split(' ')
+    {
         assert_eq!(read(&format!("a: {text}")).value["a"], text);
     }
     let tagged = read("[!!str 0644, '0644', !!int '0644', !!float 1, !!binary aGk=, !custom 1, !!null '']");
@@ -51,6 +52,27 @@ fn a_lone_dash_is_a_string_in_flow_collections() {
     let expected =
         json!({"a": ["cat", "-"], "b": ["-", "-", {"c": "-"}], "d": "[x, -] \u{f8e0}", "e": "[y, -]\n"});
     assert_eq!(value, expected);
+}
+
+#[test]
+fn other_syntax_of_go_yaml_is_accepted() {
+    for (text, expected) in [
+        ("a: \"é\"#c", json!("é")),
+        ("a: [b,#c\n  d]#e", json!(["b", "d"])),
+        ("a: |#c\n  x\n", json!("x\n")),
+        (r#"a: "it\'s \\' \"""#, json!("it's \\' \"")),
+        ("a: {\n\t\"b\": [\n\t\t\"c\"\n\t]\n}", json!({"b": ["c"]})),
+        ("a:\n  b: {\n\t\"c\": 1\n\t}", json!({"b": {"c": 1}})),
+        ("a: [it's:, b:]", json!(["it's:", "b:"])),
+    ] {
+        assert_eq!(read(text).value["a"], expected, "{text}");
+    }
+    let error = decode(b"a:\n  b:\n\tc: 1\n", None).expect_err("a tab").to_string();
+    assert_eq!(error, "yaml: line 3: found a tab character where an indentation space is expected");
+    let dashes = format!("a: [{}]\n#{}", "-,".repeat(100), "x".repeat(1 << 20));
+    for text in ["a:\n\tb: 1\n", r#"a: "\d""#, &dashes] {
+        assert!(decode(text.as_bytes(), None).is_err(), "{text:.20}");
+    }
 }
 
 #[test]
@@ -122,7 +144,7 @@ fn configuration_files_are_read_into_types() {
     assert_eq!(file, File { reserved, names: Vec::new(), enabled: true, port: Some(80) });
     assert_eq!(from_str::<File>("# nothing\n"), Ok(File::default()));
     for (text, expected) in [
-        ("names: []\nport: 70000", "line 2: invalid value"),
+        ("names: []\nport: 70000", "line 2: port: invalid value"),
         ("port: 1\nport: 2", "line 2: key \"port\" already set in map"),
         ("prot:", "unknown field `prot`"),
         ("port: 1\n---\nport: 2", "more than one document"),

@@ -6,8 +6,11 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::rc::Rc;
 
-use serde_saphyr::granit_parser::{self, ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
+use serde_saphyr::granit_parser::{
+    self, ErrorKind, Event, Parser, ScalarStyle, ScanError, StructureStyle, Tag,
+};
 
+use super::dialect::{self, Rewrite};
 use super::scalar::Resolved;
 use crate::decode::{DecodeError, MAX_BYTES, MAX_DEPTH, MAX_FINDINGS};
 use crate::field::go_quote;
@@ -19,6 +22,8 @@ const MAX_ANCHORS: usize = 1_000;
 const MAX_COPIED_NODES: usize = 20_000;
 /// Bytes of scalars that aliases add.
 const MAX_COPIED_BYTES: usize = MAX_BYTES;
+/// The size of the text times the number of rewrites.
+const MAX_REPARSED_BYTES: usize = 2 * MAX_BYTES;
 
 #[derive(Clone, Debug)]
 pub(super) struct Node<'a> {
@@ -57,38 +62,35 @@ pub(super) fn with_document<T>(
     if text.bytes().any(|byte| byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r')) {
         return Err(DecodeError::Malformed("yaml: control characters are not allowed".to_owned()));
     }
-    let error = match Builder::default().parse(text) {
-        Ok(document) => return read(document),
-        Err(error) => error,
-    };
-    if let Failure::Syntax(syntax) = &error
-        && matches!(syntax.kind(), ErrorKind::PlainScalarStartsWithDashFlowIndicator)
-        && let Some((masked, mask)) = mask_lone_dashes(text)
-    {
-        let document = Builder { dash_mask: Some(mask), ..Builder::default() }.parse(&masked)?;
-        return read(document);
+    let mut text = Cow::Borrowed(text);
+    let (mut tab_lines, mut reparsed) = (Vec::new(), 0);
+    loop {
+        let builder = Builder { tab_lines: tab_lines.clone(), ..Builder::default() };
+        let failure = match builder.parse(&text) {
+            Ok(document) => return read(document),
+            Err(failure) => failure,
+        };
+        let rewrite = match failure {
+            Failure::Dialect(rewrite) => rewrite,
+            Failure::Syntax(error) => {
+                dialect::for_error(&text, &error).ok_or_else(|| syntax_error(&error))?
+            }
+            Failure::Invalid(error) => return Err(error),
+        };
+        reparsed += text.len();
+        if reparsed > MAX_REPARSED_BYTES {
+            return Err(DecodeError::Malformed(
+                "yaml: too much syntax that YAML 1.2 does not allow".to_owned(),
+            ));
+        }
+        tab_lines.extend(rewrite.flow_line);
+        text.to_mut().replace_range(rewrite.range, &rewrite.text);
     }
-    Err(error.into())
-}
-
-/// YAML 1.1 allows `[cat, -]`; the parser follows YAML 1.2, which does not. Replaces such dashes by a private-use character
-/// that the text has neither literally nor as an escape. The builder restores them.
-fn mask_lone_dashes(text: &str) -> Option<(String, char)> {
-    let upper = text.to_ascii_uppercase();
-    let is_unused =
-        |mask: &char| !text.contains(*mask) && !upper.contains(&format!("{:X}", u32::from(*mask)));
-    let mask = ('\u{f8e0}'..='\u{f8ff}').find(is_unused)?;
-    let masked = text.char_indices().map(|(at, character)| {
-        let is_lone = character == '-'
-            && text[..at].ends_with([' ', '\t', '\r', '\n', '[', '{', ',', ':'])
-            && text[at + 1..].starts_with([',', ']', '}']);
-        if is_lone { mask } else { character }
-    });
-    Some((masked.collect(), mask))
 }
 
 enum Failure {
     Syntax(ScanError),
+    Dialect(Rewrite),
     Invalid(DecodeError),
 }
 
@@ -96,27 +98,21 @@ fn invalid(line: usize, message: impl Display) -> Failure {
     Failure::Invalid(DecodeError::Malformed(format!("yaml: line {line}: {message}")))
 }
 
-impl From<Failure> for DecodeError {
-    fn from(failure: Failure) -> Self {
-        let error = match failure {
-            Failure::Invalid(error) => return error,
-            Failure::Syntax(error) => error,
-        };
-        // The usual mistakes are reported in upstream's words.
-        let message = match error.kind() {
-            ErrorKind::RecursionLimitExceeded => return DecodeError::TooDeep,
-            ErrorKind::MappingValueNotAllowed => "mapping values are not allowed in this context".to_owned(),
-            ErrorKind::ExpectedBlockMappingKey => "did not find expected key".to_owned(),
-            ErrorKind::ExpectedBlockSequenceEntry => "did not find expected '-' indicator".to_owned(),
-            ErrorKind::ExpectedFlowSequenceSeparator => "did not find expected ',' or ']'".to_owned(),
-            ErrorKind::ExpectedFlowMappingSeparator => "did not find expected ',' or '}'".to_owned(),
-            ErrorKind::ExpectedNodeContent => "did not find expected node content".to_owned(),
-            ErrorKind::SimpleKeyExpected => "could not find expected ':'".to_owned(),
-            ErrorKind::UnknownQuotedScalarEscape => "found unknown escape character".to_owned(),
-            _ => error.info(),
-        };
-        DecodeError::Malformed(format!("yaml: line {}: {message}", error.marker().line()))
-    }
+fn syntax_error(error: &ScanError) -> DecodeError {
+    // The usual mistakes are reported in upstream's words.
+    let message = match error.kind() {
+        ErrorKind::RecursionLimitExceeded => return DecodeError::TooDeep,
+        ErrorKind::MappingValueNotAllowed => "mapping values are not allowed in this context".to_owned(),
+        ErrorKind::ExpectedBlockMappingKey => "did not find expected key".to_owned(),
+        ErrorKind::ExpectedBlockSequenceEntry => "did not find expected '-' indicator".to_owned(),
+        ErrorKind::ExpectedFlowSequenceSeparator => "did not find expected ',' or ']'".to_owned(),
+        ErrorKind::ExpectedFlowMappingSeparator => "did not find expected ',' or '}'".to_owned(),
+        ErrorKind::ExpectedNodeContent => "did not find expected node content".to_owned(),
+        ErrorKind::SimpleKeyExpected => "could not find expected ':'".to_owned(),
+        ErrorKind::UnknownQuotedScalarEscape => "found unknown escape character".to_owned(),
+        _ => error.info(),
+    };
+    DecodeError::Malformed(format!("yaml: line {}: {message}", error.marker().line()))
 }
 
 /// The size of a node with its aliases expanded.
@@ -143,11 +139,13 @@ struct Open<'a> {
     line: usize,
     anchor: usize,
     size: Size,
+    style: StructureStyle,
 }
 
 #[derive(Default)]
 struct Builder<'a> {
-    dash_mask: Option<char>,
+    /// Lines whose tab indentation was rewritten, and that no flow collection has covered yet.
+    tab_lines: Vec<usize>,
     open: Vec<Open<'a>>,
     anchors: BTreeMap<usize, (Node<'a>, Size)>,
     duplicates: Vec<Duplicate>,
@@ -165,11 +163,31 @@ impl<'a> Builder<'a> {
         };
         let mut parser = Parser::new_from_str_with_options(text, options);
         while let Some(event) = parser.next_event() {
-            let (event, span) = event.map_err(Failure::Syntax)?;
+            let in_flow = self.open.last().is_some_and(|open| open.style == StructureStyle::Flow);
+            let (event, span) = match event {
+                Ok(event) => event,
+                // The tab is the mistake, not what its rewrite led to.
+                Err(error)
+                    if !in_flow
+                        && !self.tab_lines.is_empty()
+                        && dialect::for_error(text, &error).is_none() =>
+                {
+                    break;
+                }
+                Err(error) => return Err(Failure::Syntax(error)),
+            };
             if matches!(event, Event::DocumentEnd | Event::StreamEnd) {
                 break;
             }
+            if let Event::Scalar(scalar, ScalarStyle::Plain, ..) = &event
+                && let Some(rewrite) = dialect::for_plain_scalar(text, scalar, span)
+            {
+                return Err(Failure::Dialect(rewrite));
+            }
             self.event(event, span.start.line())?;
+        }
+        if let Some(line) = self.tab_lines.first() {
+            return Err(invalid(*line, "found a tab character where an indentation space is expected"));
         }
         let has_more = std::iter::from_fn(|| parser.next_event()).any(|event| match event {
             Ok((Event::Scalar(text, ScalarStyle::Plain, ..), _)) => Resolved::plain(&text) != Resolved::Null,
@@ -187,13 +205,21 @@ impl<'a> Builder<'a> {
         }
         match event {
             Event::Scalar(text, style, anchor, tag) => self.scalar(text, style, tag.as_deref(), anchor, line),
-            Event::SequenceStart(_, anchor, _) => self.begin(Children::Items(Vec::new()), anchor, line),
-            Event::MappingStart(_, anchor, _) => {
+            Event::SequenceStart(style, anchor, _) => {
+                self.begin(Children::Items(Vec::new()), style, anchor, line)
+            }
+            Event::MappingStart(style, anchor, _) => {
                 let children = Children::Entries { entries: BTreeMap::new(), key: None, merged: Vec::new() };
-                self.begin(children, anchor, line)
+                self.begin(children, style, anchor, line)
             }
             Event::SequenceEnd | Event::MappingEnd => {
-                let Some(Open { children, line, anchor, size }) = self.open.pop() else { return Ok(()) };
+                let end = line;
+                let Some(Open { children, line, anchor, size, style }) = self.open.pop() else {
+                    return Ok(());
+                };
+                if style == StructureStyle::Flow {
+                    self.tab_lines.retain(|tab| !(line + 1..=end).contains(tab));
+                }
                 let content = match children {
                     Children::Items(items) => Content::Sequence(items.into()),
                     Children::Entries { entries, .. } => Content::Mapping(entries.into_iter().collect()),
@@ -219,11 +245,17 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    fn begin(&mut self, children: Children<'a>, anchor: usize, line: usize) -> Result<(), Failure> {
+    fn begin(
+        &mut self,
+        children: Children<'a>,
+        style: StructureStyle,
+        anchor: usize,
+        line: usize,
+    ) -> Result<(), Failure> {
         if self.open.len() >= MAX_DEPTH {
             return Err(Failure::Invalid(DecodeError::TooDeep));
         }
-        self.open.push(Open { children, line, anchor, size: Size { nodes: 1, bytes: 0, depth: 1 } });
+        self.open.push(Open { children, line, anchor, style, size: Size { nodes: 1, bytes: 0, depth: 1 } });
         Ok(())
     }
 
@@ -235,9 +267,6 @@ impl<'a> Builder<'a> {
         anchor: usize,
         line: usize,
     ) -> Result<(), Failure> {
-        if let Some(mask) = self.dash_mask.filter(|mask| text.contains(*mask)) {
-            text = text.replace(mask, "-").into();
-        }
         let is_plain = style == ScalarStyle::Plain && tag.is_none();
         let tag = tag.and_then(|tag| tag.suffix_in_namespace("tag:yaml.org,2002:"));
         if text == "<<"

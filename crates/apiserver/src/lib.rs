@@ -47,3 +47,9 @@ pub use computed::Explain;
 pub use config::Config;
 pub use foreign::Foreign;
 pub use server::{ApiServer, Dependencies, StartError};
+
+/// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.
+pub fn default_pod(pod: &mut serde_json::Value) {
+    let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
+    request::decode::default(pods, pod);
+}

@@ -104,6 +104,8 @@ pub struct Config {
     pub pod_cidr: Option<String>,
     /// The most bytes of a pod's packet; by default what the system thinks right.
     pub pod_mtu: Option<u32>,
+    /// Gives a static pod the API server's defaults. The kubelet does not know them itself.
+    pub default_pod: fn(&mut serde_json::Value),
     /// What containers wait for once their sandbox has an address.
     pub network_gate: Option<Arc<dyn crate::network_gate::NetworkGate>>,
     /// A cloud controller manager says what the node is. Until then the node has a taint that keeps pods away, and its
@@ -156,6 +158,7 @@ impl Config {
             version: api_machinery::VERSION.to_owned(),
             pod_cidr: None,
             pod_mtu: None,
+            default_pod: |_| {},
             network_gate: None,
             external_cloud: false,
             provider_id: None,

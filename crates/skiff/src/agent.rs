@@ -155,6 +155,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
     let address = node.address();
     let mut config = kubelet::config::Config::new(node.name()?, &node.data_dir);
     config.node_ips = vec![address];
+    config.default_pod = apiserver::default_pod;
     config.runtime_endpoint = node.container_runtime_endpoint.clone();
     config.cluster_domain = node.cluster_domain.clone();
     config.cluster_dns = vec![IpAddr::V4(node.cluster_dns)];

@@ -1,7 +1,6 @@
 //! From files of the manifest folder to pods. Pure, but for reading the folder.
 //!
-//! The API server's defaults and checks are not here: only what this kubelet needs to run a pod is filled in, and what a pod
-//! cannot have without the API is refused.
+//! A pod gets the API server's defaults but not its validation. What a pod cannot have without the API is refused.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -14,6 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
 use sha2::{Digest, Sha256};
 
+use crate::config::Config;
 use crate::lifecycle::{MIRROR, uid};
 use crate::objects::{has_trust_bundles, mentioned};
 use crate::podspec::spec;
@@ -31,7 +31,7 @@ pub(crate) type Wanted = BTreeMap<ObjectKey, Pod>;
 /// an editor, ends nothing.
 pub(crate) fn read(
     folder: &Path,
-    node: &str,
+    config: &Config,
     now: Timestamp,
     before: &BTreeMap<String, Pod>,
 ) -> std::io::Result<BTreeMap<String, Pod>> {
@@ -48,7 +48,7 @@ pub(crate) fn read(
             0..=LONGEST => std::fs::read(entry.path()).map_err(|error| error.to_string()),
             length => Err(format!("{length} bytes are too many")),
         };
-        match read.and_then(|bytes| parse(&bytes, node, now)) {
+        match read.and_then(|bytes| parse(&bytes, config, now)) {
             Ok(pod) => drop(found.insert(name, pod)),
             Err(error) => {
                 tracing::warn!(file = %entry.path().display(), error, "not the manifest of a pod");
@@ -74,7 +74,8 @@ pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> Wanted {
     wanted
 }
 
-fn parse(bytes: &[u8], node: &str, now: Timestamp) -> Result<Pod, String> {
+fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
+    let node = &config.node_name;
     let mut text = decode::yaml::text(bytes).map_err(|error| error.to_string())?.into_owned();
     // Earlier releases ended a block scalar with a newline even at the end of a file without one. The hash must not change.
     if !text.ends_with('\n') {
@@ -88,9 +89,12 @@ fn parse(bytes: &[u8], node: &str, now: Timestamp) -> Result<Pod, String> {
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
         return Err("it has no pod of version v1".to_owned());
     }
+    let written: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let mut value = serde_json::json!(written);
+    // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
+    let digest = Sha256::digest(format!("{node}\n{value}"));
+    (config.default_pod)(&mut value);
     let mut pod: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
-    // Another change of the text than one that changes the pod is none.
-    let digest = Sha256::digest(format!("{node}\n{}", serde_json::json!(pod)));
     let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
     let name = pod.metadata.name.take().unwrap_or_default();
     pod.metadata.name = Some(format!("{name}-{node}"));
@@ -112,17 +116,12 @@ fn parse(bytes: &[u8], node: &str, now: Timestamp) -> Result<Pod, String> {
 fn fill(pod: &mut Pod, node: &str) {
     let spec = pod.spec.get_or_insert_default();
     spec.node_name = Some(node.to_owned());
-    spec.restart_policy.get_or_insert_with(|| "Always".to_owned());
     // Whatever ails the node, its own pods stay.
     spec.tolerations.get_or_insert_default().push(Toleration {
         effect: Some("NoExecute".to_owned()),
         operator: Some("Exists".to_owned()),
         ..Toleration::default()
     });
-    for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
-        container.termination_message_path.get_or_insert_with(|| "/dev/termination-log".to_owned());
-        container.termination_message_policy.get_or_insert_with(|| "File".to_owned());
-    }
 }
 
 fn check(pod: &Pod) -> Result<(), String> {
@@ -151,15 +150,32 @@ mod tests {
     const WEB: &str =
         "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec: {containers: [{name: c, image: i}]}\n";
 
+    fn config(node: &str) -> Config {
+        Config {
+            default_pod: |pod| pod["spec"]["dnsPolicy"] = "ClusterFirst".into(),
+            ..Config::new(node, "/d")
+        }
+    }
+
+    #[test]
+    fn defaults_are_applied_and_leave_the_hash_of_earlier_releases() {
+        let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n containers:\n - name: c\n   image: i\n   \
+                    args:\n   - |\n     x";
+        let pod = parse(text.as_bytes(), &config("n1"), Timestamp::UNIX_EPOCH).expect("a pod");
+        assert_eq!(spec(&pod).dns_policy.as_deref(), Some("ClusterFirst"));
+        assert_eq!(uid(&pod), "7069cbf4bc3fe90e8dfa11d61b92f0b7");
+    }
+
     #[test]
     fn a_manifest_becomes_a_pod_of_this_node() {
         let now = Timestamp::UNIX_EPOCH;
-        let pod = parse(WEB.as_bytes(), "n1", now).expect("a pod");
+        let pod = parse(WEB.as_bytes(), &config("n1"), now).expect("a pod");
         assert_eq!(ObjectKey::of(&pod), ObjectKey::new("default", "web-n1"));
         assert_eq!((uid(&pod).len(), pod.metadata.uid.as_ref()), (32, None));
         assert_eq!(spec(&pod).node_name.as_deref(), Some("n1"));
-        let again =
-            |text: &str, node: &str| uid(&parse(text.as_bytes(), node, now).expect("a pod")).to_owned();
+        let again = |text: &str, node: &str| {
+            uid(&parse(text.as_bytes(), &config(node), now).expect("a pod")).to_owned()
+        };
         assert_eq!(again(&format!("# a remark\n{WEB}"), "n1"), uid(&pod), "the same pod");
         assert_ne!(again(&WEB.replace("image: i", "image: j"), "n1"), uid(&pod));
         assert_ne!(again(WEB, "n2"), uid(&pod));
@@ -182,7 +198,7 @@ mod tests {
         ];
         for (from, to, words) in refused {
             let text = WEB.replace(from, to);
-            let error = parse(text.as_bytes(), "n1", Timestamp::UNIX_EPOCH).expect_err(to);
+            let error = parse(text.as_bytes(), &config("n1"), Timestamp::UNIX_EPOCH).expect_err(to);
             assert!(error.contains(words), "{to}: {error}");
         }
     }
@@ -192,7 +208,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
         let read = |before: &BTreeMap<String, Pod>| {
-            read(dir.path(), "n1", Timestamp::UNIX_EPOCH, before).expect("a folder")
+            read(dir.path(), &config("n1"), Timestamp::UNIX_EPOCH, before).expect("a folder")
         };
         write("web.yaml", WEB);
         write(".web.yaml.swp", &WEB.replace("web", "draft"));

@@ -48,7 +48,7 @@ pub(crate) fn follow(shared: &Arc<Shared>) -> watch::Receiver<Wanted> {
 }
 
 fn read(shared: &Shared, folder: &Path, before: &BTreeMap<String, Pod>) -> Option<BTreeMap<String, Pod>> {
-    let read = manifest::read(folder, &shared.config.node_name, shared.context.clock.now(), before);
+    let read = manifest::read(folder, &shared.config, shared.context.clock.now(), before);
     read.map_err(|error| tracing::warn!(folder = %folder.display(), %error, "manifests were not read")).ok()
 }
 

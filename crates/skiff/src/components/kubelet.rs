@@ -159,6 +159,7 @@ impl KubeletFlags {
         set(&mut config.taints, &self.register_with_taints);
         config.static_pod_path = self.pod_manifest_path.clone().or(config.static_pod_path);
         config.pod_cidr = self.pod_cidr.clone().or(config.pod_cidr);
+        config.default_pod = apiserver::default_pod;
         config.pod_mtu = self.network_plugin_mtu;
         config.network_gate = Some(crate::policy_enforcement::standalone_gate());
         config.labels = self.node_labels.iter().cloned().collect::<BTreeMap<_, _>>();
@@ -367,6 +368,9 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
         assert_eq!(config.pod_cidr.as_deref(), Some("10.1.0.0/24"));
         assert_eq!((config.external_cloud, config.provider_id.as_deref()), (true, Some("aws:///z/i-1")));
         assert_eq!(config.static_pod_path.as_deref(), Some(std::path::Path::new("/manifests")));
+        let mut pod = serde_json::json!({"spec": {"containers": [{"resources": {"limits": {"cpu": "1"}}}]}});
+        (config.default_pod)(&mut pod);
+        assert_eq!(pod["spec"]["containers"][0]["resources"]["requests"]["cpu"], "1");
         assert!(!config.shutdown.is_empty());
         assert_eq!((config.container_log_max_size, config.container_log_max_files), (5 << 20, 3));
         given.tls_cert_file = Some("/cert".into());

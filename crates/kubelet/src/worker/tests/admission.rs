@@ -77,3 +77,24 @@ async fn a_critical_pod_preempts() {
     assert_eq!(node.failure(&victim).await["reason"], "Preempting");
     node.status(&critical, "ready", is_ready).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_static_pod_added_to_a_quiet_node_gets_its_mirror_and_its_resources() {
+    let node = Node::idle();
+    let directory = node._data.path().join("manifests");
+    std::fs::create_dir(&directory).expect("a directory");
+    node.start(&Config {
+        static_pod_path: Some(directory.clone()),
+        ..Config::new("node-1", node._data.path())
+    });
+    let victim = node.bind("a", "1500m", json!({}), json!({}));
+    node.status(&victim, "ready", is_ready).await;
+    for (name, cpu) in [("small", 0), ("large", 1)] {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let container = json!({"name": "c", "image": "image:1", "resources": {"requests": {"cpu": cpu}}});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"containers": [container]}});
+        std::fs::write(directory.join(name), pod.to_string()).expect("a manifest");
+        node.status(&format!("namespaces/default/pods/{name}-node-1"), "ready", is_ready).await;
+    }
+    assert_eq!(node.failure(&victim).await["reason"], "Preempting");
+}

@@ -101,7 +101,10 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
     let items = list.items();
     let mut key = Vec::with_capacity(list.map_keys().len());
     for name in list.map_keys() {
-        let default = || items.and_then(|items| items.field(name)).and_then(View::default);
+        let field = items.and_then(|items| items.field(name));
+        // A key that Go always writes defaults to its zero value, and validation then reports it as missing.
+        let zero = || always_there(items, field, name).filter(|zero| zero.is_string() || zero.is_number());
+        let default = || field.and_then(View::default).or_else(zero);
         // One of several keys may be left out: that is a key of its own.
         if let Some(value) = fields.get(name).or_else(default) {
             key.push((Cow::Borrowed(name.as_str()), Cow::Borrowed(value)));

@@ -22,7 +22,7 @@ use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
-use crate::request::{storable, validate};
+use crate::request::{storable, typed_body, validate};
 use crate::server::ApiServer;
 use crate::types::Operation;
 use crate::watch::Cached;
@@ -40,7 +40,7 @@ const SUFFIX: usize = 5;
 pub async fn create(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut warnings = Vec::new();
-    let object = decode::object(call, body, options.field_validation, &mut warnings)?;
+    let object = typed_body::object(call, body, options.field_validation, &mut warnings)?;
     let made = create_object(server, call, object.into(), &options, &mut warnings).await?;
     Ok(Answer::object(made.into()).with_code(StatusCode::CREATED).with_warnings(warnings))
 }

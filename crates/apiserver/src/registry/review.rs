@@ -13,6 +13,7 @@ use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
+use crate::request::typed_body;
 use crate::server::ApiServer;
 
 /// POST of a review.
@@ -22,7 +23,7 @@ pub async fn review(server: &ApiServer, call: &ResourceCall, body: &Body) -> Res
     }
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut warnings = Vec::new();
-    let mut object = decode::object(call, body, options.field_validation, &mut warnings)?;
+    let mut object = typed_body::object(call, body, options.field_validation, &mut warnings)?;
     create::place(&call.resource, &call.namespace, &mut object)?;
     decode::default(&call.resource, &mut object);
     let value = options.to_value("CreateOptions");

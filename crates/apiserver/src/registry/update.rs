@@ -23,7 +23,7 @@ use crate::request::decode::{self, Body};
 use crate::request::query::WriteOptions;
 use crate::request::respond::Answer;
 use crate::request::route::ResourceCall;
-use crate::request::{storable, validate};
+use crate::request::{storable, typed_body, validate};
 use crate::server::ApiServer;
 use crate::types::{Operation, RequestInfo};
 use crate::watch::Cached;
@@ -87,7 +87,7 @@ pub async fn replace(server: &ApiServer, call: &ResourceCall, body: &Body) -> Re
     let mut warnings = Vec::new();
     let sent = match lens {
         Lens::Scale(_) => decode::untyped(body)?,
-        _ => decode::object(call, body, options.field_validation, &mut warnings)?,
+        _ => typed_body::object(call, body, options.field_validation, &mut warnings)?,
     };
     check_name(call, &sent)?;
     if lens == Lens::Main

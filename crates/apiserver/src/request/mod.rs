@@ -18,6 +18,7 @@ pub mod respond;
 pub mod route;
 pub mod storable;
 mod timeout;
+pub mod typed_body;
 pub mod validate;
 mod warning_limits;
 mod websocket;

@@ -99,7 +99,7 @@ async fn follow_ranges(context: Context, node: String, targets: Arc<Targets>) {
     .await;
 }
 
-/// Tells where pods listen that share the node's address.
+/// Tells whether any pod shares the node's address.
 async fn follow_host_network(context: Context, node: String, address: IpAddr, targets: Arc<Targets>) {
     let pods: Informer<Pod> = Informer::start(
         &context.tasks,
@@ -108,8 +108,7 @@ async fn follow_host_network(context: Context, node: String, address: IpAddr, ta
         Selection { labels: None, fields: Some(format!("spec.nodeName={node}")) },
     );
     each(&context, &pods, || {
-        let ports = pods.list().iter().flat_map(|pod| host_ports(pod)).collect::<BTreeSet<u16>>();
-        targets.set_host_network(ports.into_iter().map(|port| SocketAddr::new(address, port)).collect());
+        targets.set_host_network(pods.list().iter().any(|pod| uses_host_network(pod)).then_some(address));
     })
     .await;
 }
@@ -146,19 +145,11 @@ fn pod_ranges(node: &Node) -> Vec<Range> {
     texts.filter_map(|range| range.parse().ok()).collect()
 }
 
-/// The TCP ports that a pod declares on the node's own network.
-fn host_ports(pod: &Pod) -> Vec<u16> {
-    let Some(spec) = pod.spec.as_ref().filter(|spec| spec.host_network == Some(true)) else {
-        return Vec::new();
-    };
+/// Whether a pod shares the node's network and has not terminated.
+fn uses_host_network(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-    if matches!(phase, Some("Succeeded" | "Failed")) {
-        return Vec::new();
-    }
-    let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-    let ports = containers.flat_map(|container| container.ports.iter().flatten());
-    let tcp = ports.filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
-    tcp.filter_map(|port| u16::try_from(port.container_port).ok()).collect()
+    pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))
+        && !matches!(phase, Some("Succeeded" | "Failed"))
 }
 
 #[cfg(test)]
@@ -188,24 +179,14 @@ mod tests {
     }
 
     #[test]
-    fn ports_on_the_nodes_network_are_those_that_its_pods_declare() {
+    fn host_network_pods_count_without_declared_ports_until_they_terminate() {
         let pod = |host: bool, phase: &str| -> Pod {
-            serde_json::from_value(serde_json::json!({
-                "spec": {
-                    "hostNetwork": host,
-                    "initContainers": [{"name": "proxy", "ports": [{"containerPort": 15001}]}],
-                    "containers": [
-                        {"name": "a", "ports": [{"containerPort": 9100}, {"containerPort": 53, "protocol": "UDP"}]},
-                        {"name": "b", "ports": [{"containerPort": 9101, "protocol": "TCP"}]},
-                        {"name": "c"},
-                    ],
-                },
-                "status": {"phase": phase},
-            }))
-            .expect("a pod")
+            let spec = serde_json::json!({"hostNetwork": host, "containers": [{"name": "a"}]});
+            serde_json::from_value(serde_json::json!({"spec": spec, "status": {"phase": phase}}))
+                .expect("a pod")
         };
-        assert_eq!(host_ports(&pod(true, "Running")), [9100, 9101, 15001]);
-        assert!(host_ports(&pod(false, "Running")).is_empty(), "they are reached at addresses of their own");
-        assert!(host_ports(&pod(true, "Failed")).is_empty(), "they have ended");
+        assert!(uses_host_network(&pod(true, "Running")));
+        assert!(!uses_host_network(&pod(false, "Running")));
+        assert!(!uses_host_network(&pod(true, "Failed")));
     }
 }

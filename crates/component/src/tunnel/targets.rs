@@ -1,10 +1,9 @@
 //! What a server may reach through a tunnel: the node's own kubelet, its own pods and, where it is told so, Services. Pure.
 //!
 //! Everything else is refused whatever the server says: a tunnel is no way into the network that the node is in, nor to
-//! what listens on the node for itself. Pods that share the node's network are reached at the ports that they declare. A
-//! target is a literal address: the node resolves nothing.
+//! its loopback addresses. A pod need not declare its ports, so while a hostNetwork pod runs, every port of the node's address
+//! is open. A target is a literal address: the node resolves nothing.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{PoisonError, RwLock};
 
@@ -30,7 +29,7 @@ pub struct Targets {
     /// The Services' range, if they may be reached.
     pub services: Option<Range>,
     pods: RwLock<Vec<Range>>,
-    host_network: RwLock<BTreeSet<SocketAddr>>,
+    host_network: RwLock<Option<IpAddr>>,
 }
 
 impl Targets {
@@ -44,9 +43,9 @@ impl Targets {
         *self.pods.write().unwrap_or_else(PoisonError::into_inner) = ranges;
     }
 
-    /// Where pods on the node's own network listen, from now on.
-    pub fn set_host_network(&self, addresses: BTreeSet<SocketAddr>) {
-        *self.host_network.write().unwrap_or_else(PoisonError::into_inner) = addresses;
+    /// The address of the node's hostNetwork pods from now on; `None` while it has none.
+    pub fn set_host_network(&self, address: Option<IpAddr>) {
+        *self.host_network.write().unwrap_or_else(PoisonError::into_inner) = address;
     }
 
     /// The address of a target such as `10.42.1.7:80` that may be reached.
@@ -60,7 +59,7 @@ impl Targets {
     }
 
     fn on_host_network(&self, address: &SocketAddr) -> bool {
-        self.host_network.read().unwrap_or_else(PoisonError::into_inner).contains(address)
+        *self.host_network.read().unwrap_or_else(PoisonError::into_inner) == Some(address.ip())
     }
 
     fn in_ranges(&self, address: IpAddr) -> bool {
@@ -106,16 +105,17 @@ mod tests {
     }
 
     #[test]
-    fn pods_on_the_nodes_network_are_reached_at_their_ports() {
+    fn pods_on_the_nodes_network_are_reached_at_any_port() {
         let kubelet = "192.0.2.7:10250".parse().expect("an address");
         let targets = Targets::new(vec![kubelet], None);
-        let known = |list: &[&str]| list.iter().map(|text| text.parse().expect("an address")).collect();
-        targets.set_host_network(known(&["192.0.2.7:9100", "127.0.0.1:22", "169.254.169.254:80"]));
+        targets.set_host_network("127.0.0.1".parse().ok());
+        assert!(targets.check("127.0.0.1:22").is_err(), "loopback is never a pod's address");
+        targets.set_host_network("192.0.2.7".parse().ok());
         assert!(targets.check("192.0.2.7:9100").is_ok());
-        for bad in ["192.0.2.7:22", "192.0.2.8:9100", "127.0.0.1:22", "169.254.169.254:80"] {
+        for bad in ["192.0.2.8:9100", "127.0.0.1:22", "169.254.169.254:80"] {
             assert!(matches!(targets.check(bad), Err(Refused::Forbidden(_))), "{bad}");
         }
-        targets.set_host_network(BTreeSet::new());
+        targets.set_host_network(None);
         assert!(targets.check("192.0.2.7:9100").is_err(), "the pod has gone");
     }
 

@@ -127,10 +127,9 @@ fn what_runs_on_the_node_is_asked_through_the_server(cluster: &Cluster) {
     for (path, wanted) in table {
         until(60, path, || raw(path).is_ok_and(|answer| answer == wanted));
     }
-    // It listens on the node as well, but no pod says so.
-    let error = raw("nodes/far:9101/proxy/").expect_err("it is not asked");
-    let words = format!("{ADDRESS}:9101 may not be reached through the tunnel of this node");
-    assert!(error.contains(&words), "{error}");
+    // The pod listens here too, without declaring the port.
+    let path = "namespaces/default/pods/host:9101/proxy/";
+    until(60, path, || raw(path).is_ok_and(|answer| answer == "on the host"));
     // The same for programs that speak to `kubectl proxy`.
     let line = format!("out/bin/kubectl --kubeconfig {} proxy --port 8001", cluster.kubeconfig().display());
     cluster.inside(&format!("{line} </dev/null >/dev/null 2>&1 &"));

@@ -52,7 +52,7 @@ impl FieldValidation {
 pub fn strict_error(findings: &[String], kind: &str, version: &str) -> ApiError {
     ApiError::bad_request(format!(
         "{kind} in version {version:?} cannot be handled as a {kind}: strict decoding error: {}",
-        findings.join(", ")
+        crate::decode::yaml::strict_message(findings)
     ))
 }
 

@@ -113,8 +113,9 @@ fn duplicate_keys_are_reported_with_their_lines() {
     assert_eq!(decoded.value, json!({"a": null, "b": {"1": "z"}}));
     decoded.findings.push("unknown field \"c\"".to_owned());
     assert_eq!(
-        strict_message(&decoded.findings),
-        "yaml: unmarshal errors:\n  line 2: key \"a\" already set in map\n  line 6: key 1 already set in map\n  \
+        crate::structural::strict_error(&decoded.findings, "T", "v1").message(),
+        "T in version \"v1\" cannot be handled as a T: strict decoding error: \
+         yaml: unmarshal errors:\n  line 2: key \"a\" already set in map\n  line 6: key 1 already set in map\n  \
          line 5: key \"b\" already set in map, unknown field \"c\""
     );
     assert_eq!(read("{\"a\": 1,\n\"a\": 2}").findings, ["line 2: key \"a\" already set in map"]);

@@ -131,8 +131,6 @@ fn read(
     decode::must_be_object(&applied)?;
     check_names(call, lens, &applied)?;
     meta::set_name(&mut applied, &call.info.name);
-    // It is set by the server, whatever an exported object says.
-    meta::set_text(&mut applied, "creationTimestamp", "");
     if let Lens::Scale(_) = lens {
         return Ok(lens.applied(&applied, &call.stored));
     }

@@ -149,7 +149,7 @@ fn date_conditions(object: &mut Value) {
     let now = object["metadata"]["creationTimestamp"].clone();
     let conditions = object.get_mut("status").and_then(|status| status.get_mut("conditions")?.as_array_mut());
     for condition in conditions.into_iter().flatten() {
-        if condition.is_object() && condition.get("lastTransitionTime").is_none() {
+        if condition.is_object() && condition["lastTransitionTime"].is_null() {
             condition["lastTransitionTime"] = now.clone();
         }
     }

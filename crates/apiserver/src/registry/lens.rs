@@ -72,13 +72,9 @@ impl Lens {
     }
 
     /// The object after the client changed its view of it.
-    pub fn put(&self, mut view: Value, old: &Value) -> Result<Value, ApiError> {
+    pub fn put(&self, view: Value, old: &Value) -> Result<Value, ApiError> {
         match self {
-            Lens::Main | Lens::Status | Lens::Part(_) => {
-                // An exported object has that of another incarnation. The stored one is filled in.
-                meta::set_text(&mut view, "creationTimestamp", "");
-                Ok(view)
-            }
+            Lens::Main | Lens::Status | Lens::Part(_) => Ok(view),
             Lens::Finalize => Ok(with_finalizers(&view, old)),
             Lens::Scale(paths) => with_scale(&view, old, paths),
         }

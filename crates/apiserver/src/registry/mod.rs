@@ -86,11 +86,11 @@ async fn get(server: &ApiServer, call: &ResourceCall, lens: &Lens) -> Result<Ans
     Ok(Answer::value(lens.view(&value).into_owned()).with_warnings(freshness.warnings()))
 }
 
-/// The newest state in the store, whose value is in the normal form. Fails if it is unreadable.
+/// The newest state in the store. Fails if it is unreadable.
 pub(crate) async fn current(server: &ApiServer, call: &ResourceCall) -> Result<Option<Cached>, ApiError> {
     let key = call.key();
     let found = server.store().get(&call.store_key()).await.map_err(store_error)?;
-    let found = found.map(|item| Cached::new(&key, item.value, item.mod_revision).normalized(&call.stored));
+    let found = found.map(|item| Cached::new(&key, item.value, item.mod_revision));
     found.map(|object| object.require_readable(&call.stored).map(|()| object)).transpose()
 }
 

@@ -186,6 +186,8 @@ impl Change<'_> {
             let stored = current(server, self.call).await?.ok_or_else(|| not_found(self.call))?;
             let old = convert::value(server, self.call, &stored).await?;
             let Wanted { object: mut new, owners } = change(&old)?;
+            // A patch applies to what its client has read; everything after that compares normal forms.
+            let old = decode::stored(&self.call.stored, old);
             // Who applies need not say the name again.
             if !meta::name(&new).is_empty() && meta::name(&new) != meta::name(&old) {
                 return Err(other_name(meta::name(&new), meta::name(&old)));
@@ -343,16 +345,21 @@ fn keep_metadata(new: &mut Value, old: &Value) {
     let metadata = meta::metadata_mut(new);
     metadata.remove("selfLink");
     // Fixed once set; a different value in the body is found by validation, an absent one is filled in.
-    for field in ["name", "uid", "creationTimestamp"] {
+    for field in ["name", "uid"] {
         if metadata.get(field).is_none_or(serde_json::Value::is_null)
             && let Some(value) = stored(field)
         {
             metadata.insert(field.to_owned(), value.clone());
         }
     }
-    for field in
-        ["generation", "deletionTimestamp", "deletionGracePeriodSeconds", "generateName", "resourceVersion"]
-    {
+    for field in [
+        "creationTimestamp",
+        "generation",
+        "deletionTimestamp",
+        "deletionGracePeriodSeconds",
+        "generateName",
+        "resourceVersion",
+    ] {
         match stored(field) {
             Some(value) => metadata.insert(field.to_owned(), value.clone()),
             None => metadata.remove(field),

@@ -2,6 +2,8 @@
 //!
 //! Unknown and duplicate fields and wrong types are found here, before any rule of a kind sees the object.
 
+use std::sync::Arc;
+
 use api_machinery::decode::{self, Decoded, Format};
 use api_machinery::field::Errors;
 use api_machinery::negotiate::PROTOBUF;
@@ -177,4 +179,17 @@ fn types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
 /// Fills in what the schema and then the kind's own rule say, and keeps the object in its normal form.
 pub fn default(resource: &Resource, object: &mut Value) {
     normalize::with_defaults(resource, object);
+}
+
+/// A stored object as this release would have stored it. Updates are compared with this, so that what an earlier release
+/// kept or left out is not taken for a change.
+pub fn stored(resource: &Resource, object: Arc<Value>) -> Arc<Value> {
+    let mut object = Arc::unwrap_or_clone(object);
+    if resource.defined.is_some() {
+        // It got the defaults of its CRD when it was read.
+        normalize::object(resource, &mut object);
+    } else {
+        default(resource, &mut object);
+    }
+    Arc::new(object)
 }

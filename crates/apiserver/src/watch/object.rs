@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use api_machinery::encode;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Details, Reason};
-use api_machinery::{meta, normalize, places, unreadable};
+use api_machinery::{meta, places, unreadable};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
@@ -70,28 +70,12 @@ pub struct Cached {
     pub revision: u64,
     index: OnceLock<Box<Index>>,
     content: Mutex<Weak<Value>>,
-    /// The resource in whose normal form values are decoded, if they are.
-    normalized_as: Option<Arc<Resource>>,
 }
 
 impl Cached {
     /// An object as the store holds it.
     pub fn new(key: &str, bytes: Bytes, revision: u64) -> Cached {
-        Cached {
-            key: key.into(),
-            bytes,
-            revision,
-            index: OnceLock::new(),
-            content: Mutex::new(Weak::new()),
-            normalized_as: None,
-        }
-    }
-
-    /// The same bytes, whose value is defaulted and normalized as this release would have stored it. Writes start from
-    /// that, so that what an earlier release kept or left out is not taken for a change.
-    #[must_use]
-    pub fn normalized(self, resource: &Arc<Resource>) -> Cached {
-        Cached { normalized_as: resource.defined.is_none().then(|| resource.clone()), ..self }
+        Cached { key: key.into(), bytes, revision, index: OnceLock::new(), content: Mutex::new(Weak::new()) }
     }
 
     /// The same state at another revision, which is what a deletion or a departure from a selector shows.
@@ -193,9 +177,6 @@ impl Cached {
 
     fn decode(&self, parse: fn(&[u8], u64) -> Result<Value, encode::EncodeError>) -> Option<Value> {
         let mut value = parse(&self.bytes, self.revision).inspect_err(|error| self.complain(error)).ok()?;
-        if let Some(resource) = &self.normalized_as {
-            normalize::with_defaults(resource, &mut value);
-        }
         if self.revision == 0 {
             api_machinery::meta::set_text(&mut value, "resourceVersion", "");
         }

@@ -99,3 +99,14 @@ async fn only_the_metadata_of_a_custom_resource_is_normalized() {
     assert_eq!((&created["spec"], &created["metadata"]["labels"]), (&spec, &json!({"a": ""})));
     assert_eq!(created["metadata"].get("annotations"), None);
 }
+
+#[tokio::test]
+async fn a_json_patch_of_an_old_object_applies_to_what_clients_read() {
+    let fixture = Fixture::new().await;
+    let path = store_old(&fixture, "apps", "deployments", workload_spec("Always")).await;
+    let patch =
+        json!([{"op": "add", "path": "/spec/template/spec/tolerations/-", "value": {"operator": "Exists"}}]);
+    let (code, patched) =
+        fixture.send_as("PATCH", &path, "application/json-patch+json", patch.to_string()).await;
+    assert_eq!((code, &patched["metadata"]["generation"]), (200, &json!(2)), "{patched}");
+}

@@ -4,7 +4,7 @@
 //! when something is wrong. It does not know kinds, and never panics on a value of the wrong type: that reads as
 //! absent, since types were checked before.
 
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use serde_json::{Map, Value};
 
 #[derive(Clone, Copy)]
@@ -179,6 +179,11 @@ impl<'p, 'v> At<'p, 'v> {
     /// The value here is wrong, and is shown as `shown`.
     pub fn invalid_as(&self, e: &mut Errors, shown: impl Into<Value>, detail: impl Into<String>) {
         e.invalid(&Path::new(&self.path()), shown, detail);
+    }
+
+    /// The value here is wrong, and is not shown.
+    pub fn invalid_without_value(&self, e: &mut Errors, detail: &str) {
+        e.push(FieldError::new(ErrorKind::Invalid, &Path::new(&self.path()), None, detail));
     }
 
     /// The text here is wrong; absence is shown as an empty text.

@@ -3,12 +3,15 @@
 //! A field is left out when it is missing, null or (for texts) empty. Nothing here knows kinds; a value of the wrong
 //! type is left as it is.
 
+use api_machinery::quantity::Quantity;
 use serde_json::{Map, Value};
 
 /// What a field gets when it was left out.
 pub enum Fill {
     /// A text; replaces an empty one too.
     Text(&'static str),
+    /// A text in a pointer field; replaces nothing but absence.
+    TextIfAbsent(&'static str),
     /// An integer; replaces nothing but absence.
     Int(i64),
     /// An integer; replaces 0 too, as for fields where Go cannot tell 0 from absent.
@@ -39,7 +42,7 @@ pub fn fill(object: &mut Value, table: &[(&str, Fill)]) {
 impl Fill {
     fn to_value(&self) -> Value {
         match self {
-            Fill::Text(text) => Value::from(*text),
+            Fill::Text(text) | Fill::TextIfAbsent(text) => Value::from(*text),
             Fill::Int(number) | Fill::NonZero(number) => Value::from(*number),
             Fill::Flag(flag) => Value::from(*flag),
             Fill::Object => Value::Object(Map::new()),
@@ -81,6 +84,11 @@ pub fn object_at<'a>(object: &'a mut Value, way: &[&str]) -> Option<&'a mut Valu
     current.is_object().then_some(current)
 }
 
+/// The elements of a list field.
+pub fn items<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
+    object.get(field).and_then(Value::as_array).into_iter().flatten()
+}
+
 /// The elements of a list field, to change them.
 pub fn each_mut<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
     object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
@@ -110,5 +118,22 @@ pub fn keep_old(new: &mut Value, old: &Value, field: &str) {
     match old.get(field) {
         Some(value) => set(new, field, value.clone()),
         None => drop(remove(new, field)),
+    }
+}
+
+/// Rounds the quantities of these resource lists up to thousandths.
+pub fn round_resources(holder: &mut Value, lists: &[&str]) {
+    const MILLI: i128 = 1_000_000;
+    for list in lists {
+        let amounts = holder.get_mut(*list).and_then(Value::as_object_mut);
+        for value in amounts.into_iter().flat_map(|amounts| amounts.values_mut()) {
+            let Some(amount) = Quantity::from_json(value).filter(|amount| amount.nanos() % MILLI != 0) else {
+                continue;
+            };
+            let rest = amount.nanos() % MILLI;
+            if let Ok(missing) = Quantity::parse(&format!("{}n", rest.signum() * MILLI - rest)) {
+                *value = Value::from(amount.plus(missing).to_string());
+            }
+        }
     }
 }

@@ -24,7 +24,12 @@ pub(crate) fn events(arena: &Arc<Arena>) -> Vec<Resource> {
         columns: event::table(),
         selectable: event::view_selectable(),
         view_of: Some(event::VIEW),
-        rules: Rules { allow_create_on_update: true, ..Rules::default() },
+        rules: Rules {
+            validate_create: event::validate_view_create,
+            validate_update: event::validate_view_update,
+            allow_create_on_update: true,
+            ..Rules::default()
+        },
         ..events.kind("Event", "events")
     }]
 }
@@ -172,6 +177,7 @@ pub(crate) fn policy(arena: &Arc<Arena>) -> Vec<Resource> {
             validate: validate_budget,
             validate_status_update: validate_budget_status,
             allow_unconditional_update: false,
+            name: names::path_segment_name,
             ..Rules::default()
         },
         ..policy.kind("PodDisruptionBudget", "poddisruptionbudgets")
@@ -223,7 +229,7 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
             ("PreemptionPolicy", "string", 0, Cell::Path(".preemptionPolicy".into())),
         ]),
         rules: Rules {
-            default: |class| fill(class, &[("preemptionPolicy", Fill::Text("PreemptLowerPriority"))]),
+            default: |class| fill(class, &[("preemptionPolicy", Fill::TextIfAbsent("PreemptLowerPriority"))]),
             validate: validate_priority_class,
             validate_update: |new, old, e| {
                 let (new, old) = (At::root(new), At::root(old));
@@ -358,6 +364,8 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
         ]),
         rules: Rules {
             default: slice_defaults,
+            prepare_create: |slice| drop_deprecated_topology(slice, &Value::Null),
+            prepare_update: drop_deprecated_topology,
             validate: validate_slice,
             validate_update: |new, old, e| {
                 let (new, old) = (At::root(new), At::root(old));
@@ -403,10 +411,19 @@ fn slice_endpoints(slice: &Value, _: Timestamp) -> Value {
 fn slice_defaults(slice: &mut Value) {
     for port in each_mut(slice, "ports") {
         set_if_absent(port, "name", "");
-        fill(port, &[("protocol", Fill::Text("TCP"))]);
+        fill(port, &[("protocol", Fill::TextIfAbsent("TCP"))]);
     }
     for endpoint in each_mut(slice, "endpoints") {
         object_at(endpoint, &["conditions"]);
+    }
+}
+
+/// `v1` cannot write `deprecatedTopology`; unchanged endpoints keep what they have.
+fn drop_deprecated_topology(slice: &mut Value, old: &Value) {
+    if slice["endpoints"] != old["endpoints"] {
+        for endpoint in each_mut(slice, "endpoints") {
+            crate::fill::remove(endpoint, "deprecatedTopology");
+        }
     }
 }
 
@@ -432,8 +449,8 @@ fn validate_slice(slice: &Value, e: &mut Errors) {
         if !seen.insert(name.text()) {
             name.duplicate(e);
         }
-        check::required_one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"], e);
-        check::name(&port.get("appProtocol"), names::is_qualified_name, e);
+        check::one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"], e);
+        check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, e);
     }
 }
 
@@ -462,8 +479,8 @@ fn slice_endpoint(endpoint: &At, kind: &str, e: &mut Errors) {
             _ => {}
         }
     }
-    check::name(&endpoint.get("hostname"), names::is_dns1123_label, e);
-    check::name(&endpoint.get("nodeName"), names::is_dns1123_subdomain, e);
+    check::name_if_set(&endpoint.get("hostname"), names::is_dns1123_label, e);
+    check::name_if_set(&endpoint.get("nodeName"), names::is_dns1123_subdomain, e);
     let hints = endpoint.get("hints");
     let checks: [(&str, check::NameCheck); 2] =
         [("forZones", names::is_valid_label_value), ("forNodes", names::is_dns1123_subdomain)];

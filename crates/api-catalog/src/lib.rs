@@ -28,6 +28,7 @@ mod rbac;
 mod registration;
 mod schemas;
 mod storage;
+mod storage_options;
 mod usage;
 mod warnings;
 
@@ -66,5 +67,6 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all.extend(usage::entries(arena));
     all.extend(explanations::entries(arena));
     all.iter_mut().for_each(warnings::install);
+    all.iter_mut().for_each(storage_options::install);
     all
 }

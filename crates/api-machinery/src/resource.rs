@@ -363,6 +363,10 @@ pub struct Rules {
     pub propagation: Propagation,
     /// A finalizer that a deletion puts on an object, for those whose going leaves something to clear away.
     pub cleanup: Option<&'static str>,
+    /// Whether a DELETE that removes the object returns it, and not a Status.
+    pub return_deleted_object: bool,
+    /// Whether a finalizer needs a domain, unless it is a standard one.
+    pub qualified_finalizers: bool,
     /// Subresources other than `status` through which a part of the object itself is changed, such as `approval`.
     pub parts: &'static [Part],
 }
@@ -432,6 +436,8 @@ impl Default for Rules {
             graceful_delete: None,
             propagation: Propagation::Background,
             cleanup: None,
+            return_deleted_object: false,
+            qualified_finalizers: false,
             parts: &[],
         }
     }

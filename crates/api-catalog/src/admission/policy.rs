@@ -22,7 +22,7 @@ const NOTHING_TO_DO: &str = "validations or auditAnnotations must contain at lea
 
 pub fn default_policy(policy: &mut Value) {
     let Some(spec) = policy.get_mut("spec") else { return };
-    fill(spec, &[("failurePolicy", Fill::Text("Fail"))]);
+    fill(spec, &[("failurePolicy", Fill::TextIfAbsent("Fail"))]);
     default_resources(spec.get_mut("matchConstraints"));
 }
 
@@ -33,14 +33,14 @@ pub fn default_binding(binding: &mut Value) {
 fn default_resources(resources: Option<&mut Value>) {
     let Some(resources) = resources else { return };
     let fields = [
-        ("matchPolicy", Fill::Text("Equivalent")),
+        ("matchPolicy", Fill::TextIfAbsent("Equivalent")),
         ("namespaceSelector", Fill::Object),
         ("objectSelector", Fill::Object),
     ];
     fill(resources, &fields);
     for list in ["resourceRules", "excludeResourceRules"] {
         for rule in each_mut(resources, list) {
-            fill(rule, &[("scope", Fill::Text("*"))]);
+            fill(rule, &[("scope", Fill::TextIfAbsent("*"))]);
         }
     }
 }

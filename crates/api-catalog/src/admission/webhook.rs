@@ -28,22 +28,22 @@ static CONDITIONS: LazyLock<Environment> = LazyLock::new(conditions::environment
 pub fn default_mutating(configuration: &mut Value) {
     default_validating(configuration);
     for webhook in each_mut(configuration, "webhooks") {
-        fill(webhook, &[("reinvocationPolicy", Fill::Text("Never"))]);
+        fill(webhook, &[("reinvocationPolicy", Fill::TextIfAbsent("Never"))]);
     }
 }
 
 pub fn default_validating(configuration: &mut Value) {
     for webhook in each_mut(configuration, "webhooks") {
         let fields = [
-            ("failurePolicy", Fill::Text("Fail")),
-            ("matchPolicy", Fill::Text("Equivalent")),
+            ("failurePolicy", Fill::TextIfAbsent("Fail")),
+            ("matchPolicy", Fill::TextIfAbsent("Equivalent")),
             ("namespaceSelector", Fill::Object),
             ("objectSelector", Fill::Object),
             ("timeoutSeconds", Fill::Int(10)),
         ];
         fill(webhook, &fields);
         for rule in each_mut(webhook, "rules") {
-            fill(rule, &[("scope", Fill::Text("*"))]);
+            fill(rule, &[("scope", Fill::TextIfAbsent("*"))]);
         }
         if let Some(service) = webhook.pointer_mut("/clientConfig/service") {
             fill(service, &[("port", Fill::Int(443))]);

@@ -127,7 +127,7 @@ fn rolling_update(rolling: &At, e: &mut Errors) {
         check::int_or_percent(at, e);
         check::at_most_all(at, e);
     }
-    let zero = |at: &At| at.int().unwrap_or(0) == 0 && check::percent_of(at).unwrap_or(0) == 0;
+    let zero = |at: &At| check::int_or_percent_value(at) == 0;
     match (zero(&unavailable), zero(&surge)) {
         (false, false) => surge.invalid(e, "may not be set when maxUnavailable is non-zero"),
         (true, true) => unavailable.required(e, "cannot be 0 when maxSurge is 0"),

@@ -87,7 +87,7 @@ fn rolling_update(rolling: &At, e: &mut Errors) {
     let (unavailable, surge) = (rolling.get("maxUnavailable"), rolling.get("maxSurge"));
     check::int_or_percent(&unavailable, e);
     check::int_or_percent(&surge, e);
-    let zero = |at: &At| at.int() == Some(0) || check::percent_of(at) == Some(0);
+    let zero = |at: &At| check::int_or_percent_value(at) == 0;
     if zero(&unavailable) && zero(&surge) {
         unavailable.invalid(e, "may not be 0 when `maxSurge` is 0");
     }

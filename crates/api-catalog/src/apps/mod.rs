@@ -115,6 +115,7 @@ fn stateful_set(apps: &Family) -> Resource {
         rules: Rules {
             default: stateful_set::default,
             validate: stateful_set::validate,
+            validate_create: stateful_set::validate_create,
             validate_update: stateful_set::validate_update,
             validate_status_update: |new, old, e| {
                 let of_replicas =
@@ -122,6 +123,7 @@ fn stateful_set(apps: &Family) -> Resource {
                 counts(new, old, &["replicas"], &of_replicas, "status.readyReplicas", e);
             },
             prepare_create: |object| set(object, "status", json!({"replicas": 0, "availableReplicas": 0})),
+            name: api_machinery::names::dns_label_name,
             ..Rules::default()
         },
         ..apps.kind("StatefulSet", "statefulsets")
@@ -182,8 +184,7 @@ pub(crate) fn selector_and_template(spec: &At, kind: &str, e: &mut Errors) {
 fn does_not_match(template: &At, e: &mut Errors) {
     let metadata = template.get("metadata");
     let labels = metadata.get("labels");
-    let shown = labels.value().cloned().unwrap_or_else(|| json!({}));
-    labels.invalid_as(e, shown, "`selector` does not match template `labels`");
+    labels.invalid(e, "`selector` does not match template `labels`");
 }
 
 /// A pod template under a controller that keeps pods: they always restart, and cannot have a deadline.
@@ -210,7 +211,9 @@ pub(crate) fn counts(
     let (root, before) = (At::root(new), At::root(old));
     let (status, was) = (root.get("status"), before.get("status"));
     let count = |field| status.get(field).int().unwrap_or(0);
-    for field in all.iter().chain(of_replicas).chain(&["observedGeneration", "collisionCount"]) {
+    for field in
+        all.iter().chain(of_replicas).chain(&["observedGeneration", "collisionCount", "terminatingReplicas"])
+    {
         check::not_negative(&status.get(field), e);
     }
     for field in of_replicas.iter().filter(|field| count(field) > count("replicas")) {
@@ -220,7 +223,7 @@ pub(crate) fn counts(
         status.get("availableReplicas").invalid(e, format!("cannot be greater than {ready}"));
     }
     let collisions = status.get("collisionCount");
-    if count("collisionCount") < was.get("collisionCount").int().unwrap_or(0) {
+    if collisions.int() < was.get("collisionCount").int() {
         collisions.invalid_as(e, count("collisionCount"), "cannot be decremented");
     }
 }

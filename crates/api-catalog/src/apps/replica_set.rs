@@ -51,7 +51,9 @@ pub(crate) fn validate_status(new: &Value, old: &Value, e: &mut Errors) {
 
 /// A replication controller's selector is its template's labels, and its labels too, if it has none.
 pub(crate) fn controller_defaults(controller: &mut Value) {
-    super::template_defaults(controller);
+    if controller["spec"]["template"].is_object() {
+        super::template_defaults(controller);
+    }
     let labels = controller.pointer("/spec/template/metadata/labels").filter(|l| l.is_object()).cloned();
     if let (Some(labels), Some(spec)) = (labels, object_at(controller, &["spec"])) {
         if spec["selector"].as_object().is_none_or(|s| s.is_empty()) {
@@ -77,7 +79,7 @@ pub(crate) fn validate_controller(controller: &Value, e: &mut Errors) {
     if selector.must_be_set(e) {
         let metadata = template.get("metadata");
         let labels = metadata.get("labels");
-        let matches = selector.entries().all(|(key, value)| labels.key(key).text() == value.text());
+        let matches = selector.entries().all(|(key, value)| labels.key(key).value() == value.value());
         if template.is_set() && !matches {
             labels.invalid(e, "`selector` does not match template `labels`");
         }

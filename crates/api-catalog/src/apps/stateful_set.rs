@@ -9,7 +9,7 @@ use crate::at::At;
 use crate::check;
 use crate::core::volume_claim_defaults;
 use crate::entry::{columns, computed};
-use crate::fill::{Fill, at_mut, each_mut, fill, object_at, set, set_if_absent, text};
+use crate::fill::{Fill, at_mut, each_mut, fill, items, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, number};
 
 pub(crate) fn table() -> Vec<Column> {
@@ -52,33 +52,43 @@ pub(crate) fn default(object: &mut Value) {
         fill(policy, &[("whenDeleted", Fill::Text("Retain")), ("whenScaled", Fill::Text("Retain"))]);
     }
     for claim in each_mut(spec, "volumeClaimTemplates") {
-        set_if_absent(claim, "apiVersion", "v1");
-        set_if_absent(claim, "kind", "PersistentVolumeClaim");
-        set(claim, "status", json!({"phase": "Pending"}));
+        set(claim, "apiVersion", "v1");
+        set(claim, "kind", "PersistentVolumeClaim");
         volume_claim_defaults(claim);
     }
 }
 
-/// The set with a volume in its template for each claim, as its pods will have: containers mount them by the claims' names.
-fn with_claims_as_volumes(set: &Value) -> Value {
+/// The set with the template that its pods will have: the controller sets their hostname and subdomain, and gives them a
+/// volume for each claim template.
+fn with_effective_template(set: &Value) -> Value {
+    let name_of = |claim: &Value| text(&claim["metadata"], "name").to_owned();
+    let mut names: Vec<String> = items(&set["spec"], "volumeClaimTemplates").map(name_of).collect();
+    names.sort();
+    names.dedup();
+    let claimed =
+        names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    let own = items(&set["spec"]["template"]["spec"], "volumes");
+    let own = own.filter(|volume| !names.iter().any(|name| name == text(volume, "name")));
+    let volumes: Value = claimed.chain(own.cloned()).collect();
     let mut set = set.clone();
-    let claims = set.pointer("/spec/volumeClaimTemplates").and_then(Value::as_array);
-    let names = claims.into_iter().flatten().filter_map(|claim| claim.pointer("/metadata/name"));
-    let names: Vec<Value> = names.cloned().collect();
-    let spec = set.pointer_mut("/spec/template/spec").and_then(Value::as_object_mut);
-    if let Some(spec) = spec.filter(|_| !names.is_empty()) {
-        let volumes = spec.entry("volumes").or_insert_with(|| json!([]));
-        if let Some(volumes) = volumes.as_array_mut() {
-            volumes.retain(|volume| !names.contains(&volume["name"]));
-            let claimed = |name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
-            volumes.extend(names.iter().map(claimed));
-        }
+    if let Some(spec) = set.pointer_mut("/spec/template/spec").and_then(Value::as_object_mut) {
+        spec.retain(|field, _| field != "hostname" && field != "subdomain");
+        spec.insert("volumes".to_owned(), volumes);
     }
     set
 }
 
+/// These fields are immutable, so they are checked once.
+pub(crate) fn validate_create(set: &Value, e: &mut Errors) {
+    let spec = At::named("spec", &set["spec"]);
+    for claim in spec.get("volumeClaimTemplates").items() {
+        crate::core::claim_spec(&claim.get("spec"), e);
+    }
+    check::name(&spec.get("serviceName"), api_machinery::names::is_dns1123_label, e);
+}
+
 pub(crate) fn validate(set: &Value, e: &mut Errors) {
-    let set = with_claims_as_volumes(set);
+    let set = with_effective_template(set);
     let root = At::root(&set);
     let spec = root.get("spec");
     let management = spec.get("podManagementPolicy");
@@ -97,10 +107,6 @@ pub(crate) fn validate(set: &Value, e: &mut Errors) {
         check::one_of(&retention.get(field), &["Retain", "Delete"], e);
     }
     super::selector_and_template(&spec, "StatefulSet", e);
-    for claim in spec.get("volumeClaimTemplates").items() {
-        let metadata = claim.get("metadata");
-        check::required_name(&metadata.get("name"), api_machinery::names::is_dns1123_subdomain, e);
-    }
 }
 
 fn strategy(strategy: &At, e: &mut Errors) {
@@ -116,7 +122,7 @@ fn strategy(strategy: &At, e: &mut Errors) {
             let unavailable = rolling.get("maxUnavailable");
             check::int_or_percent(&unavailable, e);
             check::at_most_all(&unavailable, e);
-            if unavailable.int() == Some(0) || check::percent_of(&unavailable) == Some(0) {
+            if unavailable.is_set() && check::int_or_percent_value(&unavailable) == 0 {
                 unavailable.invalid(e, "cannot be 0");
             }
         }

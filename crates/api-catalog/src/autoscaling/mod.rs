@@ -67,7 +67,7 @@ fn defaults(autoscaler: &mut Value) {
 
 fn default_rules(behavior: &mut Value, direction: &str, policies: Value) {
     let Some(rules) = object_at(behavior, &[direction]) else { return };
-    fill(rules, &[("selectPolicy", Fill::Text("Max"))]);
+    fill(rules, &[("selectPolicy", Fill::TextIfAbsent("Max"))]);
     if get(rules, "policies").is_none() {
         set(rules, "policies", policies);
     }

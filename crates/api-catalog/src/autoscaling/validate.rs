@@ -27,7 +27,8 @@ pub(super) fn autoscaler(autoscaler: &Value, e: &mut Errors) {
     if least.int().is_some_and(|n| n > highest) {
         most.invalid_as(e, highest, "must be greater than or equal to `minReplicas`");
     }
-    reference(&spec.get("scaleTargetRef"), e);
+    let target = spec.get("scaleTargetRef");
+    reference(&target, target.get("kind").text() != "ReplicationController", e);
     let metrics = spec.get("metrics");
     for metric in metrics.items() {
         source(&metric, e);
@@ -54,9 +55,15 @@ pub(super) fn status(new: &Value, _: &Value, e: &mut Errors) {
     check::not_negative(&status.get("desiredReplicas"), e);
 }
 
-fn reference(at: &At, e: &mut Errors) {
+fn reference(at: &At, needs_group: bool, e: &mut Errors) {
     check::required_name(&at.get("kind"), names::is_path_segment, e);
     check::required_name(&at.get("name"), names::is_path_segment, e);
+    let version = at.get("apiVersion");
+    if version.text().matches('/').count() > 1 {
+        version.invalid(e, format!("unexpected GroupVersion string: {}", version.text()));
+    } else if needs_group && version.text().split_once('/').is_none_or(|(group, _)| group.is_empty()) {
+        version.invalid_text(e, "apiVersion must specify API group");
+    }
 }
 
 /// Of the five sources, the one that `type` names is there, and no other.
@@ -65,33 +72,36 @@ fn source(metric: &At, e: &mut Errors) {
     if kind.is_empty() {
         kind.required(e, "must specify a metric source type");
     }
-    let Some(known) = metrics::source(kind.text()) else {
-        // Upstream looks twice.
-        let known = SOURCES.map(|source| source.kind);
-        kind.not_supported(e, &known);
-        return kind.not_supported(e, &known);
-    };
-    let field = known.field;
-    let source = metric.get(field);
-    if source.is_set() {
+    let expected = metrics::source(kind.text()).map(|source| source.field);
+    let types = SOURCES.map(|source| source.kind);
+    if expected.is_none() {
+        kind.not_supported(e, &types);
+    }
+    // Upstream validates the first source in this order, whichever the type names.
+    let order = ["object", "external", "pods", "resource", "containerResource"];
+    let present: Vec<&str> = order.into_iter().filter(|field| metric.get(field).is_set()).collect();
+    if let Some(&field) = present.first() {
+        let source = metric.get(field);
         match field {
             "object" => object(&source, e),
             "external" => external(&source, e),
             "pods" => pods(&source, e),
             _ => resource(&source, field == "containerResource", e),
         }
-    } else {
-        source.required(e, "must populate information for the given metric source");
     }
-    for other in SOURCES.iter().filter(|other| other.field != field) {
-        if metric.get(other.field).is_set() {
-            metric.get(other.field).forbidden(e, "must populate the given metric source only");
-        }
+    match expected {
+        Some(field) if present.contains(&field) => {}
+        Some(field) => metric.get(field).required(e, "must populate information for the given metric source"),
+        // Upstream reports it twice.
+        None => kind.not_supported(e, &types),
+    }
+    for other in present.iter().filter(|other| present.len() > 1 && Some(**other) != expected) {
+        metric.get(other).forbidden(e, "must populate the given metric source only");
     }
 }
 
 fn object(source: &At, e: &mut Errors) {
-    reference(&source.get("describedObject"), e);
+    reference(&source.get("describedObject"), false, e);
     identifier(&source.get("metric"), e);
     let target = source.get("target");
     aim(&target, e);
@@ -127,6 +137,8 @@ fn pods(source: &At, e: &mut Errors) {
 fn resource(source: &At, of_container: bool, e: &mut Errors) {
     if source.get("name").is_empty() {
         source.get("name").required(e, "must specify a resource name");
+    } else if of_container {
+        resources::container_name(&source.get("name"), source.get("name").text(), e);
     }
     if of_container && source.get("container").is_empty() {
         source.get("container").required(e, "must specify a container");

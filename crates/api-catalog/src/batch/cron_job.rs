@@ -65,6 +65,9 @@ pub(crate) fn default(job: &mut Value) {
     if let Some(template) = object_at(spec, &["jobTemplate", "spec", "template"]) {
         crate::core::pod::defaults::template(template);
     }
+    if let Some(job) = object_at(spec, &["jobTemplate", "spec"]) {
+        super::job_spec::default_failure_policy(job);
+    }
     object_at(spec, &["jobTemplate", "metadata"]);
 }
 
@@ -87,7 +90,14 @@ pub(crate) fn validate(job: &Value, e: &mut Errors) {
         check_zone(&zone, e);
     }
     let template = spec.get("jobTemplate");
-    super::job::validate_spec(&template.get("spec"), e);
+    let job = template.get("spec");
+    super::job_spec::validate(&job, e);
+    if job.get("selector").is_set() {
+        job.get("selector").invalid(e, "`selector` will be auto-generated");
+    }
+    if job.get("manualSelector").flag() {
+        job.get("manualSelector").not_supported_as(e, true, &["nil", "false"]);
+    }
 }
 
 /// The zone of a schedule is not part of it; and who names one means one that everybody knows.

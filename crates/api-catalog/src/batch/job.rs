@@ -4,6 +4,7 @@ use api_machinery::clock;
 use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::{Cell, Column};
+use api_machinery::selector::LabelSelector;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -11,7 +12,7 @@ use crate::at::At;
 use crate::check;
 use crate::core::pod;
 use crate::entry::{columns, computed};
-use crate::fill::{Fill, fill, get, object_at, set, set_if_absent, text};
+use crate::fill::{Fill, at_mut, each_mut, fill, get, object_at, remove, set, set_if_absent, text};
 use crate::print::{container_names, images, number, selector};
 
 pub(crate) fn table() -> Vec<Column> {
@@ -82,11 +83,12 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
         spec,
         &[
             ("parallelism", Fill::Int(1)),
-            ("completionMode", Fill::Text("NonIndexed")),
+            ("completionMode", Fill::TextIfAbsent("NonIndexed")),
             ("suspend", Fill::Flag(false)),
             ("manualSelector", Fill::Flag(false)),
         ],
     );
+    super::job_spec::default_failure_policy(spec);
     let per_index = get(spec, "backoffLimitPerIndex").is_some();
     set_if_absent(spec, "backoffLimit", if per_index { i64::from(i32::MAX) } else { 6 });
     let has_policy = get(spec, "podFailurePolicy").is_some();
@@ -102,57 +104,68 @@ pub(crate) fn prepare_create(job: &mut Value) {
     }
     let Some(spec) = object_at(job, &["spec"]) else { return };
     if let Some(labels) = object_at(spec, &["template", "metadata", "labels"]) {
-        for (key, value) in [
-            ("batch.kubernetes.io/controller-uid", &uid),
-            ("batch.kubernetes.io/job-name", &name),
-            ("controller-uid", &uid),
-            ("job-name", &name),
-        ] {
-            set(labels, key, value.clone());
+        for (key, value) in generated_labels(&uid, &name) {
+            set_if_absent(labels, key, value);
         }
     }
-    if get(spec, "selector").is_none() {
-        set(spec, "selector", json!({"matchLabels": {"batch.kubernetes.io/controller-uid": uid}}));
+    if let Some(selected) = object_at(spec, &["selector", "matchLabels"]) {
+        set_if_absent(selected, CONTROLLER_UID, uid);
     }
+}
+
+const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
+
+fn generated_labels<'a>(uid: &'a str, name: &'a str) -> [(&'static str, &'a str); 4] {
+    [
+        ("controller-uid", uid),
+        ("job-name", name),
+        (CONTROLLER_UID, uid),
+        ("batch.kubernetes.io/job-name", name),
+    ]
 }
 
 pub(crate) fn validate(job: &Value, e: &mut Errors) {
     let root = At::root(job);
-    validate_spec(&root.get("spec"), e);
-}
-
-pub(crate) fn validate_spec(spec: &At, e: &mut Errors) {
-    for field in [
-        "parallelism",
-        "completions",
-        "activeDeadlineSeconds",
-        "backoffLimit",
-        "ttlSecondsAfterFinished",
-        "backoffLimitPerIndex",
-        "maxFailedIndexes",
-    ] {
-        check::not_negative(&spec.get(field), e);
+    let spec = root.get("spec");
+    let (selector, template) = (spec.get("selector"), spec.get("template"));
+    let metadata = template.get("metadata");
+    let labels = metadata.get("labels");
+    let parsed = LabelSelector::from_object(selector.value());
+    let manual = spec.get("manualSelector").flag();
+    if !manual && selector.is_set() {
+        let expected = generated_labels(meta::uid(job), meta::name(job));
+        for (key, value) in expected {
+            match labels.key(key).value() {
+                None => labels.key(key).required(e, &format!("must be '{value}'")),
+                Some(found) if found == value => {}
+                Some(_) => {
+                    labels.key(key).invalid_as(e, labels.value().cloned(), format!("must be '{value}'"))
+                }
+            }
+        }
+        let value_of = |key: &str| expected.iter().find(|(known, _)| *known == key).map(|(_, value)| *value);
+        if parsed.as_ref().is_ok_and(|parsed| !parsed.matches_with(value_of)) {
+            selector.invalid(e, "`selector` not auto-generated");
+        }
     }
-    let mode = spec.get("completionMode");
-    check::one_of(&mode, &["NonIndexed", "Indexed"], e);
-    if mode.text() == "Indexed" && !spec.get("completions").is_set() {
-        spec.get("completions").required(e, "when completion mode is Indexed");
+    super::job_spec::validate(&spec, e);
+    // Without a UID, the selector has not been generated yet.
+    if selector.is_set() || manual || !meta::uid(job).is_empty() {
+        if !selector.is_set() {
+            selector.required(e, "");
+        }
+        check::label_selector(&selector, e);
+        if !selector.is_set() || parsed.is_ok_and(|parsed| !parsed.matches(labels.object())) {
+            labels.invalid(e, "`selector` does not match template `labels`");
+        }
     }
-    if spec.get("backoffLimitPerIndex").is_set() && mode.text() != "Indexed" {
-        spec.get("backoffLimitPerIndex").invalid(e, "requires indexed completion mode");
-    }
-    check::label_selector(&spec.get("selector"), e);
-    check::one_of(&spec.get("podReplacementPolicy"), &["Failed", "TerminatingOrFailed"], e);
-    let template = spec.get("template");
-    let pod = template.get("spec");
-    pod::validate::template(&template, e);
-    // What a job wants of restarts has no default.
-    let policy = pod.get("restartPolicy");
-    if matches!(policy.text(), "" | "Always") {
-        policy.required_value(e, &["OnFailure", "Never"]);
-    }
-    if spec.get("podFailurePolicy").is_set() && policy.text() != "Never" {
-        policy.invalid(e, "only \"Never\" is supported when podFailurePolicy is specified");
+    let indexed = spec.get("completionMode").text() == "Indexed";
+    if let Some(completions) = spec.get("completions").int().filter(|count| indexed && *count > 0) {
+        let hostname = format!("{}-{}", meta::name(job), completions - 1);
+        if !api_machinery::names::is_dns1123_label(&hostname).is_empty() {
+            let detail = format!("will not able to create pod with invalid DNS label: {hostname}");
+            root.get("metadata").get("name").invalid_text(e, detail);
+        }
     }
 }
 
@@ -168,10 +181,40 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     }
     if spec.get("completionMode").text() != "Indexed" {
         check::immutable(&spec.get("completions"), &before.get("completions"), e);
+    } else if let Some(completions) = spec.get("completions").int()
+        && ![before.get("completions").int(), spec.get("parallelism").int()].contains(&Some(completions))
+    {
+        spec.get("completions").invalid(e, "can only be modified in tandem with spec.parallelism");
     }
     let started = old.get("status").get("startTime").is_set();
     let suspended = before.get("suspend").flag() && !started;
-    if !suspended {
-        check::immutable(&spec.get("template"), &before.get("template"), e);
+    let (template, template_before) = (spec.get("template"), before.get("template"));
+    let fixed = |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
+    if !check::same(fixed(&template).as_ref(), fixed(&template_before).as_ref()) {
+        template.invalid(e, check::IMMUTABLE);
     }
+}
+
+/// The scheduling directives and container resources of a Job may change while it is suspended and has never started.
+fn without_mutable_fields(template: &Value, suspended: bool) -> Value {
+    let mut template = template.clone();
+    if !suspended {
+        return template;
+    }
+    for field in ["labels", "annotations"] {
+        at_mut(&mut template, &["metadata"]).and_then(|metadata| remove(metadata, field));
+    }
+    if let Some(spec) = template.get_mut("spec") {
+        at_mut(spec, &["affinity"]).and_then(|affinity| remove(affinity, "nodeAffinity"));
+        for field in ["nodeSelector", "tolerations", "schedulingGates"] {
+            remove(spec, field);
+        }
+        if spec["affinity"].as_object().is_some_and(|affinity| affinity.is_empty()) {
+            remove(spec, "affinity");
+        }
+        for list in ["containers", "initContainers"] {
+            each_mut(spec, list).for_each(|container| set(container, "resources", Value::Null));
+        }
+    }
+    template
 }

@@ -1,7 +1,10 @@
 //! `batch/v1`: jobs and cron jobs.
 
 mod cron_job;
+mod indexes;
 mod job;
+mod job_spec;
+mod job_status;
 
 use std::sync::Arc;
 
@@ -39,6 +42,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                 default: job::default,
                 validate: job::validate,
                 validate_update: job::validate_update,
+                validate_status_update: job_status::validate,
                 prepare_create: job::prepare_create,
                 propagation: Propagation::Orphan,
                 ..Rules::default()

@@ -36,9 +36,16 @@ pub(crate) fn between(at: &At, low: i64, high: i64, e: &mut Errors) {
     }
 }
 
-/// A text, if there is one, is one of a few.
+/// A text, if there is one, is one of a few. An empty one counts: normalisation keeps it only where upstream sees it too.
 pub(crate) fn one_of(at: &At, supported: &[&str], e: &mut Errors) {
-    if at.is_set() && !at.text().is_empty() && !supported.contains(&at.text()) {
+    if at.is_set() && !supported.contains(&at.text()) {
+        at.not_supported(e, supported);
+    }
+}
+
+/// A text is one of a few; absence is reported as an unsupported empty text.
+pub(crate) fn supported(at: &At, supported: &[&str], e: &mut Errors) {
+    if !supported.contains(&at.text()) {
         at.not_supported(e, supported);
     }
 }
@@ -57,6 +64,13 @@ pub(crate) fn name(at: &At, check: NameCheck, e: &mut Errors) {
     }
 }
 
+/// As [`name`], for a pointer field: an empty text is checked too.
+pub(crate) fn name_if_set(at: &At, check: NameCheck, e: &mut Errors) {
+    if at.is_set() {
+        at.all_invalid(e, check(at.text()));
+    }
+}
+
 /// A text is there and passes a check of names.
 pub(crate) fn required_name(at: &At, check: NameCheck, e: &mut Errors) {
     if at.must_be_set(e) {
@@ -68,6 +82,20 @@ pub(crate) fn required_name(at: &At, check: NameCheck, e: &mut Errors) {
 pub(crate) fn labels(at: &At, e: &mut Errors) {
     if let Some(map) = at.object() {
         api_machinery::meta::validate_labels(map, &Path::new(&at.path()), e);
+    }
+}
+
+/// The metadata of a template for PVCs or ResourceClaims: labels and annotations only.
+pub(crate) fn template_metadata(metadata: &At, e: &mut Errors) {
+    let annotations = metadata.get("annotations");
+    if let Some(map) = annotations.object() {
+        api_machinery::meta::validate_annotations(map, &Path::new(&annotations.path()), e);
+    }
+    labels(&metadata.get("labels"), e);
+    for (field, value) in metadata.entries() {
+        if !matches!(field, "annotations" | "labels") && !value.is_empty() {
+            metadata.get(if field == "uid" { "uID" } else { field }).forbidden(e, "cannot be set");
+        }
     }
 }
 
@@ -122,11 +150,29 @@ pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
     text.parse().ok()
 }
 
-/// A text is an IP address.
+/// Whether a text would be an IPv4 address without the leading zeros of its octets.
+fn has_leading_zeros(text: &str) -> bool {
+    let octet = |part: &str| !part.starts_with('+') && part.parse::<u8>().is_ok();
+    parse_ip(text).is_none() && text.split('.').count() == 4 && text.split('.').all(octet)
+}
+
+fn is_ipv4_mapped(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some())
+}
+
+/// A text is an IP address that every parser reads the same way.
 pub(crate) fn ip(at: &At, e: &mut Errors) {
-    if parse_ip(at.text()).is_none() {
-        at.invalid_text(e, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
+    match parse_ip(at.text()) {
+        Some(address) if is_ipv4_mapped(address) => at.invalid(e, "must not be an IPv4-mapped IPv6 address"),
+        Some(_) => {}
+        None if has_leading_zeros(at.text()) => at.invalid(e, "must not have leading 0s"),
+        None => at.invalid_text(e, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
     }
+}
+
+/// Whether a text is an IP address, leading zeros or not.
+pub(crate) fn looks_like_ip(text: &str) -> bool {
+    parse_ip(text).is_some() || has_leading_zeros(text)
 }
 
 /// An address range such as `10.0.0.0/8`: the address and the number of bits.
@@ -139,10 +185,32 @@ pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
     (bits <= max).then_some((address, bits))
 }
 
+/// What keeps a text from being a CIDR that every parser reads the same way.
+pub(crate) fn cidr_problem(text: &str) -> Option<&'static str> {
+    let Some((address, bits)) = parse_cidr(text) else {
+        let padded = text.split_once('/').is_some_and(|(address, bits)| {
+            has_leading_zeros(address) && bits.parse::<u8>().is_ok_and(|bits| bits <= 32)
+        });
+        return Some(match padded {
+            true => "must not have leading 0s in IP or prefix length",
+            false => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
+        });
+    };
+    let left_aligned = match address {
+        IpAddr::V4(v4) => u128::from(v4.to_bits()) << 96,
+        IpAddr::V6(v6) => v6.to_bits(),
+    };
+    if is_ipv4_mapped(address) {
+        return Some("must not have an IPv4-mapped IPv6 address");
+    }
+    let host_bits = left_aligned.checked_shl(bits.into()).unwrap_or(0);
+    (host_bits != 0).then_some("must not have bits set beyond the prefix length")
+}
+
 /// A text is an address range.
 pub(crate) fn cidr(at: &At, e: &mut Errors) {
-    if parse_cidr(at.text()).is_none() {
-        at.invalid_text(e, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
+    if let Some(problem) = cidr_problem(at.text()) {
+        at.invalid_text(e, problem);
     }
 }
 
@@ -168,6 +236,11 @@ pub(crate) fn percent_of(at: &At) -> Option<i64> {
     let digits = at.text().strip_suffix('%')?;
     let digits = (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)?;
     digits.parse().ok()
+}
+
+/// The number or percentage here; 0 if it is neither.
+pub(crate) fn int_or_percent_value(at: &At) -> i64 {
+    percent_of(at).or(at.int()).or(at.text().parse().ok()).unwrap_or(0)
 }
 
 /// A number that is not negative, or a percentage.

@@ -6,7 +6,30 @@ use api_machinery::quantity::Quantity;
 
 use crate::at::At;
 
-const STANDARD: [&str; 5] = ["cpu", "memory", "ephemeral-storage", "storage", "pods"];
+/// Standard resources that count objects.
+const COUNTS: [&str; 9] = [
+    "pods",
+    "services",
+    "replicationcontrollers",
+    "resourcequotas",
+    "secrets",
+    "configmaps",
+    "persistentvolumeclaims",
+    "services.nodeports",
+    "services.loadbalancers",
+];
+const AMOUNTS: [&str; 10] = [
+    "cpu",
+    "memory",
+    "ephemeral-storage",
+    "requests.cpu",
+    "requests.memory",
+    "requests.storage",
+    "requests.ephemeral-storage",
+    "limits.cpu",
+    "limits.memory",
+    "limits.ephemeral-storage",
+];
 const HUGE_PAGES: &str = "hugepages-";
 const INTEGER: &str = "must be an integer";
 
@@ -20,7 +43,7 @@ pub(crate) fn is_zero(at: &At) -> bool {
     parse(at).is_none_or(Quantity::is_zero)
 }
 
-fn is_native(name: &str) -> bool {
+pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
@@ -31,7 +54,13 @@ pub(crate) fn is_extended(name: &str) -> bool {
 }
 
 fn is_integer(name: &str) -> bool {
-    name == "pods" || is_extended(name) || name.starts_with(HUGE_PAGES)
+    COUNTS.contains(&name) || is_extended(name)
+}
+
+/// Whether a ResourceQuota may limit this resource without a domain.
+pub(crate) fn is_standard_for_quota(name: &str) -> bool {
+    let huge_pages = name.strip_prefix("requests.").unwrap_or(name).starts_with(HUGE_PAGES);
+    COUNTS.contains(&name) || AMOUNTS.contains(&name) || huge_pages
 }
 
 /// A resource's name.
@@ -41,8 +70,7 @@ pub(crate) fn name(at: &At, name: &str, e: &mut Errors) {
     for message in messages {
         at.invalid_as(e, name, message);
     }
-    let known =
-        STANDARD.contains(&name) || name.starts_with(HUGE_PAGES) || name.starts_with("attachable-volumes-");
+    let known = name == "storage" || is_standard_for_quota(name);
     if sound && !name.contains('/') && !known {
         at.invalid_as(e, name, "must be a standard resource type or fully qualified");
     }
@@ -50,20 +78,25 @@ pub(crate) fn name(at: &At, name: &str, e: &mut Errors) {
 
 /// A resource's name, as containers may ask for it.
 pub(crate) fn container_name(at: &At, name: &str, e: &mut Errors) {
-    let before = e.len();
     self::name(at, name, e);
-    let sound = e.len() == before;
     let standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES);
     if !name.contains('/') && !standard {
         at.invalid_as(e, name, "must be a standard resource for containers");
-    } else if sound && !is_native(name) && !is_extended(name) {
+    } else if !is_native(name) && !is_extended(name) {
         at.invalid_as(e, name, "doesn't follow extended resource name standard");
     }
 }
 
+/// Whether `spec.resources` of a pod may name this resource.
+pub(crate) fn is_pod_level(name: &str) -> bool {
+    matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES)
+}
+
 /// A resource's name, as a pod as a whole may ask for it.
 fn pod_level_name(at: &At, name: &str, e: &mut Errors) {
-    if !matches!(name, "cpu" | "memory") && !name.starts_with(HUGE_PAGES) {
+    let before = e.len();
+    self::name(at, name, e);
+    if e.len() == before && !is_pod_level(name) {
         at.not_supported_as(e, name, &["cpu", HUGE_PAGES, "memory"]);
     }
 }
@@ -84,6 +117,15 @@ pub(crate) fn quantity(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
+/// An amount of huge pages is a multiple of their size.
+fn whole_pages(at: &At, name: &str, e: &mut Errors) {
+    let (Some(size), Some(amount)) = (name.strip_prefix(HUGE_PAGES), parse(at)) else { return };
+    let size = Quantity::parse(size).ok().filter(|size| size.nanos() > 0 && size.millis() % 1000 == 0);
+    if size.is_none_or(|size| amount.units() % size.units() != 0) {
+        at.invalid_as(e, amount.to_string(), format!("{amount} is not positive integer multiple of {name}"));
+    }
+}
+
 /// `resources` of a container, or of a pod as a whole.
 pub(crate) fn requirements(at: &At, pod_level: bool, e: &mut Errors) {
     let (requests, limits) = (at.get("requests"), at.get("limits"));
@@ -92,6 +134,7 @@ pub(crate) fn requirements(at: &At, pod_level: bool, e: &mut Errors) {
     for (name, limit) in limits.entries() {
         check_name(&limit, name, e);
         quantity(&limit, name, e);
+        whole_pages(&limit, name, e);
         basic |= matches!(name, "cpu" | "memory");
     }
     for (name, request) in requests.entries() {
@@ -99,20 +142,18 @@ pub(crate) fn requirements(at: &At, pod_level: bool, e: &mut Errors) {
         quantity(&request, name, e);
         basic |= matches!(name, "cpu" | "memory");
         against_limit(&requests, &request, name, &limits, e);
+        whole_pages(&request, name, e);
     }
     let huge = |list: &At| list.entries().any(|(name, _)| name.starts_with(HUGE_PAGES));
-    if !basic && !pod_level && (huge(&limits) || huge(&requests)) {
+    if !basic && (huge(&limits) || huge(&requests)) {
         at.forbidden(e, "HugePages require cpu or memory");
-    }
-    if pod_level && !at.get("claims").is_empty() {
-        at.get("claims").forbidden(e, "claims may not be set for Resources at pod-level");
     }
 }
 
 /// Upstream names the lists here, and not the entries.
 fn against_limit(requests: &At, request: &At, name: &str, limits: &At, e: &mut Errors) {
     let limit = limits.key(name);
-    let overcommit_ok = !is_extended(name) && !name.starts_with(HUGE_PAGES);
+    let overcommit_ok = is_native(name) && !name.starts_with(HUGE_PAGES);
     match (parse(request), parse(&limit)) {
         (Some(asked), Some(most)) if !overcommit_ok && asked != most => {
             let detail = format!("must be equal to {name} limit of {}", shown(&limit));
@@ -132,8 +173,10 @@ fn against_limit(requests: &At, request: &At, name: &str, limits: &At, e: &mut E
 /// Claims of devices that a container names; those that its pod has are `declared`.
 pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
     let mut declared: Vec<&str> = declared.array().iter().filter_map(|c| c["name"].as_str()).collect();
+    declared.retain(|name| !name.is_empty());
     declared.sort_unstable();
-    let mut seen = std::collections::BTreeSet::new();
+    declared.dedup();
+    let mut seen = std::collections::BTreeSet::<String>::new();
     for claim in at.get("claims").items() {
         let (name, request) = (claim.get("name").text(), claim.get("request").text());
         if name.is_empty() {
@@ -141,8 +184,14 @@ pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
             continue;
         }
         let both = if request.is_empty() { name.to_owned() } else { format!("{name}/{request}") };
-        if seen.contains(name) || !seen.insert(both.clone()) {
-            claim.duplicate_as(e, both);
+        if seen.contains(name) {
+            claim.duplicate_as(e, name);
+        } else {
+            super::name(&claim.get("request"), names::is_dns1123_label, e);
+            let part_is_named = seen.iter().any(|key| key.split_once('/').is_some_and(|(of, _)| of == name));
+            if !seen.insert(both.clone()) || request.is_empty() && part_is_named {
+                claim.duplicate_as(e, both);
+            }
         }
         if !declared.contains(&name) {
             let detail = match declared.as_slice() {

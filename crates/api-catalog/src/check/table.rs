@@ -18,6 +18,8 @@ pub(crate) enum Rule {
     RequiredOneOf(&'static [&'static str]),
     /// A text that passes.
     Name(NameCheck),
+    /// A text that passes, even if it is empty.
+    NameIfSet(NameCheck),
     /// A text that passes, not empty.
     RequiredName(NameCheck),
     /// 0 or more.
@@ -47,7 +49,8 @@ pub(crate) fn follow(at: &At, table: &Table, e: &mut Errors) {
 }
 
 impl Rule {
-    fn apply(&self, at: &At, e: &mut Errors) {
+    /// Checks one field.
+    pub(crate) fn apply(&self, at: &At, e: &mut Errors) {
         match self {
             Rule::Required => {
                 at.must_be_set(e);
@@ -55,6 +58,7 @@ impl Rule {
             Rule::OneOf(supported) => one_of(at, supported, e),
             Rule::RequiredOneOf(supported) => required_one_of(at, supported, e),
             Rule::Name(check) => name(at, *check, e),
+            Rule::NameIfSet(check) => super::name_if_set(at, *check, e),
             Rule::RequiredName(check) => required_name(at, *check, e),
             Rule::NotNegative => not_negative(at, e),
             Rule::Between(low, high) => between(at, *low, *high, e),

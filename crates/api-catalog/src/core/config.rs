@@ -166,3 +166,10 @@ pub(crate) fn prepare_secret_update(new: &mut Value, old: &Value) {
         set(new, "type", text(old, "type"));
     }
 }
+
+/// A ServiceAccount refers to its Secrets by name only.
+pub(crate) fn keep_secret_names(account: &mut Value) {
+    for secret in crate::fill::each_mut(account, "secrets").filter_map(Value::as_object_mut) {
+        secret.retain(|field, _| field == "name");
+    }
+}

@@ -54,7 +54,7 @@ pub(crate) fn validate(endpoints: &Value, e: &mut Errors) {
             for address in list.items() {
                 endpoint_ip(&address.get("ip"), e);
                 check::name(&address.get("hostname"), names::is_dns1123_label, e);
-                check::name(&address.get("nodeName"), names::is_dns1123_subdomain, e);
+                check::name_if_set(&address.get("nodeName"), names::is_dns1123_subdomain, e);
             }
         }
         let ports = subset.get("ports");
@@ -66,7 +66,7 @@ pub(crate) fn validate(endpoints: &Value, e: &mut Errors) {
             check::name(&name, names::is_dns1123_label, e);
             check::port_number(&port.get("port"), e);
             check::required_one_of(&port.get("protocol"), &["SCTP", "TCP", "UDP"], e);
-            check::name(&port.get("appProtocol"), names::is_qualified_name, e);
+            check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, e);
         }
     }
 }
@@ -74,10 +74,11 @@ pub(crate) fn validate(endpoints: &Value, e: &mut Errors) {
 /// An address that others can reach: no loopback, link-local or multicast.
 pub(crate) fn endpoint_ip(at: &At, e: &mut Errors) {
     use std::net::IpAddr;
-    let Some(ip) = check::parse_ip(at.text()) else {
-        check::ip(at, e);
-        return at.invalid_text(e, "must be a valid IP address");
-    };
+    check::ip(at, e);
+    if !check::looks_like_ip(at.text()) {
+        at.invalid_text(e, "must be a valid IP address");
+    }
+    let Some(ip) = check::parse_ip(at.text()) else { return };
     let mut wrong = |detail: &str| at.invalid(e, detail);
     if ip.is_unspecified() {
         wrong(&format!("may not be unspecified ({ip})"));

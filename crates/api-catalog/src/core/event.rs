@@ -135,52 +135,93 @@ pub(crate) fn validate(event: &Value, e: &mut Errors) {
     let metadata = root.get("metadata");
     let about = root.get("involvedObject");
     let namespace = metadata.get("namespace").text();
-    let (of, home) = (about.get("namespace"), about.get("namespace").text());
-    // What lives in the cluster has its events in `default`.
-    let fits =
-        if home.is_empty() { matches!(namespace, "default" | "kube-system" | "") } else { home == namespace };
-    if !root.get("eventTime").is_set() {
-        if !fits {
-            of.invalid_text(e, "does not match event.namespace");
-        }
+    let of = about.get("namespace");
+    let timed = root.get("eventTime").is_set();
+    // Events of cluster-scoped objects are in `default`.
+    let fits = match of.text() {
+        "" => matches!(namespace, "default" | "") || timed && namespace == "kube-system",
+        home => timed || home == namespace,
+    };
+    if !fits {
+        of.invalid_text(e, "does not match event.namespace");
+    }
+    if !timed {
         return;
     }
-    let controller = root.get("reportingComponent");
-    controller.must_be_set(e);
-    controller.all_invalid(e, api_machinery::names::is_qualified_name(controller.text()));
-    const MAX_NAME: usize = 128;
-    for (field, max) in [("reportingInstance", MAX_NAME), ("action", MAX_NAME), ("reason", MAX_NAME)] {
+    for (field, most) in [("reportingInstance", 128), ("action", 128), ("reason", 128), ("message", 1024)] {
         let at = root.get(field);
-        if at.must_be_set(e) && at.text().len() > max {
-            at.too_long(e, max);
+        if field != "message" {
+            at.must_be_set(e);
         }
-    }
-    check::required_one_of(&root.get("type"), &["Normal", "Warning"], e);
-    if root.get("message").text().len() > 1024 {
-        root.get("message").too_long(e, 1024);
+        if at.text().len() > most {
+            at.invalid_as(e, "", format!("can have at most {most} characters"));
+        }
     }
 }
 
-/// Of an event of the new form only its series and labels may change.
-pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
-    if get(old, "eventTime").is_none() {
-        return;
+/// Errors name the field as the version of the request does.
+fn reporting_controller(event: &Value, name: &str, e: &mut Errors) {
+    let controller = At::named(name, &event["reportingComponent"]);
+    if get(event, "eventTime").is_some() {
+        controller.must_be_set(e);
+        controller.all_invalid(e, api_machinery::names::is_qualified_name(controller.text()));
     }
+}
+
+pub(crate) fn validate_create(event: &Value, e: &mut Errors) {
+    reporting_controller(event, "reportingComponent", e);
+}
+
+/// Through `v1`, every field may change.
+pub(crate) fn validate_update(new: &Value, _: &Value, e: &mut Errors) {
+    validate_create(new, e);
+}
+
+/// `events.k8s.io` is stricter than `v1`. The event is in its stored form, as upstream's errors name its fields.
+pub(crate) fn validate_view_create(event: &Value, e: &mut Errors) {
+    reporting_controller(event, "reportingController", e);
+    let root = At::root(event);
+    series(&root.get("series"), e);
+    root.get("eventTime").must_be_set(e);
+    let kind = root.get("type");
+    if !matches!(kind.text(), "Normal" | "Warning") {
+        kind.invalid_as(e, "", format!("has invalid value: {}", kind.text()));
+    }
+    for field in ["firstTimestamp", "lastTimestamp", "count", "source"] {
+        if !root.get(field).is_empty() {
+            root.get(field).invalid_as(e, "", "needs to be unset");
+        }
+    }
+}
+
+fn series(series: &At, e: &mut Errors) {
+    if series.is_set() {
+        if series.get("count").int() < Some(2) {
+            series.get("count").invalid_as(e, "", "should be at least 2");
+        }
+        series.get("lastObservedTime").must_be_set(e);
+    }
+}
+
+/// Through `events.k8s.io`, only the series and the metadata may change.
+pub(crate) fn validate_view_update(new: &Value, old: &Value, e: &mut Errors) {
+    reporting_controller(new, "reportingController", e);
     let (new, old) = (At::root(new), At::root(old));
-    const FIXED: [&str; 10] = [
-        "involvedObject",
-        "reason",
-        "message",
-        "source",
-        "eventTime",
-        "action",
-        "related",
-        "reportingComponent",
-        "reportingInstance",
-        "type",
-    ];
-    for field in FIXED {
+    if new.get("series").value() != old.get("series").value() {
+        series(&new.get("series"), e);
+    }
+    for field in ["involvedObject", "source", "firstTimestamp", "lastTimestamp", "eventTime", "related"] {
         check::immutable(&new.get(field), &old.get(field), e);
+    }
+    for field in ["reason", "message", "type", "action", "reportingComponent", "reportingInstance"] {
+        if new.get(field).text() != old.get(field).text() {
+            let name = if field == "reportingComponent" { "reportingController" } else { field };
+            new.get(name).invalid_as(e, new.get(field).text(), check::IMMUTABLE);
+        }
+    }
+    let count = new.get("count").int().unwrap_or(0);
+    if count != old.get("count").int().unwrap_or(0) {
+        new.get("count").invalid_as(e, count, check::IMMUTABLE);
     }
 }
 

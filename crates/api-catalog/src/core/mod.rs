@@ -86,6 +86,7 @@ fn event(v1: &Family) -> Resource {
         selectable: event::selectable(),
         rules: Rules {
             validate: event::validate,
+            validate_create: event::validate_create,
             validate_update: event::validate_update,
             allow_create_on_update: true,
             ..Rules::default()
@@ -204,6 +205,11 @@ fn config_entries(v1: &Family) -> [Resource; 3] {
             ("Secrets", "string", 0, computed(config::service_account_secrets)),
             ("Age", "string", 0, Cell::Age),
         ]),
+        rules: Rules {
+            prepare_create: config::keep_secret_names,
+            prepare_update: |new, _| config::keep_secret_names(new),
+            ..Rules::default()
+        },
         ..v1.kind("ServiceAccount", "serviceaccounts")
     };
     [config_map, secret, service_account]
@@ -218,6 +224,7 @@ fn volume_entries(v1: &Family) -> [Resource; 2] {
             default: volume::claim_defaults,
             validate: volume::validate_claim,
             validate_update: volume::validate_claim_update,
+            validate_status_update: volume::validate_claim_status,
             prepare_create: volume::prepare_claim_create,
             ..Rules::default()
         },
@@ -285,7 +292,7 @@ fn pod_template(v1: &Family) -> Resource {
         ]),
         rules: Rules {
             default: |object| {
-                if let Some(template) = object.get_mut("template") {
+                if let Some(template) = crate::fill::object_at(object, &["template"]) {
                     pod::defaults::template(template);
                 }
             },
@@ -326,7 +333,9 @@ fn resource_quota(v1: &Family) -> Resource {
         subresources: with_status(),
         columns: quota::table(),
         rules: Rules {
+            default: quota::quota_defaults,
             validate: quota::validate_quota,
+            validate_status_update: quota::validate_quota_status,
             validate_update: quota::validate_quota_update,
             prepare_create: drop_status,
             allow_create_on_update: true,
@@ -351,6 +360,7 @@ fn service(v1: &Family) -> Resource {
             validate: service::validate,
             validate_create: service::source_ranges::validate,
             validate_update: service::validate_update,
+            validate_status_update: service::validate_status,
             prepare_create: service::prepare_create,
             prepare_update: service::prepare_update,
             name: api_machinery::names::dns_label_name,

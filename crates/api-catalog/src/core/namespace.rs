@@ -5,7 +5,7 @@ use api_machinery::{meta, names};
 use serde_json::{Value, json};
 
 use crate::at::At;
-use crate::fill::{get, object_at, set, text};
+use crate::fill::{Fill, fill, get, object_at, set, text};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 const FINALIZER: &str = "kubernetes";
@@ -15,6 +15,9 @@ pub(crate) fn default(object: &mut Value) {
     let name = meta::name(object).to_owned();
     if !name.is_empty() && meta::label(object, NAME_LABEL) != Some(&name) {
         meta::set_label(object, NAME_LABEL, &name);
+    }
+    if let Some(status) = object_at(object, &["status"]) {
+        fill(status, &[("phase", Fill::Text("Active"))]);
     }
 }
 
@@ -46,7 +49,9 @@ pub(crate) fn validate(object: &Value, e: &mut Errors) {
     let spec = root.get("spec");
     for finalizer in spec.get("finalizers").items() {
         let mut messages = names::is_qualified_name(finalizer.text());
-        if !finalizer.text().contains('/') && finalizer.text() != FINALIZER {
+        if !finalizer.text().contains('/')
+            && ![FINALIZER, "orphan", "foregroundDeletion"].contains(&finalizer.text())
+        {
             messages.push("name is neither a standard finalizer name nor is it fully qualified".to_owned());
         }
         // Upstream names the list, not the item.

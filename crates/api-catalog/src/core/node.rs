@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::at::At;
 use crate::check::{self, resources};
 use crate::entry::{columns, computed};
-use crate::fill::{get, set, set_if_absent, text};
+use crate::fill::{get, round_resources, set, set_if_absent, text};
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
@@ -74,6 +74,9 @@ pub(crate) fn default(node: &mut Value) {
     if let Some(spec) = node.get_mut("spec").filter(|spec| spec.is_object()) {
         one_first_range(spec);
     }
+    if let Some(status) = node.get_mut("status") {
+        round_resources(status, &["capacity", "allocatable"]);
+    }
     let Some(capacity) = get(&node["status"], "capacity").cloned() else { return };
     if let Some(status) = node.get_mut("status").filter(|s| s.is_object()) {
         set_if_absent(status, "allocatable", capacity);
@@ -108,6 +111,10 @@ pub(crate) fn validate(node: &Value, e: &mut Errors) {
         ranges.invalid(e, "may specify no more than one CIDR for each IP family");
     }
     validate_status(&root.get("status"), e);
+    let swap = metadata.at("nodeSwapStatus", node.pointer("/status/nodeInfo/swap"));
+    if swap.get("capacity").int().is_some_and(|bytes| bytes <= 0) {
+        swap.get("capacity").invalid(e, "must be greater than zero");
+    }
 }
 
 fn taints(taints: &At, e: &mut Errors) {
@@ -115,7 +122,10 @@ fn taints(taints: &At, e: &mut Errors) {
     for taint in taints.items() {
         let (key, value) = (taint.get("key"), taint.get("value"));
         key.all_invalid(e, names::is_qualified_name(key.text()));
-        value.all_invalid(e, names::is_valid_label_value(value.text()));
+        let messages = names::is_valid_label_value(value.text());
+        if !messages.is_empty() {
+            value.invalid(e, messages.join(";"));
+        }
         check::required_one_of(&taint.get("effect"), &EFFECTS, e);
         if !seen.insert((key.text(), taint.get("effect").text())) {
             let detail = "taints must be unique by key and effect pair";
@@ -143,8 +153,19 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
             now.forbidden(e, &format!("node updates may not change {word} except from \"\" to valid"));
         }
     }
+    if spec.get("externalID").text() != old_spec.get("externalID").text() {
+        spec.get("externalID").forbidden(e, "may not be updated");
+    }
 }
 
 pub(crate) fn validate_status_update(new: &Value, _: &Value, e: &mut Errors) {
-    validate_status(&At::root(new).get("status"), e);
+    let root = At::root(new);
+    let status = root.get("status");
+    validate_status(&status, e);
+    let mut seen = BTreeSet::new();
+    for address in status.get("addresses").items() {
+        if !seen.insert((address.get("type").text(), address.get("address").text())) {
+            address.duplicate(e);
+        }
+    }
 }

@@ -109,7 +109,7 @@ fn fitting(spec: &At, scope: &str, at: &At, shown: &At, e: &mut Errors) {
         _ => true,
     };
     let hard = spec.get("hard");
-    for _ in hard.entries().filter(|(name, _)| is_standard(name) && !fits(name)) {
+    for _ in hard.entries().filter(|(name, _)| resources::is_standard_for_quota(name) && !fits(name)) {
         at.invalid_as(e, shown.value().cloned(), "unsupported scope applied to resource");
     }
 }
@@ -122,58 +122,51 @@ fn contradictions(named: &[&str], at: &At, shown: &At, e: &mut Errors) {
     }
 }
 
-const COUNTS: [&str; 10] = [
-    "pods",
-    "services",
-    "replicationcontrollers",
-    "resourcequotas",
-    "secrets",
-    "configmaps",
-    "persistentvolumeclaims",
-    "services.nodeports",
-    "services.loadbalancers",
-    "cpu",
-];
-const AMOUNTS: [&str; 9] = [
-    "memory",
-    "ephemeral-storage",
-    "requests.cpu",
-    "requests.memory",
-    "requests.storage",
-    "requests.ephemeral-storage",
-    "limits.cpu",
-    "limits.memory",
-    "limits.ephemeral-storage",
-];
-
-fn is_standard(name: &str) -> bool {
-    COUNTS.contains(&name) || AMOUNTS.contains(&name)
-}
-
 /// What can be limited: resources, `requests.` and `limits.` of them, and counts of objects.
 fn quota_name(at: &At, name: &str, e: &mut Errors) {
-    let messages = api_machinery::names::is_qualified_name(name);
-    let sound = messages.is_empty();
-    for message in messages {
-        at.invalid_as(e, name, message);
-    }
-    let known = is_standard(name) || name.contains("hugepages-");
-    if sound && !name.contains('/') && !known {
+    resources::name(at, name, e);
+    if !name.contains('/') && !resources::is_standard_for_quota(name) {
         at.invalid_as(e, name, "must be a standard resource for quota");
     }
 }
 
 pub(crate) fn validate_quota_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
-    for field in ["scopes", "scopeSelector"] {
-        let (spec, before) = (new.get("spec"), old.get("spec"));
-        check::immutable(&spec.get(field), &before.get(field), e);
+    let (spec, before) = (new.get("spec"), old.get("spec"));
+    let (scopes, scopes_before) = (spec.get("scopes"), before.get("scopes"));
+    if scopes.texts().collect::<BTreeSet<_>>() != scopes_before.texts().collect::<BTreeSet<_>>() {
+        scopes.invalid(e, check::IMMUTABLE);
+    }
+}
+
+pub(crate) fn validate_quota_status(new: &Value, _: &Value, e: &mut Errors) {
+    let root = At::root(new);
+    let status = root.get("status");
+    for list in ["hard", "used"] {
+        for (name, quantity) in status.get(list).entries() {
+            quota_name(&quantity, name, e);
+            resources::quantity(&quantity, name, e);
+        }
+    }
+}
+
+pub(crate) fn quota_defaults(quota: &mut Value) {
+    for part in ["spec", "status"] {
+        if let Some(part) = quota.get_mut(part) {
+            crate::fill::round_resources(part, &["hard", "used"]);
+        }
     }
 }
 
 /// A container's `default` is its `max`, its `defaultRequest` its `default` or `min`.
 pub(crate) fn limit_range_defaults(range: &mut Value) {
     let Some(spec) = range.get_mut("spec") else { return };
+    for limit in each_mut(spec, "limits") {
+        crate::fill::round_resources(
+            limit,
+            &["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"],
+        );
+    }
     for limit in each_mut(spec, "limits").filter(|l| text(l, "type") == "Container") {
         for (from, to) in [("max", "default"), ("default", "defaultRequest"), ("min", "defaultRequest")] {
             let Some(amounts) = get(limit, from).and_then(Value::as_object).cloned() else { continue };
@@ -204,7 +197,6 @@ pub(crate) fn validate_limit_range(range: &Value, e: &mut Errors) {
                     "Pod" | "Container" => resources::container_name(&quantity, name, e),
                     _ => resources::name(&quantity, name, e),
                 }
-                resources::quantity(&quantity, name, e);
                 names.insert(name);
             }
         }
@@ -227,7 +219,7 @@ fn limit_type(at: &At, e: &mut Errors) {
     let messages = api_machinery::names::is_qualified_name(name);
     let sound = messages.is_empty();
     for message in messages {
-        at.invalid(e, message);
+        at.invalid_text(e, message);
     }
     if sound && !name.contains('/') && !["Container", "PersistentVolumeClaim", "Pod"].contains(&name) {
         at.invalid(e, "must be a standard limit type or fully qualified");
@@ -272,7 +264,7 @@ fn order(limit: &At, name: &str, e: &mut Errors) {
             limit.get(place).key(name).invalid_as(e, shown, detail);
         }
     }
-    let overcommits = !resources::is_extended(name) && !name.starts_with("hugepages-");
+    let overcommits = resources::is_native(name) && !name.starts_with("hugepages-");
     if let (Some(most), Some(asked)) = (amount("default"), amount("defaultRequest"))
         && !overcommits
         && most != asked

@@ -2,6 +2,8 @@
 
 mod validate;
 
+pub(crate) use validate::domain_prefixed_path;
+
 use std::sync::Arc;
 
 use api_machinery::resource::{Cell, Resource, Rules};
@@ -36,7 +38,7 @@ fn ingress_class(family: &Family) -> Resource {
         rules: Rules {
             default: |class| {
                 if let Some(parameters) = at_mut(class, &["spec", "parameters"]) {
-                    fill(parameters, &[("scope", Fill::Text("Cluster"))]);
+                    fill(parameters, &[("scope", Fill::TextIfAbsent("Cluster"))]);
                 }
             },
             validate: validate::class,
@@ -146,7 +148,7 @@ fn policy_defaults(policy: &mut Value) {
     for direction in ["ingress", "egress"] {
         for rule in each_mut(spec, direction) {
             for port in each_mut(rule, "ports") {
-                fill(port, &[("protocol", Fill::Text("TCP"))]);
+                fill(port, &[("protocol", Fill::TextIfAbsent("TCP"))]);
             }
         }
     }

@@ -58,8 +58,12 @@ fn object_reference(reference: &At, e: &mut Errors) {
     check::required_name(&reference.get("name"), names::is_path_segment, e);
 }
 
-fn domain_prefixed_path(at: &At, e: &mut Errors) {
+/// A name such as `example.com/controller`.
+pub(crate) fn domain_prefixed_path(at: &At, e: &mut Errors) {
     const PATH: &str = r"[A-Za-z0-9/\-._~%!$&'()*+,;=:]+";
+    if !at.must_be_set(e) {
+        return;
+    }
     let Some((domain, path)) = at.text().split_once('/').filter(|(d, p)| !d.is_empty() && !p.is_empty())
     else {
         return at.invalid(e, "must be a domain-prefixed path (such as \"acme.io/foo\")");
@@ -190,7 +194,7 @@ fn ingress_backend(backend: &At, e: &mut Errors) {
         (false, true) => object_reference(&resource, e),
         (true, false) => {
             let (name, port) = (service.get("name"), service.get("port"));
-            check::required_name(&name, names::is_dns1035_label, e);
+            check::required_name(&name, names::is_dns1123_label, e);
             let (by_name, by_number) = (port.get("name"), port.get("number"));
             match (by_name.is_empty(), by_number.int().unwrap_or(0) == 0) {
                 (true, true) => backend.required(e, "port name or number is required"),

@@ -71,7 +71,7 @@ fn driver_defaults(driver: &mut Value) {
             ("attachRequired", Fill::Flag(true)),
             ("podInfoOnMount", Fill::Flag(false)),
             ("storageCapacity", Fill::Flag(false)),
-            ("fsGroupPolicy", Fill::Text("ReadWriteOnceWithFSType")),
+            ("fsGroupPolicy", Fill::TextIfAbsent("ReadWriteOnceWithFSType")),
             ("requiresRepublish", Fill::Flag(false)),
             ("seLinuxMount", Fill::Flag(false)),
         ],
@@ -147,8 +147,8 @@ fn class(family: &Family) -> Resource {
                 fill(
                     class,
                     &[
-                        ("reclaimPolicy", Fill::Text("Delete")),
-                        ("volumeBindingMode", Fill::Text("Immediate")),
+                        ("reclaimPolicy", Fill::TextIfAbsent("Delete")),
+                        ("volumeBindingMode", Fill::TextIfAbsent("Immediate")),
                     ],
                 );
             },

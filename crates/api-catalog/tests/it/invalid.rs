@@ -71,7 +71,8 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
     for (pointer, value) in &case.sets {
         set(&mut object, pointer, value.clone());
     }
-    let view = resource_of(&object).view_of;
+    let requested = resource_of(&object);
+    let view = requested.view_of;
     let (mut object, resource) = stored(object);
     let rules = &resource.rules;
     normalize::object(&resource, &mut object);
@@ -83,7 +84,7 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
             meta::validate_owners_of_finalizers(&object, &mut errors);
         }
         (rules.validate)(&object, &mut errors);
-        (rules.validate_create)(&object, &mut errors);
+        (requested.rules.validate_create)(&object, &mut errors);
         return errors.iter().map(|e| e.to_string()).collect();
     }
     let mut new = object.clone();
@@ -103,7 +104,7 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
         "" => {
             (rules.prepare_update)(&mut new, &object);
             (rules.validate)(&new, &mut errors);
-            (rules.validate_update)(&new, &object, &mut errors);
+            (requested.rules.validate_update)(&new, &object, &mut errors);
         }
         "s" => {
             (rules.prepare_status)(&mut new, &object);

@@ -168,7 +168,7 @@ pub async fn delete(server: &ApiServer, call: &ResourceCall, body: &Body) -> Res
         }
         deleted => deleted?,
     };
-    if removed && call.stored.rules.graceful_delete.is_none() {
+    if removed && !call.stored.rules.return_deleted_object {
         let value = object.value().ok_or_else(|| ApiError::internal("the stored object does not decode"))?;
         return Ok(Answer::value(success(call, &value)).with_warnings(warnings));
     }
@@ -279,7 +279,9 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
                 (false, false) => Step::Mark(new),
             }
         }
-        None if grace == 0 && !waits && rules.cleanup.is_none() => Step::Remove(new),
+        None if grace == 0 && !waits && rules.cleanup.is_none() && rules.graceful_delete.is_none() => {
+            Step::Remove(new)
+        }
         None => {
             let deadline = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(Timestamp::MAX);
             mark(&mut new, deadline, grace);
@@ -290,7 +292,8 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
             if has_spec_finalizers(&new) {
                 new["status"]["phase"] = "Terminating".into();
             }
-            Step::Mark(new)
+            // The last state of a pod says when it was deleted, even if that takes no time.
+            if grace == 0 && !waits && rules.cleanup.is_none() { Step::Remove(new) } else { Step::Mark(new) }
         }
     }
 }

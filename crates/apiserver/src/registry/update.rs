@@ -357,7 +357,6 @@ fn keep_metadata(new: &mut Value, old: &Value) {
         "generation",
         "deletionTimestamp",
         "deletionGracePeriodSeconds",
-        "generateName",
         "resourceVersion",
     ] {
         match stored(field) {

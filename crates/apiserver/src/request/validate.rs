@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::field::{Errors, FieldError, Path};
+use api_machinery::resource::Rules;
 use api_machinery::status::ApiError;
 use api_machinery::{meta, names};
 use serde_json::Value;
@@ -20,11 +21,11 @@ pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     let resource = &*call.stored;
     let mut errors = Errors::new();
     meta::validate_meta(object, resource.namespaced(), resource.rules.name, &mut errors);
-    if resource.defined.is_none() {
+    if resource.rules.qualified_finalizers {
         meta::validate_owners_of_finalizers(object, &mut errors);
     }
     (resource.rules.validate)(object, &mut errors);
-    (resource.rules.validate_create)(object, &mut errors);
+    (version_rules(call).validate_create)(object, &mut errors);
     // What a version says of its objects holds for those who speak it.
     if let Some(defined) = &call.resource.defined {
         defined.validate(object, None, &mut errors);
@@ -55,17 +56,27 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
     let rules = &call.stored.rules;
     let mut errors = Errors::new();
     meta::validate_meta_update(new, old, &mut errors);
+    let stored_finalizers = meta::finalizers(old);
+    let adds_finalizer = meta::finalizers(new).iter().any(|name| !stored_finalizers.contains(name));
+    if adds_finalizer || meta::generate_name(new) != meta::generate_name(old) {
+        errors.extend(new_violations(|object, errors| mutable_names(rules, object, errors), new, old));
+    }
     match lens {
         // A write to a subresource, or an older version, may have stored what the kind's rules reject.
         Lens::Main if only_finalizes(new, old) => {}
         Lens::Main | Lens::Scale(_) => {
             errors.extend(new_violations(rules.validate, new, old));
-            (rules.validate_update)(new, old, &mut errors);
+            (version_rules(call).validate_update)(new, old, &mut errors);
         }
-        Lens::Status => (rules.validate_status_update)(new, old, &mut errors),
+        Lens::Status => {
+            let validate =
+                |object: &Value, errors: &mut Errors| (rules.validate_status_update)(object, old, errors);
+            errors.extend(new_violations(validate, new, old));
+        }
         Lens::Part(name) => {
             if let Some(part) = call.stored.part(name) {
-                (part.validate)(new, old, &mut errors);
+                let found = violations(|object, errors| (part.validate)(object, old, errors), new);
+                errors.extend(without_known(found, || violations(rules.validate, old)));
             }
         }
         Lens::Finalize => {}
@@ -76,16 +87,40 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
     verdict(call, new, errors)
 }
 
+/// A view has its own rules for creates and updates. They get objects in the stored form.
+fn version_rules(call: &ResourceCall) -> &Rules {
+    if call.resource.view_of.is_some() { &call.resource.rules } else { &call.stored.rules }
+}
+
+/// `generateName` and the finalizers, which an update may change.
+fn mutable_names(rules: &Rules, object: &Value, errors: &mut Errors) {
+    let all = violations(
+        |object, errors| meta::validate_meta(object, false, names::path_segment_name, errors),
+        object,
+    );
+    errors.extend(
+        all.into_iter()
+            .filter(|error| matches!(&*error.field, "metadata.generateName" | "metadata.finalizers")),
+    );
+    if rules.qualified_finalizers {
+        meta::validate_owners_of_finalizers(object, errors);
+    }
+}
+
+fn violations(validate: impl Fn(&Value, &mut Errors), object: &Value) -> Vec<FieldError> {
+    let mut errors = Errors::new();
+    validate(object, &mut errors);
+    errors.into_vec()
+}
+
 /// The errors of `new` that `old` does not have too: an earlier release may have stored what a newer rule refuses.
-fn new_violations(validate: fn(&Value, &mut Errors), new: &Value, old: &Value) -> Vec<FieldError> {
-    let check = |object| {
-        let mut errors = Errors::new();
-        validate(object, &mut errors);
-        errors.into_vec()
-    };
-    let mut errors = check(new);
+fn new_violations(validate: impl Fn(&Value, &mut Errors), new: &Value, old: &Value) -> Vec<FieldError> {
+    without_known(violations(&validate, new), || violations(&validate, old))
+}
+
+fn without_known(mut errors: Vec<FieldError>, known: impl FnOnce() -> Vec<FieldError>) -> Vec<FieldError> {
     if !errors.is_empty() {
-        let known: BTreeSet<String> = check(old).iter().map(FieldError::to_string).collect();
+        let known: BTreeSet<String> = known().iter().map(FieldError::to_string).collect();
         errors.retain(|error| !known.contains(&error.to_string()));
     }
     errors

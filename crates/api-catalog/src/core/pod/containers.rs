@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::Errors;
 use api_machinery::names;
+use serde_json::Value;
 
 use super::{handlers, security, volumes};
 use crate::at::At;
@@ -28,60 +29,70 @@ const AFTER_MOUNTS: &Table = &[
 const RESTART: &[&str] = &["Always", "Never", "OnFailure"];
 
 /// Containers, init containers and ephemeral containers of a pod's spec.
-pub(crate) fn all(spec: &At, e: &mut Errors) {
+pub(crate) fn all(spec: &At, volumes: &[&Value], e: &mut Errors) {
     let (main, init, ephemeral) =
         (spec.get("containers"), spec.get("initContainers"), spec.get("ephemeralContainers"));
     if main.is_empty() {
         main.required(e, "");
     }
-    let grace = spec.get("terminationGracePeriodSeconds").int().unwrap_or(30);
     let mut names = BTreeSet::new();
     for container in main.items() {
-        common(&container, spec, e);
+        common(&container, spec, volumes, e);
         unique(&container, &mut names, e);
-        handlers::lifecycle(&container.get("lifecycle"), grace, e);
-        handlers::probes(&container, grace, e);
+        handlers::all(&container, spec, e);
         restart_policy(&container, e);
     }
+    host_ports(&main, main.array().iter().map(Some), e);
     for container in init.items() {
-        common(&container, spec, e);
+        common(&container, spec, volumes, e);
         unique(&container, &mut names, e);
-        init_container(&container, grace, e);
+        // Init containers run one at a time, so each may use the same host port.
+        host_ports(&init, std::iter::once(container.value()), e);
+        init_container(&container, spec, e);
     }
+    let targets = names.clone();
     for container in ephemeral.items() {
-        common(&container, spec, e);
+        common(&container, spec, volumes, e);
+        trimmed_image(&container, e);
         unique(&container, &mut names, e);
-        ephemeral_container(&container, &main, e);
+        ephemeral_container(&container, &targets, e);
     }
-    host_ports(&main, e);
-    host_ports(&init, e);
 }
 
-fn common(container: &At, spec: &At, e: &mut Errors) {
+/// Templates may have an image with spaces around it; pods may not.
+pub(super) fn trimmed_image(container: &At, e: &mut Errors) {
+    let image = container.get("image");
+    if image.text().trim() != image.text() {
+        image.invalid(e, "must not have leading or trailing whitespace");
+    }
+}
+
+fn common(container: &At, spec: &At, volumes: &[&Value], e: &mut Errors) {
     follow(container, BEFORE_MOUNTS, e);
-    volumes::mounts(container, &spec.get("volumes"), e);
+    volumes::mounts(container, volumes, e);
     follow(container, AFTER_MOUNTS, e);
     resources::known_claims(&container.get("resources"), &spec.get("resourceClaims"), e);
     resize_policy(&container.get("resizePolicy"), spec.get("restartPolicy").text(), e);
-    security::container(&container.get("securityContext"), e);
+    security::container(&container.get("securityContext"), spec, e);
 }
 
 fn unique<'v>(container: &At<'_, 'v>, names: &mut BTreeSet<&'v str>, e: &mut Errors) {
     let name = container.get("name");
-    if !name.is_empty() && !names.insert(name.text()) {
-        name.duplicate(e);
+    if !names.insert(name.text()) {
+        name.duplicate_as(e, name.text());
     }
 }
 
 const HOOKS: [&str; 4] = ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"];
 
 /// An init container that restarts is a sidecar, and may have what containers have.
-fn init_container(container: &At, grace: i64, e: &mut Errors) {
+fn init_container(container: &At, spec: &At, e: &mut Errors) {
     let policy = container.get("restartPolicy");
-    restart_policy(container, e);
+    if policy.is_set() {
+        restart_policy(container, e);
+    }
     if policy.text() == "Always" {
-        handlers::lifecycle(&container.get("lifecycle"), grace, e);
-        return handlers::probes(container, grace, e);
+        return handlers::all(container, spec, e);
     }
     for hook in HOOKS {
         if container.get(hook).is_set() {
@@ -92,7 +103,7 @@ fn init_container(container: &At, grace: i64, e: &mut Errors) {
     }
 }
 
-fn ephemeral_container(container: &At, main: &At, e: &mut Errors) {
+fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, e: &mut Errors) {
     const FORBIDDEN: [&str; 8] = [
         "lifecycle",
         "livenessProbe",
@@ -104,7 +115,7 @@ fn ephemeral_container(container: &At, main: &At, e: &mut Errors) {
         "startupProbe",
     ];
     for field in FORBIDDEN {
-        if !container.get(field).is_empty() {
+        if container.get(field).is_set() {
             container.get(field).forbidden(e, "cannot be set for an Ephemeral Container");
         }
     }
@@ -112,7 +123,7 @@ fn ephemeral_container(container: &At, main: &At, e: &mut Errors) {
         container.get("resources").forbidden(e, "cannot be set for an Ephemeral Container");
     }
     let target = container.get("targetContainerName");
-    if !target.is_empty() && !main.items().any(|other| other.get("name").text() == target.text()) {
+    if !target.is_empty() && !targets.contains(target.text()) {
         target.not_found(e);
     }
     for mount in container.get("volumeMounts").items() {
@@ -130,20 +141,20 @@ fn restart_policy(container: &At, e: &mut Errors) {
     const MAX_CODES: usize = 255;
     let (policy, rules) = (container.get("restartPolicy"), container.get("restartPolicyRules"));
     check::one_of(&policy, RESTART, e);
-    if policy.is_empty() && !rules.is_empty() {
+    if !policy.is_set() && !rules.is_empty() {
         policy.required(e, "must specify restartPolicy when restart rules are used");
     }
     if rules.len() > MAX_RULES {
         rules.too_many(e, rules.len(), MAX_RULES);
     }
     for rule in rules.items() {
-        check::required_one_of(&rule.get("action"), &["Restart", "RestartAllContainers"], e);
+        check::supported(&rule.get("action"), &["Restart", "RestartAllContainers"], e);
         let codes = rule.get("exitCodes");
         if !codes.is_set() {
             codes.required(e, "must be specified");
             continue;
         }
-        check::required_one_of(&codes.get("operator"), &["In", "NotIn"], e);
+        check::supported(&codes.get("operator"), &["In", "NotIn"], e);
         let values = codes.get("values");
         if values.len() > MAX_CODES {
             values.too_many(e, values.len(), MAX_CODES);
@@ -173,18 +184,17 @@ fn ports(ports: &At, e: &mut Errors) {
     }
 }
 
-/// No two containers may want the same port of the host.
-fn host_ports(containers: &At, e: &mut Errors) {
+/// No two of these containers may want the same port of the host. Errors count them from the start of `list`.
+fn host_ports<'v>(list: &At<'_, 'v>, containers: impl Iterator<Item = Option<&'v Value>>, e: &mut Errors) {
     let mut taken = BTreeSet::new();
-    for container in containers.items() {
-        for port in container.get("ports").items() {
+    for (index, container) in containers.enumerate() {
+        let place = list.index(index);
+        for port in place.at("ports", container.and_then(|container| container.get("ports"))).items() {
             let host = port.get("hostPort");
             let Some(number) = host.int().filter(|n| *n != 0) else { continue };
             let key = format!("{}/{}/{number}", port.get("protocol").text(), port.get("hostIP").text());
-            if taken.contains(&key) {
+            if !taken.insert(key.clone()) {
                 host.duplicate_as(e, key);
-            } else {
-                taken.insert(key);
             }
         }
     }
@@ -207,12 +217,7 @@ const FILE_KEY: &Table = &[
     ("path", Rule::Check(volumes::no_backsteps)),
 ];
 
-const KEY_REF: &Table =
-    &[("name", Rule::Check(reference_name)), ("key", Rule::RequiredName(names::is_config_map_key))];
-
-fn reference_name(name: &At, e: &mut Errors) {
-    name.all_invalid(e, names::is_dns1123_subdomain(name.text()));
-}
+const KEY_REF: &Table = &[("key", Rule::RequiredName(names::is_config_map_key))];
 
 fn value_from(from: &At, has_value: bool, e: &mut Errors) {
     let mut sources = 0;
@@ -228,7 +233,10 @@ fn value_from(from: &At, has_value: bool, e: &mut Errors) {
             "fileKeyRef" => {
                 follow(&at, FILE_KEY, e);
             }
-            _ => follow(&at, KEY_REF, e),
+            _ => {
+                at.get("name").all_invalid(e, names::is_dns1123_subdomain(at.get("name").text()));
+                follow(&at, KEY_REF, e);
+            }
         }
     }
     if sources == 0 {
@@ -308,7 +316,7 @@ pub(crate) fn field_ref(at: &At, supported: &[&str], e: &mut Errors) {
     }
     let name = if path.text() == "spec.host" { "spec.nodeName" } else { path.text() };
     if !supported.contains(&name) {
-        path.not_supported(e, supported);
+        path.not_supported_as(e, name, supported);
     }
 }
 
@@ -344,6 +352,10 @@ pub(crate) fn resource_ref(at: &At, in_volume: bool, e: &mut Errors) {
             BYTES,
             "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the local ephemeral storage resource",
         ),
+        other if is_huge(other) => (
+            BYTES,
+            "1, 1k, 1M, 1G, 1T, 1P, 1E, 1Ki, 1Mi, 1Gi, 1Ti, 1Pi, 1Ei are supported with the hugepages resource",
+        ),
         _ => return,
     };
     if !allowed.contains(&shown.as_str()) {
@@ -365,7 +377,8 @@ fn environment_from(sources: &At, e: &mut Errors) {
             let at = source.get(reference);
             if at.is_set() {
                 count += 1;
-                check::required_name(&at.get("name"), names::is_dns1123_subdomain, e);
+                // Upstream validates it as a prefix, which may end in a dash.
+                check::required_name(&at.get("name"), |name| names::dns_subdomain_name(name, true), e);
             }
         }
         // Upstream names the list, not the item.

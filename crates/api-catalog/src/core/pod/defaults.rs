@@ -6,7 +6,7 @@
 use serde_json::{Value, json};
 
 use super::volumes::SOURCES;
-use crate::fill::{Fill, at, each_mut, fill, get, object_at, set, set_if_absent, text};
+use crate::fill::{Fill, at, each_mut, fill, get, object_at, round_resources, set, set_if_absent, text};
 
 /// Defaults of a `Pod`.
 pub fn pod(pod: &mut Value) {
@@ -21,7 +21,7 @@ pub fn pod(pod: &mut Value) {
             }
         }
     }
-    pod_requests_from_limits(spec);
+    super::pod_resources::default(spec);
     set_if_absent(spec, "enableServiceLinks", true);
     if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(|seconds| seconds < 0) {
         set(spec, "terminationGracePeriodSeconds", 1);
@@ -49,6 +49,8 @@ pub fn pod_spec(spec: &mut Value) {
         ],
     );
     service_account(spec);
+    round_resources(spec, &["overhead"]);
+    round_requirements(spec);
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in each_mut(spec, list) {
             container_defaults(container);
@@ -97,6 +99,7 @@ fn container_defaults(container: &mut Value) {
             ("resources", Fill::Object),
         ],
     );
+    round_requirements(container);
     for port in each_mut(container, "ports") {
         fill(port, &[("protocol", Fill::Text("TCP"))]);
     }
@@ -118,6 +121,13 @@ fn container_defaults(container: &mut Value) {
     }
 }
 
+/// Rounds `resources` of a container, pod or PVC.
+pub(crate) fn round_requirements(holder: &mut Value) {
+    if let Some(resources) = holder.get_mut("resources") {
+        round_resources(resources, &["limits", "requests"]);
+    }
+}
+
 fn resource_divisor(field: Option<&mut Value>) {
     if let Some(field) = field {
         set_if_absent(field, "divisor", "0");
@@ -132,10 +142,28 @@ fn pull_policy(image: &str) -> &'static str {
     };
     let last = name.rsplit('/').next().unwrap_or(name);
     match (last.split_once(':'), digest) {
+        _ if !is_repository(name.strip_suffix(":latest").unwrap_or(name)) => "IfNotPresent",
         (Some((_, "latest")), _) => "Always",
         (None, None) => "Always",
         _ => "IfNotPresent",
     }
+}
+
+/// Whether a text is an image name without tag or digest. What cannot be parsed has no tag `latest`.
+fn is_repository(name: &str) -> bool {
+    const MAX_PATH: usize = 255;
+    let is_registry =
+        |host: &str| host == "localhost" || host.contains(['.', ':']) || host.contains(char::is_uppercase);
+    let path = name.split_once('/').filter(|(host, _)| is_registry(host)).map_or(name, |(_, path)| path);
+    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_component = |component: &str| {
+        let is_separator =
+            |between: &str| matches!(between, "." | "_" | "__") || between.bytes().all(|b| b == b'-');
+        component.starts_with(plain) && component.ends_with(plain) && component.split(plain).all(is_separator)
+    };
+    let is_image_id = name.len() == 64 && name.bytes().all(|b| b.is_ascii_hexdigit());
+    let implied = if name.contains('/') { "" } else { "library/" };
+    !is_image_id && implied.len() + path.len() <= MAX_PATH && path.split('/').all(is_component)
 }
 
 fn probe_defaults(probe: &mut Value) {
@@ -180,12 +208,12 @@ fn volume_defaults(volume: &mut Value) {
     }
     if let Some(source) = volume.get_mut("image")
         && text(source, "pullPolicy").is_empty()
-        && !text(source, "reference").is_empty()
     {
         set(source, "pullPolicy", pull_policy(text(source, "reference")));
     }
     if let Some(spec) = crate::fill::at_mut(volume, &["ephemeral", "volumeClaimTemplate", "spec"]) {
         set_if_absent(spec, "volumeMode", "Filesystem");
+        round_requirements(spec);
     }
     if let Some(projected) = volume.get_mut("projected") {
         for source in each_mut(projected, "sources") {
@@ -217,11 +245,5 @@ fn requests_from_limits(container: &mut Value) {
         for (name, quantity) in limits {
             set_if_absent(requests, &name, quantity);
         }
-    }
-}
-
-fn pod_requests_from_limits(spec: &mut Value) {
-    if get(spec, "resources").is_some() {
-        requests_from_limits(spec);
     }
 }

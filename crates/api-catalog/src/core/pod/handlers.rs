@@ -14,8 +14,36 @@ const PROBE: &Table = &[
     ("failureThreshold", Rule::NotNegative),
 ];
 
+/// The lifecycle hooks and probes of a container in a pod with this spec.
+pub(super) fn all(container: &At, spec: &At, e: &mut Errors) {
+    let grace = spec.get("terminationGracePeriodSeconds").int().unwrap_or(30);
+    let hooks = container.get("lifecycle");
+    lifecycle(&hooks, grace, e);
+    stop_signal(&hooks.get("stopSignal"), &spec.get("os"), e);
+    probes(container, grace, e);
+}
+
+const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT RTMAX RTMIN SEGV STKFLT \
+                       STOP SYS TERM TRAP TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
+
+fn stop_signal(signal: &At, os: &At, e: &mut Errors) {
+    match os.get("name").text() {
+        _ if !signal.is_set() => {}
+        _ if !os.is_set() => signal.forbidden(e, "may not be set for containers with empty `spec.os.name`"),
+        "windows" => check::one_of(signal, &["SIGKILL", "SIGTERM"], e),
+        "linux" => {
+            let mut known: Vec<String> = SIGNALS.split(' ').map(|name| format!("SIG{name}")).collect();
+            known.extend((1..=15).map(|offset| format!("SIGRTMIN+{offset}")));
+            known.extend((1..=14).map(|offset| format!("SIGRTMAX-{offset}")));
+            known.sort();
+            check::one_of(signal, &known.iter().map(String::as_str).collect::<Vec<_>>(), e);
+        }
+        _ => {}
+    }
+}
+
 /// The three probes of a container.
-pub(crate) fn probes(container: &At, grace: i64, e: &mut Errors) {
+fn probes(container: &At, grace: i64, e: &mut Errors) {
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let probe = container.get(name);
         if !probe.is_set() {
@@ -37,8 +65,8 @@ pub(crate) fn probes(container: &At, grace: i64, e: &mut Errors) {
     }
 }
 
-/// `postStart`, `preStop` and the stop signal.
-pub(crate) fn lifecycle(lifecycle: &At, grace: i64, e: &mut Errors) {
+/// `postStart` and `preStop`.
+fn lifecycle(lifecycle: &At, grace: i64, e: &mut Errors) {
     for hook in ["postStart", "preStop"] {
         let at = lifecycle.get(hook);
         if at.is_set() {

@@ -7,11 +7,15 @@ pub(crate) mod containers;
 pub(crate) mod defaults;
 mod ephemeral;
 pub(crate) mod handlers;
+pub(crate) mod in_tree;
 mod label_keys;
+mod pod_resources;
 mod resize;
 pub(crate) mod scheduling;
+mod seccomp_annotations;
 pub(crate) mod security;
 pub(crate) mod status;
+mod status_update;
 pub(crate) mod update;
 pub(crate) mod validate;
 pub(crate) mod volumes;
@@ -37,7 +41,8 @@ pub(crate) fn rules() -> Rules {
         validate: validate::pod,
         validate_create: validate::new_pod,
         validate_update: update::validate,
-        validate_status_update: update::validate_status,
+        validate_status_update: status_update::validate,
+        prepare_status: status_update::prepare,
         prepare_create,
         derive: &DERIVED,
         graceful_delete: Some(grace_period),

@@ -51,7 +51,7 @@ pub(crate) fn affinity(affinity: &At, e: &mut Errors) {
     }
     for preferred in node.get("preferredDuringSchedulingIgnoredDuringExecution").items() {
         weight(&preferred.get("weight"), e);
-        node_term(&preferred.get("preference"), e);
+        node_term(&preferred.get("preference"), |_| Vec::new(), e);
     }
     for side in ["podAffinity", "podAntiAffinity"] {
         let side = affinity.get(side);
@@ -72,7 +72,7 @@ pub(crate) fn node_selector(selector: &At, e: &mut Errors) {
         terms.required(e, "must have at least one node selector term");
     }
     for term in terms.items() {
-        node_term(&term, e);
+        node_term(&term, names::is_valid_label_value, e);
     }
 }
 
@@ -83,7 +83,8 @@ fn weight(weight: &At, e: &mut Errors) {
     }
 }
 
-fn node_term(term: &At, e: &mut Errors) {
+/// Upstream checks the values of required terms only.
+fn node_term(term: &At, check_value: check::NameCheck, e: &mut Errors) {
     for requirement in term.get("matchExpressions").items() {
         let (key, operator, values) =
             (requirement.get("key"), requirement.get("operator"), requirement.get("values"));
@@ -91,9 +92,6 @@ fn node_term(term: &At, e: &mut Errors) {
             "In" | "NotIn" => {
                 if values.is_empty() {
                     values.required(e, "must be specified when `operator` is 'In' or 'NotIn'");
-                }
-                for value in values.items() {
-                    value.all_invalid(e, names::is_valid_label_value(value.text()));
                 }
             }
             "Exists" | "DoesNotExist" => {
@@ -109,6 +107,9 @@ fn node_term(term: &At, e: &mut Errors) {
             _ => operator.invalid_text(e, "not a valid selector operator"),
         }
         key.all_invalid(e, QUALIFIED(key.text()));
+        for value in values.items() {
+            value.all_invalid(e, check_value(value.text()));
+        }
     }
     for requirement in term.get("matchFields").items() {
         let (key, operator, values) =
@@ -125,6 +126,7 @@ fn node_term(term: &At, e: &mut Errors) {
         }
         if key.text() != "metadata.name" {
             key.invalid_text(e, "not a valid field selector key");
+            continue;
         }
         for value in values.items() {
             value.all_invalid(e, names::is_dns1123_subdomain(value.text()));
@@ -141,15 +143,7 @@ fn pod_term(term: &At, e: &mut Errors) {
             term.get("namespace").invalid_as(e, namespace, message);
         }
     }
-    for keys in ["matchLabelKeys", "mismatchLabelKeys"] {
-        let keys = term.get(keys);
-        if !keys.is_empty() && !term.get("labelSelector").is_set() {
-            keys.forbidden(e, "must not be specified when labelSelector is not set");
-        }
-        for key in keys.items() {
-            key.all_invalid(e, QUALIFIED(key.text()));
-        }
-    }
+    label_keys(term, e);
     let topology = term.get("topologyKey");
     if topology.is_empty() {
         topology.required(e, "can not be empty");
@@ -157,16 +151,34 @@ fn pod_term(term: &At, e: &mut Errors) {
     qualified(&topology, e);
 }
 
+/// `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint.
+fn label_keys(term: &At, e: &mut Errors) {
+    let (selector, matching, mismatching) =
+        (term.get("labelSelector"), term.get("matchLabelKeys"), term.get("mismatchLabelKeys"));
+    for keys in [&matching, &mismatching] {
+        if selector.is_set() {
+            keys.items().for_each(|key| qualified(&key, e));
+        } else if !keys.is_empty() {
+            keys.forbidden(e, "must not be specified when labelSelector is not set");
+        }
+    }
+    // A pod's keys have been merged into its selector by now, so only a second use is the client's.
+    let mut selected: BTreeSet<&str> = selector.get("matchLabels").entries().map(|(key, _)| key).collect();
+    for requirement in selector.get("matchExpressions").items() {
+        let key = requirement.get("key").text();
+        let index = matching.array().iter().rposition(|listed| listed == key);
+        if let (false, Some(index)) = (selected.insert(key), index) {
+            term.index(index).invalid_as(e, key, "exists in both matchLabelKeys and labelSelector");
+        }
+    }
+    for key in matching.items().filter(|key| mismatching.texts().any(|other| other == key.text())) {
+        key.invalid_text(e, "exists in both matchLabelKeys and mismatchLabelKeys");
+    }
+}
+
 /// A name, which an empty one is not.
 pub(crate) fn qualified(name: &At, e: &mut Errors) {
     name.all_invalid(e, QUALIFIED(name.text()));
-}
-
-fn topology_key(key: &At, e: &mut Errors) {
-    if key.is_empty() {
-        return key.required(e, "can not be empty");
-    }
-    key.all_invalid(e, QUALIFIED(key.text()));
 }
 
 const SPREAD: &Table = &[
@@ -185,7 +197,9 @@ pub(crate) fn spread(constraints: &At, e: &mut Errors) {
         if skew.int().unwrap_or(0) <= 0 {
             skew.invalid_as(e, skew.int().unwrap_or(0), "must be greater than zero");
         }
-        topology_key(&key, e);
+        if key.is_empty() {
+            key.required(e, "can not be empty");
+        }
         if !matches!(when.text(), "DoNotSchedule" | "ScheduleAnyway") {
             when.not_supported(e, &["DoNotSchedule", "ScheduleAnyway"]);
         }
@@ -194,24 +208,17 @@ pub(crate) fn spread(constraints: &At, e: &mut Errors) {
             let pair = format!("{{{}, {}}}", key.text(), when.text());
             constraint.get("{topologyKey, whenUnsatisfiable}").duplicate_as(e, Value::from(pair));
         }
-        match least.int() {
-            Some(..=0) => least.invalid(e, "must be greater than zero"),
-            Some(_) if when.text() == "ScheduleAnyway" => {
-                least.invalid(
-                    e,
-                    "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not ScheduleAnyway",
-                );
-            }
-            _ => {}
+        if least.int().is_some_and(|domains| domains <= 0) {
+            least.invalid(e, "must be greater than zero");
+        }
+        if least.is_set() && when.text() != "DoNotSchedule" {
+            least.invalid(
+                e,
+                format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {}", when.text()),
+            );
         }
         follow(&constraint, SPREAD, e);
-        let keys = constraint.get("matchLabelKeys");
-        if !keys.is_empty() && !constraint.get("labelSelector").is_set() {
-            keys.forbidden(e, "must not be specified when labelSelector is not set");
-        }
-        for key in keys.items() {
-            key.all_invalid(e, QUALIFIED(key.text()));
-        }
+        label_keys(&constraint, e);
     }
 }
 

@@ -8,7 +8,8 @@ use serde_json::Value;
 use crate::at::At;
 use crate::check::table::{Rule, Table, follow};
 
-const MAX_ID: i64 = i32::MAX as i64;
+pub(super) const MAX_ID: i64 = i32::MAX as i64;
+const MAX_PROFILE_NAME: usize = 4095;
 
 const POD: &Table = &[
     ("fsGroup", Rule::Between(0, MAX_ID)),
@@ -18,8 +19,8 @@ const POD: &Table = &[
     ("supplementalGroupsPolicy", Rule::OneOf(&["Merge", "Strict"])),
     ("seLinuxChangePolicy", Rule::OneOf(&["MountOption", "Recursive"])),
     ("seccompProfile", Rule::Check(seccomp)),
+    ("windowsOptions", Rule::Check(windows_options)),
     ("appArmorProfile", Rule::Check(app_armor)),
-    ("sysctls", Rule::Check(sysctls)),
 ];
 
 const CONTAINER: &Table = &[
@@ -27,6 +28,7 @@ const CONTAINER: &Table = &[
     ("runAsGroup", Rule::Between(0, MAX_ID)),
     ("procMount", Rule::OneOf(&["Default", "Unmasked"])),
     ("seccompProfile", Rule::Check(seccomp)),
+    ("windowsOptions", Rule::Check(windows_options)),
     ("appArmorProfile", Rule::Check(app_armor)),
 ];
 
@@ -34,6 +36,7 @@ const CONTAINER: &Table = &[
 pub(crate) fn pod(spec: &At, e: &mut Errors) {
     let context = spec.get("securityContext");
     follow(&context, POD, e);
+    sysctls(&context.get("sysctls"), spec, e);
     for group in context.get("supplementalGroups").items() {
         crate::check::between(&group, 0, MAX_ID, e);
     }
@@ -44,8 +47,13 @@ pub(crate) fn pod(spec: &At, e: &mut Errors) {
 }
 
 /// `securityContext` of a container.
-pub(crate) fn container(context: &At, e: &mut Errors) {
+pub(crate) fn container(context: &At, spec: &At, e: &mut Errors) {
     follow(context, CONTAINER, e);
+    if context.get("procMount").text() == "Unmasked"
+        && spec.get("hostUsers").value() != Some(&Value::Bool(false))
+    {
+        context.get("procMount").invalid(e, "`hostUsers` must be false to use `Unmasked`");
+    }
     // Privileges that are given cannot be denied.
     if context.get("allowPrivilegeEscalation").value() != Some(&Value::Bool(false)) {
         return;
@@ -66,18 +74,73 @@ fn seccomp(profile: &At, e: &mut Errors) {
     let (kind, file) = (profile.get("type"), profile.get("localhostProfile"));
     match kind.text() {
         "" => kind.required(e, "type is required when seccompProfile is set"),
-        "Localhost" if !file.is_set() => file.required(e, "must be set when seccomp type is Localhost"),
-        "Localhost" => super::volumes::descending(&file, e),
-        "RuntimeDefault" | "Unconfined" if file.is_set() => {
-            file.invalid_as(
-                e,
-                profile.value().cloned().unwrap_or_default(),
-                "can only be set when seccomp type is Localhost",
-            );
-        }
-        "RuntimeDefault" | "Unconfined" => {}
-        _ => kind.not_supported(e, &["Localhost", "RuntimeDefault", "Unconfined"]),
+        _ => crate::check::one_of(&kind, &["Localhost", "RuntimeDefault", "Unconfined"], e),
     }
+    match (kind.text(), file.is_set()) {
+        ("Localhost", false) => file.required(e, "must be set when seccomp type is Localhost"),
+        ("Localhost", true) => super::volumes::descending(&file, e),
+        (_, true) => {
+            file.invalid_as(e, profile.value().cloned(), "can only be set when seccomp type is Localhost")
+        }
+        (_, false) => {}
+    }
+}
+
+fn windows_options(options: &At, e: &mut Errors) {
+    const MAX_CREDENTIAL_SPEC_KIB: usize = 64;
+    crate::check::name_if_set(&options.get("gmsaCredentialSpecName"), crate::check::table::SUBDOMAIN, e);
+    let credentials = options.get("gmsaCredentialSpec");
+    if credentials.is_set() && credentials.is_empty() {
+        credentials.invalid(e, "gmsaCredentialSpec cannot be an empty string");
+    } else if credentials.text().len() > MAX_CREDENTIAL_SPEC_KIB << 10 {
+        credentials
+            .invalid(e, format!("gmsaCredentialSpec size must be under {MAX_CREDENTIAL_SPEC_KIB} KiB"));
+    }
+    crate::check::name_if_set(&options.get("runAsUserName"), windows_user_name, e);
+}
+
+/// `user` or `DOMAIN\user`.
+fn windows_user_name(name: &str) -> Vec<String> {
+    let whole = match name {
+        "" => Some("cannot be an empty string"),
+        _ if name.contains(|c: char| c.is_ascii_control()) => Some("cannot contain control characters"),
+        _ if name.matches('\\').count() > 1 => Some("cannot contain more than one backslash"),
+        _ => None,
+    };
+    if let Some(problem) = whole {
+        return vec![format!("runAsUserName {problem}")];
+    }
+    let (domain, user) = name.split_once('\\').map_or((None, name), |(domain, user)| (Some(domain), user));
+    let is_net_bios = |domain: &str| {
+        (1..=15).contains(&domain.chars().count())
+            && !domain.starts_with('.')
+            && !domain.contains(|c| "/:*?\"<>|".contains(c))
+    };
+    let is_dns = |domain: &str| {
+        domain.split('.').all(|label| crate::check::table::LABEL(&label.to_lowercase()).is_empty())
+    };
+    let problems = [
+        (domain.is_some_and(|domain| domain.len() >= 256), "Domain length must be under 256 characters"),
+        (
+            domain.is_some_and(|domain| !is_net_bios(domain) && !is_dns(domain)),
+            "Domain doesn't match the NetBios nor the DNS format",
+        ),
+        (user.is_empty(), "User cannot be empty"),
+        (user.len() > 104, "User length must not be longer than 104 characters"),
+        (
+            !user.is_empty() && user.chars().all(|c| c == '.' || c == ' '),
+            "User cannot contain only periods or spaces",
+        ),
+        (
+            user.contains(|c| "\"/:;|=,+*?<>@[]".contains(c)),
+            r#"User cannot contain the following characters: "/\:;|=,+*?<>@[]"#,
+        ),
+    ];
+    problems
+        .into_iter()
+        .filter(|(found, _)| *found)
+        .map(|(_, problem)| format!("runAsUserName's {problem}"))
+        .collect()
 }
 
 fn app_armor(profile: &At, e: &mut Errors) {
@@ -85,12 +148,11 @@ fn app_armor(profile: &At, e: &mut Errors) {
     match kind.text() {
         "" => kind.required(e, "type is required when appArmorProfile is set"),
         "Localhost" if !name.is_set() => name.required(e, "must be set when AppArmor type is Localhost"),
-        "Localhost" if name.text().trim().is_empty() => {
-            name.required(e, "must be set when AppArmor type is Localhost")
-        }
+        "Localhost" if name.is_empty() => name.required(e, "must be set when AppArmor type is Localhost"),
         "Localhost" if name.text().trim() != name.text() => {
             name.invalid(e, "must not be padded with whitespace")
         }
+        "Localhost" if name.text().len() > MAX_PROFILE_NAME => name.too_long(e, MAX_PROFILE_NAME),
         "Localhost" => {}
         "RuntimeDefault" | "Unconfined" if name.is_set() => {
             name.invalid(e, "can only be set when AppArmor type is Localhost");
@@ -103,7 +165,7 @@ fn app_armor(profile: &At, e: &mut Errors) {
 const SYSCTL_MAX: usize = 253;
 const SYSCTL: &str = "([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
 
-fn sysctls(list: &At, e: &mut Errors) {
+fn sysctls(list: &At, spec: &At, e: &mut Errors) {
     let mut seen = BTreeSet::new();
     for sysctl in list.items() {
         let name = sysctl.get("name");
@@ -116,6 +178,21 @@ fn sysctls(list: &At, e: &mut Errors) {
         } else if !seen.insert(name.text()) {
             name.duplicate(e);
         }
+        if let Some(shared) = host_namespace_field(name.text()).filter(|field| spec.get(field).flag()) {
+            name.invalid(e, format!("may not be specified when '{shared}' is true"));
+        }
+    }
+}
+
+/// The field of a pod's spec that would make this sysctl change the host.
+fn host_namespace_field(sysctl: &str) -> Option<&'static str> {
+    const IPC: [&str; 10] =
+        ["sem", "shm", "msg", "shmall", "shmmax", "shmmni", "shm_rmid_forced", "msgmax", "msgmnb", "msgmni"];
+    match sysctl.split(['.', '/']).collect::<Vec<_>>()[..] {
+        ["net", _, ..] => Some("hostNetwork"),
+        ["fs", "mqueue", _, ..] => Some("hostIPC"),
+        ["kernel", name] if IPC.contains(&name) => Some("hostIPC"),
+        _ => None,
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-fn annotations(new: &At, old: &At, e: &mut Errors) {
+pub(super) fn annotations(new: &At, old: &At, e: &mut Errors) {
     const MIRROR: &str = "kubernetes.io/config.mirror";
     let (metadata, before) = (new.get("metadata"), old.get("metadata"));
     let (annotations, before) = (metadata.get("annotations"), before.get("annotations"));
@@ -60,7 +60,10 @@ fn deadline(new: &At, old: &At, e: &mut Errors) -> bool {
         (Some(now), Some(then)) if now > then => {
             new.invalid(e, "must be less than or equal to previous value")
         }
-        (None, Some(_)) => new.invalid(e, "must not update from a positive integer to nil value"),
+        (None, Some(_)) => {
+            new.invalid(e, "must not update from a positive integer to nil value");
+            return true;
+        }
         _ => {}
     }
     e.len() == before
@@ -164,40 +167,4 @@ fn changed_fields(new: &Value, old: &Value) -> String {
         format!("  spec.{name}: {} -> {}", show(old), show(new))
     };
     differing.map(line).collect::<Vec<_>>().join("\n")
-}
-
-/// Checks an update through `/status`.
-pub(crate) fn validate_status(new: &Value, old: &Value, e: &mut Errors) {
-    let (root, old_root) = (At::root(new), At::root(old));
-    annotations(&root, &old_root, e);
-    let (status, before) = (root.get("status"), old_root.get("status"));
-    let nominated = status.get("nominatedNodeName");
-    check::name(&nominated, api_machinery::names::is_dns1123_subdomain, e);
-    let policy = text(&old["spec"], "restartPolicy");
-    if policy != "Always" {
-        no_revival(&status.get("containerStatuses"), &before.get("containerStatuses"), policy, e);
-    }
-    for ip in status.get("podIPs").items() {
-        check::ip(&ip.get("ip"), e);
-    }
-}
-
-/// A container that ended for good does not run again.
-fn no_revival(new: &At, old: &At, policy: &str, e: &mut Errors) {
-    for (index, before) in old.items().enumerate() {
-        let state = before.get("state");
-        let ended = state.get("terminated");
-        let may_restart = policy == "OnFailure" && ended.get("exitCode").int().unwrap_or(0) != 0;
-        if !ended.is_set() || may_restart {
-            continue;
-        }
-        let name = before.get("name").text();
-        let revived = new
-            .array()
-            .iter()
-            .any(|now| text(now, "name") == name && crate::fill::at(now, &["state", "terminated"]).is_none());
-        if revived {
-            new.index(index).get("state").forbidden(e, "may not be transitioned to non-terminated state");
-        }
-    }
 }

@@ -6,7 +6,7 @@
 use api_machinery::field::Errors;
 use serde_json::Value;
 
-use super::{containers, scheduling, security, volumes, windows};
+use super::{containers, pod_resources, scheduling, seccomp_annotations, security, volumes, windows};
 use crate::at::At;
 use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
@@ -18,21 +18,14 @@ pub(crate) fn pod(pod: &Value, e: &mut Errors) {
     let root = At::root(pod);
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
     let annotations = metadata.get("annotations");
-    deletion_cost(&annotations, e);
-    let mirror = annotations.key(MIRROR);
-    if mirror.is_set() && spec.get("nodeName").is_empty() {
-        mirror.invalid(e, "must set spec.nodeName if mirror pod annotation is set");
-    }
-    pod_spec(&spec, Holder::Pod, e);
+    pod_annotations(&annotations, &spec, e);
+    pod_spec(&spec, Some(metadata.get("name").text()), e);
     if spec.get("serviceAccountName").is_empty() {
         volumes::no_tokens(&spec.get("volumes"), e);
     }
     for list in ["containers", "initContainers"] {
         for container in spec.get(list).items() {
-            let image = container.get("image");
-            if image.text().trim() != image.text() {
-                image.invalid(e, "must not have leading or trailing whitespace");
-            }
+            containers::trimmed_image(&container, e);
         }
     }
 }
@@ -48,6 +41,17 @@ pub(crate) fn new_pod(pod: &Value, e: &mut Errors) {
     if !spec.get("nodeName").is_empty() && !spec.get("schedulingGates").is_empty() {
         spec.get("nodeName").forbidden(e, "cannot be set until all schedulingGates have been cleared");
     }
+    seccomp_annotations::validate_against_fields(&root.get("metadata").get("annotations"), &spec, e);
+}
+
+/// Annotations that have a meaning, on a pod or a template.
+fn pod_annotations(annotations: &At, spec: &At, e: &mut Errors) {
+    let mirror = annotations.key(MIRROR);
+    if mirror.is_set() && spec.get("nodeName").is_empty() {
+        mirror.invalid(e, "must set spec.nodeName if mirror pod annotation is set");
+    }
+    deletion_cost(annotations, e);
+    seccomp_annotations::validate(annotations, e);
 }
 
 /// A ReplicaSet deletes the cheapest pod first.
@@ -73,17 +77,13 @@ pub(crate) fn template(template: &At, e: &mut Errors) {
         api_machinery::meta::validate_annotations(annotations, &api_machinery::field::Path::new(&path), e);
     }
     let spec = template.get("spec");
-    pod_spec(&spec, Holder::Template, e);
+    let annotations = template.at("annotations", metadata.get("annotations").value());
+    pod_annotations(&annotations, &spec, e);
+    pod_spec(&spec, None, e);
+    seccomp_annotations::validate_against_fields(&annotations, &spec, e);
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers").forbidden(e, "ephemeral containers not allowed in pod template");
     }
-}
-
-/// What holds a pod's spec. A template may leave to its pods what they get as defaults.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Holder {
-    Pod,
-    Template,
 }
 
 const RESTART: &[&str] = &["Always", "OnFailure", "Never"];
@@ -112,19 +112,21 @@ const REST: &Table = &[
     ("tolerations", Rule::Check(scheduling::tolerations)),
     ("hostAliases", Rule::Check(host_aliases)),
     ("priorityClassName", Rule::Name(SUBDOMAIN)),
-    ("runtimeClassName", Rule::Name(SUBDOMAIN)),
-    ("preemptionPolicy", Rule::OneOf(&["PreemptLowerPriority", "Never"])),
+    ("runtimeClassName", Rule::NameIfSet(SUBDOMAIN)),
+    (
+        "preemptionPolicy",
+        Rule::Check(|at, e| check::required_one_of(at, &["PreemptLowerPriority", "Never"], e)),
+    ),
     ("overhead", Rule::Check(overhead)),
 ];
 
-fn pod_spec(spec: &At, holder: Holder, e: &mut Errors) {
-    volumes::volumes(&spec.get("volumes"), e);
+/// A template has no `pod_name`, and may leave to its pods what they get as defaults.
+fn pod_spec(spec: &At, pod_name: Option<&str>, e: &mut Errors) {
+    let valid_volumes = volumes::volumes(&spec.get("volumes"), pod_name, e);
     resource_claims(&spec.get("resourceClaims"), e);
-    containers::all(spec, e);
-    if spec.get("resources").is_set() {
-        resources::requirements(&spec.get("resources"), true, e);
-    }
-    host_ports(spec, holder, e);
+    containers::all(spec, &valid_volumes, e);
+    pod_resources::validate(spec, e);
+    host_ports(spec, pod_name.is_none(), e);
     follow(spec, BEFORE_DNS, e);
     security::pod(spec, e);
     scheduling::affinity(&spec.get("affinity"), e);
@@ -170,7 +172,7 @@ fn dns_config(spec: &At, e: &mut Errors) {
         let name = search.text().strip_suffix('.').unwrap_or(search.text());
         // A lone dot is the root.
         if search.text() != "." {
-            search.all_invalid(e, SUBDOMAIN(name));
+            search_domain(name).into_iter().for_each(|message| search.invalid_as(e, name, message));
         }
     }
     for option in config.get("options").items() {
@@ -178,6 +180,26 @@ fn dns_config(spec: &At, e: &mut Errors) {
             option.required(e, "must not be empty");
         }
     }
+}
+
+/// A DNS subdomain whose labels may also start with or contain underscores, as SRV names do.
+fn search_domain(name: &str) -> Vec<String> {
+    const LABEL_FORMAT: &str = "_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
+    let is_label = |label: &str| {
+        let label = label.strip_prefix('_').unwrap_or(label);
+        let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+        label.starts_with(plain)
+            && label.ends_with(plain)
+            && label.chars().all(|c| plain(c) || c == '-' || c == '_')
+    };
+    let mut messages = Vec::new();
+    if name.len() > 253 {
+        messages.push("must be no more than 253 bytes".to_owned());
+    }
+    if !name.split('.').all(is_label) {
+        messages.push(format!("a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '_', '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '{LABEL_FORMAT}(\\.{LABEL_FORMAT})*')"));
+    }
+    messages
 }
 
 fn hostname_override(spec: &At, e: &mut Errors) {
@@ -209,10 +231,8 @@ fn host_aliases(aliases: &At, e: &mut Errors) {
 
 /// Upstream judges it as the limits of a container, and names them.
 pub(crate) fn overhead(overhead: &At, e: &mut Errors) {
-    for (name, quantity) in overhead.at("limits", overhead.value()).entries() {
-        resources::container_name(&quantity, name, e);
-        resources::quantity(&quantity, name, e);
-    }
+    let as_limits = serde_json::json!({"limits": overhead.value()});
+    resources::requirements(&At::named(&overhead.path(), &as_limits), false, e);
 }
 
 fn resource_claims(claims: &At, e: &mut Errors) {
@@ -231,8 +251,8 @@ fn resource_claims(claims: &At, e: &mut Errors) {
             }
             _ => {}
         }
-        check::name(&claim_name, SUBDOMAIN, e);
-        check::name(&template, SUBDOMAIN, e);
+        check::name_if_set(&claim_name, SUBDOMAIN, e);
+        check::name_if_set(&template, SUBDOMAIN, e);
     }
     check::unique_field(claims, "name", e);
 }
@@ -256,20 +276,18 @@ fn host_users(spec: &At, e: &mut Errors) {
     }
 }
 
-/// In the host's network a container listens where it listens.
-fn host_ports(spec: &At, holder: Holder, e: &mut Errors) {
+/// In the host's network a container listens where it listens. Upstream does not check init containers.
+fn host_ports(spec: &At, is_template: bool, e: &mut Errors) {
     if !spec.get("hostNetwork").flag() {
         return;
     }
-    for list in ["containers", "initContainers"] {
-        for container in spec.get(list).items() {
-            for port in container.get("ports").items() {
-                let (inside, outside) = (port.get("containerPort"), port.get("hostPort"));
-                let number = outside.int().unwrap_or(0);
-                let left_out = holder == Holder::Template && number == 0;
-                if !left_out && Some(number) != inside.int() {
-                    outside.invalid_as(e, number, "must match `containerPort` when `hostNetwork` is true");
-                }
+    for container in spec.get("containers").items() {
+        for port in container.get("ports").items() {
+            let (inside, outside) = (port.get("containerPort"), port.get("hostPort"));
+            let number = outside.int().unwrap_or(0);
+            let left_out = is_template && number == 0;
+            if !left_out && number != inside.int().unwrap_or(0) {
+                outside.invalid_as(e, number, "must match `containerPort` when `hostNetwork` is true");
             }
         }
     }
@@ -287,6 +305,7 @@ const NOT_ON_WINDOWS: &[&str] = &[
     "runAsGroup",
     "supplementalGroups",
     "supplementalGroupsPolicy",
+    "seLinuxChangePolicy",
     "capabilities",
     "readOnlyRootFilesystem",
     "privileged",
@@ -307,7 +326,8 @@ fn operating_system(spec: &At, e: &mut Errors) {
     };
     if windows {
         for field in ["hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"] {
-            if spec.get(field).is_set() && (field == "hostUsers" || spec.get(field).flag()) {
+            if spec.get(field).is_set() && (!matches!(field, "hostPID" | "hostIPC") || spec.get(field).flag())
+            {
                 spec.get(field).forbidden(e, "cannot be set for a windows pod");
             }
         }
@@ -328,7 +348,7 @@ fn security_for(context: &At, windows: bool, e: &mut Errors) {
         return;
     }
     for field in NOT_ON_WINDOWS {
-        if !context.get(field).is_empty() {
+        if context.get(field).is_set() {
             context.get(field).forbidden(e, "cannot be set for a windows pod");
         }
     }

@@ -2,74 +2,127 @@
 
 use std::collections::BTreeSet;
 
-use api_machinery::field::Errors;
+use api_machinery::field::{Errors, go_quote};
 use serde_json::Value;
 
 use super::containers::{VOLUME_FIELDS, field_ref, resource_ref};
+use super::in_tree;
 use crate::at::At;
 use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
 use crate::core::driver_name;
+use crate::fill::text;
 
-/// Every source of a volume's content, and what its fields must be.
+/// Every source of a volume's content in upstream's order, and what its fields must be.
 pub(crate) const SOURCES: &[(&str, Rule)] = &[
-    ("awsElasticBlockStore", Rule::Object(&[("volumeID", Rule::Required)])),
-    ("azureDisk", Rule::Object(&[("diskName", Rule::Required), ("diskURI", Rule::Required)])),
-    ("azureFile", Rule::Object(&[("secretName", Rule::Required), ("shareName", Rule::Required)])),
-    ("cephfs", Rule::Object(&[("monitors", Rule::Required)])),
-    ("cinder", Rule::Object(&[("volumeID", Rule::Required)])),
-    ("configMap", Rule::Check(config_map)),
-    ("csi", Rule::Check(csi)),
-    ("downwardAPI", Rule::Check(downward_api)),
     ("emptyDir", Rule::Check(empty_dir)),
-    ("ephemeral", Rule::Check(ephemeral)),
-    ("fc", Rule::Check(fibre_channel)),
-    ("flexVolume", Rule::Object(&[("driver", Rule::Required)])),
-    ("flocker", Rule::Check(flocker)),
-    ("gcePersistentDisk", Rule::Object(&[("pdName", Rule::Required)])),
-    ("gitRepo", Rule::Object(&[("repository", Rule::Required)])),
-    ("glusterfs", Rule::Object(&[("endpoints", Rule::Required), ("path", Rule::Required)])),
     ("hostPath", Rule::Check(host_path)),
-    ("image", Rule::Object(&[("pullPolicy", Rule::OneOf(&["Always", "IfNotPresent", "Never"]))])),
-    ("iscsi", Rule::Check(iscsi)),
+    ("gitRepo", Rule::Object(&[("repository", Rule::Required), ("directory", Rule::Check(descending))])),
+    (
+        "gcePersistentDisk",
+        Rule::Object(&[("pdName", Rule::Required), ("partition", Rule::Check(in_tree::partition))]),
+    ),
+    (
+        "awsElasticBlockStore",
+        Rule::Object(&[("volumeID", Rule::Required), ("partition", Rule::Check(in_tree::partition))]),
+    ),
+    ("secret", Rule::Check(secret)),
     ("nfs", Rule::Check(nfs)),
+    ("iscsi", Rule::Check(in_tree::iscsi)),
+    ("glusterfs", Rule::Check(in_tree::glusterfs)),
+    ("flocker", Rule::Check(in_tree::flocker)),
     ("persistentVolumeClaim", Rule::Object(&[("claimName", Rule::Required)])),
+    ("rbd", Rule::Object(&[("monitors", Rule::Required), ("image", Rule::Required)])),
+    ("cinder", Rule::Object(&[("volumeID", Rule::Required), ("secretRef", in_tree::LOCAL_SECRET)])),
+    ("cephfs", Rule::Object(&[("monitors", Rule::Required)])),
+    ("quobyte", Rule::Check(in_tree::quobyte)),
+    ("downwardAPI", Rule::Check(downward_api)),
+    ("fc", Rule::Check(in_tree::fibre_channel)),
+    ("flexVolume", Rule::Check(in_tree::flex_volume)),
+    ("configMap", Rule::Check(config_map)),
+    ("azureFile", Rule::Check(in_tree::azure_file)),
+    ("vsphereVolume", Rule::Object(&[("volumePath", Rule::Required)])),
     ("photonPersistentDisk", Rule::Object(&[("pdID", Rule::Required)])),
     ("portworxVolume", Rule::Object(&[("volumeID", Rule::Required)])),
+    ("azureDisk", Rule::Check(in_tree::azure_disk)),
+    ("storageos", Rule::Object(in_tree::STORAGE_OS)),
     ("projected", Rule::Check(projected)),
-    ("quobyte", Rule::Object(&[("registry", Rule::Required), ("volume", Rule::Required)])),
-    ("rbd", Rule::Object(&[("monitors", Rule::Required), ("image", Rule::Required)])),
-    ("scaleIO", Rule::Object(&[("gateway", Rule::Required), ("system", Rule::Required)])),
-    ("secret", Rule::Check(secret)),
-    ("storageos", Rule::Check(|_, _| {})),
-    ("vsphereVolume", Rule::Object(&[("volumePath", Rule::Required)])),
+    (
+        "scaleIO",
+        Rule::Object(&[
+            ("gateway", Rule::Required),
+            ("system", Rule::Required),
+            ("volumeName", Rule::Required),
+        ]),
+    ),
+    ("csi", Rule::Check(csi)),
+    ("ephemeral", Rule::Check(ephemeral)),
+    ("image", Rule::Object(&[("pullPolicy", Rule::RequiredOneOf(&["Always", "IfNotPresent", "Never"]))])),
 ];
 
-pub(crate) fn volumes(list: &At, e: &mut Errors) {
-    for volume in list.items() {
-        check::required_name(&volume.get("name"), LABEL, e);
-        let mut found = 0;
-        for source in SOURCES {
-            let at = volume.get(source.0);
-            if !at.is_set() {
-                continue;
-            }
-            found += 1;
-            if found > 1 {
-                at.forbidden(e, "may not specify more than 1 volume type");
-            } else {
-                follow(&volume, std::slice::from_ref(source), e);
-            }
-        }
-        if found == 0 {
-            volume.required(e, "must specify a volume type");
-        }
-    }
-    check::unique_field(list, "name", e);
+/// Validates the first source of a pod's volume or of a PersistentVolume. Upstream spells one of them differently.
+pub(crate) fn validate_source(holder: &At, (field, rule): &(&str, Rule), e: &mut Errors) {
+    let shown = if *field == "gcePersistentDisk" { "persistentDisk" } else { *field };
+    rule.apply(&holder.at(shown, holder.get(field).value()), e);
 }
 
-/// The highest number of a disk behind one address.
-const MOST_LUN: i64 = 255;
+/// Reports a source after the first. Upstream spells two of them differently.
+pub(crate) fn surplus_source(holder: &At, field: &str, e: &mut Errors) {
+    let shown = match field {
+        "cephfs" => "cephFS",
+        "downwardAPI" => "downwarAPI",
+        other => other,
+    };
+    holder.get(shown).forbidden(e, "may not specify more than 1 volume type");
+}
+
+/// Returns the volumes that are valid: containers can mount only those. A template has no `pod_name`.
+pub(crate) fn volumes<'v>(list: &At<'_, 'v>, pod_name: Option<&str>, e: &mut Errors) -> Vec<&'v Value> {
+    let mut valid: Vec<&Value> = Vec::new();
+    for volume in list.items() {
+        let (before, name) = (e.len(), volume.get("name"));
+        sources(&volume, pod_name, e);
+        check::required_name(&name, LABEL, e);
+        if volume_named(valid.iter().copied(), name.text()).is_some() {
+            name.duplicate(e);
+        }
+        if e.len() == before {
+            valid.extend(volume.value());
+        }
+        let source = volume.get("persistentVolumeClaim");
+        let claim = source.get("claimName");
+        let owner = pod_name.and_then(|pod| claim.text().strip_prefix(pod)?.strip_prefix('-'));
+        if owner.is_some_and(|owner| {
+            list.array().iter().any(|v| v["name"] == owner && v["ephemeral"].is_object())
+        }) {
+            claim.invalid(e, "must not reference a PVC that gets created for an ephemeral volume");
+        }
+    }
+    valid
+}
+
+fn sources(volume: &At, pod_name: Option<&str>, e: &mut Errors) {
+    let name = volume.get("name");
+    let mut found = SOURCES.iter().filter(|(field, _)| volume.get(field).is_set());
+    let Some(first) = found.next() else { return volume.required(e, "must specify a volume type") };
+    validate_source(volume, first, e);
+    match (first.0, pod_name) {
+        ("ephemeral", Some(pod)) if !pod.is_empty() && !name.is_empty() => {
+            let claim = format!("{pod}-{}", name.text());
+            for message in SUBDOMAIN(&claim) {
+                name.invalid(e, format!("PVC name {}: {message}", go_quote(&claim)));
+            }
+        }
+        ("image", Some(_)) => {
+            volume.get("image").get("reference").must_be_set(e);
+        }
+        _ => {}
+    }
+    found.for_each(|(field, _)| surplus_source(volume, field, e));
+    if in_tree::iscsi_name_is_too_long(&volume.get("iscsi"), name.text()) {
+        name.invalid_text(e, in_tree::ISCSI_NAME_TOO_LONG);
+    }
+}
 
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
@@ -111,11 +164,14 @@ fn downward_item(source: &At, item: &At, e: &mut Errors) {
         local_path(&path, e);
     }
     match (field.is_set(), resource.is_set()) {
-        (true, true) => source.invalid_as(
-            e,
-            "resource",
-            "fieldRef and resourceFieldRef can not be specified simultaneously",
-        ),
+        (true, true) => {
+            field_ref(&field, VOLUME_FIELDS, e);
+            source.invalid_as(
+                e,
+                "resource",
+                "fieldRef and resourceFieldRef can not be specified simultaneously",
+            );
+        }
         (true, false) => field_ref(&field, VOLUME_FIELDS, e),
         (false, true) => resource_ref(&resource, true, e),
         (false, false) => source.required(e, "one of fieldRef and resourceFieldRef is required"),
@@ -135,6 +191,7 @@ fn ephemeral(source: &At, e: &mut Errors) {
     if !template.is_set() {
         return template.required(e, "");
     }
+    check::template_metadata(&template.get("metadata"), e);
     crate::core::claim_spec(&template.get("spec"), e);
 }
 
@@ -153,90 +210,18 @@ fn host_path(source: &At, e: &mut Errors) {
 fn nfs(source: &At, e: &mut Errors) {
     source.get("server").must_be_set(e);
     let path = source.get("path");
-    if path.must_be_set(e) && !path.text().starts_with('/') {
-        path.invalid(e, "must be an absolute path");
+    path.must_be_set(e);
+    if !path.text().starts_with('/') {
+        path.invalid_text(e, "must be an absolute path");
     }
 }
 
 fn csi(source: &At, e: &mut Errors) {
     driver_name(&source.get("driver"), e);
     let secret = source.get("nodePublishSecretRef");
-    if secret.is_set() {
-        check::required_name(&secret.get("name"), SUBDOMAIN, e);
-    }
-}
-
-fn fibre_channel(source: &At, e: &mut Errors) {
-    let (targets, ids, lun) = (source.get("targetWWNs"), source.get("wwids"), source.get("lun"));
-    match (targets.is_empty(), ids.is_empty()) {
-        (true, true) => targets.required(e, "must specify either targetWWNs or wwids, but not both"),
-        (false, false) => {
-            targets.invalid(e, "targetWWNs and wwids can not be specified simultaneously");
-        }
-        _ => {}
-    }
-    if !targets.is_empty() {
-        match lun.is_set() {
-            true => check::between(&lun, 0, MOST_LUN, e),
-            false => lun.required(e, "lun is required if targetWWNs is specified"),
-        }
-    }
-}
-
-fn flocker(source: &At, e: &mut Errors) {
-    let (name, id) = (source.get("datasetName"), source.get("datasetUUID"));
-    match (name.is_empty(), id.is_empty()) {
-        (true, true) => source.required(e, "one of datasetName and datasetUUID is required"),
-        (false, false) => {
-            let detail = "datasetName and datasetUUID can not be specified simultaneously";
-            source.invalid_as(e, "resource", detail);
-        }
-        _ => {}
-    }
-    if name.text().contains('/') {
-        name.invalid(e, "must not contain '/'");
-    }
-}
-
-fn iscsi(source: &At, e: &mut Errors) {
-    source.get("targetPortal").must_be_set(e);
-    let name = source.get("iqn");
-    if name.must_be_set(e) {
-        match name.text().get(..3) {
-            Some("iqn" | "eui" | "naa") if !is_iscsi_name(name.text()) => {
-                name.invalid(e, "must be valid format")
-            }
-            Some("iqn" | "eui" | "naa") => {}
-            _ => name.invalid(e, "must be valid format starting with iqn, eui, or naa"),
-        }
-    }
-    check::between(&source.get("lun"), 0, MOST_LUN, e);
-    let login = ["chapAuthDiscovery", "chapAuthSession"].iter().any(|field| source.get(field).flag());
-    if login && !source.get("secretRef").is_set() {
-        source.get("secretRef").required(e, "");
-    }
-}
-
-/// `iqn.2026-01.com.example:disk`, `eui.` and 16 letters, or `naa.` and 32.
-fn is_iscsi_name(name: &str) -> bool {
-    let letters = |text: &str, count| text.len() == count && text.bytes().all(|b| b.is_ascii_alphanumeric());
-    let Some((kind, rest)) = name.split_once('.') else { return false };
-    match kind {
-        "eui" => letters(rest, 16),
-        "naa" => letters(rest, 32),
-        _ => {
-            let Some((date, rest)) = rest.split_once('.') else { return false };
-            let digits = |text: &str, count| text.len() == count && text.bytes().all(|b| b.is_ascii_digit());
-            let dated = date.split_once('-').is_some_and(|(year, month)| digits(year, 4) && digits(month, 2));
-            let Some((domain, disk)) = rest.split_once(':') else { return false };
-            let plain = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.');
-            let odd = |c: char| c.is_whitespace() || ",;*&$|".contains(c);
-            dated
-                && !domain.is_empty()
-                && domain.bytes().all(plain)
-                && !disk.is_empty()
-                && !disk.contains(odd)
-        }
+    if secret.is_set() && secret.get("name").must_be_set(e) {
+        // Upstream's path leaves the reference out.
+        check::name(&source.at("name", secret.get("name").value()), SUBDOMAIN, e);
     }
 }
 
@@ -388,14 +373,14 @@ pub(crate) fn no_backsteps(path: &At, e: &mut Errors) {
 }
 
 /// `volumeMounts` and `volumeDevices` of a container.
-pub(crate) fn mounts(container: &At, volumes: &At, e: &mut Errors) {
+pub(crate) fn mounts(container: &At, volumes: &[&Value], e: &mut Errors) {
     let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
     let (names, paths) = (texts(&devices, "name"), texts(&devices, "devicePath"));
     let mut seen = BTreeSet::new();
     for mount in mounts.items() {
         let (name, path) = (mount.get("name"), mount.get("mountPath"));
         name.must_be_set(e);
-        if volume_named(volumes, name.text()).is_none() {
+        if volume_named(volumes.iter().copied(), name.text()).is_none() {
             name.not_found(e);
         }
         path.must_be_set(e);
@@ -415,11 +400,11 @@ pub(crate) fn mounts(container: &At, volumes: &At, e: &mut Errors) {
 }
 
 fn texts<'v>(list: &At<'_, 'v>, field: &str) -> BTreeSet<&'v str> {
-    list.array().iter().filter_map(|item| item.get(field)?.as_str()).collect()
+    list.array().iter().map(|item| text(item, field)).collect()
 }
 
-fn volume_named<'v>(volumes: &At<'_, 'v>, name: &str) -> Option<&'v Value> {
-    volumes.array().iter().find(|volume| volume.get("name").and_then(Value::as_str) == Some(name))
+fn volume_named<'v>(mut volumes: impl Iterator<Item = &'v Value>, name: &str) -> Option<&'v Value> {
+    volumes.find(|volume| text(volume, "name") == name)
 }
 
 /// A pod of no account gets no tokens.
@@ -443,7 +428,7 @@ pub(crate) fn files_of_environments(spec: &At, e: &mut Errors) {
                 let from = variable.get("valueFrom");
                 let file = from.get("fileKeyRef");
                 let name = file.get("volumeName");
-                match volume_named(&volumes, name.text()) {
+                match volume_named(volumes.array().iter().rev(), name.text()) {
                     _ if !file.is_set() => {}
                     None => name.not_found(e),
                     Some(volume) if volume["emptyDir"].is_object() => {}
@@ -481,13 +466,13 @@ fn propagation(mounts: &At, mount: &At, container: &At, e: &mut Errors) {
         if !mount.get("readOnly").flag() {
             recursive.forbidden(e, "may only be specified when readOnly is true");
         }
-        if !matches!(mode.text(), "" | "None") {
+        if mode.is_set() && mode.text() != "None" {
             recursive.forbidden(e, "may only be specified when mountPropagation is None or not specified");
         }
     }
 }
 
-fn devices_of(devices: &At, volumes: &At, mounts: &At, e: &mut Errors) {
+fn devices_of(devices: &At, volumes: &[&Value], mounts: &At, e: &mut Errors) {
     let (mounted, mount_paths) = (texts(mounts, "name"), texts(mounts, "mountPath"));
     let (mut names, mut paths) = (BTreeSet::new(), BTreeSet::new());
     for device in devices.items() {
@@ -496,7 +481,7 @@ fn devices_of(devices: &At, volumes: &At, mounts: &At, e: &mut Errors) {
         if !name.is_empty() && !names.insert(name.text()) {
             name.invalid(e, "must be unique");
         }
-        match volume_named(volumes, name.text()) {
+        match volume_named(volumes.iter().copied(), name.text()) {
             None => name.not_found(e),
             Some(volume)
                 if volume["persistentVolumeClaim"].is_object() || volume["ephemeral"].is_object() => {}

@@ -98,10 +98,16 @@ pub(crate) fn default(service: &mut Value) {
         fill(spec, &[("externalTrafficPolicy", Fill::Text("Cluster"))]);
     }
     if matches!(kind.as_str(), CLUSTER_IP | NODE_PORT | LOAD_BALANCER) {
-        fill(spec, &[("internalTrafficPolicy", Fill::Text("Cluster"))]);
+        fill(spec, &[("internalTrafficPolicy", Fill::TextIfAbsent("Cluster"))]);
     }
     if kind == LOAD_BALANCER {
         set_if_absent(spec, "allocateLoadBalancerNodePorts", true);
+        let balancer = crate::fill::at_mut(service, &["status", "loadBalancer"]);
+        for ingress in balancer.into_iter().flat_map(|balancer| each_mut(balancer, "ingress")) {
+            if !text(ingress, "ip").is_empty() {
+                set_if_absent(ingress, "ipMode", "VIP");
+            }
+        }
     }
 }
 
@@ -141,6 +147,11 @@ fn needs_node_port(spec: &Value) -> bool {
 /// What the server gave out is kept when an update leaves it out, and dropped when the new type has no use for it.
 pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     api_machinery::resource::keep_status(new, old);
+    if text(&new["spec"], "type") != LOAD_BALANCER
+        && let Some(status) = new.get_mut("status")
+    {
+        set(status, "loadBalancer", json!({}));
+    }
     let old = &old["spec"];
     let Some(spec) = new.get_mut("spec").filter(|s| s.is_object()) else { return };
     addresses(spec, old);
@@ -156,10 +167,10 @@ pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
         (true, false) => drop_unchanged(spec, old, &["healthCheckNodePort"]),
         _ => {}
     }
-    if !externally_accessible(spec) {
+    if externally_accessible(old) && !externally_accessible(spec) {
         drop_unchanged(spec, old, &["externalTrafficPolicy"]);
     }
-    if text(spec, "type") != LOAD_BALANCER {
+    if text(old, "type") == LOAD_BALANCER && text(spec, "type") != LOAD_BALANCER {
         drop_unchanged(spec, old, &["allocateLoadBalancerNodePorts", "loadBalancerClass"]);
     }
 }
@@ -219,6 +230,7 @@ pub(crate) fn validate(service: &Value, e: &mut Errors) {
     let kind = spec.get("type").text();
     let headless =
         spec.get("clusterIP").text() == HEADLESS || spec.get("clusterIPs").texts().next() == Some(HEADLESS);
+    topology_annotations(&root.get("metadata").get("annotations"), e);
     let ports = spec.get("ports");
     if ports.is_empty() && !headless && kind != EXTERNAL_NAME {
         ports.required(e, "");
@@ -231,13 +243,27 @@ pub(crate) fn validate(service: &Value, e: &mut Errors) {
         families::validate(&spec, e);
     }
     for ip in spec.get("externalIPs").items() {
-        check::ip(&ip, e);
+        match check::parse_ip(ip.text()) {
+            Some(_) => super::endpoint_ip(&ip, e),
+            None => check::ip(&ip, e),
+        }
     }
-    for range in spec.get("loadBalancerSourceRanges").items() {
-        check::cidr(&range, e);
+    // Upstream spells the field with a capital letter, and allows spaces around a range.
+    for range in spec.at("LoadBalancerSourceRanges", spec.get("loadBalancerSourceRanges").value()).items() {
+        if let Some(problem) = check::cidr_problem(range.text().trim()) {
+            range.invalid_as(e, range.text().trim(), problem);
+        }
     }
     check::required_one_of(&spec.get("type"), &TYPES, e);
     policies(&spec, kind, e);
+}
+
+fn topology_annotations(annotations: &At, e: &mut Errors) {
+    const HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+    let (mode, hints) = (annotations.key("service.kubernetes.io/topology-mode"), annotations.key(HINTS));
+    if mode.is_set() && hints.is_set() && mode.text() != hints.text() {
+        mode.invalid(e, format!("must match annotations[{HINTS}] when both are specified"));
+    }
 }
 
 fn by_type(spec: &At, kind: &str, headless: bool, e: &mut Errors) {
@@ -249,14 +275,16 @@ fn by_type(spec: &At, kind: &str, headless: bool, e: &mut Errors) {
         }
         EXTERNAL_NAME => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-                if !spec.get(field).is_empty() {
+                if spec.get(field).is_set() {
                     spec.get(field).forbidden(e, "may not be set for ExternalName services");
                 }
             }
             let name = spec.get("externalName");
             if name.must_be_set(e) {
                 let plain = name.text().strip_suffix('.').unwrap_or(name.text());
-                name.all_invalid(e, names::is_dns1123_subdomain(plain));
+                for message in names::is_dns1123_subdomain(plain) {
+                    name.invalid_as(e, plain, message);
+                }
             }
         }
         _ => {}
@@ -278,15 +306,13 @@ fn validate_ports(ports: &At, kind: &str, e: &mut Errors) {
         check::port_number(&number, e);
         check::required_one_of(&protocol, &PROTOCOLS, e);
         check::port(&port.get("targetPort"), e);
-        check::name(&port.get("appProtocol"), names::is_qualified_name, e);
-        if kind == LOAD_BALANCER && number.int() == Some(10_250) {
-            number.invalid(e, "may not expose port 10250 externally since it is used by kubelet");
-        }
+        check::name_if_set(&port.get("appProtocol"), names::is_qualified_name, e);
         let node = port.get("nodePort");
         if let Some(asked) = node.int().filter(|n| *n != 0) {
             if kind == CLUSTER_IP {
                 node.forbidden(e, "may not be used when `type` is 'ClusterIP'");
-            } else if !node_seen.insert((asked, protocol.text())) {
+            }
+            if !node_seen.insert((asked, protocol.text())) {
                 node.duplicate(e);
             }
         }
@@ -323,6 +349,8 @@ fn policies(spec: &At, kind: &str, e: &mut Errors) {
     let class = spec.get("loadBalancerClass");
     if kind != LOAD_BALANCER && class.is_set() {
         class.forbidden(e, "may only be used when `type` is 'LoadBalancer'");
+    } else {
+        check::name_if_set(&class, names::is_qualified_name, e);
     }
     let external = spec.get("externalTrafficPolicy");
     let accessible = spec.value().is_some_and(externally_accessible);
@@ -331,10 +359,8 @@ fn policies(spec: &At, kind: &str, e: &mut Errors) {
     } else if !external.is_empty() {
         external.invalid(e, "may only be set for externally-accessible services");
     }
-    if matches!(kind, CLUSTER_IP | NODE_PORT | LOAD_BALANCER) {
-        check::required_one_of(&spec.get("internalTrafficPolicy"), &WHERE, e);
-    }
-    let distribution = ["PreferClose", "PreferSameNode", "PreferSameZone"];
+    check::one_of(&spec.get("internalTrafficPolicy"), &WHERE, e);
+    let distribution = ["PreferClose", "PreferSameZone", "PreferSameNode"];
     check::one_of(&spec.get("trafficDistribution"), &distribution, e);
     let health = spec.get("healthCheckNodePort");
     let local = kind == LOAD_BALANCER && external.text() == "Local";
@@ -343,6 +369,8 @@ fn policies(spec: &At, kind: &str, e: &mut Errors) {
             e,
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'",
         );
+    } else if health.int().is_some_and(|port| port != 0) {
+        check::port_number(&health, e);
     }
 }
 
@@ -355,5 +383,25 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     let stays = spec.get("type").text() == LOAD_BALANCER && before.get("type").text() == LOAD_BALANCER;
     if stays && !check::same(class.value(), class_before.value()) {
         class.invalid(e, "may not change once set");
+    }
+}
+
+pub(crate) fn validate_status(new: &Value, _: &Value, e: &mut Errors) {
+    let list = At::named("status.loadBalancer.ingress", &new["status"]["loadBalancer"]["ingress"]);
+    if !list.is_empty() && text(&new["spec"], "type") != LOAD_BALANCER {
+        return list.forbidden(e, "may only be used when `spec.type` is 'LoadBalancer'");
+    }
+    for ingress in list.items() {
+        let (ip, mode, hostname) = (ingress.get("ip"), ingress.get("ipMode"), ingress.get("hostname"));
+        if !ip.is_empty() {
+            check::ip(&ip, e);
+            check::one_of(&mode, &["Proxy", "VIP"], e);
+        } else if mode.is_set() {
+            mode.forbidden(e, "may not be specified when `ip` is not set");
+        }
+        check::name(&hostname, names::is_dns1123_subdomain, e);
+        if check::looks_like_ip(hostname.text()) {
+            hostname.invalid(e, "must be a DNS name, not an IP address");
+        }
     }
 }

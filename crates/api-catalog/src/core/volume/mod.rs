@@ -6,12 +6,12 @@ use api_machinery::resource::{Cell, Column, DerivedFields};
 use serde_json::{Value, json};
 
 use crate::entry::{columns, computed};
-use crate::fill::{Fill, fill, get, object_at, set, set_if_absent, text};
+use crate::fill::{Fill, fill, get, object_at, round_resources, set, set_if_absent, text};
 use crate::print::access_modes;
 
 pub(crate) use validate::{
-    claim_spec, driver_name, inline_volume, validate_claim, validate_claim_update, validate_volume,
-    validate_volume_update,
+    claim_spec, driver_name, inline_volume, validate_claim, validate_claim_status, validate_claim_update,
+    validate_volume, validate_volume_update,
 };
 
 pub(crate) fn claim_table() -> Vec<Column> {
@@ -106,21 +106,28 @@ pub(crate) fn claim_defaults(claim: &mut Value) {
     if let Some(spec) = object_at(claim, &["spec"]) {
         claim_spec_defaults(spec);
     }
+    if let Some(status) = object_at(claim, &["status"]) {
+        fill(status, &[("phase", Fill::Text("Pending"))]);
+        round_resources(status, &["capacity", "allocatedResources"]);
+    }
 }
 
 /// Also of claim templates in stateful sets and pods.
 pub(crate) fn claim_spec_defaults(spec: &mut Value) {
-    fill(spec, &[("volumeMode", Fill::Text("Filesystem"))]);
+    fill(spec, &[("volumeMode", Fill::TextIfAbsent("Filesystem"))]);
+    crate::core::pod::defaults::round_requirements(spec);
     // The older name is for claims and snapshots only, and anything else there was never looked at.
-    if get(spec, "dataSource").is_some_and(|source| !is_claim_or_snapshot(source)) {
+    let alone = get(spec, "dataSourceRef").is_none();
+    if alone && get(spec, "dataSource").is_some_and(|source| !is_claim_or_snapshot(source)) {
         crate::fill::remove(spec, "dataSource");
     }
     // One source of data has two names.
     if let Some(source) = get(spec, "dataSource").cloned() {
         set_if_absent(spec, "dataSourceRef", source);
-    } else if let Some(source) = get(spec, "dataSourceRef").cloned()
+    } else if let Some(mut source) = get(spec, "dataSourceRef").cloned()
         && text(&source, "namespace").is_empty()
     {
+        crate::fill::remove(&mut source, "namespace");
         set(spec, "dataSource", source);
     }
 }
@@ -140,12 +147,16 @@ pub(crate) fn volume_defaults(volume: &mut Value) {
             spec,
             &[
                 ("persistentVolumeReclaimPolicy", Fill::Text("Retain")),
-                ("volumeMode", Fill::Text("Filesystem")),
+                ("volumeMode", Fill::TextIfAbsent("Filesystem")),
             ],
         );
         if let Some(path) = spec.get_mut("hostPath") {
             set_if_absent(path, "type", "");
         }
+        round_resources(spec, &["capacity"]);
+    }
+    if let Some(status) = object_at(volume, &["status"]) {
+        fill(status, &[("phase", Fill::Text("Pending"))]);
     }
 }
 

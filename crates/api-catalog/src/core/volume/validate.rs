@@ -6,10 +6,10 @@ use api_machinery::resource::copy_field;
 use serde_json::{Value, json};
 
 use crate::at::At;
-use crate::check::table::{Rule, Table, follow};
+use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
 use crate::core::pod::scheduling::node_selector;
-use crate::core::pod::volumes;
+use crate::core::pod::{in_tree, volumes};
 use crate::fill::{object_at, remove, set, text};
 
 const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
@@ -123,6 +123,16 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
     }
     let (root, was) = (At::root(new), At::root(old));
     let (spec, then) = (root.get("spec"), was.get("spec"));
+    let annotation = api_machinery::meta::annotation(new, CLASS_ANNOTATION);
+    let moved_to_field = before["storageClassName"].is_null() && class == annotated && annotation.is_none();
+    if annotation.unwrap_or("") != annotated.unwrap_or("") && !moved_to_field {
+        let metadata = root.get("metadata");
+        metadata.get("annotations").get(CLASS_ANNOTATION).invalid_as(
+            e,
+            annotation.unwrap_or(""),
+            check::IMMUTABLE,
+        );
+    }
     if !check::same(Some(&allowed), Some(&before)) {
         spec.forbidden(e, "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims");
     }
@@ -147,7 +157,9 @@ fn smaller_size(new: &Value, old: &Value, e: &mut Errors) {
     };
     let (now, then) =
         (amount(new, "/spec/resources/requests/storage"), amount(old, "/spec/resources/requests/storage"));
-    if now < then && now <= amount(old, "/status/capacity/storage") {
+    let zero = api_machinery::quantity::Quantity::ZERO;
+    let (now, capacity) = (now.unwrap_or(zero), amount(old, "/status/capacity/storage").unwrap_or(zero));
+    if Some(now) < then && now <= capacity {
         let path = "spec.resources.requests.storage";
         e.forbidden(&Path::new(path), "field can not be less than status.capacity");
     }
@@ -187,7 +199,11 @@ const SOURCES: &[&str] = &[
     "csi",
 ];
 /// The sources that a pod cannot use, or not in this form.
-const OWN: &Table = &[("csi", Rule::Check(csi)), ("local", Rule::Check(local))];
+const OWN: &Table = &[
+    ("csi", Rule::Check(csi)),
+    ("local", Rule::Check(local)),
+    ("iscsi", Rule::Check(in_tree::persistent_iscsi)),
+];
 
 pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
     let root = At::root(volume);
@@ -218,7 +234,7 @@ pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
             false => required.required(e, "must specify required node constraints"),
         }
     }
-    source(&spec, e);
+    source(&spec, api_machinery::meta::name(volume), e);
     let host = spec.get("hostPath");
     let root_of_host = !host.get("path").is_empty()
         && host.get("path").text().split('/').all(|step| matches!(step, "" | "."));
@@ -240,17 +256,35 @@ pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
 }
 
 /// Exactly one source.
-fn source(spec: &At, e: &mut Errors) {
+fn source(spec: &At, volume_name: &str, e: &mut Errors) {
     let mut found = SOURCES.iter().filter(|source| spec.get(source).is_set());
     let Some(first) = found.next() else { return spec.required(e, "must specify a volume type") };
-    let own = OWN.iter().find(|(source, _)| source == first);
-    let known = own.or_else(|| volumes::SOURCES.iter().find(|(source, _)| source == first));
-    follow(spec, known.map(std::slice::from_ref).unwrap_or_default(), e);
+    let validate = |field: &str, e: &mut Errors| {
+        if let Some(known) = OWN.iter().chain(volumes::SOURCES).find(|(source, _)| *source == field) {
+            volumes::validate_source(spec, known, e);
+        }
+    };
+    let chosen = spec.get(first);
+    if *first == "iscsi" && in_tree::iscsi_name_is_too_long(&chosen, volume_name) {
+        chosen.get("targetportal").invalid_as(
+            e,
+            chosen.get("targetPortal").text(),
+            in_tree::ISCSI_NAME_TOO_LONG,
+        );
+    }
+    validate(first, e);
+    if matches!(*first, "cinder" | "storageos") && chosen.get("secretRef").is_set() {
+        chosen.get("secretRef").get("namespace").must_be_set(e);
+    }
     if *first == "local" && !spec.get("nodeAffinity").is_set() {
         spec.get("nodeAffinity").required(e, "Local volume requires node affinity");
     }
     for extra in found {
-        spec.get(extra).forbidden(e, "may not specify more than 1 volume type");
+        match *extra {
+            // Upstream accepts this one beside an earlier source.
+            "flexVolume" => validate(extra, e),
+            _ => volumes::surplus_source(spec, extra, e),
+        }
     }
 }
 
@@ -262,18 +296,20 @@ fn local(source: &At, e: &mut Errors) {
 }
 
 fn csi(source: &At, e: &mut Errors) {
-    const SECRETS: [&str; 5] = [
+    const SECRETS: [&str; 4] = [
         "controllerPublishSecretRef",
         "controllerExpandSecretRef",
         "nodePublishSecretRef",
-        "nodeStageSecretRef",
         "nodeExpandSecretRef",
     ];
     driver_name(&source.get("driver"), e);
     source.get("volumeHandle").must_be_set(e);
     for secret in SECRETS.map(|field| source.get(field)).iter().filter(|secret| secret.is_set()) {
-        secret.get("name").must_be_set(e);
-        secret.get("namespace").must_be_set(e);
+        follow(
+            secret,
+            &[("name", Rule::RequiredName(SUBDOMAIN)), ("namespace", Rule::RequiredName(LABEL))],
+            e,
+        );
     }
 }
 
@@ -292,7 +328,8 @@ pub(crate) fn driver_name(name: &At, e: &mut Errors) {
 pub(crate) fn inline_volume(spec: &At, e: &mut Errors) {
     const NOT_INLINE: &str = "may not be specified in the context of inline volumes";
     let forbid = |field: &str, e: &mut Errors| {
-        if !spec.get(field).is_empty() {
+        let is_struct = matches!(field, "claimRef" | "nodeAffinity");
+        if !spec.get(field).is_empty() || is_struct && spec.get(field).is_set() {
             spec.get(field).forbidden(e, NOT_INLINE);
         }
     };
@@ -310,10 +347,10 @@ pub(crate) fn inline_volume(spec: &At, e: &mut Errors) {
         policy.forbidden(e, "may only be Retain in the context of inline volumes");
     }
     forbid("nodeAffinity", e);
-    source(spec, e);
+    source(spec, "", e);
     forbid("storageClassName", e);
     let mode = spec.get("volumeMode");
-    if !matches!(mode.text(), "" | "Filesystem") {
+    if mode.is_set() && mode.text() != "Filesystem" {
         mode.forbidden(
             e,
             "may not specify volumeMode other than Filesystem in the context of inline volumes",
@@ -339,11 +376,78 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, e: &mut Errors) {
     }
     same_volume_mode(&spec, &before, e);
     let affinity = before.get("nodeAffinity");
-    if affinity.is_set() && !check::same(spec.get("nodeAffinity").value(), affinity.value()) {
-        e.invalid(&Path::new("nodeAffinity"), new["spec"]["nodeAffinity"].clone(), check::IMMUTABLE);
+    if affinity.is_set()
+        && !same_but_for_beta_labels(&new["spec"]["nodeAffinity"], &old["spec"]["nodeAffinity"])
+    {
+        let detail = format!("{}, except for updating from beta label to GA", check::IMMUTABLE);
+        e.invalid(&Path::new("nodeAffinity"), new["spec"]["nodeAffinity"].clone(), detail);
     }
     let class = spec.get("volumeAttributesClassName");
     if before.get("volumeAttributesClassName").is_set() && !class.is_set() {
         class.forbidden(e, "update from non-nil value to nil is forbidden");
     }
+}
+
+const BETA_TO_GA_LABELS: [(&str, &str); 5] = [
+    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone"),
+    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region"),
+    ("beta.kubernetes.io/os", "kubernetes.io/os"),
+    ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
+    ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type"),
+];
+
+fn same_but_for_beta_labels(new: &Value, old: &Value) -> bool {
+    let mut old = old.clone();
+    let terms = old.pointer_mut("/required/nodeSelectorTerms").and_then(Value::as_array_mut);
+    for (term_index, term) in terms.into_iter().flatten().enumerate() {
+        for (index, requirement) in crate::fill::each_mut(term, "matchExpressions").enumerate() {
+            let key =
+                text(&new["required"]["nodeSelectorTerms"][term_index]["matchExpressions"][index], "key");
+            if BETA_TO_GA_LABELS.iter().any(|(beta, ga)| *beta == text(requirement, "key") && *ga == key) {
+                set(requirement, "key", key);
+            }
+        }
+    }
+    check::same(Some(new), Some(&old))
+}
+
+const RESIZE_STATUSES: &[&str] = &[
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
+    "NodeResizePending",
+];
+
+pub(crate) fn validate_claim_status(new: &Value, _: &Value, e: &mut Errors) {
+    let root = At::root(new);
+    let status = root.get("status");
+    let not_negative = |amount: &At, e: &mut Errors| {
+        if let Some(below) = resources::parse(amount).filter(|amount| amount.is_negative()) {
+            amount.invalid_as(e, below.units(), "must be a valid resource quantity");
+        }
+    };
+    status.get("capacity").entries().for_each(|(_, amount)| not_negative(&amount, e));
+    let (statuses, allocated) = (status.get("allocatedResourceStatuses"), status.get("allocatedResources"));
+    for (name, value) in statuses.entries() {
+        claim_resource(&statuses, name, e);
+        if !RESIZE_STATUSES.contains(&value.text()) {
+            statuses.not_supported_as(e, name, RESIZE_STATUSES);
+        }
+    }
+    for (name, amount) in allocated.entries() {
+        if claim_resource(&allocated, name, e) {
+            not_negative(&amount, e);
+        }
+    }
+}
+
+/// `storage`, or a resource of another domain. Returns whether it is.
+fn claim_resource(list: &At, name: &str, e: &mut Errors) -> bool {
+    let before = e.len();
+    names::is_qualified_name(name).into_iter().for_each(|message| list.invalid_as(e, name, message));
+    if e.len() == before && resources::is_native(name) && name != "storage" {
+        list.not_supported_as(e, name, &["storage"]);
+    }
+    e.len() == before
 }

@@ -26,3 +26,25 @@ async fn only_new_violations_refuse_an_update() {
         assert_eq!(code, expected, "{status}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn subresources_ignore_stored_violations_too() {
+    let fixture = Fixture::new().await;
+    let path = "/api/v1/namespaces/default/pods";
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    let mut pod = fixture.must("POST", &format!("{path}?dryRun=All"), Some(&pod)).await;
+    pod["spec"]["containers"][0]["securityContext"] = json!({"procMount": "Unmasked"});
+    pod["status"]["hostIPs"] = json!([{"ip": "10.0.0.1"}]);
+    let txn = Txn::new().put("/registry/pods/default/p", encode::stored(&pod).expect("encoded"));
+    fixture.store.commit(txn).await.expect("written");
+    for (subresource, patch, expected) in [
+        ("ephemeralcontainers", json!({"spec": {"ephemeralContainers": [{"name": "e", "image": "i"}]}}), 200),
+        ("status", json!({"status": {"message": "m"}}), 200),
+        ("status", json!({"status": {"observedGeneration": -1}}), 422),
+    ] {
+        let path = format!("{path}/p/{subresource}");
+        let (code, status) =
+            fixture.send_as("PATCH", &path, "application/merge-patch+json", patch.to_string()).await;
+        assert_eq!(code, expected, "{status}");
+    }
+}

@@ -1,0 +1,158 @@
+//! Validation of `jobs/status`. Controllers named by `spec.managedBy` write it too, so its invariants are enforced here.
+
+use std::collections::BTreeSet;
+
+use api_machinery::clock;
+use api_machinery::field::Errors;
+use serde_json::Value;
+
+use super::indexes;
+use crate::at::At;
+use crate::check;
+use crate::fill::items;
+
+const COMPLETE: &str = "Complete";
+const FAILED: &str = "Failed";
+const FAILURE_TARGET: &str = "FailureTarget";
+const CRITERIA_MET: &str = "SuccessCriteriaMet";
+
+fn has(job: &Value, kind: &str) -> bool {
+    items(&job["status"], "conditions")
+        .any(|condition| condition["type"] == kind && condition["status"] == "True")
+}
+
+pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
+    let (root, old_root) = (At::root(new), At::root(old));
+    let (spec, status, before) = (root.get("spec"), root.get("status"), old_root.get("status"));
+    counts(&spec, &status, &before, e);
+    conditions(&status.get("conditions"), new, old, e);
+    times(&status, &before, new, old, e);
+    index_sets(&spec, &status, e);
+    let uncounted = status.get("uncountedTerminatedPods");
+    let mut seen = BTreeSet::new();
+    for list in ["succeeded", "failed"] {
+        for uid in uncounted.get(list).items() {
+            if uid.is_empty() {
+                uid.invalid_text(e, "must not be empty");
+            } else if !seen.insert(uid.text()) {
+                uid.duplicate(e);
+            }
+        }
+    }
+    if has(new, COMPLETE) || has(new, FAILED) {
+        for field in ["active", "terminating"].into_iter().filter(|field| status.get(field).int() > Some(0)) {
+            status.get(field).invalid(e, format!("{field}>0 is invalid for finished job"));
+        }
+        if !status.get("startTime").is_set() && !spec.get("suspend").flag() {
+            status.get("startTime").required(e, "startTime is required for finished job");
+        }
+        if !seen.is_empty() {
+            uncounted.invalid(e, "must be empty for finished job");
+        }
+    }
+}
+
+fn counts(spec: &At, status: &At, before: &At, e: &mut Errors) {
+    let count = |status: &At, field: &str| status.get(field).int().unwrap_or(0);
+    for field in ["active", "succeeded", "failed", "ready", "terminating"] {
+        check::not_negative(&status.get(field), e);
+    }
+    if status.get("ready").int() > Some(count(status, "active")) {
+        status.get("ready").invalid(e, "cannot set more ready pods than active");
+    }
+    // Scaling an elastic Indexed Job down drops completed indexes.
+    let elastic = spec.get("completionMode").text() == "Indexed"
+        && spec.get("completions").int() == spec.get("parallelism").int();
+    for field in ["failed", "succeeded"] {
+        if count(status, field) < count(before, field) && !(elastic && field == "succeeded") {
+            status.get(field).invalid_as(
+                e,
+                count(status, field),
+                format!("cannot decrease the {field} counter"),
+            );
+        }
+    }
+}
+
+fn conditions(list: &At, new: &Value, old: &Value, e: &mut Errors) {
+    let mut refuse = |detail: String| list.invalid_without_value(e, &format!("cannot {detail}"));
+    for (one, other) in [
+        (COMPLETE, FAILED),
+        (COMPLETE, FAILURE_TARGET),
+        (CRITERIA_MET, FAILED),
+        (CRITERIA_MET, FAILURE_TARGET),
+    ] {
+        if has(new, one) && has(new, other) {
+            refuse(format!("set {one}=True and {other}=true conditions"));
+        }
+    }
+    for (last, interim) in [(FAILED, FAILURE_TARGET), (COMPLETE, CRITERIA_MET)] {
+        if has(new, last) && !has(new, interim) {
+            refuse(format!("set {last}=True condition without the {interim}=true condition"));
+        }
+    }
+    if new["spec"]["successPolicy"].is_object() && has(new, COMPLETE) && !has(new, CRITERIA_MET) {
+        refuse("set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True".to_owned());
+    }
+    for kind in [FAILED, COMPLETE, FAILURE_TARGET, CRITERIA_MET]
+        .into_iter()
+        .filter(|kind| has(old, kind) && !has(new, kind))
+    {
+        refuse(format!(
+            "disable the {}{kind}=True condition",
+            if kind == CRITERIA_MET { "" } else { "terminal " }
+        ));
+    }
+    if has(old, COMPLETE) && !has(old, CRITERIA_MET) && has(new, CRITERIA_MET) {
+        refuse("set SuccessCriteriaMet=True for Job already has Complete=true conditions".to_owned());
+    }
+}
+
+fn times(status: &At, before: &At, new: &Value, old: &Value, e: &mut Errors) {
+    let (start, end) = (status.get("startTime"), status.get("completionTime"));
+    match (end.is_set(), has(new, COMPLETE)) {
+        (true, false) => end.invalid(e, "cannot set completionTime when there is no Complete=True condition"),
+        (false, true) => end.required(e, "completionTime is required for Complete jobs"),
+        _ => {}
+    }
+    if clock::parse(start.text()).zip(clock::parse(end.text())).is_some_and(|(start, end)| end < start) {
+        end.invalid(e, "must be equal to or after `startTime`");
+    }
+    if end.is_set() && before.get("completionTime").is_set() {
+        check::immutable(&end, &before.get("completionTime"), e);
+    }
+    // Resuming a Job starts its clock again.
+    let suspended = new["spec"]["suspend"] == true || has(old, "Suspended");
+    if before.get("startTime").is_set() && start.value() != before.get("startTime").value() && !suspended {
+        start.required(e, "startTime cannot be removed for unsuspended job");
+    }
+}
+
+fn index_sets(spec: &At, status: &At, e: &mut Errors) {
+    let (completed, failed) = (status.get("completedIndexes"), status.get("failedIndexes"));
+    let per_index = spec.get("backoffLimitPerIndex").is_set();
+    if let Some(completions) = spec.get("completions").int() {
+        let [done, lost] = [&completed, &failed].map(|set| indexes::parse(set.text(), completions));
+        if let Err(problem) = &done {
+            completed.invalid(e, format!("error parsing completedIndexes: {problem}"));
+        }
+        match (done, lost) {
+            (_, Err(problem)) if per_index => {
+                failed.invalid(e, format!("error parsing failedIndexes: {problem}"))
+            }
+            (Ok(done), Ok(lost)) => {
+                if let Some(index) = indexes::overlap(&done, &lost) {
+                    failed
+                        .invalid(e, format!("failedIndexes and completedIndexes overlap at index: {index}"));
+                }
+            }
+            _ => {}
+        }
+    }
+    if !completed.is_empty() && spec.get("completionMode").text() != "Indexed" {
+        completed.invalid(e, "cannot set non-empty completedIndexes when non-indexed completion mode");
+    }
+    if failed.is_set() && !per_index {
+        failed.invalid(e, "cannot set non-null failedIndexes when backoffLimitPerIndex is null");
+    }
+}

@@ -1,0 +1,117 @@
+//! Pod-level resources (`spec.resources`): their defaults, and their consistency with the containers' resources.
+
+use std::collections::BTreeMap;
+
+use api_machinery::field::Errors;
+use api_machinery::quantity::Quantity;
+use serde_json::Value;
+
+use crate::at::At;
+use crate::check::resources::{self, is_pod_level};
+use crate::fill::{get, items, object_at, set_if_absent};
+
+const HUGE_PAGES: &str = "hugepages-";
+
+type Amounts = BTreeMap<String, Quantity>;
+
+fn amounts(holder: &Value, side: &str) -> Amounts {
+    let entries = holder["resources"][side].as_object().into_iter().flatten();
+    entries.filter_map(|(name, value)| Some((name.clone(), Quantity::from_json(value)?))).collect()
+}
+
+fn sum(mut total: Amounts, more: &Amounts) -> Amounts {
+    for (name, amount) in more {
+        total.entry(name.clone()).and_modify(|known| *known = known.plus(*amount)).or_insert(*amount);
+    }
+    total
+}
+
+/// The most that the containers request, or are limited to, at any one time.
+fn aggregate(spec: &Value, side: &str) -> Amounts {
+    let (mut sidecars, mut phases) = (Amounts::new(), Vec::new());
+    for container in items(spec, "initContainers") {
+        let running = sum(amounts(container, side), &sidecars);
+        if container["restartPolicy"] == "Always" {
+            sidecars.clone_from(&running);
+        }
+        phases.push(running);
+    }
+    let mut most =
+        items(spec, "containers").fold(sidecars, |total, container| sum(total, &amounts(container, side)));
+    for (name, amount) in phases.into_iter().flatten() {
+        most.entry(name).and_modify(|known| *known = amount.max(*known)).or_insert(amount);
+    }
+    most
+}
+
+fn fill_missing(spec: &mut Value, side: &str, defaults: impl Iterator<Item = (String, Quantity)>) {
+    for (name, amount) in defaults {
+        if let Some(list) = object_at(spec, &["resources", side]) {
+            set_if_absent(list, &name, amount.to_string());
+        }
+    }
+}
+
+/// A missing request is what the containers request together, or else the limit.
+pub(super) fn default(spec: &mut Value) {
+    if get(spec, "resources").is_none() {
+        return;
+    }
+    let requests = amounts(spec, "requests");
+    if !requests.is_empty() || !amounts(spec, "limits").is_empty() {
+        let limits = aggregate(spec, "limits").into_iter();
+        fill_missing(
+            spec,
+            "limits",
+            limits.filter(|(name, _)| name.starts_with(HUGE_PAGES) && !requests.contains_key(name)),
+        );
+    }
+    let limits = amounts(spec, "limits");
+    if !limits.is_empty() {
+        let together = aggregate(spec, "requests").into_iter();
+        fill_missing(
+            spec,
+            "requests",
+            together.filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory")),
+        );
+        fill_missing(spec, "requests", limits.into_iter().filter(|(name, _)| is_pod_level(name)));
+    }
+}
+
+pub(super) fn validate(spec: &At, e: &mut Errors) {
+    let own = spec.get("resources");
+    let (true, Some(value)) = (own.is_set(), spec.value()) else { return };
+    if spec.get("os").get("name").text() == "windows" {
+        return own.forbidden(e, "may not be set for a windows pod");
+    }
+    if own.get("claims").is_set() {
+        own.get("claims").forbidden(e, "claims may not be set for Resources at pod-level");
+    }
+    resources::requirements(&own, true, e);
+    resources::known_claims(&own, &spec.get("resourceClaims"), e);
+    for side in ["requests", "limits"] {
+        let of_pod = amounts(value, side);
+        for (name, together) in aggregate(value, side) {
+            let bounds_the_sum = side == "requests" || name.starts_with(HUGE_PAGES);
+            if let Some(amount) = of_pod.get(&name).filter(|amount| bounds_the_sum && together > **amount) {
+                let detail =
+                    format!("must be greater than or equal to aggregate container {side} of {together}");
+                own.get(side).key(&name).invalid_as(e, amount.to_string(), detail);
+            }
+        }
+    }
+    let limits = amounts(value, "limits");
+    for (index, container) in items(value, "containers").enumerate() {
+        for (name, limit) in amounts(container, "limits") {
+            if let Some(most) = limits.get(&name).filter(|most| limit > **most) {
+                // Upstream's path, which is not that of the field.
+                let detail = format!("must be less than or equal to pod limits of {most}");
+                own.get("containers").index(index).key(&name).get("limits").invalid_as(
+                    e,
+                    limit.to_string(),
+                    detail,
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The deprecated seccomp annotations. They have no effect, but must be well-formed and agree with `seccompProfile`.
+
+use api_machinery::field::Errors;
+use serde_json::Value;
+
+use super::volumes;
+use crate::at::At;
+
+const POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
+const CONTAINER_PREFIX: &str = "container.seccomp.security.alpha.kubernetes.io/";
+
+fn profile_type(annotation: &str) -> Option<&'static str> {
+    match annotation {
+        "runtime/default" | "docker/default" => Some("RuntimeDefault"),
+        "unconfined" => Some("Unconfined"),
+        _ => annotation.starts_with("localhost/").then_some("Localhost"),
+    }
+}
+
+pub(super) fn validate(annotations: &At, e: &mut Errors) {
+    for (key, value) in
+        annotations.entries().filter(|(key, _)| *key == POD || key.starts_with(CONTAINER_PREFIX))
+    {
+        // Upstream spells the key as a field.
+        let annotation = annotations.get(key);
+        if let Some(file) = value.text().strip_prefix("localhost/") {
+            volumes::descending(&At::named(&annotation.path(), &Value::from(file)), e);
+        } else if profile_type(value.text()).is_none() {
+            annotation.invalid(e, "must be a valid seccomp profile");
+        }
+    }
+}
+
+pub(super) fn validate_against_fields(annotations: &At, spec: &At, e: &mut Errors) {
+    if annotations.is_empty() {
+        return;
+    }
+    agree(&annotations.key(POD), spec, e);
+    for list in ["initContainers", "containers", "ephemeralContainers"] {
+        for container in spec.get(list).items() {
+            agree(
+                &annotations.key(&format!("{CONTAINER_PREFIX}{}", container.get("name").text())),
+                &container,
+                e,
+            );
+        }
+    }
+}
+
+fn agree(annotation: &At, holder: &At, e: &mut Errors) {
+    let context = holder.get("securityContext");
+    let profile = context.get("seccompProfile");
+    let (kind, file) = (profile.get("type"), profile.get("localhostProfile"));
+    if !annotation.is_set() || !matches!(kind.text(), "Localhost" | "RuntimeDefault" | "Unconfined") {
+        return;
+    }
+    if profile_type(annotation.text()) != Some(kind.text()) {
+        kind.forbidden(e, "seccomp type in annotation and field must match");
+    } else if annotation.text().strip_prefix("localhost/").is_some_and(|name| name != file.text()) {
+        file.forbidden(e, "seccomp profile in annotation and field must match");
+    }
+}

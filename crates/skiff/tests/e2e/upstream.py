@@ -143,15 +143,24 @@ def essence(error):
         return start[0] + "{}…"
 
 
-def same(expected, said):
-    """Whether these are the same errors, in any order: upstream's comes from maps. `…` stands for the rest of one."""
-    left = list(said)
-    for error in sorted(expected, key=len, reverse=True):
-        fits = [one for one in left if one == error or error.endswith("…") and one.startswith(error[:-1])]
-        if not fits:
-            return False
-        left.remove(fits[0])
-    return not left
+def unmatched(expected, said):
+    """The errors that only one side has, by field. Order and repeats do not count; `…` stands for the rest of an error."""
+
+    def fits(error, one):
+        return one == error or error.endswith("…") and one.startswith(error[:-1])
+
+    only = [("Skiff   ", error) for error in expected if not any(fits(error, one) for one in said)]
+    only += [("upstream", one) for one in said if not any(fits(error, one) for error in expected)]
+    fields = {}
+    for side, error in only:
+        refusal = re.match(r"\[(\d+)\] ", error)
+        field = f"code {refusal[1]}" if refusal else without_indices(error.split(": ")[0])
+        fields[field] = fields.get(field, "") + f"    {side} {error}\n"
+    return fields
+
+
+def without_indices(place):
+    return re.sub(r"\[[^\[\]]*\]", "[]", place)
 
 
 def errors_of(status, answer):
@@ -250,16 +259,15 @@ def differences_of(theirs, file):
         base, rest = text.read().split("\n---\n", 1)
     base = yaml.safe_load(base)
     if (base["apiVersion"], base["kind"]) not in server.kinds:
-        return {f"{name}: all of it": f"    upstream has no {base['kind']} in {base['apiVersion']}"}
+        return {(name, "kind"): f"    upstream has no {base['kind']} in {base['apiVersion']}\n"}
     if base["kind"] != "Namespace":
         make_namespace(server, (base.get("metadata") or {}).get("namespace") or "default")
     differences = {}
     for case in cases(rest):
         said = [essence(error) for error in judge(server, base, case)]
         expected = [essence(error) for error in case["errors"]]
-        if not same(expected, said):
-            lines = [f"    Skiff    {e}" for e in expected] + [f"    upstream {e}" for e in said]
-            differences[f"{name}: {case['title']}"] = "\n".join(lines)
+        for field, lines in unmatched(expected, said).items():
+            differences[f"{name}: {case['title']}", field] = lines
     return differences
 
 
@@ -336,10 +344,16 @@ def both(pair, method, path, body=None, kind="application/json", accept="applica
     return said
 
 
+def field_of(place):
+    """A place without list items, and a managed field by its own path."""
+    place = without_indices(re.sub(r"\.k:\{.*?\}", "[]", place)).lstrip(". ")
+    return re.sub(r"\.fieldsV1\.(.*)", lambda owned: " " + owned[1].replace("f:", "").rstrip("."), place)
+
+
 def unlike(title, ours, theirs):
     """The places where two answers differ."""
     return {
-        f"{title}: {place.lstrip('.')}": f"    Skiff    {ours.get(place)}\n    upstream {theirs.get(place)}"
+        (title, field_of(place)): f"    {place}\n    Skiff    {ours.get(place)}\n    upstream {theirs.get(place)}\n"
         for place in sorted(ours.keys() | theirs.keys())
         if ours.get(place) != theirs.get(place)
     }
@@ -382,21 +396,15 @@ def wait_until_served(server, definition):
 
 
 def compare(differences, known):
-    """Prints what differs without a reason, and reasons for what does not differ. `*` in KNOWN stands for anything."""
+    """Prints what differs without a reason, and reasons for what does not differ."""
     with open(known) as file:
-        reasons = [line.strip() for line in file if line.startswith("  ")]
-    patterns = {reason: re.compile(re.escape(reason).replace(r"\*", ".*")) for reason in reasons}
-    missing = set(reasons)
-    fine = True
-    for title in sorted(differences):
-        fitting = [reason for reason in reasons if patterns[reason].fullmatch(title)]
-        missing.difference_update(fitting)
-        if not fitting:
-            print(f"{title}\n{differences[title]}")
-            fine = False
-    for reason in sorted(missing):
-        print(f"{reason}\n    no longer differs: take it out of {known}")
-    return fine and not missing
+        lines = [line.strip().split(" -> ") for line in file if line.startswith("  ")]
+    exempt = {(title, field) for title, fields in lines for field in fields.split(" | ")}
+    for title, field in sorted(differences.keys() - exempt):
+        print(f"{title} -> {field}\n{differences[title, field]}", end="")
+    for title, field in sorted(exempt - differences.keys()):
+        print(f"{title} -> {field}\n    no longer differs: take it out of {known}")
+    return exempt == differences.keys()
 
 
 if __name__ == "__main__":

@@ -1,15 +1,23 @@
 //! What the API server says is held against what the stock one of the Go Kubernetes says: errors of objects that are not
 //! valid, and what becomes of objects and requests of all sorts. Differences that are meant to be are listed in
-//! `upstream.txt`, each below its reason; the stock server is some versions behind ours, which is most of them.
+//! `upstream.txt`, each below its reason. The generator in `differential/` looks for others; see docs/testing.md.
 
 use std::path::{Path, PathBuf};
 
-use crate::machine::{Cluster, Form, NODE, installed, until};
+use crate::machine::{Cluster, Form, NODE, installed, times, until};
 
 const FOLDER: &str = "crates/skiff/tests/e2e";
 const STOCK: &str = "out/upstream/bin/kube-apiserver";
 /// The port of ours; the stock server has the usual one.
 const PORT: u16 = 7443;
+
+/// Features that Skiff's API has and that are off by default in the stock server's version.
+const FEATURE_GATES: &str = "ClusterTrustBundleProjection ContainerRestartRules ContainerStopSignals \
+    CoordinatedLeaderElection CrossNamespaceVolumeDataSource DRAConsumableCapacity DRADeviceBindingConditions \
+    DRADeviceTaints DRAExtendedResource DRAPartitionableDevices DeploymentReplicaSetTerminatingReplicas EnvFiles \
+    HPAConfigurableTolerance HPAScaleToZero HostnameOverride ImageVolume MaxUnavailableStatefulSet \
+    MutableCSINodeAllocatableCount PodCertificateRequest RelaxedServiceNameValidation ResourceHealthStatus \
+    SELinuxMount StrictIPCIDRValidation";
 
 /// Whether there is a stock server; see [`installed`].
 pub fn is_there() -> bool {
@@ -37,6 +45,10 @@ fn wait_for(cluster: &Cluster, port: u16) {
 
 /// The stock one, on an etcd.
 pub fn start_stock(cluster: &Cluster) {
+    start_stock_with(cluster, "");
+}
+
+fn start_stock_with(cluster: &Cluster, more_flags: &str) {
     let (pki, state, flags) = (cluster.kubeconfig(), cluster.state().display(), flags(cluster));
     let pki = pki.parent().map(Path::display).expect("a folder");
     cluster.inside(&format!(
@@ -44,7 +56,7 @@ pub fn start_stock(cluster: &Cluster) {
          setsid etcd --data-dir {state}/etcd --listen-peer-urls http://127.0.0.1:2380 --unsafe-no-fsync \
            >{state}/etcd.log 2>&1 </dev/null &
          setsid {STOCK} --etcd-servers=http://127.0.0.1:2379 --service-account-key-file={pki}/sa.pub \
-           --allow-privileged=true --profiling=false {flags} >{state}/stock.log 2>&1 </dev/null &"
+           --allow-privileged=true --profiling=false {flags} {more_flags} >{state}/stock.log 2>&1 </dev/null &"
     ));
     wait_for(cluster, 6443);
 }
@@ -60,21 +72,46 @@ pub fn start_ours(cluster: &Cluster, storage: &str) -> PathBuf {
     ours
 }
 
+/// Both servers on a new machine, and the kubeconfig of ours.
+fn start_both(name: &str) -> Option<(Cluster, PathBuf)> {
+    if !is_there() {
+        return None;
+    }
+    let cluster = Cluster::machine(name, Form::Components)?;
+    cluster.prepare();
+    let gates: Vec<String> = FEATURE_GATES.split(' ').map(|gate| format!("{gate}=true")).collect();
+    // Two of the gates need their APIs.
+    let apis = "certificates.k8s.io/v1alpha1=true,coordination.k8s.io/v1beta1=true";
+    start_stock_with(&cluster, &format!("--feature-gates={} --runtime-config={apis}", gates.join(",")));
+    let ours = start_ours(&cluster, &format!("--data-dir {}", cluster.data().display()));
+    Some((cluster, ours))
+}
+
 #[test]
 fn nothing_differs_from_the_stock_server_without_a_reason() {
-    if !is_there() {
-        return;
-    }
-    let Some(cluster) = Cluster::machine("upstream", Form::Components) else { return };
-    cluster.prepare();
-    start_stock(&cluster);
-    let ours = start_ours(&cluster, &format!("--data-dir {}", cluster.data().display()));
-    let stock = cluster.kubeconfig();
-    let stock = stock.display();
+    let Some((cluster, ours)) = start_both("upstream") else { return };
     let said = cluster.inside(&format!(
-        "out/clients/bin/python {FOLDER}/upstream.py {FOLDER}/upstream.txt {stock} {} \
+        "out/clients/bin/python {FOLDER}/upstream.py {FOLDER}/upstream.txt {} {} \
          crates/api-catalog/tests/fixtures/invalid {FOLDER}/upstream",
+        cluster.kubeconfig().display(),
         ours.display()
     ));
     eprintln!("{said}");
+}
+
+#[test]
+fn generated_requests_show_only_known_differences() {
+    let Some((cluster, ours)) = start_both("differential") else { return };
+    let setting = |name: &str, default: u64| {
+        std::env::var(name).map_or(default, |value| value.parse().expect("the variable is a number"))
+    };
+    let (seed, sequences) = (setting("SKIFF_SEED", 0), setting("SKIFF_SEQUENCES", times(180, 100_000)));
+    let report = cluster.inside(&format!(
+        "PYTHONPATH={FOLDER} out/clients/bin/python -B -m differential --skiff {} --stock {} --stock-binary {STOCK} \
+         --seed {seed} --sequences {sequences} --workers {}",
+        ours.display(),
+        cluster.kubeconfig().display(),
+        times(2, 4),
+    ));
+    eprintln!("{report}");
 }

@@ -1,0 +1,201 @@
+"""Compares two responses, and gives each difference a signature that is the same wherever its cause recurs."""
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from .client import Response
+from .documents import Json
+
+# Values that each server chooses for itself. Generated times are in 2020, and fixed addresses in 10.43.7.0/24.
+CHOSEN_BY_SERVER = [
+    (re.compile(pattern), placeholder)
+    for pattern, placeholder in [
+        (r"\b(?!2020|0001)\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z", "TIME"),
+        (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UID"),
+        (r"\b10\.43\.\d+\.\d+", "CLUSTER-IP"),
+        (r"kube-api-access-[a-z0-9]{5}", "kube-api-access-SUFFIX"),
+        (r"\b3[0-2]\d{3}\b", "30000"),
+        (r"X509SHA256=\w+", "CREDENTIAL"),
+    ]
+]
+# Messages that upstream reworded after the stock server's version, as they were then.
+REWORDED = [
+    (re.compile(pattern), old)
+    for pattern, old in [
+        (r"(must be no more than \d+) bytes", r"\1 characters"),
+        (r"a valid label key must consist", "a qualified name must consist"),
+    ]
+]
+# Controllers inside the API server write the status of these kinds at any time.
+ASYNCHRONOUS_STATUS = {"APIService", "CustomResourceDefinition", "FlowSchema", "ValidatingAdmissionPolicy"}
+POD_TEMPLATE = re.compile(r"^(spec\.jobTemplate\.)?(spec\.)?template\.(?=spec\b)")
+SHOWN_VALUE = re.compile(r"(Invalid|Unsupported|Duplicate) value: ")
+MAX_SIGNATURE_LENGTH = 150
+MISSING = "(absent)"
+
+
+@dataclass(frozen=True)
+class Difference:
+    """The signature starts with one of: refused, stored, accepted, code, error, warning, owner."""
+
+    signature: str
+    skiff: str
+    stock: str
+
+    @property
+    def diverges(self) -> bool:
+        """Whether the servers now hold different objects, so that later requests would only repeat this."""
+        return self.signature.startswith(("refused", "stored", "accepted", "owner"))
+
+
+def masked(text: str) -> str:
+    for pattern, placeholder in CHOSEN_BY_SERVER:
+        text = pattern.sub(placeholder, text)
+    return text
+
+
+def signature(category: str, kind: str, text: str) -> str:
+    """Drops indices, keys and values. A pod template counts as a Pod, and every container list as `containers`."""
+    if POD_TEMPLATE.match(text):
+        kind, text = "Pod", POD_TEMPLATE.sub("", text)
+    elif re.match(r"metadata\.(?!name|generat)", text) and category in ("refused", "accepted", "error"):
+        kind = "ObjectMeta"
+    text = re.sub(r"^spec\.initContainers", "spec.containers", text)
+    text = re.sub(
+        r"^(spec\.versions\[\d*\]\.schema|spec\.validation)\.openAPIV3Schema(\.(properties\[.*?\]|items|"
+        r"additionalProperties))*",
+        "SCHEMA",
+        text,
+    )
+    text = re.sub(r" \((e\.g\.|regex used).*", "", text)
+    text = re.sub(r'"(\\.|[^"\\])*"', "S", text)
+    text = re.sub(r"(compilation failed|must consist of|has invalid value).*", r"\1", text)
+    text = re.sub(r"\[[^\[\]]*\]", "[]", text)
+    text = re.sub(r"(?<![\w.])-?\d+(\.\d+)?\b", "N", text)
+    text = re.sub(r"value: (S|N|\{\}|\[\]|null|true|false)", "value", text)
+    text = re.sub(r"S(, S)+", "S", re.sub(r"\bgen\d+\w*", "NAME", text, flags=re.IGNORECASE))
+    return f"{category} {kind} {text}"[:MAX_SIGNATURE_LENGTH].rstrip()
+
+
+def without_structure(error: str) -> str:
+    """The first line, without a struct value: upstream prints its internal Go types and diffs of them."""
+    error = error.split("\n")[0]
+    shown = SHOWN_VALUE.search(error)
+    if not shown or not error.startswith(("{", "[{"), shown.end()):
+        return error
+    try:
+        _, end = json.JSONDecoder().raw_decode(error, shown.end())
+    except ValueError:
+        return error
+    return error[: shown.end()] + "{}" + error[end:]
+
+
+def errors(response: Response) -> set[str]:
+    """A set, because upstream's order comes from Go maps, and its message leaves out repeated errors."""
+    if response.ok:
+        return set()
+    causes = (response.body.get("details") or {}).get("causes") or []
+    texts = [f"{cause.get('field', '')}: {cause.get('message', '')}" for cause in causes]
+    texts = texts or [response.body.get("message", "")]
+    for pattern, old in REWORDED:
+        texts = [pattern.sub(old, text) for text in texts]
+    return {masked(without_structure(text)) for text in texts}
+
+
+def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
+    ours, theirs = errors(skiff), errors(stock)
+    if skiff.ok != stock.ok:
+        category = "accepted" if skiff.ok else "refused"
+        return [
+            Difference(
+                signature(category, kind, error), f"{skiff.code} {error * stock.ok}", f"{stock.code} {error * skiff.ok}"
+            )
+            for error in sorted(ours | theirs)
+        ]
+    if skiff.code != stock.code:
+        reason = min(theirs, default="")
+        text = signature("code", kind, reason) + f" ({skiff.code} for {stock.code})"
+        return [Difference(text, f"{skiff.code} {sorted(ours)}", f"{stock.code} {sorted(theirs)}")]
+    differences = list(compare_texts("error", kind, ours, theirs))
+    if skiff.ok:
+        differences += compare_objects(kind, skiff.body, stock.body)
+    warnings = [set(map(masked, response.warnings)) for response in (skiff, stock)]
+    return [*differences, *compare_texts("warning", kind, *warnings)]
+
+
+def compare_texts(category: str, kind: str, ours: set[str], theirs: set[str]) -> Iterator[Difference]:
+    extra = {signature(category, kind, text): text for text in sorted(ours - theirs)}
+    missing = {signature(category, kind, text): text for text in sorted(theirs - ours)}
+    for key in sorted(extra.keys() | missing.keys()):
+        mark = "~" if key in extra and key in missing else "+" if key in extra else "-"
+        yield Difference(key.replace(" ", f"{mark} ", 1), extra.get(key, MISSING), missing.get(key, MISSING))
+
+
+def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
+    if skiff.get("kind") != stock.get("kind"):
+        return [Difference(signature("stored", kind, "kind"), str(skiff.get("kind")), str(stock.get("kind")))]
+    (ours, our_owners), (theirs, their_owners) = comparable(kind, skiff), comparable(kind, stock)
+    differences = [
+        Difference(signature("stored", kind, path), json.dumps(left), json.dumps(right))
+        for path, left, right in unequal(ours, theirs, "")
+    ]
+    if differences:
+        return differences
+    only = {path: MISSING for _, path in our_owners ^ their_owners}
+    return [
+        Difference(
+            signature("owner", kind, path),
+            str(sorted(manager for manager, owned in our_owners if owned == path)),
+            str(sorted(manager for manager, owned in their_owners if owned == path)),
+        )
+        for path in sorted(only)
+        if not any(path.startswith((f"{other}.", f"{other}[")) for other in only)
+    ]
+
+
+def comparable(kind: str, document: Json) -> tuple[Json, set[tuple[str, str]]]:
+    """The object without what each server chooses, and its managed fields as pairs of manager and path."""
+    document = json.loads(masked(json.dumps(document)))
+    metadata = document.get("metadata") or {}
+    metadata.pop("resourceVersion", None)
+    entries = metadata.pop("managedFields", None) or []
+    if kind in ASYNCHRONOUS_STATUS:
+        document.pop("status", None)
+        entries = [entry for entry in entries if entry.get("subresource") != "status"]
+    if kind == "SelfSubjectRulesReview":
+        # The order of the rules is unspecified.
+        for name in ("resourceRules", "nonResourceRules"):
+            document.get("status", {}).get(name, []).sort(key=lambda rule: json.dumps(rule, sort_keys=True))
+    owners = {
+        (f"{entry.get('manager')}/{entry.get('operation')}/{entry.get('subresource', '')}", path.lstrip("."))
+        for entry in entries
+        for path in owned_paths(entry.get("fieldsV1") or {}, "")
+    }
+    return document, owners
+
+
+def owned_paths(fields: Json, path: str) -> Iterator[str]:
+    if path and (not fields or "." in fields):
+        yield path
+    for key, below in fields.items():
+        if key != ".":
+            yield from owned_paths(below, path + (step(key[2:]) if key.startswith("f:") else f"[{key}]"))
+
+
+def step(name: str) -> str:
+    """Keys of maps are told from field names by their look; the short generated keys are listed."""
+    is_field = re.fullmatch(r"[a-z$][\w-]{1,62}", name) and name not in ("app", "cpu", "memory", "pods")
+    return f".{name}" if is_field else f"[{name}]"
+
+
+def unequal(ours: Json, theirs: Json, path: str) -> Iterator[tuple[str, Json, Json]]:
+    if isinstance(ours, dict) and isinstance(theirs, dict):
+        for key in sorted(ours.keys() | theirs.keys()):
+            yield from unequal(ours.get(key, MISSING), theirs.get(key, MISSING), path + step(key))
+    elif isinstance(ours, list) and isinstance(theirs, list) and len(ours) == len(theirs):
+        for index, (left, right) in enumerate(zip(ours, theirs, strict=True)):
+            yield from unequal(left, right, f"{path}[{index}]")
+    elif ours != theirs or isinstance(ours, bool) != isinstance(theirs, bool):
+        yield path.lstrip("."), ours, theirs

@@ -1,0 +1,61 @@
+"""Groups differences by signature, and matches them against the lists of known differences."""
+
+from collections import Counter
+from pathlib import Path
+
+from .compare import Difference
+from .sequence import Outcome
+
+KNOWN_LISTS = ("skew.txt", "deliberate.txt", "faults.txt")
+MAX_SHOWN_LENGTH = 1500
+
+
+class KnownDifferences:
+    """Indented lines are whole signatures, below their reason."""
+
+    def __init__(self) -> None:
+        self._lists = {
+            line.strip(): name
+            for name in KNOWN_LISTS
+            for line in (Path(__file__).parent / name).read_text().splitlines()
+            if line.startswith("  ")
+        }
+
+    def list_of(self, signature: str) -> str | None:
+        return self._lists.get(signature)
+
+
+class Report:
+    def __init__(self) -> None:
+        self.known = KnownDifferences()
+        self.sequences = 0
+        self.requests: Counter[str] = Counter()
+        self.accepted: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
+        #: The shortest request that shows each signature, with its seed.
+        self.examples: dict[str, tuple[int, Difference, str]] = {}
+
+    def add(self, outcome: Outcome) -> None:
+        self.sequences += 1
+        self.requests.update(operation for operation, _ in outcome.requests)
+        self.accepted.update(operation for operation, code in outcome.requests if 200 <= code < 300)
+        for difference, request in outcome.differences:
+            self.counts[difference.signature] += 1
+            shortest = self.examples.get(difference.signature)
+            if shortest is None or len(request) < len(shortest[2]):
+                self.examples[difference.signature] = outcome.seed, difference, request
+
+    def print(self, show_known: bool) -> bool:
+        """Returns whether every difference is known."""
+        lists = {signature: self.known.list_of(signature) or "NEW" for signature in sorted(self.counts)}
+        for signature, name in lists.items():
+            if name == "NEW" or show_known:
+                seed, difference, request = self.examples[signature]
+                print(f"{signature}\n    {name}, {self.counts[signature]} times, as with seed {seed}")
+                for label, text in (("Skiff", difference.skiff), ("stock", difference.stock), ("after", request)):
+                    print(f"    {label} {text[:MAX_SHOWN_LENGTH]}")
+        print(f"{self.sequences} sequences; requests that the stock server accepted, of all that were compared:")
+        for operation, count in sorted(self.requests.items()):
+            print(f"    {operation}: {self.accepted[operation]} of {count}")
+        print(f"signatures by list: {dict(Counter(lists.values()))}")
+        return "NEW" not in lists.values()

@@ -172,6 +172,7 @@ async fn try_start(shared: &Shared, pod: &Pod, container: &Container, start: &St
     let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
     let mut config = container_config(pod, container, parts, &shared.cluster, &shared.resources);
     equipment.add_to(&mut config);
+    add_claimed_devices(shared, pod, container, &mut config).await.map_err(config_error)?;
     isolation.apply_to_container(&mut config);
     default_user(&mut config, &image);
     bandwidth::limit(shared, pod, &start.sandbox).await;
@@ -210,6 +211,21 @@ async fn create_and_start(
         tracing::warn!(%error, log = %log.display(), "collectors of logs will not find this one");
     }
     after_start(shared, pod, container, &id, start).await
+}
+
+/// Adds the CDI devices of the container's ResourceClaims.
+async fn add_claimed_devices(
+    shared: &Shared,
+    pod: &Pod,
+    container: &Container,
+    config: &mut ContainerConfig,
+) -> Result<(), ConfigError> {
+    let names = shared.devices.dra.cdi_devices(pod, container).await.map_err(ConfigError)?;
+    if !names.is_empty() {
+        crate::dra::cdi::check_runtime(shared.runtime.as_ref()).await.map_err(ConfigError)?;
+    }
+    config.cdi_devices.extend(names.into_iter().map(|name| cri::messages::CdiDevice { name }));
+    Ok(())
 }
 
 async fn after_start(
@@ -439,9 +455,12 @@ pub(crate) async fn stop_sandboxes(shared: &Shared, ids: &[String]) -> Result<()
     Ok(())
 }
 
-/// Volumes unmounted, cgroup removed.
+/// ResourceClaims unprepared, volumes unmounted, cgroup removed.
 pub(crate) async fn teardown(shared: &Shared, uid: &str) -> Result<(), String> {
+    // Neither waits for the other's driver.
+    let unprepared = shared.devices.dra.unprepare(uid).await;
     volumes::teardown(shared, uid).await?;
+    unprepared?;
     remove_cgroups(shared, uid).await.map_err(|error| error.to_string())?;
     user_namespaces::release(&shared.pod_dir(uid)).map_err(|error| error.to_string())
 }

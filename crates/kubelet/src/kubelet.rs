@@ -201,7 +201,7 @@ impl Parts {
         let devices = Devices::new(self.context.clone(), &self.config);
         devices.serve(&self.workers);
         let csi = Csi::new(self.context.clone(), &self.config);
-        csi.serve();
+        csi.serve(devices.dra.clone());
         (devices, csi)
     }
 

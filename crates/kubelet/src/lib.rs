@@ -17,6 +17,7 @@ pub mod containerd;
 pub mod credentials;
 pub mod csi;
 pub mod devices;
+pub mod dra;
 mod hooks;
 pub mod image_gc;
 mod images;

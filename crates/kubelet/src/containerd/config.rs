@@ -114,6 +114,8 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
     line("disable_tcp_service = true".into());
     // By default they are among others' in /run/netns, and nobody could tell which of them are ours.
     line("netns_mounts_under_state_dir = true".into());
+    // containerd 1.7 needs this for CDI devices. It is the default from 2.0 on, and 1.6 ignores it.
+    line("enable_cdi = true".into());
     // Written only where they matter, because a changed file restarts containerd.
     if facts.selinux {
         line("enable_selinux = true".into());

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::volumes::{give_back, in_use, is_published, of_pod, of_volume, publish};
 use crate::config::Config;
+use crate::dra::DraManager;
 
 /// Where upstream's kubelets have their files unless told otherwise, and drivers look for them.
 const UPSTREAM: &str = "/var/lib/kubelet";
@@ -104,10 +105,10 @@ impl Csi {
         })
     }
 
-    /// Waits for drivers for as long as the kubelet runs.
-    pub fn serve(self: &Arc<Self>) {
+    /// Waits for drivers for as long as the kubelet runs. DRA drivers register in the same directory, and go to `dra`.
+    pub fn serve(self: &Arc<Self>, dra: Arc<DraManager>) {
         let (csi, shutdown) = (self.clone(), self.context.shutdown.clone());
-        self.context.tasks.spawn(shutdown.run_until_cancelled_owned(registration::run(csi)));
+        self.context.tasks.spawn(shutdown.run_until_cancelled_owned(registration::run(csi, dra)));
     }
 
     /// Whenever pods have other volumes than before.

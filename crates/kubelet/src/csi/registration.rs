@@ -18,6 +18,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::messages::*;
 use super::{Csi, Driver, KNOWN, QUICK, REGISTRY, is_upstream_root, own_place};
+use crate::dra::DraManager;
+use crate::dra::messages::DRA_PLUGIN;
+use crate::dra::plugins::Plugin;
 
 /// Between attempts: to watch the folder, to reach somebody who just appeared, to write to the API.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
@@ -27,13 +30,21 @@ const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 /// A socket, and which one of those that had its path.
 type Socket = (PathBuf, u64);
 
+/// A plugin that has registered.
+enum Registered {
+    /// A CSI driver: its name, and which registration it is.
+    Csi(String, u64),
+    /// A DRA plugin, which is registered until this is dropped.
+    Dra { _plugin: Arc<Plugin> },
+}
+
 /// Follows the folder of sockets.
-pub(super) async fn run(csi: Arc<Csi>) {
+pub(super) async fn run(csi: Arc<Csi>, dra: Arc<DraManager>) {
     let registry = csi.agent_dir().join(REGISTRY);
     let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();
     let mut backoff = RETRY;
     loop {
-        if let Err(error) = follow(&csi, &registry, &mut known).await {
+        if let Err(error) = follow(&csi, &dra, &registry, &mut known).await {
             tracing::warn!(%error, folder = %registry.display(), "drivers of volumes are not heard");
         }
         backoff.wait().await;
@@ -42,6 +53,7 @@ pub(super) async fn run(csi: Arc<Csi>) {
 
 async fn follow(
     csi: &Arc<Csi>,
+    dra: &Arc<DraManager>,
     registry: &Path,
     known: &mut BTreeMap<Socket, DropGuard>,
 ) -> std::io::Result<()> {
@@ -59,7 +71,7 @@ async fn follow(
         for socket in there {
             known.entry(socket).or_insert_with_key(|(path, _)| {
                 let stop = csi.context.shutdown.child_token();
-                csi.context.tasks.spawn(serve(csi.clone(), path.clone(), stop.clone()));
+                csi.context.tasks.spawn(serve(csi.clone(), dra.clone(), path.clone(), stop.clone()));
                 stop.drop_guard()
             });
         }
@@ -79,14 +91,14 @@ fn sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
 }
 
 /// One plugin, from its socket's appearance until that is gone.
-async fn serve(csi: Arc<Csi>, socket: PathBuf, stop: CancellationToken) {
+async fn serve(csi: Arc<Csi>, dra: Arc<DraManager>, socket: PathBuf, stop: CancellationToken) {
     let plugin = Connection::new(&socket);
     let greet = async {
         let mut backoff = RETRY;
         loop {
             let info = plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, QUICK).await;
             let words = match info {
-                Ok(info) => match greet(&csi, &plugin, info).await {
+                Ok(info) => match greet(&csi, &dra, &plugin, info).await {
                     Ok(named) => return named,
                     Err(words) => words,
                 },
@@ -96,8 +108,9 @@ async fn serve(csi: Arc<Csi>, socket: PathBuf, stop: CancellationToken) {
             backoff.wait().await;
         }
     };
-    let Some((name, number)) = stop.run_until_cancelled(greet).await else { return };
+    let Some(registered) = stop.run_until_cancelled(greet).await else { return };
     stop.cancelled().await;
+    let Registered::Csi(name, number) = registered else { return };
     // A kubelet that ends leaves drivers as they are.
     let shutdown = &csi.context.shutdown;
     if !shutdown.is_cancelled() {
@@ -123,9 +136,23 @@ async fn forget(csi: &Csi, name: &str, number: u64) {
     }
 }
 
-/// Gets to know a driver and tells it so: its name, and which registration it is.
-async fn greet(csi: &Csi, plugin: &Connection, info: PluginInfo) -> Result<(String, u64), String> {
-    let known = meet(csi, &info).await;
+/// Registers a plugin and tells it the result.
+async fn greet(
+    csi: &Csi,
+    dra: &DraManager,
+    plugin: &Connection,
+    info: PluginInfo,
+) -> Result<Registered, String> {
+    let known = if info.r#type == DRA_PLUGIN {
+        // Without an endpoint, the plugin serves at its registration socket.
+        let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
+        let endpoint = if info.endpoint.is_empty() { plugin.socket() } else { endpoint };
+        let socket = own_place(&csi.data_dir, endpoint).unwrap_or_else(|| endpoint.to_owned());
+        let registered = dra.plugins.register(&info.name, &socket, &info.supported_versions);
+        registered.map(|plugin| Registered::Dra { _plugin: plugin })
+    } else {
+        meet(csi, &info).await.map(|number| Registered::Csi(info.name.clone(), number))
+    };
     let status = RegistrationStatus {
         plugin_registered: known.is_ok(),
         error: known.as_ref().err().cloned().unwrap_or_default(),
@@ -133,7 +160,7 @@ async fn greet(csi: &Csi, plugin: &Connection, info: PluginInfo) -> Result<(Stri
     let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
     let told: Result<Empty, _> = plugin.unary(path, status, QUICK).await;
     told.map_err(|error| error.to_string())?;
-    Ok((info.name, known?))
+    known
 }
 
 async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {

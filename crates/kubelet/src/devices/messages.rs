@@ -168,6 +168,8 @@ pub struct ContainerResources {
     pub name: String,
     #[prost(message, repeated, tag = "2")]
     pub devices: Vec<ContainerDevices>,
+    #[prost(message, repeated, tag = "5")]
+    pub dynamic_resources: Vec<crate::dra::messages::DynamicResource>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]

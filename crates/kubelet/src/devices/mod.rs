@@ -2,7 +2,7 @@
 //!
 //! Who has what is read back from the runtime after a start: each container carries what its pod was given. Only the names
 //! of resources are in a file, since nobody else knows that a plugin, and not an administrator, stands behind them.
-//! Nothing is aligned to memory nodes here, and claims of devices (`resource.k8s.io`) are not looked at.
+//! Nothing is aligned to memory nodes here. ResourceClaims are in [`crate::dra`].
 
 mod book;
 mod equipment;
@@ -34,6 +34,7 @@ pub(crate) use self::equipment::Equipment;
 use self::plugin::Plugin;
 use crate::config::Config;
 use crate::csi;
+use crate::dra::DraManager;
 use crate::lifecycle::{is_sidecar, uid};
 use crate::pods::Workers;
 use crate::podspec::{ConfigError, all_containers, spec};
@@ -82,6 +83,8 @@ pub(crate) struct Devices {
     /// Raised when a plugin said something.
     news: watch::Sender<()>,
     patient_until: Instant,
+    /// The devices of ResourceClaims.
+    pub dra: Arc<DraManager>,
 }
 
 /// Whether anything in the pod asks for what may be a plugin's.
@@ -106,6 +109,7 @@ impl Devices {
             Err(error) => tracing::warn!(%error, "plugins that do not come back will not be missed"),
         }
         Arc::new(Self {
+            dra: DraManager::new(context.clone(), config),
             context,
             directory: config.data_dir.join(PLUGINS),
             lister: config.data_dir.join(LISTER),
@@ -158,6 +162,7 @@ impl Devices {
 
     /// Opens the sockets for plugins and for those who ask about pods. A node goes on without them.
     pub fn serve(self: &Arc<Self>, workers: &Workers) {
+        self.dra.start();
         let services = [
             (&self.directory, registration::service(self.clone())),
             (&self.lister, pod_resources::service(self, workers)),

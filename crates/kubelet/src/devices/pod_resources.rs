@@ -46,6 +46,8 @@ fn of_pod(devices: &Devices, pod: &Pod) -> PodResources {
     let resources = |container: &Container| ContainerResources {
         name: container.name.clone(),
         devices: state.book.devices_of(uid(pod), &container.name),
+        // A container has none until its claims are prepared.
+        dynamic_resources: devices.dra.resources(pod, container).unwrap_or_default(),
     };
     PodResources {
         name: name(pod).to_owned(),

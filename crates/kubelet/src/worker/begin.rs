@@ -38,6 +38,8 @@ pub(super) enum Outcome {
     /// What containers have now, and the pod's group.
     Resized(Result<(Has, Limits), String>),
     Stopped(Vec<String>, Result<(), String>),
+    /// The pod's ResourceClaims could not be prepared, so no sandbox was created.
+    ClaimsFailed(String),
     Plain(Result<(), String>),
 }
 
@@ -205,6 +207,9 @@ impl Worker {
     fn create_sandbox(&mut self, attempt: u32) {
         let (shared, pod) = (self.shared.clone(), self.granted.clone());
         self.ops.start(Op::Sandbox, async move {
+            if let Err(error) = shared.devices.dra.prepare(&pod).await {
+                return Outcome::ClaimsFailed(error);
+            }
             match PodIsolation::resolve(&shared, &pod, None).await {
                 Ok(isolation) => {
                     Outcome::Plain(act::create_sandbox(&shared, &pod, attempt, &isolation).await)
@@ -298,6 +303,7 @@ impl Worker {
                 self.not_resized(&error);
                 self.later(op, now);
             }
+            (_, Outcome::ClaimsFailed(error)) => self.claims_failed(op, &error, now),
             (_, Outcome::Plain(Ok(()))) => self.succeeded(&op),
             (_, Outcome::Plain(Err(error))) => self.failed(op, &error, now),
             (_, Outcome::Started(..)) => {}
@@ -331,6 +337,12 @@ impl Worker {
             }
             _ => tracing::warn!(?op, %error, pod = crate::lifecycle::full_name(pod), "failed; trying again"),
         }
+        self.later(op, now);
+    }
+
+    fn claims_failed(&mut self, op: Op, error: &str, now: Timestamp) {
+        let note = format!("Failed to prepare dynamic resources: {error}");
+        self.shared.pod_event(&self.pod, EventType::Warning, "FailedPrepareDynamicResources", note);
         self.later(op, now);
     }
 

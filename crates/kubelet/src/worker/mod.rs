@@ -199,6 +199,7 @@ impl Worker {
         if self.device_news.is_some() {
             shared.devices.tell(uid(&pod), &mut status);
         }
+        shared.devices.dra.delay_terminal_phase(&self.pod, &mut status);
         self.announce(&status);
         if !self.gone && !self.memory.deleted {
             self.report.want(&self.shared, &self.pod, status, now);

@@ -332,9 +332,10 @@ fn is_in(path: &str, collection: &str) -> bool {
 }
 
 fn selects(selector: &str, object: &Value) -> bool {
-    let Some((field, value)) = selector.split_once('=') else { return true };
-    let pointer = format!("/{}", field.replace('.', "/"));
-    object.pointer(&pointer).and_then(Value::as_str) == Some(value)
+    selector.split(',').filter_map(|term| term.split_once('=')).all(|(field, value)| {
+        let pointer = format!("/{}", field.replace('.', "/"));
+        object.pointer(&pointer).and_then(Value::as_str) == Some(value)
+    })
 }
 
 fn query(text: &str) -> BTreeMap<String, String> {

@@ -26,7 +26,7 @@ fn pod(machine: &Machine, name: &str, fields: &Value, mut spec: Value) -> String
 }
 
 /// What a script prints in the pod, with single spaces between words.
-async fn exec(machine: &Machine, path: &str, script: &str) -> String {
+pub async fn exec(machine: &Machine, path: &str, script: &str) -> String {
     let status = machine.status(path, "ready", is_ready).await;
     let id = status["containerStatuses"][0]["containerID"].as_str().expect("an ID");
     let request = ExecSyncRequest {
@@ -182,7 +182,7 @@ async fn bandwidth(machine: &Machine) {
 }
 
 /// A machine with containerd 2 and a runc that can idmap mounts.
-fn newer_machine(data: &Path) -> Machine {
+pub fn newer_machine(data: &Path) -> Machine {
     let out = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../out");
     for program in ["containerd-2/usr/bin/containerd", "runc/bin/runc"] {
         assert!(out.join(program).exists(), "out/{program} is missing: run scripts/setup --tests");

@@ -7,6 +7,7 @@ mod cleanup;
 mod containerd;
 mod csi;
 mod devices;
+mod dra;
 mod features;
 mod isolation;
 mod machine;

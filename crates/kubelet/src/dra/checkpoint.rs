@@ -1,0 +1,170 @@
+//! The ResourceClaims that may be prepared on this node, one file each. A file is written before a driver is asked to prepare
+//! its claim and removed after the claim is unprepared, so no crash leaves a claim prepared for good.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+
+use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
+use pod_rules::resource_claims;
+use serde::{Deserialize, Serialize};
+
+use super::messages::{Claim, Device};
+
+/// One driver's part of a claim.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DriverState {
+    pub skips_prepare: bool,
+    pub skips_unprepare: bool,
+    /// What `NodePrepareResources` returned.
+    pub devices: Vec<Device>,
+}
+
+/// A ResourceClaim on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ClaimState {
+    pub namespace: String,
+    pub name: String,
+    pub uid: String,
+    /// Each allocated `driver/pool/device`, and whether the claim has it for itself.
+    pub allocated: BTreeMap<String, bool>,
+    pub drivers: BTreeMap<String, DriverState>,
+    /// The UIDs of the pods that use it.
+    pub pods: BTreeSet<String>,
+    /// Its last pod has ended, and it has yet to be unprepared.
+    pub is_released: bool,
+    /// Every driver has returned its devices.
+    pub has_devices: bool,
+    /// The same, since the kubelet started. After a reboot the drivers have to prepare it again.
+    #[serde(skip)]
+    pub is_prepared: bool,
+}
+
+impl ClaimState {
+    pub fn of(claim: &ResourceClaim) -> Self {
+        let results = resource_claims::allocation(claim).map(resource_claims::results).unwrap_or_default();
+        let driver = |name: &String| {
+            let skips = |operation: &str| {
+                let mut own = results.iter().filter(|result| result.driver == *name);
+                own.all(|result| {
+                    result.skip_node_operations.iter().flatten().any(|one| one == operation || one == "*")
+                })
+            };
+            let (skips_prepare, skips_unprepare) =
+                (skips("NodePrepareResources"), skips("NodeUnprepareResources"));
+            (name.clone(), DriverState { skips_prepare, skips_unprepare, devices: Vec::new() })
+        };
+        let device = |result: &DeviceRequestAllocationResult| {
+            let is_exclusive = result.admin_access != Some(true) && result.share_id.is_none();
+            (format!("{}/{}/{}", result.driver, result.pool, result.device), is_exclusive)
+        };
+        Self {
+            namespace: claim.metadata.namespace.clone().unwrap_or_default(),
+            name: claim.metadata.name.clone().unwrap_or_default(),
+            uid: claim.metadata.uid.clone().unwrap_or_default(),
+            allocated: results.iter().map(device).collect(),
+            drivers: results.iter().map(|result| driver(&result.driver)).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub fn key(&self) -> ClaimKey {
+        (self.namespace.clone(), self.name.clone())
+    }
+
+    pub fn message(&self) -> Claim {
+        Claim { namespace: self.namespace.clone(), uid: self.uid.clone(), name: self.name.clone() }
+    }
+
+    /// A device that both claims have for themselves.
+    pub fn conflict(&self, other: &Self) -> Option<&String> {
+        let mut exclusive =
+            self.allocated.iter().filter(|(_, is_exclusive)| **is_exclusive).map(|(device, _)| device);
+        exclusive.find(|device| other.allocated.get(*device) == Some(&true))
+    }
+}
+
+/// Namespace and name.
+pub(super) type ClaimKey = (String, String);
+
+/// The claims, in memory and on disk.
+#[derive(Debug)]
+pub(super) struct Checkpoint {
+    directory: PathBuf,
+    claims: BTreeMap<ClaimKey, ClaimState>,
+    /// Why the files could not all be read. Which devices are in use is then unknown, and no further claim is prepared.
+    damage: Option<String>,
+}
+
+impl Checkpoint {
+    pub fn load(directory: PathBuf) -> Self {
+        let mut checkpoint = Self { directory, claims: BTreeMap::new(), damage: None };
+        let files = match std::fs::read_dir(&checkpoint.directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            entries => {
+                entries.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>())
+            }
+        };
+        let files = files.unwrap_or_else(|error| {
+            checkpoint.damage = Some(format!("cannot read {}: {error}", checkpoint.directory.display()));
+            Vec::new()
+        });
+        for file in files.iter().filter(|file| file.extension().is_some_and(|extension| extension == "json"))
+        {
+            match std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice::<ClaimState>(&bytes)?)) {
+                Ok(claim) => drop(checkpoint.claims.insert(claim.key(), claim)),
+                Err(error) => checkpoint.damage = Some(format!("cannot read {}: {error}", file.display())),
+            }
+        }
+        if let Some(damage) = &checkpoint.damage {
+            tracing::error!(damage, "the DRA checkpoint is damaged; no new ResourceClaim will be prepared");
+        }
+        checkpoint
+    }
+
+    pub fn get(&self, key: &ClaimKey) -> Option<&ClaimState> {
+        self.claims.get(key)
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &ClaimState> {
+        self.claims.values()
+    }
+
+    /// Adds a claim, unless one of its devices may still be prepared for another.
+    pub fn add(&mut self, claim: &ClaimState) -> Result<(), String> {
+        if let Some(damage) = &self.damage {
+            return Err(format!("{damage}; repair or remove it and restart the kubelet"));
+        }
+        if let Some(device) = self.claims.values().find_map(|other| claim.conflict(other)) {
+            return Err(format!("device {device} is still prepared for another ResourceClaim"));
+        }
+        self.save(claim)
+    }
+
+    pub fn save(&mut self, claim: &ClaimState) -> Result<(), String> {
+        let write = || {
+            host::files::make_dir(&self.directory, 0o700)?;
+            host::files::write_atomic(&self.file(claim), &serde_json::to_vec(claim)?, 0o600)
+        };
+        write().map_err(|error: io::Error| format!("checkpoint ResourceClaim {}: {error}", claim.name))?;
+        self.claims.insert(claim.key(), claim.clone());
+        Ok(())
+    }
+
+    pub fn remove(&mut self, claim: &ClaimState) -> Result<(), String> {
+        let remove = || {
+            match std::fs::remove_file(self.file(claim)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                result => result?,
+            }
+            std::fs::File::open(&self.directory)?.sync_all()
+        };
+        remove().map_err(|error: io::Error| format!("checkpoint ResourceClaim {}: {error}", claim.name))?;
+        self.claims.remove(&claim.key());
+        Ok(())
+    }
+
+    fn file(&self, claim: &ClaimState) -> PathBuf {
+        self.directory.join(format!("{}.json", claim.uid.replace('/', "_")))
+    }
+}

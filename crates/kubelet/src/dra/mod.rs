@@ -1,0 +1,317 @@
+//! Dynamic Resource Allocation on the node: has drivers prepare a pod's ResourceClaims before its sandbox is created, gives
+//! containers their CDI devices, and has the claims unprepared when their last pod has stopped.
+
+pub(crate) mod cdi;
+mod checkpoint;
+pub mod messages;
+pub(crate) mod plugins;
+mod slices;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use component::{Api, Context};
+use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use k8s_openapi::api::resource::v1::ResourceClaim;
+use pod_rules::resource_claims::{self, ClaimReference, covers_request};
+use pod_rules::status::is_terminal;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::timeout;
+
+use self::checkpoint::{Checkpoint, ClaimKey, ClaimState};
+use self::messages::{CdiDevice, ClaimResource, Device, DynamicResource};
+use self::plugins::Plugins;
+use crate::config::Config;
+use crate::lifecycle::uid;
+use crate::podspec::{name, namespace};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often claims without pods are tried again after `NodeUnprepareResources` failed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The ResourceClaims and DRA drivers of this node.
+pub(crate) struct DraManager {
+    context: Context,
+    node: String,
+    pods_dir: PathBuf,
+    pub plugins: Plugins,
+    checkpoint: Mutex<Checkpoint>,
+    /// Held while a claim is prepared or unprepared.
+    locks: Mutex<BTreeMap<ClaimKey, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+impl DraManager {
+    /// Restores the claims of the previous kubelet.
+    pub fn new(context: Context, config: &Config) -> Arc<Self> {
+        Arc::new(Self {
+            context,
+            node: config.node_name.clone(),
+            pods_dir: config.pods_dir(),
+            plugins: Plugins::default(),
+            checkpoint: Mutex::new(Checkpoint::load(config.agent_dir().join("resource-claims"))),
+            locks: Mutex::default(),
+        })
+    }
+
+    /// Starts cleaning up after drivers and pods that are gone.
+    pub fn start(self: &Arc<Self>) {
+        let (manager, shutdown) = (self.clone(), self.context.shutdown.clone());
+        self.context.tasks.spawn(shutdown.run_until_cancelled_owned(async move {
+            let wipe =
+                slices::wipe_abandoned(manager.context.client.clone(), &manager.node, &manager.plugins);
+            tokio::join!(wipe, manager.sweep());
+        }));
+    }
+
+    fn checkpoint(&self) -> MutexGuard<'_, Checkpoint> {
+        self.checkpoint.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn state(&self, key: &ClaimKey) -> Option<ClaimState> {
+        self.checkpoint().get(key).cloned()
+    }
+
+    fn keys(&self, wanted: impl Fn(&ClaimState) -> bool) -> Vec<ClaimKey> {
+        self.checkpoint().iter().filter(|claim| wanted(claim)).map(ClaimState::key).collect()
+    }
+
+    async fn lock(&self, key: &ClaimKey) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(key.clone(), Arc::downgrade(&lock));
+            lock
+        };
+        lock.lock_owned().await
+    }
+
+    /// Prepares all of the pod's claims, whether or not a container uses them.
+    pub async fn prepare(&self, pod: &Pod) -> Result<(), String> {
+        for entry in resource_claims::entries(pod) {
+            let reference = ClaimReference::of(pod, entry);
+            if reference == ClaimReference::Pending {
+                return Err(format!(
+                    "pod \"{}/{}\": ResourceClaim not created yet",
+                    namespace(pod),
+                    name(pod)
+                ));
+            }
+            let Some(claim) = reference.name() else { continue };
+            let key = (namespace(pod).to_owned(), claim.to_owned());
+            let _lock = self.lock(&key).await;
+            // A pod that has been admitted to a claim does not need the API server again.
+            let mut state =
+                match self.state(&key).filter(|state| state.pods.contains(uid(pod)) && !state.is_released) {
+                    Some(state) => state,
+                    None => self.add_pod(pod, &self.fetch(pod, reference, claim).await?).await?,
+                };
+            if state.is_prepared {
+                continue;
+            }
+            let message = state.message();
+            for (driver, part) in state.drivers.iter_mut().filter(|(_, part)| !part.skips_prepare) {
+                part.devices = self.plugins.prepare(driver, &message).await?;
+            }
+            (state.has_devices, state.is_prepared) = (true, true);
+            self.checkpoint().save(&state)?;
+        }
+        Ok(())
+    }
+
+    /// Reads a claim and checks that the pod may use it.
+    async fn fetch(
+        &self,
+        pod: &Pod,
+        reference: ClaimReference<'_>,
+        claim: &str,
+    ) -> Result<ResourceClaim, String> {
+        let api = Api::<ResourceClaim>::namespaced(self.context.client.clone(), namespace(pod));
+        let object = match timeout(REQUEST_TIMEOUT, api.get(claim)).await {
+            Ok(Ok(object)) => object,
+            Ok(Err(kube::Error::Api(status))) => {
+                return Err(format!("fetch ResourceClaim {claim}: {}", status.message));
+            }
+            Ok(Err(error)) => return Err(format!("fetch ResourceClaim {claim}: {error}")),
+            Err(_) => {
+                return Err(format!("fetch ResourceClaim {claim}: no response within {REQUEST_TIMEOUT:?}"));
+            }
+        };
+        reference.check_owner(pod, &object)?;
+        if !resource_claims::is_reserved_for(&object, pod) || resource_claims::allocation(&object).is_none() {
+            let claim_uid = object.metadata.uid.unwrap_or_default();
+            return Err(format!(
+                "pod {} ({}) is not allowed to use ResourceClaim {claim} ({claim_uid})",
+                name(pod),
+                uid(pod)
+            ));
+        }
+        Ok(object)
+    }
+
+    /// Records that the pod uses the claim. The caller holds the claim's lock.
+    async fn add_pod(&self, pod: &Pod, claim: &ResourceClaim) -> Result<ClaimState, String> {
+        // After a restart, the kubelet finds the pods that were deleted meanwhile by their directories.
+        let directory = self.pods_dir.join(uid(pod));
+        host::files::make_dir(&directory, 0o750)
+            .map_err(|error| format!("{}: {error}", directory.display()))?;
+        let mut new = ClaimState::of(claim);
+        match self.state(&new.key()) {
+            Some(old) if old.uid != new.uid => {
+                return Err(format!(
+                    "old ResourceClaim with same name {} and different UID {} still exists (previous pod force-deleted?!)",
+                    old.name, old.uid
+                ));
+            }
+            Some(old) if old.is_released => self.unprepare_claim(old).await?,
+            Some(old) if old.allocated != new.allocated => {
+                return Err(format!(
+                    "ResourceClaim {} is still prepared with its previous allocation",
+                    old.name
+                ));
+            }
+            Some(mut old) => {
+                old.pods.insert(uid(pod).to_owned());
+                return self.checkpoint().save(&old).map(|()| old);
+            }
+            None => {}
+        }
+        new.pods.insert(uid(pod).to_owned());
+        self.checkpoint().add(&new).map(|()| new)
+    }
+
+    /// Unprepares the claims of a pod that has stopped, unless other pods use them.
+    pub async fn unprepare(&self, pod_uid: &str) -> Result<(), String> {
+        let mut result = Ok(());
+        for key in self.keys(|claim| claim.pods.contains(pod_uid)) {
+            let _lock = self.lock(&key).await;
+            let Some(mut state) = self.state(&key).filter(|state| state.pods.contains(pod_uid)) else {
+                continue;
+            };
+            if state.pods.len() > 1 {
+                state.pods.remove(pod_uid);
+                result = result.and(self.checkpoint().save(&state));
+            } else {
+                result = result.and(self.unprepare_claim(state).await);
+            }
+        }
+        result
+    }
+
+    /// The caller holds the claim's lock.
+    async fn unprepare_claim(&self, mut state: ClaimState) -> Result<(), String> {
+        if !state.is_released {
+            state.is_released = true;
+            self.checkpoint().save(&state)?;
+        }
+        let mut result = Ok(());
+        for (driver, _) in state.drivers.iter().filter(|(_, part)| !part.skips_unprepare) {
+            result = result.and(self.plugins.unprepare(driver, &state.message()).await);
+        }
+        result.and_then(|()| self.checkpoint().remove(&state))
+    }
+
+    /// Retries released claims. A pod that disappeared while the kubelet was down has no worker that would.
+    async fn sweep(&self) {
+        let mut registrations = self.plugins.registrations();
+        loop {
+            for key in self.keys(|claim| claim.is_released) {
+                let _lock = self.lock(&key).await;
+                if let Some(state) = self.state(&key).filter(|state| state.is_released)
+                    && let Err(error) = self.unprepare_claim(state).await
+                {
+                    tracing::warn!(
+                        error,
+                        namespace = key.0,
+                        claim = key.1,
+                        "failed to unprepare ResourceClaim"
+                    );
+                }
+            }
+            if let Ok(Err(_)) = timeout(SWEEP_INTERVAL, registrations.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Keeps the pod's phase until its claims are unprepared. A terminal phase has them deallocated and given to other pods.
+    pub fn delay_terminal_phase(&self, pod: &Pod, status: &mut PodStatus) {
+        let becomes_terminal =
+            matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) && !is_terminal(pod);
+        if becomes_terminal && self.checkpoint().iter().any(|claim| claim.pods.contains(uid(pod))) {
+            let old = pod.status.clone().unwrap_or_default();
+            (status.phase, status.reason, status.message) = (old.phase, old.reason, old.message);
+        }
+    }
+
+    /// The claims that a container uses, with the devices of the requests that it names.
+    ///
+    /// # Errors
+    /// One of them is not prepared for this pod.
+    pub fn resources(&self, pod: &Pod, container: &Container) -> Result<Vec<DynamicResource>, String> {
+        let used = container
+            .resources
+            .as_ref()
+            .and_then(|resources| resources.claims.as_deref())
+            .unwrap_or_default();
+        let mut resources = Vec::new();
+        for entry in resource_claims::entries(pod) {
+            let uses = used.iter().filter(|used| used.name == entry.name);
+            let requests: Vec<&str> = uses.map(|used| used.request.as_deref().unwrap_or_default()).collect();
+            let reference = ClaimReference::of(pod, entry);
+            if requests.is_empty() || reference == ClaimReference::NotNeeded {
+                continue;
+            }
+            let state =
+                reference.name().and_then(|claim| self.state(&(namespace(pod).to_owned(), claim.to_owned())));
+            let state = state
+                .filter(|state| state.has_devices && !state.is_released && state.pods.contains(uid(pod)));
+            let state =
+                state.ok_or_else(|| format!("the ResourceClaim for {:?} is not prepared", entry.name))?;
+            let mut claim_resources = Vec::new();
+            for (driver, part) in state.drivers {
+                let devices = part.devices.into_iter().filter(|device| is_for_any(device, &requests));
+                claim_resources.extend(devices.map(|device| ClaimResource {
+                    cdi_devices: device.cdi_device_ids.into_iter().map(|name| CdiDevice { name }).collect(),
+                    driver_name: driver.clone(),
+                    pool_name: device.pool_name,
+                    device_name: device.device_name,
+                }));
+            }
+            resources.push(DynamicResource {
+                claim_name: state.name,
+                claim_namespace: state.namespace,
+                claim_resources,
+            });
+        }
+        Ok(resources)
+    }
+
+    /// The names of a container's CDI devices.
+    pub async fn cdi_devices(&self, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
+        // The sandbox may be from a release that did not prepare claims.
+        if self.resources(pod, container).is_err() {
+            self.prepare(pod).await?;
+        }
+        let devices = self.resources(pod, container)?.into_iter().flat_map(|claim| claim.claim_resources);
+        let mut names = Vec::new();
+        for CdiDevice { name } in devices.flat_map(|device| device.cdi_devices) {
+            if !names.contains(&name) {
+                names.push(name);
+            }
+        }
+        Ok(names)
+    }
+}
+
+/// An empty request name stands for all requests, and a device without request names belongs to all.
+fn is_for_any(device: &Device, requests: &[&str]) -> bool {
+    let is_for = |request: &&str| {
+        request.is_empty() || device.request_names.iter().any(|name| covers_request(request, name))
+    };
+    device.request_names.is_empty() || requests.iter().any(is_for)
+}

@@ -1,0 +1,144 @@
+//! The kubelet plugins of DRA drivers, and the calls to them.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use grpc::Connection;
+use tokio::sync::watch;
+
+use super::messages::{
+    Claim, ClaimsRequest, Device, NodePrepareResourcesResponse, NodeUnprepareResourcesResponse,
+};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// A version of the `DRAPlugin` service.
+#[derive(Debug)]
+struct Service {
+    name: &'static str,
+    prepare: &'static str,
+    unprepare: &'static str,
+}
+
+/// In order of preference.
+static SERVICES: [Service; 2] = [
+    Service {
+        name: "v1.DRAPlugin",
+        prepare: "/k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin/NodePrepareResources",
+        unprepare: "/k8s.io.kubelet.pkg.apis.dra.v1.DRAPlugin/NodeUnprepareResources",
+    },
+    Service {
+        name: "v1beta1.DRAPlugin",
+        prepare: "/k8s.io.kubelet.pkg.apis.dra.v1beta1.DRAPlugin/NodePrepareResources",
+        unprepare: "/k8s.io.kubelet.pkg.apis.dra.v1beta1.DRAPlugin/NodeUnprepareResources",
+    },
+];
+
+/// One instance of a driver. It is registered until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Plugin {
+    connection: Connection,
+    service: &'static Service,
+}
+
+/// The registered plugins. A driver has several during a rolling update.
+#[derive(Debug, Default)]
+pub(crate) struct Plugins {
+    /// By driver name, the oldest first.
+    drivers: Mutex<BTreeMap<String, Vec<Weak<Plugin>>>>,
+    registered: watch::Sender<()>,
+}
+
+impl Plugins {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Weak<Plugin>>>> {
+        let mut drivers = self.drivers.lock().unwrap_or_else(PoisonError::into_inner);
+        drivers.values_mut().for_each(|plugins| plugins.retain(|plugin| plugin.strong_count() > 0));
+        drivers
+    }
+
+    /// Registers a plugin that serves some of the `services` at a socket.
+    pub fn register(&self, driver: &str, socket: &Path, services: &[String]) -> Result<Arc<Plugin>, String> {
+        if let Some(problem) = api_machinery::names::is_dns1123_subdomain(&driver.to_lowercase()).first() {
+            return Err(format!("invalid DRA driver name {driver:?}: {problem}"));
+        }
+        let Some(service) = SERVICES.iter().find(|service| services.iter().any(|name| name == service.name))
+        else {
+            let supported: Vec<&str> = SERVICES.iter().map(|service| service.name).collect();
+            return Err(format!(
+                "none of services supported by the plugin ({services:?}) are supported by the kubelet ({supported:?})"
+            ));
+        };
+        let plugin = Arc::new(Plugin { connection: Connection::new(socket), service });
+        self.lock().entry(driver.to_owned()).or_default().push(Arc::downgrade(&plugin));
+        self.registered.send_replace(());
+        tracing::info!(driver, service = service.name, "registered DRA plugin");
+        Ok(plugin)
+    }
+
+    /// Notifies whenever a plugin registers.
+    pub(super) fn registrations(&self) -> watch::Receiver<()> {
+        self.registered.subscribe()
+    }
+
+    /// The sockets of each driver. A driver whose last plugin is gone is reported one more time, without sockets.
+    pub(super) fn sockets(&self) -> BTreeMap<String, Vec<PathBuf>> {
+        let mut drivers = self.lock();
+        let socket = |plugin: &Weak<Plugin>| Some(plugin.upgrade()?.connection.socket().to_owned());
+        let sockets =
+            drivers.iter().map(|(name, plugins)| (name.clone(), plugins.iter().filter_map(socket).collect()));
+        let sockets = sockets.collect();
+        drivers.retain(|_, plugins| !plugins.is_empty());
+        sockets
+    }
+
+    /// Calls the newest plugin of a driver that can be reached.
+    async fn call<A: prost::Message + Default + 'static>(
+        &self,
+        driver: &str,
+        method: fn(&Service) -> &'static str,
+        claim: &Claim,
+    ) -> Result<A, String> {
+        let plugins = self.lock().get(driver).cloned().unwrap_or_default();
+        let mut failure = format!("DRA driver {driver} is not registered");
+        for plugin in plugins.into_iter().rev() {
+            let target = plugin.upgrade().map(|plugin| (plugin.connection.clone(), method(plugin.service)));
+            let Some((connection, path)) = target else { continue };
+            match connection.unary(path, ClaimsRequest { claims: vec![claim.clone()] }, CALL_TIMEOUT).await {
+                Err(error) if error.is_unavailable() => failure = error.to_string(),
+                result => return result.map_err(|error| error.to_string()),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Calls `NodePrepareResources`.
+    pub(super) async fn prepare(&self, driver: &str, claim: &Claim) -> Result<Vec<Device>, String> {
+        let response =
+            self.call::<NodePrepareResourcesResponse>(driver, |service| service.prepare, claim).await;
+        let mut response = response.map_err(|error| format!("NodePrepareResources: {error}"))?;
+        match response.claims.remove(&claim.uid) {
+            Some(result) if result.error.is_empty() => Ok(result.devices),
+            Some(result) => {
+                Err(format!("NodePrepareResources failed for ResourceClaim {}: {}", claim.name, result.error))
+            }
+            None => Err(format!("NodePrepareResources skipped ResourceClaim {}", claim.name)),
+        }
+    }
+
+    /// Calls `NodeUnprepareResources`.
+    pub(super) async fn unprepare(&self, driver: &str, claim: &Claim) -> Result<(), String> {
+        let response =
+            self.call::<NodeUnprepareResourcesResponse>(driver, |service| service.unprepare, claim).await;
+        let mut response = response.map_err(|error| format!("NodeUnprepareResources: {error}"))?;
+        match response.claims.remove(&claim.uid) {
+            Some(result) if result.error.is_empty() => Ok(()),
+            Some(result) => Err(format!(
+                "NodeUnprepareResources failed for ResourceClaim {}: {}",
+                claim.name, result.error
+            )),
+            None => Err(format!("NodeUnprepareResources skipped ResourceClaim {}", claim.name)),
+        }
+    }
+}

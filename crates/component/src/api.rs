@@ -89,7 +89,7 @@ decoded_here! {
     node::v1 { RuntimeClass }
     policy::v1 { PodDisruptionBudget }
     rbac::v1 { ClusterRole }
-    resource::v1 { DeviceClass, ResourceClaim, ResourceClaimTemplate, ResourceSlice }
+    resource::v1 { DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimTemplate, ResourceSlice }
     storage::v1 { CSIDriver, CSINode, StorageClass, VolumeAttachment, VolumeAttributesClass }
 }
 

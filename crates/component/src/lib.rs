@@ -9,6 +9,7 @@ mod cache;
 pub mod clients;
 pub mod connect;
 pub mod controller;
+pub mod discovery;
 pub mod events;
 pub mod freshness;
 pub mod health;

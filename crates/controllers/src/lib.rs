@@ -10,6 +10,7 @@ pub mod cluster_role_aggregation;
 pub mod cron_job;
 pub mod daemon_set;
 pub mod deployment;
+pub mod device_taint_eviction;
 pub mod disruption;
 pub mod endpoints;
 pub mod endpointslice;
@@ -103,7 +104,7 @@ pub async fn run(context: Context, config: Config) {
     let informers = Informers::start(&context);
     let on = |name: &str| config.of(&context, name);
     type Start = fn(&Context, &Informers);
-    let simple: [(&str, Start); 25] = [
+    let simple: [(&str, Start); 26] = [
         ("replicaset-controller", replicaset::start),
         ("replicationcontroller-controller", replicaset::start_replication),
         ("daemonset-controller", daemon_set::start),
@@ -125,6 +126,7 @@ pub async fn run(context: Context, config: Config) {
         ("persistentvolume-binder-controller", persistent_volume::start),
         ("persistentvolume-attach-detach-controller", attach_detach::start),
         ("ephemeral-volume-controller", ephemeral_volume::start),
+        ("device-taint-eviction-controller", device_taint_eviction::start),
         ("resourceclaim-controller", resource_claim::start),
         ("persistentvolumeclaim-protection-controller", volume_protection::claims::start),
         ("persistentvolume-protection-controller", volume_protection::volumes::start),

@@ -184,7 +184,7 @@ impl Shell {
             requests: JoinSet::new(),
             preparing: JoinSet::new(),
             scheduler: Scheduler::new(settings),
-            claim_writer: ClaimWriter::new(client.clone()),
+            claim_writer: dra.writer(&context),
             dra,
             context,
             nodes,
@@ -401,17 +401,42 @@ impl Shell {
         }
     }
 
+    /// Goes on with a pod whose ResourceClaims have been written.
+    fn reserved(
+        &mut self,
+        key: ObjectKey,
+        demand: Arc<Demand>,
+        node: String,
+        volumes: Vec<Choice>,
+        reserved: Reserved,
+    ) {
+        let Reserved { writes, pending, result } = reserved;
+        for (claim, outcome) in writes {
+            self.scheduler.dra_mut().finish(&claim, outcome, Instant::now());
+        }
+        match result.map_err(BindError::Claims) {
+            Ok(()) if pending.is_empty() => {
+                self.act(Action::Bind { key, demand, node, volumes, claims: Vec::new() })
+            }
+            Ok(()) => {
+                let note = format!("waiting for binding conditions for device on node {node}");
+                self.event(&demand, &demand.pod, EventType::Normal, "BindingConditionsPending", &note);
+                let writer = self.claim_writer.clone();
+                self.preparing.spawn(async move {
+                    let result = writer.await_binding_conditions(&demand.pod, pending).await;
+                    let reserved = Reserved { writes: Vec::new(), pending: Vec::new(), result };
+                    Outcome::Reserved { key, demand, node, volumes, reserved }
+                });
+            }
+            result => self.finish(Ok(Outcome::Bind { key, demand, node, result })),
+        }
+    }
+
     fn finish(&mut self, outcome: Result<Outcome, JoinError>) {
         let now = Instant::now();
         match outcome {
             Ok(Outcome::Reserved { key, demand, node, volumes, reserved }) => {
-                for (claim, outcome) in reserved.writes {
-                    self.scheduler.dra_mut().finish(&claim, outcome, now);
-                }
-                match reserved.result.map_err(BindError::Claims) {
-                    Ok(()) => self.act(Action::Bind { key, demand, node, volumes, claims: Vec::new() }),
-                    result => self.finish(Ok(Outcome::Bind { key, demand, node, result })),
-                }
+                self.reserved(key, demand, node, volumes, reserved)
             }
             Ok(Outcome::Released(_, Ok(()))) => {}
             Ok(Outcome::Released(claim, Err(error))) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use component::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
 use kube::Client;
 use pod_rules::resource_claims::{self, ClaimReference};
 use scheduler::dra::{DynamicResources, Shortfall};
@@ -22,6 +22,8 @@ pub struct DraView {
     pub classes: Vec<Arc<DeviceClass>>,
     /// All ResourceSlices.
     pub slices: Vec<Arc<ResourceSlice>>,
+    /// All DeviceTaintRules.
+    pub taint_rules: Vec<Arc<DeviceTaintRule>>,
     /// Whether some of these could not be listed.
     pub is_partial: bool,
 }
@@ -38,6 +40,8 @@ impl DraView {
             classes: shared(list(Api::all(client.clone()), "deviceclasses", unseen).await),
             slices: shared(list(Api::all(client.clone()), "resourceslices", unseen).await),
             is_partial: unseen.len() > before,
+            // Older API servers do not have them.
+            taint_rules: shared(list(Api::all(client.clone()), "devicetaintrules", unseen).await),
         }
     }
 
@@ -47,6 +51,9 @@ impl DraView {
         }
         for class in &self.classes {
             state.set_class(&ObjectKey::of(&**class).name, Some(class.clone()));
+        }
+        for rule in &self.taint_rules {
+            state.set_taint_rule(&ObjectKey::of(&**rule).name, Some(rule.clone()));
         }
         for slice in &self.slices {
             state.set_slice(&ObjectKey::of(&**slice).name, Some(slice.clone()));

@@ -125,6 +125,9 @@ fn key_of(path: &str) -> (Key, String) {
 
 impl State {
     fn answer(&mut self, method: &Method, path: &str, query: &str, body: Value, strategic: bool) -> Answer {
+        if path == "/apis/resource.k8s.io/v1" {
+            return whole(200, &json!({"resources": [{"name": "devicetaintrules"}]}));
+        }
         let (mut key, subresource) = key_of(path);
         let fault = match (self.faults, method) {
             (0, _) | (_, &Method::GET) => 0,
@@ -139,7 +142,9 @@ impl State {
             Method::POST => self.create(&mut key, body),
             Method::PUT => self.change(&key, &subresource, |_| body.clone()),
             Method::PATCH => self.change(&key, &subresource, |old| match strategic {
-                true => owners_patched(old, &body),
+                true if subresource.is_empty() => owners_patched(old, &body),
+                // The pods of these tests have at most one condition when their status is patched.
+                true => merge::apply(old, &body),
                 false => merge::apply(old, &body),
             }),
             Method::DELETE => self.remove(&key, &body),
@@ -294,7 +299,7 @@ fn not_found() -> Answer {
     failure(404, "NotFound", "not found")
 }
 
-/// The one strategic patch that controllers send: owners by uid.
+/// A strategic patch of owners, by uid.
 fn owners_patched(old: &Value, patch: &Value) -> Value {
     let mut new = old.clone();
     let metadata = new["metadata"].as_object_mut().expect("an object");

@@ -1,6 +1,6 @@
-//! The resource claim controller against lagging watches and lost responses.
+//! The resource claim and device taint eviction controllers against lagging watches and lost responses.
 
-use controllers::resource_claim;
+use controllers::{device_taint_eviction, resource_claim};
 use pod_rules::resource_claims::FINALIZER;
 use serde_json::{Value, json};
 
@@ -78,4 +78,62 @@ async fn a_shared_claim_is_deallocated_after_its_last_pod() {
         assert_eq!(claim(&api.state())["status"], json!({}));
         controllers.stop().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_execute_taints_evict_pods_when_their_tolerations_end() {
+    let api = Api::new(1);
+    let limited = json!([{"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300}]);
+    let pods = [
+        ("by-rule", json!([])),
+        ("by-slice", json!([])),
+        ("later", limited),
+        ("never", json!([{"operator": "Exists"}])),
+    ];
+    for (name, tolerations) in &pods {
+        let spec = json!({"nodeName": "n", "resourceClaims": [{"name": "gpu", "resourceClaimName": name}]});
+        api.state().make("pods", json!({"metadata": {"name": name}, "spec": spec}));
+        let consumer = json!({"resource": "pods", "name": name, "uid": get(&api.state(), "pods", name)["metadata"]["uid"]});
+        let pool = if *name == "by-slice" { "other" } else { "p" };
+        let result =
+            json!({"request": "r", "driver": "d", "pool": pool, "device": name, "tolerations": tolerations});
+        let status = json!({"allocation": {"devices": {"results": [result]}}, "reservedFor": [consumer]});
+        api.state().make("resourceclaims", json!({"metadata": {"name": name}, "status": status}));
+    }
+    let controllers = Controllers::start_some(&api, device_taint_eviction::start);
+    let global = |plural: &str| (plural.to_owned(), String::new(), "x".to_owned());
+    let put = |plural: &str, generation: i64, spec: Value| {
+        api.state().put(
+            &global(plural),
+            json!({"metadata": {"name": "x", "uid": "x", "generation": generation}, "spec": spec}),
+        );
+    };
+    let taint = |effect: &str| json!({"key": "k", "effect": effect, "timeAdded": "2026-03-01T12:00:00Z"});
+    let condition =
+        |state: &State| state.objects[&global("devicetaintrules")]["status"]["conditions"][0].clone();
+    let evicted = |state: &State| {
+        let terminating = state.of("pods").filter(|pod| pod["metadata"]["deletionTimestamp"].is_string());
+        terminating.map(|pod| pod["metadata"]["name"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+    };
+
+    put("devicetaintrules", 1, json!({"deviceSelector": {"pool": "p"}, "taint": taint("None")}));
+    api.until("a dry run", |state| {
+        condition(state)["message"] == "With the effect NoExecute, 2 pod(s) would be evicted."
+    })
+    .await;
+    let devices = json!([{"name": "by-slice", "taints": [taint("NoExecute")]}]);
+    put("resourceslices", 1, json!({"driver": "d", "pool": {"name": "other"}, "devices": devices}));
+    api.until("the slice evicts", |state| evicted(state) == "by-slice").await;
+    put("devicetaintrules", 2, json!({"deviceSelector": {"pool": "p"}, "taint": taint("NoExecute")}));
+    api.until("the rule evicts", |state| {
+        evicted(state) == "by-rule by-slice" && condition(state)["status"] == "True"
+    })
+    .await;
+    api.until("the rule is done", |state| condition(state)["status"] == "False").await;
+    assert_eq!(evicted(&api.state()), "by-rule by-slice later");
+    assert_eq!(
+        get(&api.state(), "pods", "later")["status"]["conditions"][0]["reason"],
+        "DeletionByDeviceTaintManager"
+    );
+    controllers.stop().await;
 }

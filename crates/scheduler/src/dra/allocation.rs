@@ -5,6 +5,7 @@ use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceRequestAllocationResult,
     ResourceClaim,
 };
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use pod_rules::resource_claims::covers_request;
 
 use super::pools::PublishedDevice;
@@ -19,16 +20,17 @@ pub(super) fn build(
     node: &str,
 ) -> AllocationResult {
     let own = selections.iter().filter(|selection| requests.requests[selection.request].claim == claim);
-    let own: Vec<(&Alternative, &PublishedDevice)> =
-        own.map(|one| (&requests.requests[one.request].alternatives[one.alternative], &one.device)).collect();
+    let own: Vec<(&Alternative, &Selection)> =
+        own.map(|one| (&requests.requests[one.request].alternatives[one.alternative], one)).collect();
     let mut alternatives: Vec<&Alternative> = own.iter().map(|(alternative, _)| *alternative).collect();
     alternatives.dedup_by(|a, b| a.name == b.name);
     let mut config = class_config(&alternatives);
     config.extend(claim_config(&requests.claims[claim].1, &alternatives));
-    let results = own.iter().map(|(alternative, device)| result(alternative, device)).collect();
+    let object = &requests.claims[claim].1;
+    let results = own.iter().map(|(alternative, selection)| result(object, alternative, selection)).collect();
     AllocationResult {
         devices: Some(DeviceAllocationResult { config: non_empty(config), results: non_empty(results) }),
-        node_selector: node_selector(own.iter().map(|(_, device)| *device), node),
+        node_selector: node_selector(own.iter().map(|(_, selection)| &selection.device), node),
         allocation_timestamp: None,
     }
 }
@@ -37,17 +39,40 @@ fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
     Some(items).filter(|items| !items.is_empty())
 }
 
-fn result(alternative: &Alternative, device: &PublishedDevice) -> DeviceRequestAllocationResult {
+fn result(
+    claim: &ResourceClaim,
+    alternative: &Alternative,
+    selection: &Selection,
+) -> DeviceRequestAllocationResult {
+    let (slice, device) = (selection.device.slice(), selection.device.device());
+    let consumed = selection.share.as_ref().filter(|share| !share.is_empty());
+    let consumed = consumed.map(|share| {
+        share.iter().map(|(name, amount)| (name.clone(), Quantity(amount.to_string()))).collect()
+    });
     DeviceRequestAllocationResult {
         request: alternative.name.clone(),
-        driver: device.slice().driver.clone(),
-        pool: device.slice().pool.name.clone(),
-        device: device.device().name.clone(),
+        driver: slice.driver.clone(),
+        pool: slice.pool.name.clone(),
+        device: device.name.clone(),
         admin_access: alternative.admin_access.then_some(true),
         tolerations: non_empty(alternative.tolerations.clone()),
-        skip_node_operations: device.slice().skip_node_operations.clone(),
-        ..DeviceRequestAllocationResult::default()
+        skip_node_operations: slice.skip_node_operations.clone(),
+        binding_conditions: device.binding_conditions.clone(),
+        binding_failure_conditions: device.binding_failure_conditions.clone(),
+        consumed_capacity: consumed,
+        share_id: selection.share.as_ref().map(|_| share_id(claim, alternative, selection)),
     }
+}
+
+/// A UUID (version 8) from an FNV-1a hash of what identifies the share, so that deciding needs no random numbers.
+fn share_id(claim: &ResourceClaim, alternative: &Alternative, selection: &Selection) -> String {
+    let (uid, version) = (&claim.metadata.uid, &claim.metadata.resource_version);
+    let identity = format!("{} {} {version:?} {uid:?}", selection.device.id, alternative.name);
+    let hash = identity.bytes().fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128, |hash, byte| {
+        (hash ^ u128::from(byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)
+    });
+    let hex = format!("{hash:032x}");
+    format!("{}-{}-8{}-8{}-{}", &hex[..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..])
 }
 
 /// The configuration of each class, once, for the requests that use the class.

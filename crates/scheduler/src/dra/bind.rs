@@ -1,13 +1,17 @@
 //! Follows the `resource.k8s.io` API, and writes allocations and reservations to ResourceClaims.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use api_machinery::clock::Clock;
 use component::informer::{Informer, Selection};
-use component::{Api, Context, ObjectKey};
+use component::{Api, Context, ObjectKey, discovery};
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimStatus, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimStatus, ResourceSlice,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::PostParams;
 use pod_rules::resource_claims::{self, FINALIZER};
 use pod_rules::status;
@@ -15,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::claims::resource_version;
-use super::{DynamicResources, Reservation, WriteOutcome};
+use super::{DynamicResources, Reservation, WriteOutcome, binding_conditions};
 
 /// The time for all requests about one ResourceClaim.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -23,6 +27,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONFLICT_RETRIES: usize = 5;
 /// The number of locks that ResourceClaims are spread over.
 const LOCKS: usize = 64;
+/// How often the cache is checked for binding conditions.
+const BINDING_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why a ResourceClaim was not written.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +37,8 @@ pub(crate) enum Error {
     Api(ObjectKey, String),
     #[error("update claim {0}: no response within {WRITE_TIMEOUT:?}")]
     Timeout(ObjectKey),
+    #[error("{0}")]
+    Binding(String),
     /// Not worth reporting: the next attempt sees the change.
     #[error("claim {0} changed in the meantime")]
     Changed(ObjectKey),
@@ -52,7 +60,8 @@ pub(crate) enum Changed {
     Claim(ObjectKey),
     Class(ObjectKey),
     Slice(ObjectKey),
-    /// All three kinds have been listed.
+    TaintRule(ObjectKey),
+    /// All kinds have been listed.
     Synced,
 }
 
@@ -61,6 +70,8 @@ pub(crate) struct Watches {
     claims: Informer<ResourceClaim>,
     classes: Informer<DeviceClass>,
     slices: Informer<ResourceSlice>,
+    /// Only set if the API server serves them.
+    taint_rules: Arc<OnceLock<Informer<DeviceTaintRule>>>,
     synced: bool,
 }
 
@@ -79,13 +90,33 @@ impl Watches {
         classes.on_change(move |change| on_class(Changed::Class(ObjectKey::of(&**change.latest()))));
         slices.on_change(move |change| on_slice(Changed::Slice(ObjectKey::of(&**change.latest()))));
         let informers = (claims.clone(), classes.clone(), slices.clone());
+        let taint_rules = Arc::new(OnceLock::new());
+        let (own, cell) = (context.clone(), taint_rules.clone());
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+            if discovery::is_served(&own.client, "resource.k8s.io/v1", "devicetaintrules").await {
+                let rules: &Informer<DeviceTaintRule> = cell.get_or_init(|| {
+                    Informer::start(&own.tasks, own.shutdown, Api::all(own.client), Selection::default())
+                });
+                let on_rule = mark.clone();
+                rules.on_change(move |change| on_rule(Changed::TaintRule(ObjectKey::of(&**change.latest()))));
+                rules.synced().await;
+            }
             informers.0.synced().await;
             informers.1.synced().await;
             informers.2.synced().await;
             mark(Changed::Synced);
         }));
-        Self { claims, classes, slices, synced: false }
+        Self { claims, classes, slices, taint_rules, synced: false }
+    }
+
+    /// A writer that sees the same claims.
+    pub fn writer(&self, context: &Context) -> ClaimWriter {
+        ClaimWriter {
+            client: context.client.clone(),
+            clock: context.clock.clone(),
+            claims: self.claims.clone(),
+            locks: Arc::new(std::array::from_fn(|_| Mutex::new(()))),
+        }
     }
 
     /// Copies the objects that changed into the scheduler's state.
@@ -95,6 +126,9 @@ impl Watches {
                 Changed::Claim(key) => state.set_claim(key, self.claims.get(key)),
                 Changed::Class(key) => state.set_class(&key.name, self.classes.get(key)),
                 Changed::Slice(key) => state.set_slice(&key.name, self.slices.get(key)),
+                Changed::TaintRule(key) => {
+                    state.set_taint_rule(&key.name, self.taint_rules.get().and_then(|rules| rules.get(key)))
+                }
                 Changed::Synced => self.synced = true,
             }
         }
@@ -111,6 +145,8 @@ impl Watches {
 #[derive(Clone)]
 pub(crate) struct ClaimWriter {
     client: kube::Client,
+    clock: Clock,
+    claims: Informer<ResourceClaim>,
     /// Pods that share a claim take turns, or nearly all of their writes would conflict.
     locks: Arc<[Mutex<()>; LOCKS]>,
 }
@@ -119,23 +155,25 @@ pub(crate) struct ClaimWriter {
 pub(crate) struct Reserved {
     /// For each new allocation, how its write ended.
     pub writes: Vec<(ObjectKey, WriteOutcome)>,
+    /// The claims, as written, whose binding conditions are not met.
+    pub pending: Vec<ResourceClaim>,
     pub result: Result<(), Error>,
 }
 
 impl ClaimWriter {
-    pub fn new(client: kube::Client) -> Self {
-        Self { client, locks: Arc::new(std::array::from_fn(|_| Mutex::new(()))) }
-    }
-
     /// Allocates claims and reserves them for a pod, stopping at the first failure.
     pub async fn reserve(&self, pod: &Pod, reservations: &[Reservation]) -> Reserved {
-        let mut reserved = Reserved { writes: Vec::new(), result: Ok(()) };
+        let mut reserved = Reserved { writes: Vec::new(), pending: Vec::new(), result: Ok(()) };
         for reservation in reservations {
             let (key, mut outcome) = (ObjectKey::of(&*reservation.claim), WriteOutcome::NotWritten);
             if reserved.result.is_ok() {
                 let write =
                     timeout(WRITE_TIMEOUT, self.reserve_one(&key, pod, reservation, &mut outcome)).await;
-                reserved.result = write.unwrap_or_else(|_| Err(Error::Timeout(key.clone())));
+                match write.unwrap_or_else(|_| Err(Error::Timeout(key.clone()))) {
+                    Ok(claim) if binding_conditions::are_met(&claim, self.clock.now()) == Ok(true) => {}
+                    Ok(claim) => reserved.pending.push(claim),
+                    Err(error) => reserved.result = Err(error),
+                }
             }
             if reservation.allocation.is_some() {
                 reserved.writes.push((key, outcome));
@@ -151,7 +189,7 @@ impl ClaimWriter {
         pod: &Pod,
         reservation: &Reservation,
         outcome: &mut WriteOutcome,
-    ) -> Result<(), Error> {
+    ) -> Result<ResourceClaim, Error> {
         let hash = key
             .name
             .bytes()
@@ -160,8 +198,12 @@ impl ClaimWriter {
         let _turn = self.locks[hash].lock().await;
         let api: Api<ResourceClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let mut claim = ResourceClaim::clone(&reservation.claim);
+        let mut reservation = reservation.clone();
+        if let Some(allocation) = &mut reservation.allocation {
+            allocation.allocation_timestamp = Some(Time(self.clock.now()));
+        }
         for _ in 0..CONFLICT_RETRIES {
-            match write_reservation(&api, claim, pod, reservation, outcome).await {
+            match write_reservation(&api, claim, pod, &reservation, outcome).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => {}
                 result => return result.map_err(|error| Error::of(key, error)),
             }
@@ -174,6 +216,34 @@ impl ClaimWriter {
             }
         }
         Err(Error::Changed(key.clone()))
+    }
+
+    /// Waits until the binding conditions of the claims are met. The pod gives up a claim whose conditions fail or time out.
+    pub async fn await_binding_conditions(
+        &self,
+        pod: &Pod,
+        mut pending: Vec<ResourceClaim>,
+    ) -> Result<(), Error> {
+        while !pending.is_empty() {
+            tokio::time::sleep(BINDING_POLL_INTERVAL).await;
+            for written in std::mem::take(&mut pending) {
+                let key = ObjectKey::of(&written);
+                let Some(claim) = self.claims.get(&key) else { return Err(Error::Changed(key)) };
+                if resource_version(&claim) < resource_version(&written) {
+                    pending.push(written);
+                    continue;
+                }
+                if !resource_claims::is_reserved_for(&claim, pod) {
+                    return Err(Error::Changed(key));
+                }
+                match binding_conditions::are_met(&claim, self.clock.now()) {
+                    Ok(true) => {}
+                    Ok(false) => pending.push(written),
+                    Err(reason) => return self.release(pod, &claim).await.and(Err(Error::Binding(reason))),
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Removes an unschedulable pod's reservation, and deallocates the claim if no other consumer is left.
@@ -209,7 +279,7 @@ async fn write_reservation(
     pod: &Pod,
     reservation: &Reservation,
     outcome: &mut WriteOutcome,
-) -> kube::Result<()> {
+) -> kube::Result<ResourceClaim> {
     let (name, parameters) = (ObjectKey::of(&claim).name, PostParams::default());
     if let Some(allocation) = &reservation.allocation {
         if !resource_claims::has_finalizer(&claim) {
@@ -226,5 +296,5 @@ async fn write_reservation(
         Err(kube::Error::Api(status)) if status.code < 500 => *outcome = WriteOutcome::NotWritten,
         Err(_) => {}
     }
-    written.map(drop)
+    written
 }

@@ -1,12 +1,15 @@
 //! The devices of one node that a request could be allocated, before requests are weighed against each other.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
-use k8s_openapi::api::resource::v1::{Device, DeviceTaint, DeviceToleration};
+use k8s_openapi::api::resource::v1::DeviceTaintRule;
+use pod_rules::device_taints;
 
 use super::Shortfall;
-use super::claims::Claims;
+use super::capacity::{self, Amounts, Counters, Draw, Groups};
+use super::claims::{Claims, Usage};
 use super::constraints::{self, Scalar};
 use super::pools::{DeviceId, Pool, PublishedDevice};
 use super::requests::{Alternative, Requests};
@@ -22,6 +25,18 @@ pub(super) struct Candidate<'a> {
     pub error: Option<String>,
     /// Its values for each constraint of the claim; see [`constraints::values`].
     pub values: Vec<Option<Vec<Scalar>>>,
+    pub footprint: Footprint,
+}
+
+/// What allocating a device takes, apart from the device itself.
+#[derive(Debug, Default)]
+pub(super) struct Footprint {
+    /// The consumed capacity, if the device is shared.
+    pub share: Option<Amounts>,
+    pub capacity: Vec<Draw>,
+    /// Drawn once, however many shares the device has.
+    pub counters: Vec<Draw>,
+    pub groups: Vec<Groups>,
 }
 
 /// The candidates for one alternative of a request.
@@ -51,6 +66,7 @@ pub(super) struct NodeView<'a> {
     pub node: &'a Node,
     pub pools: Vec<&'a Pool>,
     pub claims: &'a Claims,
+    pub taint_rules: &'a BTreeMap<String, Arc<DeviceTaintRule>>,
     pub requests: &'a Requests,
 }
 
@@ -75,31 +91,71 @@ impl<'a> NodeView<'a> {
             )));
         }
         let (mut devices, mut matching) = (Vec::new(), 0);
-        let valid = self.pools.iter().copied().filter(|pool| pool.invalid.is_none());
-        for device in valid.flat_map(|pool| &pool.devices).filter(|device| device.is_available_on(self.node))
-        {
-            let is_usable = (alternative.admin_access || !self.claims.is_in_use(&device.id, key))
-                && is_supported(device.device())
-                && tolerates_all(&alternative.tolerations, device.device());
-            if !is_usable && !wants_all {
-                continue;
-            }
-            let error = match cache.matches((request, index), alternative, device)? {
-                Ok(false) => continue,
-                Ok(true) => None,
-                Err(error) if wants_all => return Err(Shortfall::Error(error)),
-                Err(error) => Some(error),
-            };
-            matching += 1;
-            let constraints = self.requests.constraints(claim).iter();
-            let values = constraints.map(|one| constraints::values(one, &alternative.name, device)).collect();
-            if is_usable {
-                devices.push(Candidate { device, error, values });
+        for pool in self.pools.iter().copied().filter(|pool| pool.invalid.is_none()) {
+            let counters = Counters::of(pool, |device| self.claims.usage(&device.id, key) != Usage::Free);
+            for device in pool.devices.iter().filter(|device| device.is_available_on(self.node)) {
+                let Some(consumed) = capacity::consumed(&alternative.capacity, device) else { continue };
+                let usage = self.claims.usage(&device.id, key);
+                let footprint = footprint(alternative, device, consumed, usage, &counters);
+                let footprint = footprint.filter(|_| !self.is_tainted(alternative, device));
+                if footprint.is_none() && !wants_all {
+                    continue;
+                }
+                let error = match cache.matches((request, index), alternative, device)? {
+                    Ok(false) => continue,
+                    Ok(true) => None,
+                    Err(error) if wants_all => return Err(Shortfall::Error(error)),
+                    Err(error) => Some(error),
+                };
+                matching += 1;
+                let constraints = self.requests.constraints(claim).iter();
+                let values =
+                    constraints.map(|one| constraints::values(one, &alternative.name, device)).collect();
+                devices.extend(footprint.map(|footprint| Candidate { device, error, values, footprint }));
             }
         }
+        // Devices that are ready at once come first.
+        devices.sort_by_key(|one| {
+            one.device.device().binding_conditions.as_ref().is_some_and(|all| !all.is_empty())
+        });
         // A request for all devices needs at least one.
         Ok(Candidates { devices, needed: alternative.count.unwrap_or(matching.max(1)) })
     }
+
+    fn is_tainted(&self, alternative: &Alternative, published: &PublishedDevice) -> bool {
+        let (slice, device) = (published.slice(), published.device());
+        let rules = self.taint_rules.values();
+        let rules =
+            rules.filter(|rule| device_taints::selects(rule, &slice.driver, &slice.pool.name, &device.name));
+        let mut taints = device.taints.iter().flatten().chain(rules.map(|rule| &rule.spec.taint));
+        taints.any(|taint| device_taints::prevents_allocation(taint, &alternative.tolerations))
+    }
+}
+
+/// What the device takes if it is allocated for this alternative; `None` if earlier allocations leave too little.
+fn footprint(
+    alternative: &Alternative,
+    device: &PublishedDevice,
+    consumed: Amounts,
+    usage: Usage,
+    counters: &Counters<'_>,
+) -> Option<Footprint> {
+    // The node's own resources would have to be accounted for, which is not implemented.
+    if device.device().node_allocatable_resources.as_ref().is_some_and(|resources| !resources.is_empty()) {
+        return None;
+    }
+    if alternative.admin_access {
+        return Some(Footprint::default());
+    }
+    let can_share = device.device().allow_multiple_allocations == Some(true);
+    let (used, (counters, groups)) = match usage {
+        Usage::Free => (Amounts::new(), counters.draws(device)?),
+        Usage::Shared(used) if can_share => (used, Default::default()),
+        Usage::Shared(_) | Usage::Exclusive => return None,
+    };
+    let capacity = if can_share { capacity::share_draws(device, &consumed, &used) } else { Vec::new() };
+    let fits = capacity.iter().chain(&counters).all(|draw| draw.amount <= draw.available);
+    fits.then(|| Footprint { share: can_share.then_some(consumed), capacity, counters, groups })
 }
 
 impl SelectorCache {
@@ -130,26 +186,4 @@ impl SelectorCache {
         }
         Ok(result)
     }
-}
-
-/// A device that needs a feature which is not implemented is never allocated.
-fn is_supported(device: &Device) -> bool {
-    device.consumes_counters.as_ref().is_none_or(Vec::is_empty)
-        && device.binding_conditions.as_ref().is_none_or(Vec::is_empty)
-        && device.node_allocatable_resources.as_ref().is_none_or(BTreeMap::is_empty)
-}
-
-fn tolerates_all(tolerations: &[DeviceToleration], device: &Device) -> bool {
-    let taints = device.taints.iter().flatten();
-    let mut blocking = taints.filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"));
-    blocking.all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)))
-}
-
-fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let unset_or = |field: &Option<String>, value: &str| {
-        field.as_deref().is_none_or(|field| field.is_empty() || field == value)
-    };
-    let value_matches = toleration.operator.as_deref() == Some("Exists")
-        || toleration.value.as_deref().unwrap_or_default() == taint.value.as_deref().unwrap_or_default();
-    unset_or(&toleration.effect, &taint.effect) && unset_or(&toleration.key, &taint.key) && value_matches
 }

@@ -13,6 +13,7 @@ use k8s_openapi::api::resource::v1::{AllocationResult, DeviceRequestAllocationRe
 use pod_rules::resource_claims::{allocation, results};
 use tokio::time::Instant;
 
+use super::capacity::{self, Amounts};
 use super::pools::DeviceId;
 
 /// How long a write without a response is expected to be able to take effect. API servers give up after a minute.
@@ -56,9 +57,36 @@ pub(super) fn resource_version(claim: &ResourceClaim) -> u64 {
     claim.metadata.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
-/// The results that keep others from using their device: all but those with admin access.
-fn exclusive(allocation: &AllocationResult) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
+/// The results that use up their device or a share of it: all but those with admin access.
+fn consuming(allocation: &AllocationResult) -> impl Iterator<Item = &DeviceRequestAllocationResult> {
     results(allocation).iter().filter(|result| result.admin_access != Some(true))
+}
+
+/// A claim that has a device, or with `share` a part of its capacity.
+#[derive(Debug, PartialEq)]
+struct User {
+    claim: ObjectKey,
+    share: Option<Amounts>,
+}
+
+impl User {
+    fn of(claim: &ObjectKey, result: &DeviceRequestAllocationResult) -> Self {
+        let consumed = result
+            .consumed_capacity
+            .iter()
+            .flatten()
+            .map(|(name, amount)| (name.clone(), capacity::parse(amount)));
+        Self { claim: claim.clone(), share: result.share_id.is_some().then(|| consumed.collect()) }
+    }
+}
+
+/// How a device is allocated.
+#[derive(Debug, PartialEq)]
+pub(super) enum Usage {
+    Free,
+    /// This much of its capacity is allocated.
+    Shared(Amounts),
+    Exclusive,
 }
 
 /// All ResourceClaims.
@@ -67,7 +95,7 @@ pub(super) struct Claims {
     claims: BTreeMap<ObjectKey, Arc<ResourceClaim>>,
     assumed: BTreeMap<ObjectKey, Vec<Assumption>>,
     /// For each device in use, one entry for each allocation or assumption that has it.
-    users: BTreeMap<DeviceId, Vec<ObjectKey>>,
+    users: BTreeMap<DeviceId, Vec<User>>,
     /// Whether a device became free since [`Claims::take_freed`].
     freed: bool,
 }
@@ -77,10 +105,18 @@ impl Claims {
         self.claims.get(key)
     }
 
-    /// Whether a device is unavailable to an unallocated claim. The claim's own uncertain writes do not count: of several
+    /// How a device is allocated, as an unallocated claim sees it. The claim's own uncertain writes do not count: of several
     /// writes on top of one resourceVersion only one can succeed.
-    pub fn is_in_use(&self, device: &DeviceId, claim: &ObjectKey) -> bool {
-        self.users.get(device).is_some_and(|users| users.iter().any(|user| user != claim))
+    pub fn usage(&self, device: &DeviceId, claim: &ObjectKey) -> Usage {
+        let mut used: Option<Amounts> = None;
+        for user in self.users.get(device).into_iter().flatten().filter(|user| user.claim != *claim) {
+            let Some(share) = &user.share else { return Usage::Exclusive };
+            let used = used.get_or_insert_default();
+            for (name, amount) in share {
+                used.entry(name.clone()).and_modify(|sum| *sum = sum.plus(*amount)).or_insert(*amount);
+            }
+        }
+        used.map_or(Usage::Free, Usage::Shared)
     }
 
     /// Whether an allocation of the claim is being written, or has been written and not yet seen.
@@ -95,15 +131,14 @@ impl Claims {
 
     /// Adds, replaces or removes a ResourceClaim.
     pub fn set(&mut self, key: &ObjectKey, claim: Option<Arc<ResourceClaim>>) {
-        if let Some(allocation) = claim.as_deref().and_then(allocation) {
-            self.add_user(key, allocation);
-        }
-        let old = match claim {
+        let old = match claim.clone() {
             Some(claim) => self.claims.insert(key.clone(), claim),
             None => self.claims.remove(key),
         };
-        if let Some(allocation) = old.as_deref().and_then(allocation) {
-            self.remove_user(key, allocation);
+        let (old, new) = (old.as_deref().and_then(allocation), claim.as_deref().and_then(allocation));
+        if old != new {
+            new.into_iter().for_each(|allocation| self.add_user(key, allocation));
+            old.into_iter().for_each(|allocation| self.remove_user(key, allocation));
         }
         self.end_assumptions(key, None);
     }
@@ -145,18 +180,20 @@ impl Claims {
     }
 
     fn add_user(&mut self, key: &ObjectKey, allocation: &AllocationResult) {
-        for result in exclusive(allocation) {
-            self.users.entry(DeviceId::of(result)).or_default().push(key.clone());
+        for result in consuming(allocation) {
+            self.users.entry(DeviceId::of(result)).or_default().push(User::of(key, result));
         }
     }
 
     fn remove_user(&mut self, key: &ObjectKey, allocation: &AllocationResult) {
-        for id in exclusive(allocation).map(DeviceId::of) {
+        for result in consuming(allocation) {
+            let (id, user) = (DeviceId::of(result), User::of(key, result));
             let Some(users) = self.users.get_mut(&id) else { continue };
-            if let Some(position) = users.iter().position(|user| user == key) {
+            if let Some(position) = users.iter().position(|other| *other == user) {
                 users.swap_remove(position);
             }
-            self.freed |= !users.contains(key);
+            // A share counts twice while it is both assumed and seen.
+            self.freed |= user.share.is_some() || !users.contains(&user);
             if users.is_empty() {
                 self.users.remove(&id);
             }

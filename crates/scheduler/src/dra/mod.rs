@@ -5,7 +5,9 @@
 
 mod allocation;
 pub(crate) mod bind;
+mod binding_conditions;
 mod candidates;
+mod capacity;
 mod claims;
 mod constraints;
 mod pools;
@@ -18,7 +20,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::resource::v1::{
+    AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice,
+};
 use pod_rules::affinity;
 use pod_rules::resource_claims::{self, ClaimReference, MAX_CONSUMERS};
 use tokio::time::Instant;
@@ -112,12 +116,13 @@ struct PodClaims {
 /// A pod and its claims, or why no node can run it.
 type Evaluated = (Arc<Pod>, Result<PodClaims, String>);
 
-/// ResourceClaims, DeviceClasses and ResourceSlices.
+/// ResourceClaims, DeviceClasses, ResourceSlices and DeviceTaintRules.
 #[derive(Debug, Default)]
 pub struct DynamicResources {
     claims: Claims,
     classes: Classes,
     pools: Pools,
+    taint_rules: BTreeMap<String, Arc<DeviceTaintRule>>,
     /// Why the state is too incomplete to allocate from.
     incomplete: Option<String>,
     changes: Changes,
@@ -144,6 +149,15 @@ impl DynamicResources {
     /// Adds, replaces or removes a ResourceSlice.
     pub fn set_slice(&mut self, name: &str, slice: Option<Arc<ResourceSlice>>) {
         self.pools.set_slice(name, slice);
+        self.devices_changed();
+    }
+
+    /// Adds, replaces or removes a DeviceTaintRule.
+    pub fn set_taint_rule(&mut self, name: &str, rule: Option<Arc<DeviceTaintRule>>) {
+        match rule {
+            Some(rule) => drop(self.taint_rules.insert(name.to_owned(), rule)),
+            None => drop(self.taint_rules.remove(name)),
+        }
         self.devices_changed();
     }
 
@@ -287,7 +301,13 @@ impl DynamicResources {
             return result.clone();
         }
         let pools = self.pools.for_node(node);
-        let view = NodeView { node, pools, claims: &self.claims, requests: &claims.requests };
+        let view = NodeView {
+            node,
+            pools,
+            claims: &self.claims,
+            taint_rules: &self.taint_rules,
+            requests: &claims.requests,
+        };
         let result = search::search(&view, &mut claims.search);
         claims.nodes.insert(name.to_owned(), (node.clone(), result.clone()));
         result

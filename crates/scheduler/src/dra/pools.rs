@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, NodeSelector};
 use k8s_openapi::api::resource::v1::{
-    Device, DeviceRequestAllocationResult, ResourceSlice, ResourceSliceSpec,
+    CounterSet, Device, DeviceRequestAllocationResult, ResourceSlice, ResourceSliceSpec,
 };
 use pod_rules::affinity;
 
@@ -15,6 +15,12 @@ type PoolId = (String, String);
 /// Identifies a device in the cluster: `driver/pool/device`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DeviceId(Arc<str>);
+
+impl std::fmt::Display for DeviceId {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
 
 impl DeviceId {
     /// Only the pool name can contain a slash, so the parts stay distinct.
@@ -70,6 +76,7 @@ pub(super) struct Pool {
     /// `driver/pool`.
     pub name: String,
     pub devices: Vec<PublishedDevice>,
+    pub counter_sets: Vec<CounterSet>,
     /// Whether all of its slices have been seen.
     pub is_complete: bool,
     /// Why no device of it can be allocated.
@@ -91,10 +98,16 @@ impl Pool {
                 devices.push(PublishedDevice { id, slice: Arc::clone(slice), index });
             }
         }
+        let sets = current.iter().flat_map(|slice| slice.spec.shared_counters.iter().flatten());
+        let mut names = BTreeSet::new();
+        if let Some(set) = sets.clone().find(|set| !names.insert(&set.name)) {
+            invalid = Some(format!("duplicate counter set name {}", set.name));
+        }
+        let counter_sets = sets.cloned().collect();
         let is_complete = current
             .iter()
             .all(|slice| usize::try_from(slice.spec.pool.resource_slice_count) == Ok(current.len()));
-        Self { name: format!("{driver}/{pool}"), devices, is_complete, invalid }
+        Self { name: format!("{driver}/{pool}"), devices, counter_sets, is_complete, invalid }
     }
 }
 

@@ -10,6 +10,7 @@ use k8s_openapi::api::resource::v1::{
 };
 use pod_rules::resource_claims::MAX_DEVICES;
 
+use super::capacity::{self, Amounts};
 use super::selector::Selector;
 
 /// A DeviceClass with its selectors compiled.
@@ -39,6 +40,7 @@ pub(super) struct Alternative {
     /// `None` for all matching devices.
     pub count: Option<usize>,
     pub admin_access: bool,
+    pub capacity: Amounts,
     pub tolerations: Vec<DeviceToleration>,
 }
 
@@ -149,9 +151,7 @@ fn alternative(
         "All" => None,
         mode => return unsupported(&format!("count mode {mode}")),
     };
-    if request.capacity.and_then(|capacity| capacity.requests).is_some_and(|requests| !requests.is_empty()) {
-        return unsupported("field capacity");
-    }
+    let amounts = request.capacity.and_then(|capacity| capacity.requests).unwrap_or_default();
     if request.derived_attributes.is_some_and(|derived| !derived.is_empty()) {
         return unsupported("field derivedAttributes");
     }
@@ -161,6 +161,7 @@ fn alternative(
         selectors: Selector::compile_all(&format!("claim {claim}"), request.selectors.as_deref()),
         count,
         admin_access: request.admin_access == Some(true),
+        capacity: amounts.into_iter().map(|(name, amount)| (name, capacity::parse(&amount))).collect(),
         tolerations: request.tolerations.unwrap_or_default(),
     })
 }

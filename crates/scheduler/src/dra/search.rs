@@ -1,11 +1,12 @@
 //! Chooses devices for all of a pod's requests on one node: a depth-first search with a limit on its steps.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pod_rules::resource_claims::MAX_DEVICES;
 
 use super::Shortfall;
 use super::candidates::{Candidate, Candidates, NodeView, SelectorCache};
+use super::capacity::{Amounts, Draw};
 use super::constraints;
 use super::pools::PublishedDevice;
 use super::requests::{Alternative, Requests};
@@ -34,6 +35,8 @@ pub(super) struct Selection {
     /// Index among that request's alternatives.
     pub alternative: usize,
     pub device: PublishedDevice,
+    /// The consumed capacity, if the device is shared.
+    pub share: Option<Amounts>,
 }
 
 /// Finds the first combination of devices that satisfies all requests.
@@ -56,7 +59,13 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
         return Err(failure(view, &candidates, detail));
     }
     let limit = STEPS_PER_POD.saturating_sub(state.steps).clamp(MIN_STEPS_PER_NODE, STEPS_PER_NODE);
-    let mut search = Search { requests, candidates: &candidates, chosen: Vec::new(), steps_left: limit };
+    let mut search = Search {
+        requests,
+        candidates: &candidates,
+        chosen: Vec::new(),
+        drawn: BTreeMap::new(),
+        steps_left: limit,
+    };
     let found = search.satisfy(0);
     state.steps += limit - search.steps_left;
     if !found? {
@@ -67,6 +76,7 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
         request: chosen.request,
         alternative: chosen.alternative,
         device: chosen.candidate.device.clone(),
+        share: chosen.candidate.footprint.share.clone(),
     };
     Ok(search.chosen.iter().map(selection).collect())
 }
@@ -87,7 +97,9 @@ fn failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], detail: Stri
 fn has_enough_in_total(requests: &Requests, candidates: &[Vec<Candidates<'_>>]) -> bool {
     let (mut needed, mut devices) = (0, BTreeSet::new());
     for (request, candidates) in requests.requests.iter().zip(candidates) {
-        if request.alternatives.iter().any(|alternative| alternative.admin_access) {
+        let can_share =
+            candidates.iter().flat_map(|all| &all.devices).any(|one| one.footprint.share.is_some());
+        if can_share || request.alternatives.iter().any(|alternative| alternative.admin_access) {
             continue;
         }
         let possible = candidates.iter().filter(|candidates| candidates.are_enough());
@@ -109,6 +121,8 @@ struct Search<'a> {
     /// By request, then by alternative.
     candidates: &'a [Vec<Candidates<'a>>],
     chosen: Vec<Chosen<'a>>,
+    /// What the chosen devices take from each [`Draw::source`].
+    drawn: BTreeMap<&'a str, i128>,
     steps_left: u64,
 }
 
@@ -146,31 +160,61 @@ impl<'a> Search<'a> {
         for (position, candidate) in
             devices.iter().enumerate().take((devices.len() + 1).saturating_sub(needed))
         {
-            self.steps_left = self.steps_left.checked_sub(1).ok_or(Shortfall::SearchLimit)?;
+            let footprint = &candidate.footprint;
+            let steps = 1 + (footprint.capacity.len() + footprint.counters.len()) as u64 / 4;
+            self.steps_left = self.steps_left.checked_sub(steps).ok_or(Shortfall::SearchLimit)?;
             if self.is_taken(wanted.claim, &wanted.alternatives[alternative], candidate) {
                 continue;
             }
             if let Some(error) = &candidate.error {
                 return Err(Shortfall::Error(error.clone()));
             }
-            if !self.meets_constraints(wanted.claim, candidate) {
+            let draws = self.draws(candidate);
+            let fits =
+                |draw: &Draw| draw.amount + self.drawn.get(&*draw.source).unwrap_or(&0) <= draw.available;
+            if !(self.meets_constraints(wanted.claim, candidate)
+                && draws.clone().all(fits)
+                && self.is_compatible(candidate))
+            {
                 continue;
             }
+            draws.clone().for_each(|draw| *self.drawn.entry(&draw.source).or_default() += draw.amount);
             self.chosen.push(Chosen { claim: wanted.claim, request, alternative, candidate });
             if self.choose((request, alternative), &devices[position + 1..], needed - 1)? {
                 return Ok(true);
             }
             self.chosen.pop();
+            draws.for_each(|draw| *self.drawn.entry(&draw.source).or_default() -= draw.amount);
         }
         Ok(false)
     }
 
-    /// With admin access a device can be shared with another claim, but never within one.
+    /// What choosing the candidate takes, given the devices that are chosen.
+    fn draws(&self, candidate: &'a Candidate<'a>) -> impl Iterator<Item = &'a Draw> + Clone + use<'a> {
+        let mut chosen = self.chosen.iter().map(|chosen| chosen.candidate);
+        let has_drawn =
+            chosen.any(|other| other.device.id == candidate.device.id && other.footprint.share.is_some());
+        let counters = if has_drawn { &[][..] } else { &candidate.footprint.counters[..] };
+        candidate.footprint.capacity.iter().chain(counters)
+    }
+
+    /// Devices on one counter set need a compatibility group in common.
+    fn is_compatible(&self, candidate: &Candidate<'_>) -> bool {
+        candidate.footprint.groups.iter().all(|own| {
+            let others = self.chosen.iter().flat_map(|chosen| &chosen.candidate.footprint.groups);
+            let others = others.filter(|other| other.counter_set == own.counter_set);
+            own.names.iter().any(|name| others.clone().all(|other| other.names.contains(name)))
+        })
+    }
+
+    /// Unless a device has shares, admin access lets two claims have it, but never one claim twice.
     fn is_taken(&self, claim: usize, alternative: &Alternative, candidate: &Candidate<'_>) -> bool {
         let mut same = self.chosen.iter().filter(|chosen| chosen.candidate.device.id == candidate.device.id);
         same.any(|chosen| {
             let other = &self.requests.requests[chosen.request].alternatives[chosen.alternative];
-            chosen.claim == claim || !(alternative.admin_access || other.admin_access)
+            let are_shares =
+                candidate.footprint.share.is_some() && chosen.candidate.footprint.share.is_some();
+            !are_shares && (chosen.claim == claim || !(alternative.admin_access || other.admin_access))
         })
     }
 

@@ -92,6 +92,10 @@ impl Api {
             ("GET", [.., "poddisruptionbudgets"]) => self.read("poddisruptionbudgets", query),
             ("GET", [.., "resourceclaims"]) => self.read("resourceclaims", query),
             ("GET", [.., "resourceslices"]) => self.read("resourceslices", query),
+            ("GET", [.., "devicetaintrules"]) => self.read("devicetaintrules", query),
+            ("GET", [.., "resource.k8s.io", "v1"]) => {
+                whole(200, &json!({"resources": [{"name": "devicetaintrules"}]}))
+            }
             ("GET", [.., "deviceclasses"]) => self.read("deviceclasses", query),
             ("GET", [.., "resourceclaims", name]) => whole(200, self.state().claim(name)),
             ("PUT", [.., "resourceclaims", name]) => self.state().replace_claim(name, "metadata", &body),

@@ -445,3 +445,81 @@ fn a_pod_waits_for_its_generated_claim_and_must_own_it() {
     update(&mut cluster, json!([{"name": "c", "resourceClaimName": "own"}]));
     assert_eq!(cluster.outcome(), "r=d0");
 }
+
+/// The outcomes for pods with these claims, one after the other.
+fn outcomes(cluster: &mut Cluster, claims: &[Value]) -> Vec<String> {
+    let outcome = |(index, devices): (usize, &Value)| {
+        cluster.pod_with(&format!("p{index}"), devices);
+        Some(cluster.outcome()).filter(|outcome| !outcome.contains(NO_DEVICES)).unwrap_or_default()
+    };
+    claims.iter().enumerate().map(outcome).collect()
+}
+
+#[test]
+fn partitions_share_the_counters_and_compatibility_groups_of_their_pool() {
+    let partition = |name: &str, memory: &str, groups: &[&str]| {
+        let consumes = json!({"counterSet": "gpu", "counters": {"memory": {"value": memory}}, "compatibilityGroups": groups});
+        json!({"name": name, "consumesCounters": [consumes]})
+    };
+    let halves =
+        json!([partition("whole", "8Gi", &[]), partition("a", "4Gi", &[]), partition("b", "4Gi", &[])]);
+    let groups = json!([
+        partition("a", "1Gi", &["x"]),
+        partition("b", "1Gi", &[]),
+        partition("c", "1Gi", &["x", "y"])
+    ]);
+    let (single, pair) = (one(&json!({})), one(&json!({"count": 2})));
+    let cases = [
+        (&halves, [&single, &single], ["r=whole", ""]),
+        (&halves, [&pair, &single], ["r=a r=b", ""]),
+        (&groups, [&pair, &single], ["r=a r=c", ""]),
+        (&groups, [&single, &single], ["r=a", "r=c"]),
+    ];
+    for (devices, claims, expected) in cases {
+        let mut cluster = Cluster::new(&["n"]);
+        let mut pool = json!({"nodeName": "n", "pool": {"name": "p", "resourceSliceCount": 2}});
+        cluster.slice("devices", devices, &pool);
+        pool["sharedCounters"] = json!([{"name": "gpu", "counters": {"memory": {"value": "8Gi"}}}]);
+        cluster.slice("counters", &Value::Null, &pool);
+        assert_eq!(outcomes(&mut cluster, &claims.map(Value::clone)), expected, "{devices}");
+    }
+}
+
+#[test]
+fn shares_of_a_device_never_exceed_its_capacity() {
+    let wanting = |amount: &str| json!({"capacity": {"requests": {"gpu.example.com/memory": amount}}});
+    let range = json!({"default": "1Gi", "validRange": {"min": "1Gi", "step": "1Gi", "max": "4Gi"}});
+    let values = json!({"default": "2Gi", "validValues": ["2Gi", "4Gi"]});
+    let cluster = |shared: bool, policy: &Value| {
+        let mut cluster = Cluster::new(&["n"]);
+        let capacity = json!({"memory": {"value": "8Gi", "requestPolicy": policy}});
+        cluster.slice(
+            "n",
+            &json!([{"name": "d", "allowMultipleAllocations": shared, "capacity": capacity}]),
+            &json!({}),
+        );
+        cluster
+    };
+    let cases = [
+        (&Value::Null, json!({}), "8Gi"),
+        (&Value::Null, wanting("1500Mi"), "1500Mi"),
+        (&range, json!({}), "1Gi"),
+        (&range, wanting("1500Mi"), "2Gi"),
+        (&values, wanting("3Gi"), "4Gi"),
+    ];
+    for (policy, request, consumed) in cases {
+        let mut cluster = cluster(true, policy);
+        cluster.pod_with("p", &one(&request));
+        let result = &cluster.allocation().1["devices"]["results"][0];
+        assert_eq!(
+            (&result["consumedCapacity"]["memory"], result["shareID"].as_str().map(str::len)),
+            (&json!(consumed), Some(36))
+        );
+    }
+    let twice =
+        |amount: &str| json!({"requests": [request("x", &wanting(amount)), request("y", &wanting(amount))]});
+    let claims = [one(&wanting("5Gi")), twice("3Gi"), twice("2Gi"), one(&wanting("2Gi")), one(&wanting("1"))];
+    assert_eq!(outcomes(&mut cluster(true, &range), &claims), ["", "x=d y=d", "", "r=d", ""]);
+    let claims = [one(&wanting("9Gi")), one(&wanting("1Gi")), one(&wanting("1Gi"))];
+    assert_eq!(outcomes(&mut cluster(false, &Value::Null), &claims), ["", "r=d", ""]);
+}

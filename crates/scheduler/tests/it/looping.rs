@@ -208,3 +208,45 @@ async fn an_unused_claim_on_an_unusable_node_is_allocated_again() {
     assert_eq!(api.state().claim("c")["status"]["allocation"]["devices"]["results"][0]["pool"], "n");
     running.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_is_bound_when_its_binding_conditions_are_met() {
+    let api = Api::default();
+    put_node_with_device(&api, "n");
+    let mut slice = api.state().objects[&("resourceslices", "n".to_owned())].clone();
+    slice["spec"]["devices"] =
+        json!([{"name": "d0", "bindingConditions": ["Ready"], "bindingFailureConditions": ["Failed"]}]);
+    api.put("resourceslices", "n", slice);
+    let rule = |effect: &str| json!({"metadata": {"name": "r"}, "spec": {"deviceSelector": {"driver": "d"}, "taint": {"key": "k", "effect": effect}}});
+    api.put("devicetaintrules", "r", rule("NoSchedule"));
+    put_claim(&api, "c", &json!({}));
+    put_pod(&api, "p", &using("c"));
+    let running = Running::start(&api);
+    api.until("the rule applies", |state| {
+        condition(state, "p", "message").contains("cannot allocate all claims")
+    })
+    .await;
+    api.put("devicetaintrules", "r", rule("None"));
+    let report = async |kind: &str| {
+        let is_new = |status: &Value| status["allocation"].is_object() && status["devices"].is_null();
+        api.until("allocated", |state| is_new(&state.claim("c")["status"])).await;
+        tokio::time::sleep(std::time::Duration::from_secs(60)).await;
+        assert_eq!(on(&api.state(), "p"), "");
+        let mut claim = api.state().claim("c").clone();
+        let conditions = json!([{"type": kind, "status": "True", "reason": "Driver", "lastTransitionTime": "2026-01-01T00:00:00Z"}]);
+        claim["status"]["devices"] =
+            json!([{"driver": "d", "pool": "n", "device": "d0", "conditions": conditions}]);
+        api.put("resourceclaims", "c", claim);
+    };
+    report("Failed").await;
+    api.until("reported", |state| {
+        condition(state, "p", "message").contains("claim c binding failed: reason=Driver")
+    })
+    .await;
+    tokio::time::sleep(std::time::Duration::from_secs(600)).await;
+    api.until("timed out", |state| condition(state, "p", "message").contains("claim c binding timeout"))
+        .await;
+    report("Ready").await;
+    api.until("bound", |state| on(state, "p") == "n").await;
+    running.stop().await;
+}

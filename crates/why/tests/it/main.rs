@@ -44,6 +44,7 @@ fn world(objects: &[Value]) -> World {
             claims: shared(objects, "ResourceClaim"),
             classes: shared(objects, "DeviceClass"),
             slices: shared(objects, "ResourceSlice"),
+            taint_rules: shared(objects, "DeviceTaintRule"),
             is_partial: false,
         },
         network: NetworkView {

@@ -1,0 +1,231 @@
+//! Evicts pods whose allocated devices have a `NoExecute` taint, from a ResourceSlice or from a DeviceTaintRule.
+//!
+//! Reads pods, ResourceClaims, ResourceSlices and DeviceTaintRules. Deletes pods and writes the status of rules. It only runs if the
+//! API server serves DeviceTaintRules: older servers have neither device taints nor this controller's role.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::controller::Next;
+use component::events::{EventType, Recorder, reference};
+use component::informer::{Change, Index, Informer, Selection};
+use component::queue::Queue;
+use component::{Api, Context, ObjectKey, discovery};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::resource::v1::{
+    DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
+use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use pod_rules::taints::NO_EXECUTE;
+use pod_rules::{device_taints, resource_claims, status};
+use serde_json::json;
+
+use crate::wiring::{self, Cache};
+use crate::{Informers, finalizers};
+
+const WORKERS: usize = 4;
+const EVICTION_IN_PROGRESS: &str = "EvictionInProgress";
+/// How often the status of a rule is updated while it has pods to evict.
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+
+struct Controller {
+    context: Context,
+    pods: Informer<Pod>,
+    claims: Informer<ResourceClaim>,
+    slices_by_pool: Index<ResourceSlice>,
+    rules: Informer<DeviceTaintRule>,
+    events: Recorder,
+}
+
+/// Starts the controller.
+pub fn start(context: &Context, informers: &Informers) {
+    let (own, pods, claims) = (context.clone(), informers.pods.clone(), informers.resource_claims.clone());
+    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(async move {
+        if discovery::is_served(&own.client, "resource.k8s.io/v1", "devicetaintrules").await {
+            run(&own, pods, claims);
+        }
+    }));
+}
+
+fn run(context: &Context, pods: Informer<Pod>, claims: Informer<ResourceClaim>) {
+    let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
+    let slices: Informer<ResourceSlice> =
+        Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+    let rules: Informer<DeviceTaintRule> =
+        Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+    let (claim_queue, rule_queue) = (Queue::new(), Queue::new());
+    wiring::wake_by(&claim_queue, &claims);
+    wiring::wake_by(&rule_queue, &rules);
+    let queue = claim_queue.clone();
+    pods.on_change(move |change: Change<'_, Pod>| {
+        let pod = change.latest();
+        for name in resource_claims::names(pod) {
+            queue.add(ObjectKey::new(ObjectKey::of(&**pod).namespace, name));
+        }
+    });
+    let queue = claim_queue.clone();
+    let by_pool = claims.index(|claim| {
+        let pools = results(claim).iter().map(|result| pool_key(&result.driver, &result.pool));
+        pools.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
+    });
+    slices.on_change(move |change: Change<'_, ResourceSlice>| {
+        let spec = &change.latest().spec;
+        by_pool
+            .get(&pool_key(&spec.driver, &spec.pool.name))
+            .iter()
+            .for_each(|claim| queue.add(ObjectKey::of(&**claim)));
+    });
+    let (queue, all) = (claim_queue.clone(), claims.clone());
+    rules.on_change(move |change: Change<'_, DeviceTaintRule>| {
+        if change.new.is_some_and(|new| change.old.is_none_or(|old| old.spec != new.spec)) {
+            all.list().iter().for_each(|claim| queue.add(ObjectKey::of(&**claim)));
+        }
+    });
+    let controller = Arc::new(Controller {
+        context: context.clone(),
+        pods,
+        claims,
+        slices_by_pool: slices.index(|slice| vec![pool_key(&slice.spec.driver, &slice.spec.pool.name)]),
+        rules,
+        events: Recorder::new(context, "device-taint-eviction", None),
+    });
+    let caches: [&dyn Cache; 4] = [&controller.pods, &controller.claims, &slices, &controller.rules];
+    let workers = ("device-taint-eviction", claim_queue, WORKERS);
+    wiring::run(context, workers, &caches, controller.clone(), |controller, key| async move {
+        controller.sync_claim(&key).await
+    });
+    let workers = ("device-taint-rule", rule_queue, 1);
+    wiring::run(context, workers, &caches, controller.clone(), |controller, key| async move {
+        controller.sync_rule(&key).await
+    });
+}
+
+fn pool_key(driver: &str, pool: &str) -> String {
+    format!("{driver}/{pool}")
+}
+
+fn results(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult] {
+    resource_claims::allocation(claim).map(resource_claims::results).unwrap_or_default()
+}
+
+fn selects(rule: &DeviceTaintRule, result: &DeviceRequestAllocationResult) -> bool {
+    device_taints::selects(rule, &result.driver, &result.pool, &result.device)
+}
+
+fn eviction_time(taint: &DeviceTaint, result: &DeviceRequestAllocationResult) -> Option<Timestamp> {
+    device_taints::eviction_time(taint, result.tolerations.as_deref().unwrap_or_default())
+}
+
+impl Controller {
+    /// The scheduled pods that use a claim and are not terminating.
+    fn users(&self, claim: &ResourceClaim) -> Vec<Arc<Pod>> {
+        let namespace = ObjectKey::of(claim).namespace;
+        let pods = resource_claims::consumers(claim).iter().filter_map(|consumer| {
+            let pod = self.pods.get(&ObjectKey::new(namespace.as_str(), consumer.name.as_str()));
+            pod.filter(|pod| pod.metadata.uid.as_ref() == Some(&consumer.uid))
+        });
+        pods.filter(|pod| status::is_active(pod) && !status::node_name(pod).is_empty()).collect()
+    }
+
+    /// When the first of a device's taints evicts.
+    fn deadline(
+        &self,
+        result: &DeviceRequestAllocationResult,
+        rules: &[Arc<DeviceTaintRule>],
+    ) -> Option<Timestamp> {
+        let slices = self.slices_by_pool.get(&pool_key(&result.driver, &result.pool));
+        let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
+        let current = slices.iter().filter(|slice| Some(slice.spec.pool.generation) == newest);
+        let devices = current.flat_map(|slice| slice.spec.devices.iter().flatten());
+        let own = devices
+            .filter(|device| device.name == result.device)
+            .flat_map(|device| device.taints.iter().flatten());
+        let added = rules.iter().filter(|rule| selects(rule, result)).map(|rule| &rule.spec.taint);
+        own.chain(added).filter_map(|taint| eviction_time(taint, result)).min()
+    }
+
+    async fn sync_claim(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(claim) = self.claims.get(key) else { return Ok(Next::Done) };
+        let rules = self.rules.list();
+        let deadline = results(&claim).iter().filter_map(|result| self.deadline(result, &rules)).min();
+        let Some(deadline) = deadline else { return Ok(Next::Done) };
+        let now = self.context.clock.now();
+        if deadline > now {
+            return Ok(Next::After(
+                deadline.duration_since(now).unsigned_abs().min(Duration::from_secs(3600)),
+            ));
+        }
+        for pod in self.users(&claim) {
+            finalizers::written(self.evict(&pod, now).await)?;
+        }
+        Ok(Next::Done)
+    }
+
+    async fn evict(&self, pod: &Pod, now: Timestamp) -> kube::Result<()> {
+        let key = ObjectKey::of(pod);
+        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let body = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"conditions": [{
+            "type": "DisruptionTarget", "status": "True", "reason": "DeletionByDeviceTaintManager",
+            "message": "Device Taint manager: deleting due to NoExecute taint", "lastTransitionTime": Time(now),
+        }]}});
+        api.patch_status(&key.name, &PatchParams::default(), &Patch::Strategic(body)).await?;
+        let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
+        api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await?;
+        self.events.event(
+            &reference(pod),
+            EventType::Normal,
+            "DeviceTaintManagerEviction",
+            "Marking for deletion",
+        );
+        Ok(())
+    }
+
+    /// Sets the rule's `EvictionInProgress` condition. A rule that does not evict says once what it would do.
+    async fn sync_rule(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(rule) = self.rules.get(key) else { return Ok(Next::Done) };
+        let mut conditions =
+            rule.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+        let old = conditions.extract_if(.., |condition| condition.type_ == EVICTION_IN_PROGRESS).next();
+        let evicts = rule.spec.taint.effect == NO_EXECUTE;
+        if !evicts && old.as_ref().is_some_and(|old| old.observed_generation == rule.metadata.generation) {
+            return Ok(Next::Done);
+        }
+        let taint = DeviceTaint { effect: NO_EXECUTE.to_owned(), ..rule.spec.taint.clone() };
+        let mut claims = self.claims.list();
+        claims.retain(|claim| {
+            results(claim)
+                .iter()
+                .any(|result| selects(&rule, result) && eviction_time(&taint, result).is_some())
+        });
+        let pods = claims.iter().flat_map(|claim| self.users(claim)).map(|pod| ObjectKey::of(&*pod));
+        let pods = pods.collect::<std::collections::BTreeSet<_>>().len();
+        let (status, reason, message) = match (evicts, pods) {
+            (false, _) => {
+                ("False", "NoEffect", format!("With the effect NoExecute, {pods} pod(s) would be evicted."))
+            }
+            (true, 0) => ("False", "Completed", "No pod needs to be evicted.".to_owned()),
+            (true, _) => ("True", "PodsPendingEviction", format!("{pods} pod(s) need to be evicted.")),
+        };
+        let since =
+            old.as_ref().filter(|old| old.status == status).map(|old| old.last_transition_time.clone());
+        let new = Condition {
+            type_: EVICTION_IN_PROGRESS.to_owned(),
+            status: status.to_owned(),
+            reason: reason.to_owned(),
+            message,
+            observed_generation: rule.metadata.generation,
+            last_transition_time: since.unwrap_or_else(|| Time(self.context.clock.now())),
+        };
+        if old.as_ref() != Some(&new) {
+            conditions.push(new);
+            let mut rule = DeviceTaintRule::clone(&rule);
+            rule.status.get_or_insert_default().conditions = Some(conditions);
+            let api: Api<DeviceTaintRule> = Api::all(self.context.client.clone());
+            finalizers::written(api.replace_status(&key.name, &PostParams::default(), &rule).await)?;
+        }
+        // A pod with a temporary toleration can be scheduled to a tainted device at any time.
+        Ok(if evicts { Next::After(STATUS_INTERVAL) } else { Next::Done })
+    }
+}

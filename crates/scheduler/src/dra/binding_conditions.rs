@@ -1,0 +1,46 @@
+//! Binding conditions: a pod is only bound once the drivers report that its devices are ready.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
+use pod_rules::resource_claims::{allocation, results};
+
+/// How long after the allocation the conditions must be true.
+const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_secs(600);
+
+/// Whether the claim's devices are ready.
+///
+/// # Errors
+/// They never will be, and the claim has to be allocated again.
+pub(super) fn are_met(claim: &ResourceClaim, now: Timestamp) -> Result<bool, String> {
+    let Some(allocation) = allocation(claim) else { return Ok(false) };
+    let name = claim.metadata.name.as_deref().unwrap_or_default();
+    let true_condition = |result: &DeviceRequestAllocationResult, kind: &str| {
+        let mut devices = claim.status.iter().flat_map(|status| status.devices.iter().flatten());
+        let device = devices.find(|device| {
+            (&device.driver, &device.pool, &device.device, &device.share_id)
+                == (&result.driver, &result.pool, &result.device, &result.share_id)
+        })?;
+        device
+            .conditions
+            .iter()
+            .flatten()
+            .find(|condition| condition.type_ == kind && condition.status == "True")
+    };
+    let mut ready = true;
+    for result in results(allocation) {
+        let mut failures = result.binding_failure_conditions.iter().flatten();
+        if let Some(failure) = failures.find_map(|kind| true_condition(result, kind)) {
+            return Err(format!(
+                "claim {name} binding failed: reason={}, message={:?}",
+                failure.reason, failure.message
+            ));
+        }
+        ready &=
+            result.binding_conditions.iter().flatten().all(|kind| true_condition(result, kind).is_some());
+    }
+    let allocated_at = allocation.allocation_timestamp.as_ref();
+    if !ready && allocated_at.is_some_and(|time| now.duration_since(time.0) >= BINDING_TIMEOUT) {
+        return Err(format!("claim {name} binding timeout"));
+    }
+    Ok(ready)
+}

@@ -21,6 +21,11 @@ pub const ROOTS: &[(&str, &str, &str, &str)] = &[
     ("batch", "Job", "spec.template.spec", "PodSpec"),
     ("", "PersistentVolumeClaim", "spec", "PersistentVolumeClaimSpec"),
     ("", "Service", "spec", "ServiceSpec"),
+    ("resource.k8s.io", "DeviceClass", "spec", "DeviceClassSpec"),
+    ("resource.k8s.io", "DeviceTaintRule", "spec", "DeviceTaintRuleSpec"),
+    ("resource.k8s.io", "ResourceClaim", "spec", "ResourceClaimSpec"),
+    ("resource.k8s.io", "ResourceClaimTemplate", "spec.spec", "ResourceClaimSpec"),
+    ("resource.k8s.io", "ResourceSlice", "spec", "ResourceSliceSpec"),
     ("storage.k8s.io", "CSIDriver", "spec", "CSIDriverSpec"),
 ];
 
@@ -30,11 +35,6 @@ pub const STORED_ONLY: &[(&str, &[&str], &str)] = &[
         "flowcontrol.apiserver.k8s.io",
         &["FlowSchema", "PriorityLevelConfiguration"],
         "API priority and fairness is not implemented",
-    ),
-    (
-        "resource.k8s.io",
-        &["DeviceClass", "DeviceTaintRule", "ResourceClaim", "ResourceClaimTemplate", "ResourceSlice"],
-        "dynamic resource allocation is not implemented",
     ),
     ("storage.k8s.io", &["CSIStorageCapacity"], "the scheduler does not check storage capacity"),
 ];

@@ -25,7 +25,10 @@ fn pods_and_templates_warn_about_unsupported_values_only() {
 
 #[test]
 fn other_kinds_warn() {
-    assert_eq!(warned_paths("resource.k8s.io", "ResourceClaim", &json!({})), ["ResourceClaim"]);
+    assert_eq!(warned_paths("storage.k8s.io", "CSIStorageCapacity", &json!({})), ["CSIStorageCapacity"]);
+    let class =
+        json!({"spec": {"selectors": [{"cel": {"expression": "true"}}], "extendedResourceName": "a.b/c"}});
+    assert_eq!(warned_paths("resource.k8s.io", "DeviceClass", &class), ["spec.extendedResourceName"]);
     let driver = json!({"spec": {"storageCapacity": true, "seLinuxMount": false}});
     assert_eq!(warned_paths("storage.k8s.io", "CSIDriver", &driver), ["spec.storageCapacity"]);
     let annotations = json!({"service.kubernetes.io/topology-mode": "Auto"});

@@ -22,6 +22,7 @@ use component::{Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use kube::api::{ListParams, PostParams};
 use pod_rules::amounts::Amounts;
 use pod_rules::quota::{self, Kind, Quota};
@@ -51,6 +52,7 @@ struct Controller {
     pods: Informer<Pod>,
     services: Informer<Service>,
     claims: Informer<PersistentVolumeClaim>,
+    resource_claims: Informer<ResourceClaim>,
     resources: Resources,
 }
 
@@ -63,6 +65,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         pods: informers.pods.clone(),
         services: informers.services.clone(),
         claims: informers.persistent_volume_claims.clone(),
+        resource_claims: informers.resource_claims.clone(),
         resources: resources.clone(),
     };
     let caches: [&dyn Cache; 5] = [
@@ -98,6 +101,13 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers, resources: &Resources) 
     });
     wake_by_changes(queue, &informers.resource_quotas, &informers.services);
     wake_by_changes(queue, &informers.resource_quotas, &informers.persistent_volume_claims);
+    let (keys, quotas) = (queue.clone(), informers.resource_quotas.clone());
+    informers.resource_claims.on_change(move |change| {
+        if change.new.is_none() {
+            let namespace = change.latest().metadata.namespace.as_deref();
+            wake_all(&keys, &quotas, namespace, |name| Kind::ResourceClaim.counts(name));
+        }
+    });
     let (keys, quotas) = (queue.clone(), informers.resource_quotas.clone());
     resources.on_kind(move |followed| {
         let Some(kind @ Kind::Other(..)) = kind_of(followed) else { return };
@@ -198,6 +208,11 @@ impl Controller {
         if wants(&Kind::Claim) {
             let claims = self.objects(&self.claims, namespace, revision).await?;
             sum.extend(quota.count(&Kind::Claim, claims.iter(), now));
+        }
+        // An API server may not serve ResourceClaims; the quota's other resources are counted all the same.
+        if wants(&Kind::ResourceClaim) && self.resources.get("resourceclaims.resource.k8s.io").is_some() {
+            let claims = self.objects(&self.resource_claims, namespace, revision).await?;
+            sum.extend(quota.count(&Kind::ResourceClaim, claims.iter(), now));
         }
         for name in quota.wanted.keys() {
             let Some(followed) = self.resources.get(name.strip_prefix("count/").unwrap_or(name)) else {

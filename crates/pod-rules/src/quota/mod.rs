@@ -1,7 +1,7 @@
 //! ResourceQuotas: which objects a quota is about and what each costs. The API server charges with it what is written, the
 //! quota controller counts with it what is there, so that both always agree.
 //!
-//! Deliberately absent: deciding whether something is too much, which only the API server does, and device classes.
+//! Deliberately absent: deciding whether something is too much, which only the API server does.
 
 mod scope;
 mod usage;
@@ -24,6 +24,8 @@ pub enum Kind {
     Service,
     /// By their size.
     Claim,
+    /// By the devices that they request of each DeviceClass.
+    ResourceClaim,
     /// Each is one, by this name and, for some of the core group, by another.
     Other(String, Option<&'static str>),
 }
@@ -43,6 +45,7 @@ impl Kind {
             ("", "pods") => Kind::Pod,
             ("", "services") => Kind::Service,
             ("", "persistentvolumeclaims") => Kind::Claim,
+            ("resource.k8s.io", "resourceclaims") => Kind::ResourceClaim,
             ("", plural) => {
                 Kind::Other(format!("count/{plural}"), PLAIN.iter().find(|name| **name == plural).copied())
             }
@@ -56,6 +59,7 @@ impl Kind {
             Kind::Pod => usage::is_of_pods(name),
             Kind::Service => usage::SERVICES.contains(&name),
             Kind::Claim => usage::is_of_claims(name),
+            Kind::ResourceClaim => usage::is_of_resource_claims(name),
             Kind::Other(count, plain) => name == count || *plain == Some(name),
         }
     }
@@ -66,6 +70,7 @@ impl Kind {
             Kind::Pod => usage::of_pod(object, now),
             Kind::Service => usage::of_service(object),
             Kind::Claim => usage::of_claim(object),
+            Kind::ResourceClaim => usage::of_resource_claim(object),
             Kind::Other(count, plain) => {
                 let names = [Some(count.as_str()), *plain].into_iter().flatten();
                 names.map(|name| (name.to_owned(), usage::number(1))).collect()
@@ -78,7 +83,7 @@ impl Kind {
         match self {
             Kind::Pod => scope.has_pod(object),
             Kind::Claim => scope.has_claim(object),
-            Kind::Service | Kind::Other(..) => false,
+            Kind::Service | Kind::ResourceClaim | Kind::Other(..) => false,
         }
     }
 }
@@ -134,7 +139,7 @@ impl Quota {
 
     /// Whether objects of this kind are never in its scopes, whatever they are like.
     pub fn excludes(&self, kind: &Kind) -> bool {
-        !self.scopes.is_empty() && matches!(kind, Kind::Service | Kind::Other(..))
+        !self.scopes.is_empty() && matches!(kind, Kind::Service | Kind::ResourceClaim | Kind::Other(..))
     }
 }
 
@@ -181,6 +186,24 @@ mod tests {
             assert_eq!(found.map_or("", |(_, plural)| plural), want, "{name}");
         }
         assert_eq!(Kind::of("", "events"), None);
+    }
+
+    #[test]
+    fn resource_claims_count_their_devices_by_class() {
+        let (gpu, nic) =
+            ("gpu.deviceclass.resource.k8s.io/devices", "nic.deviceclass.resource.k8s.io/devices");
+        let count = "count/resourceclaims.resource.k8s.io";
+        let exact = |class: &str, count: u32| json!({"deviceClassName": class, "allocationMode": "ExactCount", "count": count});
+        let requests = json!([
+            {"exactly": exact("gpu", 2)},
+            {"exactly": {"deviceClassName": "nic", "allocationMode": "All"}},
+            {"firstAvailable": [exact("gpu", 3), exact("gpu", 4), exact("nic", 1)]},
+        ]);
+        let claims = [json!({"spec": {"devices": {"requests": requests}}}), json!({})];
+        let quota = Quota::of(&json!({"spec": {"hard": {gpu: "9", nic: "99", count: "9", "pods": "1"}}}));
+        let kind = Kind::of("resource.k8s.io", "resourceclaims").expect("they are counted");
+        let sum = quota.count(&kind, claims.iter(), Timestamp::UNIX_EPOCH);
+        assert_eq!(amounts::write(&sum), json!({gpu: "6", nic: "33", count: "2"}));
     }
 
     #[test]

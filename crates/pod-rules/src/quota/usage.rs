@@ -8,11 +8,14 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::amounts::{self, Amounts, Side};
+use crate::resource_claims::MAX_DEVICES;
 use crate::resources::is_extended;
 
 const STANDARD: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 const HUGE_PAGES: &str = "hugepages-";
 const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
+const OF_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
+const RESOURCE_CLAIMS: &str = "count/resourceclaims.resource.k8s.io";
 pub(super) const SERVICES: [&str; 4] =
     ["services", "services.nodeports", "services.loadbalancers", "count/services"];
 
@@ -44,6 +47,29 @@ pub(super) fn is_of_claims(name: &str) -> bool {
     const NAMES: [&str; 3] = ["persistentvolumeclaims", "requests.storage", "count/persistentvolumeclaims"];
     let of_class = || name.split_once(OF_CLASS).is_some_and(|(_, rest)| NAMES[..2].contains(&rest));
     NAMES.contains(&name) || of_class()
+}
+
+pub(super) fn is_of_resource_claims(name: &str) -> bool {
+    name == RESOURCE_CLAIMS || name.ends_with(OF_DEVICE_CLASS)
+}
+
+/// A ResourceClaim is charged the most devices of each class that it could be allocated.
+pub(super) fn of_resource_claim(claim: &Value) -> Amounts {
+    let mut all = Amounts::from([(RESOURCE_CLAIMS.to_owned(), number(1))]);
+    for request in items(claim, "/spec/devices/requests") {
+        let mut most = Amounts::new();
+        let exactly = request.get("exactly").filter(|exactly| exactly.is_object());
+        for alternative in exactly.into_iter().chain(items(request, "/firstAvailable")) {
+            let count = number(match text(alternative, "/allocationMode") {
+                "All" => MAX_DEVICES as i64,
+                _ => alternative["count"].as_i64().unwrap_or(1),
+            });
+            let name = format!("{}{OF_DEVICE_CLASS}", text(alternative, "/deviceClassName"));
+            most.entry(name).and_modify(|known| *known = count.max(*known)).or_insert(count);
+        }
+        amounts::add(&mut all, &most);
+    }
+    all
 }
 
 /// What these amounts are called where they are limited.

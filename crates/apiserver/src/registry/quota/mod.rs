@@ -84,7 +84,7 @@ fn kind(admission: &Admission<'_>, object: &Value) -> Option<Kind> {
             let has_deadline = |pod: &Value| !pod["spec"]["activeDeadlineSeconds"].is_null();
             admission.old.is_some_and(|old| has_deadline(old) != has_deadline(object))
         }
-        (Kind::Pod | Kind::Other(..), "") => operation == Operation::Create,
+        (Kind::Pod | Kind::ResourceClaim | Kind::Other(..), "") => operation == Operation::Create,
         (Kind::Pod, "resize") => operation == Operation::Update,
         _ => false,
     };

@@ -17,7 +17,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("component", &["api-machinery"]),
     ("controllers", &["api-catalog", "api-machinery", "component", "pod-rules"]),
     ("cloud", &["api-machinery", "component", "pod-rules"]),
-    ("scheduler", &["api-machinery", "component", "pod-rules"]),
+    ("scheduler", &["api-machinery", "cel", "component", "pod-rules"]),
     ("hollow-node", &["api-machinery", "component", "pod-rules"]),
     ("why", &["api-machinery", "component", "network-policy", "pod-rules", "scheduler"]),
     ("host", &[]),

@@ -12,6 +12,7 @@ mod cluster;
 mod compatibility;
 mod components;
 mod custom;
+mod dra;
 mod driver;
 mod etcd;
 mod failures;

@@ -90,15 +90,13 @@ pub fn holds(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "services"
 }
 
-/// Sets the fields that depend on this server's state: a Service's address families, which validation looks at, and the
-/// type-checking status of a policy. Other kinds pass through.
+/// Decides on a Service's address families, which validation looks at. Other kinds pass through.
 pub fn settle(
     server: &ApiServer,
     call: &ResourceCall,
     old: Option<&Value>,
     new: &mut Value,
 ) -> Result<(), ApiError> {
-    crate::webhooks::type_check::update_status(&server.catalog(), &call.stored, new, old);
     if !holds(&call.stored) || !call.info.subresource.is_empty() {
         return Ok(());
     }

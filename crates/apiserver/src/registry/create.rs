@@ -26,6 +26,7 @@ use crate::request::{storable, typed_body, validate};
 use crate::server::ApiServer;
 use crate::types::Operation;
 use crate::watch::Cached;
+use crate::webhooks::type_check;
 
 /// Names that are tried for one `generateName`.
 const NAMES: usize = 8;
@@ -194,6 +195,7 @@ async fn create_named(
     let call = admission.call;
     allocation::settle(server, call, None, &mut attempt)?;
     validate::created(call, &attempt)?;
+    type_check::update_status(&server.catalog(), &call.stored, &mut attempt, None);
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;
     warnings.extend((call.stored.rules.warnings.object)(object, None));

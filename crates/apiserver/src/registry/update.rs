@@ -27,6 +27,7 @@ use crate::request::{storable, typed_body, validate};
 use crate::server::ApiServer;
 use crate::types::{Operation, RequestInfo};
 use crate::watch::Cached;
+use crate::webhooks::type_check;
 
 /// Rounds of a change that does not insist on a revision.
 pub const ATTEMPTS: usize = 16;
@@ -301,6 +302,7 @@ impl Change<'_> {
         (call.stored.rules.derive.on_update)(&mut new, old, &server.clock().now_rfc3339());
         allocation::settle(server, call, Some(old), &mut new)?;
         validate::updated(call, self.lens, &new, old)?;
+        type_check::update_status(&server.catalog(), &call.stored, &mut new, Some(old));
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend(self.warnings(&new, old));
         let claims = allocation::plan(server, call, Some(old), Some(&mut new)).await?;

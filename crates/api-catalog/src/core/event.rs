@@ -247,6 +247,12 @@ pub(crate) const VIEW: ViewOf = ViewOf {
     },
     from_stored: |event| {
         rename(event, NAMES.into_iter().map(|(view, stored)| (stored, view)));
+        // These have `omitempty` in this version only.
+        for field in ["reportingController", "reportingInstance"] {
+            if text(event, field).is_empty() {
+                remove(event, field);
+            }
+        }
         set(event, "apiVersion", "events.k8s.io/v1");
     },
 };

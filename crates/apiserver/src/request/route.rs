@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use api_machinery::negotiate::Offer;
-use api_machinery::normalize;
 use api_machinery::resource::{Resource, Storage, Verb, Verbs};
 use api_machinery::status::ApiError;
 use http::request::Parts;
@@ -125,7 +124,6 @@ impl ResourceCall {
     pub fn to_view(&self, mut object: Value) -> Value {
         if let Some(view) = &self.resource.view_of {
             (view.from_stored)(&mut object);
-            normalize::object(&self.resource, &mut object);
         }
         object
     }

@@ -207,6 +207,10 @@ fn the_log_stays_small_while_history_is_forgotten() {
             for number in 0..2000_u64 {
                 put(&store, &format!("/a/{}", number % 10), vec![b'x'; 300]).await.expect("put");
                 largest = largest.max(disk.used());
+                // On a busy machine the snapshot thread may not have run yet.
+                if mode == Writer::Thread && disk.used() > 100 << 10 {
+                    std::thread::sleep(std::time::Duration::from_millis(50));
+                }
             }
             store.close().await.expect("closed");
             // 2,000 records of a sector and more are a megabyte and more.

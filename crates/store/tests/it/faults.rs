@@ -209,7 +209,7 @@ fn the_log_stays_small_while_history_is_forgotten() {
                 largest = largest.max(disk.used());
                 // On a busy machine the snapshot thread may not have run yet.
                 if mode == Writer::Thread && disk.used() > 100 << 10 {
-                    std::thread::sleep(std::time::Duration::from_millis(50));
+                    tokio::time::sleep(std::time::Duration::from_millis(50)).await;
                 }
             }
             store.close().await.expect("closed");

@@ -115,13 +115,14 @@ async fn start(layout: &Layout) -> Result<Identity> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
     let log = layout.folder.join("switch.log");
     let words = ["cluster".into(), "run-switch".into(), layout.folder.clone().into_os_string()];
+    // Read before the switch starts: it may write the file before this process runs again.
+    let port = layout.folder.join(PORT);
+    let before = written(&port);
     let switch = Daemon::new(program, &log).args(words).spawn().context("cannot start the switch")?;
     let failed = || {
         let words = std::fs::read_to_string(&log).unwrap_or_default();
         format!("the switch did not start: {}", words.trim())
     };
-    let port = layout.folder.join(PORT);
-    let before = written(&port);
     while written(&port) == before {
         tokio::select! {
             seen = watch.changed() => seen.context("cannot watch the cluster's folder")?,

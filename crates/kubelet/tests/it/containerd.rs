@@ -115,7 +115,9 @@ fn a_shim_that_containerd_has_lost_is_ended_and_no_other() {
                     }
                 }
             };
-            let found = tokio::time::timeout(Duration::from_secs(20), found).await.expect("it is found");
+            let mut found = tokio::time::timeout(Duration::from_secs(20), found).await.expect("it is found");
+            // Between fork and exec, the shell's child has the same command line.
+            found.dedup();
             assert_eq!(found, ["lost"]);
             assert!(!shim.wait().expect("a child").success(), "it was killed");
             assert_eq!(ours.end_lost_shims().await.expect("looked"), Vec::<String>::new());

@@ -21,6 +21,10 @@ pub(crate) const DUMP: u16 = 0x300;
 pub(crate) const CREATE: u16 = 0x400;
 /// An attribute holds attributes.
 pub(crate) const NESTED: u16 = 0x8000;
+/// `NLM_F_DUMP_INTR`: the table changed during the dump, which may have skipped or repeated entries.
+const DUMP_INTERRUPTED: u16 = 0x10;
+/// How often an inconsistent dump is tried before it is an error.
+pub(crate) const MAX_DUMP_ATTEMPTS: usize = 10;
 const HEADER: usize = 16;
 /// Room for what the kernel says while nobody listens.
 const BUFFER: usize = 32 << 20;
@@ -93,21 +97,17 @@ impl Socket {
         }
     }
 
-    /// Sends one request with the flag [`DUMP`] and hands on every message of the answer.
-    pub(crate) fn dump(&self, request: &[u8], mut each: impl FnMut(&Message<'_>)) -> io::Result<()> {
-        self.send(request)?;
-        let mut outcome = None;
-        self.receive(|message| {
-            match message.kind {
-                ERROR | DONE if message.code() != 0 => {
-                    outcome = Some(Err(io::Error::from_raw_os_error(-message.code())));
-                }
-                ERROR | DONE => outcome = Some(Ok(())),
-                _ => each(message),
-            }
-            outcome.is_none()
-        })?;
-        outcome.unwrap_or_else(|| Err(io::Error::other("the kernel did not answer to the end")))
+    /// Sends one request and returns the response's messages that `parse` accepts. A dump that the kernel marks as
+    /// interrupted is repeated.
+    pub(crate) fn dump<T>(
+        &self,
+        request: &[u8],
+        parse: impl Fn(&Message<'_>) -> Option<T>,
+    ) -> io::Result<Vec<T>> {
+        collect_dump(parse, |each| {
+            self.send(request)?;
+            self.receive(each)
+        })
     }
 
     /// Hands on what is there, message by message, while `each` says so.
@@ -129,6 +129,36 @@ impl Socket {
             }
         }
     }
+}
+
+/// Runs `exchange`, which passes each message of one dump to its argument, until a dump is not interrupted.
+fn collect_dump<T>(
+    parse: impl Fn(&Message<'_>) -> Option<T>,
+    mut exchange: impl FnMut(&mut dyn FnMut(&Message<'_>) -> bool) -> io::Result<()>,
+) -> io::Result<Vec<T>> {
+    for _ in 0..MAX_DUMP_ATTEMPTS {
+        let (mut found, mut code, mut interrupted) = (Vec::new(), None, false);
+        exchange(&mut |message| {
+            interrupted |= message.flags & DUMP_INTERRUPTED != 0;
+            match message.kind {
+                ERROR | DONE => code = Some(message.code()),
+                _ => found.extend(parse(message)),
+            }
+            code.is_none()
+        })?;
+        match code {
+            None => return Err(io::Error::other("incomplete netlink dump")),
+            Some(0) if interrupted => {}
+            Some(0) => return Ok(found),
+            Some(code) => return Err(io::Error::from_raw_os_error(-code)),
+        }
+    }
+    Err(inconsistent_dump())
+}
+
+/// The error after [`MAX_DUMP_ATTEMPTS`] dumps.
+pub(crate) fn inconsistent_dump() -> io::Error {
+    io::Error::other(format!("the kernel's table changed during each of {MAX_DUMP_ATTEMPTS} dumps"))
 }
 
 /// Writes a message; `body` begins with the family's own header.
@@ -170,6 +200,7 @@ pub(crate) fn text(out: &mut Vec<u8>, text: &str) {
 pub(crate) struct Message<'a> {
     /// What it is about.
     pub(crate) kind: u16,
+    flags: u16,
     /// The number of the request that it answers.
     pub(crate) sequence: u32,
     /// Who caused it.
@@ -196,7 +227,7 @@ pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
         let end = length.min(bytes.len());
         let body = &bytes[HEADER..end];
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
-        Some(Message { kind, sequence, port, body })
+        Some(Message { kind, flags: u16::from_ne_bytes([header[6], header[7]]), sequence, port, body })
     })
 }
 
@@ -209,4 +240,34 @@ pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
         Some((u16::from_ne_bytes([kind_low, kind_high]) & 0x3fff, value))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Dump number `n` holds the entry `n`; the first `interrupted` dumps have the flag on a message of type `marked`.
+    fn dump(interrupted: usize, marked: u16) -> io::Result<Vec<usize>> {
+        let mut attempt = 0;
+        let parse = |message: &Message<'_>| Some(usize::from_ne_bytes(*message.body.first_chunk()?));
+        collect_dump(parse, |each| {
+            let mut bytes = Vec::new();
+            for (kind, value) in [(20, attempt), (DONE, 0)] {
+                let flags = if attempt < interrupted && kind == marked { DUMP_INTERRUPTED } else { 0 };
+                message(&mut bytes, kind, flags, 0, |out| out.extend(usize::to_ne_bytes(value)));
+            }
+            attempt += 1;
+            assert_eq!(messages(&bytes).map(|message| each(&message)).collect::<Vec<_>>(), [true, false]);
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn interrupted_dumps_are_discarded_and_repeated_up_to_a_limit() {
+        for marked in [20, DONE] {
+            assert_eq!(dump(0, marked).unwrap(), [0]);
+            assert_eq!(dump(3, marked).unwrap(), [3]);
+            assert!(dump(MAX_DUMP_ATTEMPTS, marked).is_err());
+        }
+    }
 }

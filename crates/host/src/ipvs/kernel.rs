@@ -67,27 +67,21 @@ impl Server {
     /// `None` when the kernel knows no virtual server.
     fn open() -> io::Result<Option<Self>> {
         let socket = Socket::open(Some(GENERIC))?;
-        let mut family = None;
-        match socket.dump(&wire::family_request(), |message| family = wire::family(message.body)) {
-            Ok(()) => Ok(family.map(|family| Self { socket, family })),
+        match socket.dump(&wire::family_request(), |message| wire::family(message.body)) {
+            Ok(found) => Ok(found.first().map(|&family| Self { socket, family })),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     fn destinations(&self, of: VirtualService) -> io::Result<BTreeMap<Destination, Load>> {
-        let mut found = BTreeMap::new();
-        self.socket.dump(&wire::destinations_request(self.family, of), |message| {
-            found.extend(wire::destination(message.body));
-        })?;
-        Ok(found)
+        let request = wire::destinations_request(self.family, of);
+        Ok(self.socket.dump(&request, |message| wire::destination(message.body))?.into_iter().collect())
     }
 
     fn services(&self) -> io::Result<Services> {
-        let mut found = Vec::new();
-        self.socket.dump(&wire::services_request(self.family), |message| {
-            found.extend(wire::service(message.body));
-        })?;
+        let request = wire::services_request(self.family);
+        let found = stable_dump(|| self.socket.dump(&request, |message| wire::service(message.body)))?;
         let with = |(service, scheduling)| {
             let destinations = self.destinations(service)?;
             Ok((service, Held { scheduling, destinations }))
@@ -118,6 +112,24 @@ impl Server {
     }
 }
 
+/// Repeats a dump of services until two in a row agree.
+///
+/// The kernel keeps the services of all network namespaces in one table and resumes a multi-part dump at a position that
+/// counts them all. A change in another namespace therefore skips or repeats entries, without `NLM_F_DUMP_INTR`.
+fn stable_dump<K: Ord, V: PartialEq>(
+    mut dump: impl FnMut() -> io::Result<Vec<(K, V)>>,
+) -> io::Result<BTreeMap<K, V>> {
+    let mut previous = None;
+    for _ in 0..netlink::MAX_DUMP_ATTEMPTS {
+        let current: BTreeMap<K, V> = dump()?.into_iter().collect();
+        if previous.as_ref() == Some(&current) {
+            return Ok(current);
+        }
+        previous = Some(current);
+    }
+    Err(netlink::inconsistent_dump())
+}
+
 /// The number of a link, if there is one of this name.
 fn link(name: &str) -> io::Result<Option<u32>> {
     let socket = netlink::bound(None, 0, SocketFlags::empty())?;
@@ -130,13 +142,14 @@ fn link(name: &str) -> io::Result<Option<u32>> {
 
 fn addresses(routes: &Socket, held: Option<u32>, others: Option<u32>) -> io::Result<Addresses> {
     let mut found = Addresses::default();
-    routes.dump(&address::list_request(), |message| match address::read(message.kind, message.body) {
-        Some((link, address)) if Some(link) == held => drop(found.held.insert(address)),
-        Some((link, address)) if Some(link) != others && !address.is_loopback() => {
+    let read = |message: &netlink::Message<'_>| address::read(message.kind, message.body);
+    for (link, address) in routes.dump(&address::list_request(), read)? {
+        if Some(link) == held {
+            found.held.insert(address);
+        } else if Some(link) != others && !address.is_loopback() {
             found.own.insert(address);
         }
-        _ => {}
-    })?;
+    }
     Ok(found)
 }
 
@@ -335,6 +348,20 @@ mod tests {
         {
             assert_eq!(before_5_9(release), older, "{release}");
         }
+    }
+
+    #[test]
+    fn services_are_dumped_until_two_dumps_agree() {
+        let stable = |dumps: &[&[u8]]| {
+            let mut dumps = dumps.iter().cycle();
+            let found = stable_dump(|| Ok(dumps.next().unwrap().iter().map(|key| (*key, ())).collect()));
+            found.ok().map(|found| found.into_keys().collect::<Vec<_>>())
+        };
+        let all = Some(vec![1, 2, 3]);
+        assert_eq!(stable(&[&[1, 3], &[1, 2, 3], &[1, 2, 3]]), all, "the first dump skipped one");
+        assert_eq!(stable(&[&[1, 2, 3], &[1, 3], &[1, 2, 3]]), all, "the second dump skipped one");
+        assert_eq!(stable(&[&[1, 2, 2, 3], &[1, 2, 3]]), all, "repeated entries do no harm");
+        assert_eq!(stable(&[&[1, 2], &[1, 3]]), None, "attempts are limited");
     }
 
     #[tokio::test]

@@ -5,7 +5,6 @@
 
 pub mod apply;
 pub mod clock;
-pub mod cork;
 pub mod correlate;
 pub mod cron;
 pub mod decode;
@@ -22,7 +21,6 @@ pub mod patch;
 pub mod places;
 pub mod quantity;
 pub mod range;
-pub mod relay;
 pub mod resource;
 pub mod schema;
 pub mod selector;

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use api_machinery::cork::Corked;
 use http::Uri;
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
@@ -26,6 +25,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 use tower::{Service, ServiceExt};
+use transport::cork::Corked;
 
 use crate::busy;
 use crate::identity::Identity;

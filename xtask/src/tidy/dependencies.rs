@@ -45,12 +45,13 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("skiff", &["*"]),
     ("fuzz", &["*"]),
     ("retry", &[]),
+    ("transport", &[]),
     ("unified", &[]),
     ("xtask", &[]),
 ];
 
-/// The one crate that all may depend on.
-const SHARED: &str = "retry";
+/// Crates that all may depend on.
+const SHARED: [&str; 2] = ["retry", "transport"];
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {
@@ -74,7 +75,7 @@ pub fn check(packages: &[Value]) -> Result<Vec<String>> {
             continue;
         };
         for arrow in arrows(package, &names) {
-            if arrow != SHARED && !allowed.contains(&"*") && !allowed.contains(&arrow) {
+            if !SHARED.contains(&arrow) && !allowed.contains(&"*") && !allowed.contains(&arrow) {
                 findings.push(format!("{name} -> {arrow}: not an arrow of the dependency table"));
             }
         }

@@ -16,7 +16,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::relay::relay;
 use api_machinery::status::{ApiError, Reason};
 use bytes::Bytes;
 use http::header::{HOST, HeaderValue, LOCATION};
@@ -27,6 +26,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use serde_json::json;
+use transport::relay::relay;
 
 pub(crate) use self::kubelet::of_node;
 pub use self::kubelet::{KubeletAddress, KubeletError, Kubelets, NoKubelets};

@@ -8,7 +8,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::relay::relay;
 use bytes::Bytes;
 use cri::messages::{AttachRequest, ExecRequest, PortForwardRequest};
 use futures::FutureExt;
@@ -22,6 +21,7 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use transport::relay::relay;
 
 use super::logs::form;
 use super::{Body, Source, text};

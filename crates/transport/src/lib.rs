@@ -1,0 +1,5 @@
+//! Byte-stream helpers shared by all servers and clients. Nothing here knows Kubernetes or HTTP.
+
+pub mod accept;
+pub mod cork;
+pub mod relay;

@@ -22,6 +22,7 @@ pub mod gate;
 pub mod kubelets;
 pub mod limits;
 pub mod metrics;
+pub mod options;
 pub mod pki;
 mod policy;
 mod protobuf;

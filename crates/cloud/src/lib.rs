@@ -12,6 +12,7 @@ pub mod config;
 mod informers;
 mod node;
 mod node_lifecycle;
+pub mod options;
 pub mod provider;
 mod route;
 mod service;

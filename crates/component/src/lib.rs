@@ -19,6 +19,7 @@ mod key;
 pub mod kubeconfig;
 pub mod lease;
 pub mod metadata_api;
+pub mod options;
 mod outline;
 mod pool;
 pub mod queue;

@@ -23,6 +23,7 @@ pub mod local_path;
 pub mod namespace;
 pub mod node_ipam;
 pub mod node_lifecycle;
+pub mod options;
 pub mod persistent_volume;
 pub mod pod_gc;
 pub mod replicaset;

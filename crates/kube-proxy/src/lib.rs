@@ -12,6 +12,7 @@ pub mod inputs;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
+pub mod options;
 pub mod plan;
 pub mod rules;
 

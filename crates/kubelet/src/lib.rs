@@ -31,6 +31,7 @@ pub mod network;
 pub mod network_gate;
 mod node;
 mod objects;
+pub mod options;
 mod own_runtime;
 mod pods;
 pub mod podspec;

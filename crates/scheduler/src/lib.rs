@@ -14,6 +14,7 @@ pub mod fit;
 pub mod images;
 pub mod kept;
 pub mod neighbours;
+pub mod options;
 pub mod preempt;
 pub mod profile;
 pub mod queue;

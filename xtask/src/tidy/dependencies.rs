@@ -11,7 +11,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("api-catalog", &["api-machinery", "cel"]),
     ("cel", &["api-machinery"]),
     ("store", &["api-machinery"]),
-    ("apiserver", &["api-catalog", "api-machinery", "cel", "field-support", "pod-rules", "store"]),
+    ("apiserver", &["api-catalog", "api-machinery", "cel", "pod-rules", "store"]),
     ("field-support", &[]),
     ("pod-rules", &["api-machinery"]),
     ("component", &["api-machinery"]),
@@ -51,7 +51,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that all may depend on.
-const SHARED: [&str; 2] = ["retry", "transport"];
+const SHARED: [&str; 3] = ["field-support", "retry", "transport"];
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {

@@ -12,9 +12,9 @@ pub mod daemon_set;
 pub mod deployment;
 pub mod device_taint_eviction;
 pub mod disruption;
+pub mod endpoint_slice;
+pub mod endpoint_slice_mirroring;
 pub mod endpoints;
-pub mod endpointslice;
-pub mod endpointslice_mirroring;
 pub mod ephemeral_volume;
 pub mod garbage_collector;
 pub mod horizontal_pod_autoscaler;
@@ -26,7 +26,7 @@ pub mod node_lifecycle;
 pub mod options;
 pub mod persistent_volume;
 pub mod pod_gc;
-pub mod replicaset;
+pub mod replica_set;
 pub mod resource_claim;
 pub mod resource_quota;
 pub mod root_ca;
@@ -106,8 +106,8 @@ pub async fn run(context: Context, config: Config) {
     let on = |name: &str| config.of(&context, name);
     type Start = fn(&Context, &Informers);
     let simple: [(&str, Start); 26] = [
-        ("replicaset-controller", replicaset::start),
-        ("replicationcontroller-controller", replicaset::start_replication),
+        ("replicaset-controller", replica_set::start),
+        ("replicationcontroller-controller", replica_set::start_replication),
         ("daemonset-controller", daemon_set::start),
         ("job-controller", job::start),
         ("cronjob-controller", cron_job::start),
@@ -115,8 +115,8 @@ pub async fn run(context: Context, config: Config) {
         ("deployment-controller", deployment::start),
         ("statefulset-controller", stateful_set::start),
         ("disruption-controller", disruption::start),
-        ("endpointslice-controller", endpointslice::start),
-        ("endpointslice-mirroring-controller", endpointslice_mirroring::start),
+        ("endpointslice-controller", endpoint_slice::start),
+        ("endpointslice-mirroring-controller", endpoint_slice_mirroring::start),
         ("endpoints-controller", endpoints::start),
         ("pod-garbage-collector-controller", pod_gc::start),
         ("clusterrole-aggregation-controller", cluster_role_aggregation::start),

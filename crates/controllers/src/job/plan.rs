@@ -17,7 +17,7 @@ use super::indexes::{self, Indexes};
 use super::pod::{self, Failures};
 use super::policy::{self, Verdict};
 use super::tally::{self, Tally, number};
-use crate::replicaset::{BURST, deletion_order};
+use crate::replica_set::{BURST, deletion_order};
 
 /// Who is meant by a Job's `managedBy` when it is this controller.
 const OURS: &str = "kubernetes.io/job-controller";

@@ -77,9 +77,9 @@ pub struct Controllers {
 impl Controllers {
     pub fn start(api: &Api) -> Self {
         Self::start_some(api, |context, informers| {
-            controllers::replicaset::start(context, informers);
+            controllers::replica_set::start(context, informers);
             controllers::deployment::start(context, informers);
-            controllers::endpointslice::start(context, informers);
+            controllers::endpoint_slice::start(context, informers);
             controllers::endpoints::start(context, informers);
         })
     }

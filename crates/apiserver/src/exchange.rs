@@ -17,9 +17,9 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
+use streaming::Stream;
 use tokio_rustls::TlsConnector;
 
-use crate::egress::Stream;
 use crate::types::{Body, BoxError, RequestBody};
 
 /// How long TLS may take to be agreed on.

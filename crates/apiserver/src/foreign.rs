@@ -15,7 +15,6 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use crate::catalog::{Catalog, places, prefix_of};
-use crate::protobuf;
 use crate::request::decode::{checked, default, must_be_object, pruned};
 
 /// How values begin that a stock API server has encrypted.
@@ -62,7 +61,7 @@ impl Foreign {
     }
 
     fn object(&self, stored: &Resource, bytes: &[u8]) -> Result<Bytes, ApiError> {
-        let mut object = match protobuf::api_version(bytes) {
+        let mut object = match api_protobuf::api_version(bytes) {
             Some(version) => self.message(stored, version, bytes)?,
             None => json(bytes, None)?.value,
         };
@@ -82,7 +81,7 @@ impl Foreign {
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let resource = self.catalog.find(group, version, &stored.plural);
         let resource = resource.map_or(stored, |resource| &**resource);
-        let mut object = protobuf::object(bytes, resource)?;
+        let mut object = api_protobuf::object(bytes, resource)?;
         if let Some(view) = &resource.view_of {
             (view.to_stored)(&mut object);
         }
@@ -182,7 +181,7 @@ mod tests {
     fn protobuf_is_read_by_what_the_key_says() {
         let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "a", "uid": "u"},
             "spec": {"accessModes": ["ReadWriteOnce"], "resources": {}, "volumeMode": "Filesystem"}, "status": {"phase": "Pending"}});
-        let written = protobuf::answer(&claim).expect("protobuf");
+        let written = api_protobuf::answer(&claim).expect("protobuf");
         assert_eq!(read("/registry/persistentvolumeclaims/n/a", &written), Ok(claim.clone()));
         let why = read("/registry/pods/n/a", &written).expect_err("a claim is no pod");
         assert!(why.contains("not the protobuf of its kind"), "{why}");

@@ -58,6 +58,12 @@ impl TlsKubelets {
         Ok(TlsKubelets { tls: Arc::new(config), pods: Arc::new(pods), verifies: authorities.is_some() })
     }
 
+    /// Like [`TlsKubelets::new`], with the CA and the kubelet client certificate of `pki`.
+    pub fn from_pki(pki: &pki::Pki, pods: ClientConfig) -> Result<TlsKubelets, TlsError> {
+        let client = pki.kubelet_client();
+        TlsKubelets::new(Some(&pki.authorities()), vec![client.certificate().clone()], client.key(), pods)
+    }
+
     /// Takes the client certificate from `resolver` for every connection.
     #[must_use]
     pub fn with_certificate_resolver(mut self, resolver: Arc<dyn ResolvesClientCert>) -> TlsKubelets {

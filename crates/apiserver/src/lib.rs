@@ -23,9 +23,7 @@ pub mod kubelets;
 pub mod limits;
 pub mod metrics;
 pub mod options;
-pub mod pki;
 mod policy;
-mod protobuf;
 pub mod proxy;
 mod references;
 mod registry;
@@ -47,6 +45,7 @@ pub use authn::front_proxy::RequestHeader;
 pub use computed::Explain;
 pub use config::Config;
 pub use foreign::Foreign;
+pub use pki; // COMPAT
 pub use server::{ApiServer, Dependencies, StartError};
 
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.

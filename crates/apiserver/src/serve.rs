@@ -19,6 +19,7 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::{http1, http2};
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use pki::Pki;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -108,6 +109,12 @@ impl Tls {
             .with_single_cert(chain, key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         Ok(Tls { config: Arc::new(config), clients, authorities: client_authorities.into(), proxies: None })
+    }
+
+    /// TLS with the serving certificate, the client CA and the front proxy CA of `pki`.
+    pub fn from_pki(pki: &Pki) -> Result<Tls, TlsError> {
+        let tls = Tls::new(vec![pki.server().certificate().clone()], pki.server().key(), &pki.authorities())?;
+        tls.with_front_proxies(RequestHeader::from_pki(pki).into())
     }
 
     /// The same, where front proxies may say who asks.

@@ -11,10 +11,12 @@ use api_machinery::range::Range;
 use apiserver::catalog::Catalog;
 use apiserver::config::Authentication;
 use apiserver::gate::{self, GateConfig, cluster_gate};
+use apiserver::kubelets::TlsKubelets;
 use apiserver::limits::Limits;
 use apiserver::pki::{Names, Pki};
+use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
-use apiserver::{ApiServer, Dependencies, ProxyClient};
+use apiserver::{ApiServer, Dependencies, ProxyClient, RequestHeader};
 use cloud::bare_metal::BareMetal;
 use component::Context;
 use component::reload::Reloading;
@@ -188,7 +190,7 @@ impl Plan {
     ) -> Result<Arc<ApiServer>> {
         let pki = &certificates.pki;
         let pods = component::connect::any_certificate().context("TLS with pods")?;
-        let kubelets = pki.kubelets(pods).context("the way to kubelets")?;
+        let kubelets = TlsKubelets::from_pki(pki, pods).context("the way to kubelets")?;
         let dependencies = Dependencies {
             store: datastore.store(),
             catalog: Catalog::built_in(),
@@ -201,12 +203,15 @@ impl Plan {
         config.proxy_client = Some(ProxyClient::from_resolver(certificates.front_proxy.clone()));
         config.authentication = Authentication {
             client_ca: pki.ca_certificate().to_owned(),
-            request_header: Some(pki.request_header()),
+            request_header: Some(RequestHeader::from_pki(pki)),
         };
         let gate = GateConfig {
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
-            tokens: Arc::new(pki.tokens(ISSUER, self.entropy.clone()).context("the key for tokens")?),
+            tokens: Arc::new(
+                Tokens::new(pki.service_account_key(), ISSUER, self.entropy.clone())
+                    .context("the key for tokens")?,
+            ),
             limits: Limits::default(),
         };
         Ok(ApiServer::start(config, dependencies, cluster_gate(gate)).await?)

@@ -60,7 +60,7 @@ impl ServerCertificates {
         // The node outlives this server with the help of others, if there are any.
         let agent_url = flags.control_plane_endpoint.as_ref().map_or(&url, |endpoint| &endpoint.url).clone();
         let certificates = Self {
-            serving: watch::Sender::new(pki.server_config().context("the API server's certificate")?),
+            serving: watch::Sender::new(Tls::from_pki(&pki).context("the API server's certificate")?),
             pki,
             kubelet_client: Arc::default(),
             front_proxy: Arc::default(),
@@ -107,7 +107,7 @@ impl ServerCertificates {
         if !self.unsaved {
             return Ok(());
         }
-        self.serving.send_replace(self.pki.server_config()?);
+        self.serving.send_replace(Tls::from_pki(&self.pki)?);
         self.update_clients()?;
         self.write_data_dir()?;
         if let Some(path) = &self.user_kubeconfig

@@ -8,6 +8,7 @@ use api_machinery::status::{ApiError, Reason};
 use http::{Request, Response, StatusCode};
 use http_body::Body as _;
 use hyper::upgrade::OnUpgrade;
+use streaming::upgrade;
 
 use super::Remote;
 use crate::exchange::Exchanged;
@@ -43,7 +44,7 @@ pub async fn pass(
         return Err(ApiError::service_unavailable(message));
     }
     let (mut parts, body) = request.into_parts();
-    let upgrading = headers::upgrade(&parts.headers).is_some();
+    let upgrading = upgrade::requested(&parts.headers).is_some();
     let client = parts.extensions.remove::<OnUpgrade>().filter(|_| upgrading);
     if upgrading && client.is_none() {
         return Err(ApiError::bad_request("Upgrade request required"));

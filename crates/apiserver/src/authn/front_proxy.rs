@@ -57,6 +57,11 @@ pub struct RequestHeader {
 }
 
 impl RequestHeader {
+    /// Trusts the API servers that share `pki` as front proxies.
+    pub fn from_pki(pki: &pki::Pki) -> RequestHeader {
+        RequestHeader::usual(pki.front_proxy_ca_certificate(), &[pki::FRONT_PROXY])
+    }
+
     /// Those whom these authorities have signed, with the usual headers.
     pub fn usual(authorities: &str, allowed_names: &[&str]) -> RequestHeader {
         let one = |name: &str| vec![name.to_owned()];

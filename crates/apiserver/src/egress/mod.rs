@@ -19,7 +19,7 @@ use api_machinery::status::ApiError;
 use api_machinery::tunnel::{TIMEOUT, dial_error};
 use async_trait::async_trait;
 use serde_json::Value;
-use tokio::io::{AsyncRead, AsyncWrite};
+use streaming::Stream;
 use tokio::net::TcpStream;
 
 use self::service::{ServicePort, Trust};
@@ -100,13 +100,6 @@ pub enum ServiceError {
     #[error(transparent)]
     Unreachable(#[from] EgressError),
 }
-
-/// A stream of bytes in both directions.
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
-
-/// A connection, whichever way it goes.
-pub type Stream = Box<dyn Connection>;
 
 /// Makes connections into the cluster.
 #[async_trait]

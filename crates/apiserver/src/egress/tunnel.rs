@@ -13,11 +13,10 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use streaming::Stream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-use super::Stream;
 
 /// How often a tunnel is pinged, in use or not, and how long the answer may take: one that is dead is noticed within the
 /// sum.

@@ -11,6 +11,7 @@ use http::header::{
     TRANSFER_ENCODING, UPGRADE,
 };
 use http::{HeaderMap, StatusCode};
+use streaming::upgrade;
 
 /// What is between two neighbours only.
 const HOP_BY_HOP: [HeaderName; 9] = [
@@ -38,24 +39,14 @@ pub const WEBSOCKET_TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
-/// The protocol that the connection is to be upgraded to, if that is asked for.
-pub fn upgrade(headers: &HeaderMap) -> Option<&HeaderValue> {
-    headers.get(UPGRADE).filter(|_| options(headers).any(|option| option.eq_ignore_ascii_case("upgrade")))
-}
-
-/// The words of all `Connection` headers.
-fn options(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(CONNECTION).into_iter().filter_map(|line| line.to_str().ok());
-    lines.flat_map(|line| line.split(',')).map(str::trim).filter(|option| !option.is_empty())
-}
-
 /// Takes out what is for this server only.
 fn drop_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(TRANSFER_ENCODING) {
         // It says how long the body is, whatever else does.
         headers.remove(CONTENT_LENGTH);
     }
-    let named: Vec<HeaderName> = options(headers).filter_map(|option| option.parse().ok()).collect();
+    let named: Vec<HeaderName> =
+        upgrade::connection_options(headers).filter_map(|option| option.parse().ok()).collect();
     for name in HOP_BY_HOP.iter().chain(&named) {
         headers.remove(name);
     }
@@ -71,7 +62,7 @@ fn put_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
 
 /// The headers of a request for `path`, as they are passed on.
 pub fn of_request(mut headers: HeaderMap, client: Option<IpAddr>, path: &str) -> HeaderMap {
-    let protocol = upgrade(&headers).cloned();
+    let protocol = upgrade::requested(&headers).cloned();
     drop_hop_by_hop(&mut headers);
     let secret = |name: &HeaderName| IDENTITY.iter().any(|prefix| name.as_str().starts_with(prefix));
     let secret: Vec<HeaderName> = headers.keys().filter(|name| secret(name)).cloned().collect();
@@ -108,15 +99,9 @@ fn put(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     }
 }
 
-/// The protocols that a WebSocket offers.
-pub fn websocket_protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).into_iter().filter_map(|line| line.to_str().ok());
-    lines.flat_map(|line| line.split(',')).map(str::trim)
-}
-
 /// Takes a token out of them.
 fn drop_token(headers: &mut HeaderMap) {
-    let offered: Vec<&str> = websocket_protocols(headers).collect();
+    let offered: Vec<&str> = upgrade::websocket_protocols(headers).collect();
     if offered.iter().any(|protocol| protocol.starts_with(WEBSOCKET_TOKEN)) {
         let others: Vec<&str> =
             offered.into_iter().filter(|protocol| !protocol.starts_with(WEBSOCKET_TOKEN)).collect();

@@ -9,7 +9,6 @@ mod kubelet;
 mod log;
 pub mod streams;
 mod target;
-pub mod translation;
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -26,15 +25,15 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use serde_json::json;
+use streaming::{Stream, Streams, Translation, upgrade};
 use transport::relay::relay;
 
 pub(crate) use self::kubelet::of_node;
 pub use self::kubelet::{KubeletAddress, KubeletError, Kubelets, NoKubelets};
 pub use self::log::log;
 use self::target::Target;
-use self::translation::Translation;
 use crate::egress::service::{ServicePort, Trust};
-use crate::egress::{Egress, ServiceError, Stream};
+use crate::egress::{Egress, ServiceError};
 use crate::exchange::{ExchangeError, Exchanged, exchange, secure};
 use crate::request::admit::Admission;
 use crate::request::respond::{full, held, warn};
@@ -62,7 +61,7 @@ pub struct Passing {
 /// Passes a request on, and its answer back.
 pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<Body>, ApiError> {
     let Passing { call, tail, mut parts, body, permit } = passing;
-    let upgrading = headers::upgrade(&parts.headers).is_some();
+    let upgrading = upgrade::requested(&parts.headers).is_some();
     let stream = streams::is_stream(&call.info.subresource);
     if stream {
         streams::authorize(server, &call).await?;
@@ -86,7 +85,8 @@ pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<
         return Err(ApiError::bad_request("a request to upgrade has no body"));
     }
     let host = host(&parts);
-    let translation = Translation::of(&call, &parts)?;
+    let requested = Streams::of(|name| call.query.flag(name));
+    let translation = Translation::of(&call.info.subresource, requested, &parts)?;
     let mut passed = request(&parts, host.as_ref(), &target, &path_and_query, body)?;
     if let Some(translation) = &translation {
         translation.request(&mut passed);

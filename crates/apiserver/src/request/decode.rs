@@ -19,7 +19,6 @@ use serde_json::Value;
 
 use super::redact;
 use super::route::ResourceCall;
-use crate::protobuf;
 use crate::types::RequestBody;
 
 /// Warnings that are sent at most.
@@ -72,7 +71,7 @@ pub fn object(
 ) -> Result<Value, ApiError> {
     let resource = &*call.resource;
     let decoded = match body.media.as_str() {
-        PROTOBUF => Decoded { value: protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
+        PROTOBUF => Decoded { value: api_protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
         _ => decode::decode(format(body)?, &body.bytes, Some(resource.schema.view()))
             .map_err(|error| redact::syntax_error(resource, error))?,
     };
@@ -121,7 +120,7 @@ pub fn checked(resource: &Resource, mut value: Value) -> Result<Value, ApiError>
 /// An object of some other kind than the resource's, such as `DeleteOptions`.
 pub fn untyped(body: &Body) -> Result<Value, ApiError> {
     if body.media == PROTOBUF {
-        return protobuf::any(&body.bytes);
+        return api_protobuf::any(&body.bytes);
     }
     let decoded = decode::decode(format(body)?, &body.bytes, None)?;
     must_be_object(&decoded.value)?;

@@ -19,7 +19,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::respond::{self, COMPRESS_FROM};
 use super::route::ResourceCall;
 use crate::limits;
-use crate::protobuf;
 use crate::registry::Page;
 use crate::server::ApiServer;
 use crate::table::{self, Items};
@@ -63,7 +62,7 @@ pub fn list(server: &Arc<ApiServer>, call: &ResourceCall, page: Page) -> Result<
 
 /// Its length stands in front of a list, so there are no pieces of it.
 fn in_protobuf(head: Value, items: &Items, objects: &[Arc<Cached>]) -> Result<Bytes, ApiError> {
-    let mut list = protobuf::List::new(head)?;
+    let mut list = api_protobuf::List::new(head)?;
     objects.iter().try_for_each(|object| list.push(&items.value(object)))?;
     Ok(list.finish())
 }

@@ -17,7 +17,6 @@ use super::negotiate::Accept;
 use super::pieces::{self, Gzip};
 use super::route::ResourceCall;
 use crate::custom::convert;
-use crate::protobuf;
 use crate::registry::Page;
 use crate::server::ApiServer;
 use crate::table;
@@ -180,7 +179,7 @@ fn watch(server: &Arc<ApiServer>, call: &ResourceCall, plan: WatchPlan) -> Resul
         return Ok(head(format, body));
     }
     // Events come in whole lines.
-    let body = body.map_frame(|frame| frame.map_data(|lines| protobuf::events(&lines)));
+    let body = body.map_frame(|frame| frame.map_data(|lines| api_protobuf::events(&lines)));
     let mut response = head(format, body.boxed_unsync());
     let media = HeaderValue::from_static("application/vnd.kubernetes.protobuf;stream=watch");
     response.headers_mut().insert(CONTENT_TYPE, media);
@@ -196,7 +195,7 @@ fn written(value: &Value, format: Media) -> Result<Bytes, ApiError> {
     Ok(match format {
         Media::Json => value.to_string().into(),
         Media::Yaml => crate::yaml::to_string(value).into(),
-        Media::Protobuf => protobuf::answer(value)?,
+        Media::Protobuf => api_protobuf::answer(value)?,
     })
 }
 

@@ -11,11 +11,11 @@ use http::{HeaderValue, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use streaming::{FrameError, upgrade, websocket};
 
 use super::respond::full;
 use super::route::ResourceCall;
 use crate::proxy::headers;
-use crate::proxy::translation::{FrameError, websocket};
 use crate::server::ApiServer;
 use crate::types::Body;
 
@@ -46,13 +46,13 @@ impl Upgrade {
     pub fn of(call: &ResourceCall, mut parts: Parts) -> Result<Option<Upgrade>, ApiError> {
         let is_log = call.info.subresource == "log";
         let streams = is_log || call.info.verb == "watch" && call.accept.format == Media::Json;
-        let wanted = headers::upgrade(&parts.headers)
+        let wanted = upgrade::requested(&parts.headers)
             .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
         let Some(client) = parts.extensions.remove::<OnUpgrade>().filter(|_| streams && wanted) else {
             return Ok(None);
         };
         let accept = websocket::accept(&parts.method, &parts.headers)?;
-        let offered: Vec<&str> = headers::websocket_protocols(&parts.headers)
+        let offered: Vec<&str> = upgrade::websocket_protocols(&parts.headers)
             .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(headers::WEBSOCKET_TOKEN))
             .collect();
         let protocol = offered

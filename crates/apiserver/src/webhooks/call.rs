@@ -13,10 +13,11 @@ use http_body_util::BodyExt;
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
 use rustls_pki_types::pem::PemObject;
+use streaming::Stream;
 
 use super::endpoint::{Endpoint, Target};
 use crate::egress::service::{ServicePort, Trust};
-use crate::egress::{Destination, Egress, ServiceError, Stream};
+use crate::egress::{Destination, Egress, ServiceError};
 use crate::exchange::{self, ExchangeError};
 use crate::request::respond::full;
 use crate::server::ApiServer;

@@ -367,3 +367,22 @@ async fn what_is_too_large_is_refused() {
     }
     secured.stop().await;
 }
+
+#[test]
+fn a_stored_pki_configures_tls_and_gives_the_same_token_keys() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (clock, entropy) =
+        (api_machinery::clock::Clock::system(), api_machinery::entropy::Entropy::from_os());
+    let load =
+        || pki::Pki::load_or_create(dir.path(), &pki::Names::default(), &clock, &entropy).expect("a PKI");
+    let (first, again) = (load(), load());
+    let keys = [&first, &again].map(|pki| {
+        let tokens =
+            apiserver::tokens::Tokens::new(pki.service_account_key(), "https://issuer", entropy.clone());
+        tokens.expect("a key").jwks()
+    });
+    assert_eq!(keys[0], keys[1]);
+    Tls::from_pki(&first).expect("a listener's TLS");
+    let pods = component::connect::any_certificate().expect("TLS");
+    apiserver::kubelets::TlsKubelets::from_pki(&first, pods).expect("a client's TLS");
+}

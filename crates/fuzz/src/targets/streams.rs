@@ -2,9 +2,9 @@
 
 use std::fmt::Display;
 
-use apiserver::proxy::translation::{spdy, websocket};
 use bytes::BytesMut;
 use host::dbus::Message;
+use streaming::{spdy, websocket};
 use tokio_util::codec::Decoder;
 
 /// What is read of bytes that come in pieces of some size; `say` puts the pieces of one thing together.

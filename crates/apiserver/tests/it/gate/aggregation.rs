@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use apiserver::RequestHeader;
-use apiserver::pki::FRONT_PROXY;
 use apiserver::serve::TlsError;
 use bytes::Bytes;
 use component::identity::Identity;
@@ -19,6 +18,7 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use jiff::SignedDuration;
+use pki::FRONT_PROXY;
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use rustls::RootCertStore;
 use rustls::server::WebPkiClientVerifier;
@@ -341,7 +341,7 @@ async fn requests_are_answered_as_whoever_asks() {
 /// What aggregated discovery tells of toys.
 async fn discovered(machine: &Machine) -> Value {
     let headers = [("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList")];
-    let client = Some(apiserver::pki::Client::Admin);
+    let client = Some(pki::Client::Admin);
     let (_, all) = machine.cluster.outside(client, &headers, "GET", "/apis", None).await;
     let mut items = all["items"].as_array().expect("groups").iter();
     items.find(|group| group["metadata"]["name"] == "toys.example.com").expect("the group")["versions"][0]
@@ -505,7 +505,7 @@ async fn only_front_proxies_say_who_asks() {
 async fn a_front_proxys_authority_that_signs_clients_needs_names() {
     let machine = Machine::start(local()).await;
     let pki = &machine.cluster.pki;
-    let tls = || pki.server_config().expect("TLS");
+    let tls = || apiserver::serve::Tls::from_pki(pki).expect("TLS");
     let both = |names: &[&str]| Arc::new(RequestHeader::usual(pki.ca_certificate(), names));
     assert!(matches!(tls().with_front_proxies(both(&[])), Err(TlsError::EveryClientAProxy)));
     tls().with_front_proxies(both(&["front"])).expect("with names");

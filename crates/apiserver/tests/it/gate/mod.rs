@@ -20,12 +20,12 @@ use apiserver::catalog::Catalog;
 use apiserver::config::Authentication;
 use apiserver::gate::{GateConfig, Methods, controller_manager};
 use apiserver::limits::Limits;
-use apiserver::pki::{Client, Names, Pki};
 use apiserver::proxy::{Kubelets, NoKubelets};
 use apiserver::tokens::Tokens;
 use apiserver::types::{ClientCertificate, PeerCertificate, UserInfo};
-use apiserver::{ApiServer, Config, Dependencies};
+use apiserver::{ApiServer, Config, Dependencies, ProxyClient, RequestHeader};
 use http_body_util::{BodyExt, Full};
+use pki::{Client, Names, Pki};
 use serde_json::{Value, json};
 use store::simdisk::SimDisk;
 use store::{EmbeddedStore, Options};
@@ -65,7 +65,10 @@ impl Cluster {
         let names = Names { node_name: "a".to_owned(), ..Names::default() };
         let pki =
             Pki::load_or_create(folder.path(), &names, &clock, &Entropy::from_os()).expect("certificates");
-        let tokens = Arc::new(pki.tokens(ISSUER, Entropy::from_os()).expect("a key"));
+        let front_proxy = pki.front_proxy_client();
+        let proxy_client = ProxyClient::new(vec![front_proxy.certificate().clone()], front_proxy.key());
+        let tokens =
+            Arc::new(Tokens::new(pki.service_account_key(), ISSUER, Entropy::from_os()).expect("a key"));
         let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
         let dependencies = Dependencies {
             store: Arc::new(store),
@@ -82,10 +85,10 @@ impl Cluster {
         };
         let gate = apiserver::gate::gate(gate, methods);
         let config = Config {
-            proxy_client: Some(pki.proxy_client().expect("the front proxy")),
+            proxy_client: Some(proxy_client.expect("the front proxy")),
             authentication: Authentication {
                 client_ca: pki.ca_certificate().to_owned(),
-                request_header: Some(pki.request_header()),
+                request_header: Some(RequestHeader::from_pki(&pki)),
             },
             ..config
         };

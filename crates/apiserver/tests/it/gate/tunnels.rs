@@ -11,7 +11,6 @@ use api_machinery::entropy::Entropy;
 use api_machinery::tunnel::{PATH, PROTOCOL};
 use apiserver::egress::{Destination, Egress, Mode};
 use apiserver::gate::Methods;
-use apiserver::pki::Client;
 use apiserver::{Config, serve};
 use bytes::Bytes;
 use component::Context;
@@ -23,6 +22,7 @@ use http::Request;
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioIo;
 use jiff::SignedDuration;
+use pki::Client;
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -61,7 +61,7 @@ impl Machine {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let tls = cluster.pki.server_config().expect("TLS");
+        let tls = apiserver::serve::Tls::from_pki(&cluster.pki).expect("TLS");
         tasks.spawn(serve::listen(cluster.server.clone(), listener, tls, shutdown.clone()));
         let machine = Machine { cluster, kubelet, url, tasks, shutdown };
         for (path, object) in objects(("127.0.0.1", machine.kubelet.address.port()), "a") {

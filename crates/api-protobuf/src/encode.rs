@@ -13,10 +13,9 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use super::tags::{self, Entry, MESSAGES};
-use super::unions::Union;
-use super::wire::Writer;
-use super::{MAGIC, definition};
+use crate::tags::{self, Entry, MESSAGES};
+use crate::unions::{SCHEMA, Union};
+use crate::wire::{MAGIC, Writer};
 
 /// An object, a `Status` or the answer of a review.
 pub fn answer(object: &Value) -> Result<Bytes, ApiError> {
@@ -95,7 +94,7 @@ fn envelope(object: &Value, raw: &[u8]) -> Bytes {
 /// The message of an object that says what it is.
 fn known_kind(object: &Value) -> Result<Writer, ApiError> {
     let text = |field: &str| object[field].as_str().unwrap_or_default();
-    let name = definition(text("apiVersion"), text("kind"));
+    let name = tags::kind_definition(text("apiVersion"), text("kind"));
     message(view(&name)?, &name, object)
 }
 
@@ -211,7 +210,7 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
         Kind::Any => {
             let mut free = Writer::default();
             match Union::of(schema) {
-                Some(union) => union.write(value, &mut free)?,
+                Some(union) => write_union(union, value, &mut free)?,
                 // A struct without fields.
                 None if schema.decoded_as().is_some() => {}
                 None => free.bytes(1, value.to_string().as_bytes()),
@@ -231,7 +230,7 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
 }
 
 /// The message of a definition by its name.
-pub(super) fn named(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
+fn named(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
     Ok(message(view(name)?, name, value)?.0)
 }
 
@@ -241,4 +240,26 @@ fn time(text: &str) -> Result<Writer, ApiError> {
     out.integer(1, time.as_second());
     out.integer(2, time.subsec_nanosecond().into());
     Ok(out)
+}
+
+/// Encodes a union.
+fn write_union(union: Union, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
+    match (union, value) {
+        (Union::Schemas | Union::Names, Value::Object(_)) => out.bytes(1, &named(SCHEMA, value)?),
+        (Union::Allowed, Value::Object(_)) => {
+            out.integer(1, 1);
+            out.bytes(2, &named(SCHEMA, value)?);
+        }
+        (Union::Allowed, _) => out.integer(1, value.as_bool().unwrap_or_default().into()),
+        (_, Value::Array(list)) => {
+            for item in list {
+                match item.as_str() {
+                    Some(name) => out.bytes(2, name.as_bytes()),
+                    None => out.bytes(2, &named(SCHEMA, item)?),
+                }
+            }
+        }
+        _ => {}
+    }
+    Ok(())
 }

@@ -5,11 +5,6 @@
 //! names have changed; the CA and the signing key never are. A damaged CA or key is an error that names it: making another
 //! would lock out whoever trusts the old one. Loading and saving are separate steps, so that a refused start writes nothing.
 
-mod etcd;
-mod files;
-mod issue;
-mod kubeconfig;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -19,18 +14,12 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use api_machinery::names::is_dns1123_subdomain;
 use rcgen::KeyPair;
-use rustls::ClientConfig;
 use rustls_pki_types::CertificateDer;
 
-pub use self::etcd::EtcdPki;
-pub use self::files::write as write_private;
-use self::issue::{Authority, Maker, UnsavedFiles, Usage, Wanted};
-pub use self::issue::{Credential, DEFAULT_LIFETIME};
-use crate::aggregation::ProxyClient;
-use crate::authn::front_proxy::RequestHeader;
-use crate::kubelets::TlsKubelets;
-use crate::serve::{Tls, TlsError};
-use crate::tokens::{TokenError, Tokens};
+use crate::error::PkiError;
+use crate::files::{self, write_if_changed};
+use crate::issue::{self, Authority, Credential, DEFAULT_LIFETIME, Maker, UnsavedFiles, Usage, Wanted};
+use crate::kubeconfig;
 
 /// The name under which the API server is a client of kubelets. It is in no group: towards the API it may do nothing.
 pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
@@ -43,38 +32,6 @@ const KUBELET_SERVING_FILE: &str = "kubelet-serving";
 const KUBELET_CLIENT_FILE: &str = "kubelet-client";
 const FRONT_PROXY_FILE: &str = "front-proxy-client";
 const CLUSTER: &str = "skiff";
-
-/// Why there are no certificates.
-#[derive(Debug, thiserror::Error)]
-pub enum PkiError {
-    /// A file cannot be read or written.
-    #[error("{path}: {source}")]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
-    /// A file holds something else than it should.
-    #[error("{path} is damaged: {why}; restore it from a backup or from another server of the cluster")]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// A CA is not valid at this time.
-    #[error("{path}: {why}")]
-    Validity {
-        /// The file.
-        path: PathBuf,
-        /// Which end of its validity is exceeded.
-        why: &'static str,
-    },
-    /// A certificate cannot be made.
-    #[error("a certificate cannot be made: {0}")]
-    Make(#[from] rcgen::Error),
-}
 
 /// The names that certificates are for.
 #[derive(Clone, Debug, Default)]
@@ -328,35 +285,14 @@ impl Pki {
         &self.leaves[client.file()].1
     }
 
-    /// TLS for the API server's listener; client certificates are optional and count if the CA signed them.
-    pub fn server_config(&self) -> Result<Tls, TlsError> {
-        let tls =
-            Tls::new(vec![self.server().certificate().clone()], self.server().key(), &self.authorities())?;
-        tls.with_front_proxies(self.request_header().into())
+    /// The certificate of the front proxy CA, as PEM.
+    pub fn front_proxy_ca_certificate(&self) -> &str {
+        self.front_authority.certificate_pem()
     }
 
-    /// Whom this cluster's servers believe that says who somebody is: each other.
-    pub fn request_header(&self) -> RequestHeader {
-        RequestHeader::usual(self.front_authority.certificate_pem(), &[FRONT_PROXY])
-    }
-
-    /// As whom the API server tells aggregated ones who asks.
-    pub fn proxy_client(&self) -> Result<ProxyClient, TlsError> {
-        ProxyClient::new(
-            vec![self.front_proxy_client().certificate().clone()],
-            self.front_proxy_client().key(),
-        )
-    }
-
-    /// The way to kubelets as the API server, and to pods with TLS as `pods` says.
-    pub fn kubelets(&self, pods: ClientConfig) -> Result<TlsKubelets, TlsError> {
-        let chain = vec![self.kubelet_client().certificate().clone()];
-        TlsKubelets::new(Some(&self.authorities()), chain, self.kubelet_client().key(), pods)
-    }
-
-    /// What signs and checks tokens of service accounts.
-    pub fn tokens(&self, issuer: &str, entropy: Entropy) -> Result<Tokens, TokenError> {
-        Tokens::new(&self.signing, issuer, entropy)
+    /// The key that signs service account tokens, in PKCS #8 (DER).
+    pub fn service_account_key(&self) -> &[u8] {
+        &self.signing
     }
 
     /// A kubeconfig with everything inside. `server` is such as `https://127.0.0.1:6443`.
@@ -376,14 +312,6 @@ impl Pki {
         }
         Ok(())
     }
-}
-
-/// Writes a file that is not what it should be already.
-pub fn write_if_changed(path: &Path, text: &str) -> Result<(), PkiError> {
-    if files::read(path).ok().flatten().as_deref() == Some(text) {
-        return Ok(());
-    }
-    write_private(path, text.as_bytes())
 }
 
 /// The signing key in PKCS #8, made if there is none.

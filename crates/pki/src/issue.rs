@@ -18,7 +18,8 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::{PkiError, files};
+use crate::error::PkiError;
+use crate::files;
 
 const DAY: i64 = 24 * 3600;
 /// How long the CA is good.

@@ -3,11 +3,6 @@
 //! Only what no runtime understands is translated: the fifth version of the protocol of `exec` and `attach`, and SPDY inside
 //! a WebSocket for `portforward`. Older versions, and SPDY itself, are between the client and the runtime.
 
-pub mod commands;
-pub mod spdy;
-mod tunnel;
-pub mod websocket;
-
 use api_machinery::status::ApiError;
 use http::header::{
     HeaderMap, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY,
@@ -16,25 +11,13 @@ use http::header::{
 use http::request::Parts;
 use http::{HeaderValue, Method, Request};
 
-use self::commands::Streams;
-use super::headers;
-use crate::egress::Stream;
-use crate::request::route::ResourceCall;
+use crate::connection::Stream;
+use crate::remote_command::{self, Streams};
+use crate::{port_forward, upgrade, websocket};
 
 const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
 /// Which protocols a client of SPDY offers, and which one the server takes.
 const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
-
-/// Why frames cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub enum FrameError {
-    /// The connection broke.
-    #[error(transparent)]
-    Io(#[from] std::io::Error),
-    /// The other side does not keep to the protocol.
-    #[error("{0}")]
-    Broken(&'static str),
-}
 
 /// A WebSocket that is translated.
 pub struct Translation {
@@ -54,18 +37,18 @@ impl Translation {
     ///
     /// # Errors
     /// It needs it, but is no handshake.
-    pub fn of(call: &ResourceCall, parts: &Parts) -> Result<Option<Translation>, ApiError> {
+    pub fn of(subresource: &str, streams: Streams, parts: &Parts) -> Result<Option<Translation>, ApiError> {
         let websocket = |protocol: &HeaderValue| protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
-        if !headers::upgrade(&parts.headers).is_some_and(websocket) {
+        if !upgrade::requested(&parts.headers).is_some_and(websocket) {
             return Ok(None);
         }
-        let what = match call.info.subresource.as_str() {
+        let what = match subresource {
             "portforward" if tunneled(&parts.headers).next().is_some() => What::Tunnel,
             "exec" | "attach"
-                if headers::websocket_protocols(&parts.headers)
-                    .any(|offered| offered == commands::OFFERED) =>
+                if upgrade::websocket_protocols(&parts.headers)
+                    .any(|offered| offered == remote_command::OFFERED) =>
             {
-                What::Commands(Streams::of(&call.query))
+                What::Commands(streams)
             }
             _ => return Ok(None),
         };
@@ -77,7 +60,7 @@ impl Translation {
         *request.method_mut() = Method::POST;
         let headers = request.headers_mut();
         let protocols: Vec<HeaderValue> = match self.what {
-            What::Commands(_) => vec![HeaderValue::from_static(commands::ASKED)],
+            What::Commands(_) => vec![HeaderValue::from_static(remote_command::ASKED)],
             What::Tunnel => tunneled(headers).filter_map(|protocol| protocol.parse().ok()).collect(),
         };
         for name in
@@ -102,9 +85,9 @@ impl Translation {
         }
         let taken = headers.remove(SPDY_PROTOCOL);
         let protocol = match self.what {
-            What::Commands(_) => Some(HeaderValue::from_static(commands::OFFERED)),
+            What::Commands(_) => Some(HeaderValue::from_static(remote_command::OFFERED)),
             What::Tunnel => taken.and_then(|taken| {
-                HeaderValue::from_bytes(&[tunnel::PREFIX.as_bytes(), taken.as_bytes()].concat()).ok()
+                HeaderValue::from_bytes(&[port_forward::PREFIX.as_bytes(), taken.as_bytes()].concat()).ok()
             }),
         };
         headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
@@ -118,15 +101,15 @@ impl Translation {
     /// Carries what is said both ways until one side ends.
     pub async fn carry(self, client: Stream, kubelet: Stream) {
         match self.what {
-            What::Commands(streams) => commands::carry(client, kubelet, streams).await,
-            What::Tunnel => tunnel::carry(client, kubelet).await,
+            What::Commands(streams) => remote_command::carry(client, kubelet, streams).await,
+            What::Tunnel => port_forward::carry(client, kubelet).await,
         }
     }
 }
 
 /// The protocols that a client offers to speak over SPDY inside a WebSocket.
 fn tunneled(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    let offered =
-        headers::websocket_protocols(headers).filter_map(|offered| offered.strip_prefix(tunnel::PREFIX));
+    let offered = upgrade::websocket_protocols(headers)
+        .filter_map(|offered| offered.strip_prefix(port_forward::PREFIX));
     offered.filter(|protocol| protocol.ends_with("k8s.io"))
 }

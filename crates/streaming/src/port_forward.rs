@@ -6,8 +6,8 @@ use std::io;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
-use super::{FrameError, websocket};
-use crate::egress::Stream;
+use crate::connection::{FrameError, Stream};
+use crate::websocket;
 
 /// What clients put before the name of the protocol that is spoken inside.
 pub const PREFIX: &str = "SPDY/3.1+";

@@ -1,13 +1,4 @@
-//! Bodies in protobuf, as kubectl's typed commands and client-go send them: turned into the value that the same object in
-//! JSON would be, by the schema of the kind and a table of field numbers; and answers for those who read nothing else.
-//!
-//! Nothing is generated and no kind is known by name. A field without a number here is an error, since dropping it could
-//! lose what somebody set.
-
-mod tags;
-mod unions;
-mod wire;
-mod write;
+//! Decodes protobuf bodies, as kubectl and client-go send them, into the JSON value of the same object.
 
 use std::cell::RefCell;
 
@@ -21,13 +12,9 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use self::tags::{Entry, MESSAGES};
-use self::unions::Union;
-use self::wire::{Malformed, Reader, Wire};
-pub use self::write::{List, answer, events};
-
-/// What every body begins with.
-const MAGIC: &[u8] = b"k8s\0";
+use crate::tags::{self, Entry, MESSAGES};
+use crate::unions::{SCHEMA, Union};
+use crate::wire::{self, MAGIC, Malformed, Reader, Wire};
 
 /// The object in a body whose kind the path says.
 pub fn object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
@@ -38,7 +25,7 @@ pub fn object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
 /// The object in a body that says its kind itself, such as `DeleteOptions`.
 pub fn any(bytes: &[u8]) -> Result<Value, ApiError> {
     let envelope = Envelope::read(bytes)?;
-    let name = definition(envelope.api_version, envelope.kind);
+    let name = tags::kind_definition(envelope.api_version, envelope.kind);
     let arena = api_catalog::catalog().arena();
     let id = arena.definition(&name).ok_or_else(|| {
         ApiError::bad_request(format!("no kind {:?} in version {:?}", envelope.kind, envelope.api_version))
@@ -49,21 +36,6 @@ pub fn any(bytes: &[u8]) -> Result<Value, ApiError> {
 /// The version of the object in a body, if that is protobuf.
 pub fn api_version(bytes: &[u8]) -> Option<&str> {
     Some(Envelope::read(bytes).ok()?.api_version)
-}
-
-/// The name of the definition of a kind.
-fn definition(api_version: &str, kind: &str) -> String {
-    let (group, version) = api_version.split_once('/').unwrap_or(("core", api_version));
-    let package = match (group, kind) {
-        (_, "DeleteOptions" | "Status") => "io.k8s.apimachinery.pkg.apis.meta",
-        ("apiextensions.k8s.io", _) => "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions",
-        ("why.skiff.dev", _) => "dev.skiff.why",
-        ("apiregistration.k8s.io", _) => "io.k8s.kube-aggregator.pkg.apis.apiregistration",
-        // It has the first field of every kind, and no other.
-        ("meta.k8s.io", "PartialObjectMetadata") => return "io.k8s.api.core.v1.Namespace".to_owned(),
-        _ => return format!("io.k8s.api.{}.{version}.{kind}", group.split('.').next().unwrap_or_default()),
-    };
-    format!("{package}.v1.{kind}")
 }
 
 /// `runtime.Unknown`: what a body says about its object.
@@ -254,7 +226,7 @@ fn value(schema: View<'_>, wire: Wire<'_>, at: At<'_>) -> Result<Option<Value>, 
             None => "0".into(),
         },
         Kind::IntOrString => int_or_string(wire.bytes()?)?,
-        Kind::Any if let Some(union) = Union::of(schema) => union.read(wire.bytes()?, at.deeper())?,
+        Kind::Any if let Some(union) = Union::of(schema) => read_union(union, wire.bytes()?, at.deeper())?,
         // A struct without fields.
         Kind::Any if schema.decoded_as().is_some() => json!({}),
         // Free-form JSON travels as bytes in a message of its own.
@@ -320,5 +292,34 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
     Ok(if is_text { text.into() } else { number.into() })
 }
 
-#[cfg(test)]
-mod tests;
+/// Decodes the message of a union.
+fn read_union(union: Union, bytes: &[u8], at: At<'_>) -> Result<Value, Malformed> {
+    let (mut schema, mut allows, mut list) = (None, false, Vec::new());
+    let mut reader = Reader::new(bytes);
+    while let Some((number, wire)) = reader.next()? {
+        match (union, number) {
+            (Union::Schemas | Union::Names, 1) | (Union::Allowed, 2) => {
+                schema = Some(read_schema(wire.bytes()?, at)?);
+            }
+            (Union::Allowed, 1) => allows = wire.integer()? != 0,
+            (Union::Schemas, 2) => {
+                at.held.borrow_mut().item()?;
+                list.push(read_schema(wire.bytes()?, at)?);
+            }
+            (Union::Names, 2) => {
+                at.held.borrow_mut().item()?;
+                list.push(wire::text(wire.bytes()?)?.into());
+            }
+            _ => {}
+        }
+    }
+    Ok(schema.unwrap_or_else(|| if union == Union::Allowed { json!(allows) } else { list.into() }))
+}
+
+fn read_schema(bytes: &[u8], at: At<'_>) -> Result<Value, Malformed> {
+    let arena = api_catalog::catalog().arena();
+    let id = arena.definition(SCHEMA).ok_or_else(|| Malformed("no schema of schemas".to_owned()))?;
+    let mut fields = Map::new();
+    message(arena.view(id), SCHEMA, bytes, &mut fields, at.deeper())?;
+    Ok(Value::Object(fields))
+}

@@ -153,3 +153,6 @@ impl Writer {
         self.0.push(number.to_le_bytes()[0]);
     }
 }
+
+/// The prefix of every protobuf body.
+pub const MAGIC: &[u8] = b"k8s\0";

@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::Credential;
+use crate::issue::Credential;
 
 /// A kubeconfig of one cluster, one user and one context, all of the same name.
 pub fn text(name: &str, server: &str, ca_pem: &str, credential: &Credential) -> String {

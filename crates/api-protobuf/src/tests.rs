@@ -1,6 +1,12 @@
 //! Bodies written by hand and what they must become.
 
+use api_machinery::schema::{Format, Kind, View};
+use api_machinery::status::ApiError;
+use serde_json::{Map, Value, json};
+
 use super::*;
+use crate::unions::Union;
+use crate::wire::MAGIC;
 
 fn varint(mut number: u64) -> Vec<u8> {
     let mut out = Vec::new();

@@ -7,7 +7,7 @@
 use bytes::{Buf, BufMut, BytesMut};
 use tokio_util::codec::Decoder;
 
-use super::FrameError;
+use crate::connection::FrameError;
 
 const VERSION: u16 = 0x8003;
 const SYN_STREAM: u16 = 1;

@@ -40,11 +40,7 @@ async fn what_is_made_is_kept() {
     for client in Client::ALL {
         assert_eq!(first.client(client).certificate(), again.client(client).certificate());
     }
-    let issuer = "https://kubernetes.default.svc";
-    let keys = [&first, &again].map(|pki| pki.tokens(issuer, Entropy::seeded(1)).expect("a key").jwks());
-    assert_eq!(keys[0], keys[1]);
-    first.server_config().expect("a listener's TLS");
-    first.kubelets(component::connect::any_certificate().expect("TLS")).expect("a client's TLS");
+    assert_eq!(first.service_account_key(), again.service_account_key());
     for entry in fs::read_dir(dir.path().join("server/tls")).expect("the folder") {
         let entry = entry.expect("an entry");
         let mode = entry.metadata().expect("exists").permissions().mode();

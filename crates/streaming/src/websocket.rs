@@ -18,8 +18,7 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio_util::codec::{Decoder, FramedRead};
 
-use super::FrameError;
-use crate::egress::Stream;
+use crate::connection::{FrameError, Stream};
 
 /// What a server adds to a client's key, to show that it knows the protocol.
 const SALT: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";

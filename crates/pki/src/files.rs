@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::PkiError;
+use crate::error::PkiError;
 
 /// The bytes of a file; `None` if there is none.
 pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
@@ -46,4 +46,12 @@ fn temporary(path: &Path) -> PathBuf {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
     path.with_file_name(name)
+}
+
+/// Writes a file that is not what it should be already.
+pub fn write_if_changed(path: &Path, text: &str) -> Result<(), PkiError> {
+    if read(path).ok().flatten().as_deref() == Some(text) {
+        return Ok(());
+    }
+    write(path, text.as_bytes())
 }

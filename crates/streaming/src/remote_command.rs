@@ -14,10 +14,9 @@ use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::sync::watch;
 use tokio_util::codec::FramedRead;
 
-use super::spdy::{self, Frame, Frames};
-use super::{FrameError, websocket};
-use crate::egress::Stream;
-use crate::request::query::Query;
+use crate::connection::{FrameError, Stream};
+use crate::spdy::{self, Frame, Frames};
+use crate::websocket;
 
 /// The protocol that clients offer.
 pub const OFFERED: &str = "v5.channel.k8s.io";
@@ -47,9 +46,9 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// As the options of a request say.
-    pub fn of(query: &Query) -> Streams {
-        let [stdin, stdout, stderr, tty] = ["stdin", "stdout", "stderr", "tty"].map(|name| query.flag(name));
+    /// Reads the options of a request; `flag` returns a boolean query parameter.
+    pub fn of(flag: impl Fn(&str) -> bool) -> Streams {
+        let [stdin, stdout, stderr, tty] = ["stdin", "stdout", "stderr", "tty"].map(flag);
         // A terminal has one output.
         Streams { stdin, stdout, stderr: stderr && !tty, tty }
     }

@@ -81,6 +81,21 @@ pub fn fields(name: &str) -> std::collections::BTreeSet<&'static str> {
     each.collect()
 }
 
+/// The name of the definition of a kind.
+pub fn kind_definition(api_version: &str, kind: &str) -> String {
+    let (group, version) = api_version.split_once('/').unwrap_or(("core", api_version));
+    let package = match (group, kind) {
+        (_, "DeleteOptions" | "Status") => "io.k8s.apimachinery.pkg.apis.meta",
+        ("apiextensions.k8s.io", _) => "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions",
+        ("why.skiff.dev", _) => "dev.skiff.why",
+        ("apiregistration.k8s.io", _) => "io.k8s.kube-aggregator.pkg.apis.apiregistration",
+        // It has the first field of every kind, and no other.
+        ("meta.k8s.io", "PartialObjectMetadata") => return "io.k8s.api.core.v1.Namespace".to_owned(),
+        _ => return format!("io.k8s.api.{}.{version}.{kind}", group.split('.').next().unwrap_or_default()),
+    };
+    format!("{package}.v1.{kind}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 
-use super::PkiError;
-use super::issue::{Authority, DEFAULT_LIFETIME, Maker, UnsavedFiles, Usage, Wanted};
+use crate::error::PkiError;
+use crate::issue::{Authority, DEFAULT_LIFETIME, Maker, UnsavedFiles, Usage, Wanted};
 
 /// An etcd's CA.
 #[derive(Debug)]

@@ -1,0 +1,16 @@
+//! The PKI of a cluster on disk: certificate authorities, leaf certificates, the service account key and kubeconfigs.
+//!
+//! TLS is configured from these by the servers and clients, not here.
+
+mod cluster;
+mod error;
+mod etcd;
+mod files;
+mod issue;
+mod kubeconfig;
+
+pub use cluster::{Client, FRONT_PROXY, KUBELET_CLIENT, Names, Pki};
+pub use error::PkiError;
+pub use etcd::EtcdPki;
+pub use files::{write as write_private, write_if_changed};
+pub use issue::{Credential, DEFAULT_LIFETIME};

@@ -1,0 +1,22 @@
+//! The headers with which an HTTP/1.1 client requests another protocol.
+
+use http::header::{CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+
+/// The protocol that the connection is to be upgraded to, if that is asked for.
+pub fn requested(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers
+        .get(UPGRADE)
+        .filter(|_| connection_options(headers).any(|option| option.eq_ignore_ascii_case("upgrade")))
+}
+
+/// The words of all `Connection` headers.
+pub fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(CONNECTION).into_iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).map(str::trim).filter(|option| !option.is_empty())
+}
+
+/// The protocols that a WebSocket offers.
+pub fn websocket_protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).into_iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(',')).map(str::trim)
+}

@@ -26,6 +26,14 @@ pub fn nanoseconds(text: &str) -> Option<i64> {
     i64::try_from(if negative { -total } else { total }).ok()
 }
 
+/// Parses the non-negative duration of a flag or a configuration file. Besides Go's syntax it accepts ISO 8601 (`PT90S`)
+/// and spelled-out units (`1 hour 30 mins`), as released versions did.
+pub fn parse_setting(text: &str) -> Result<std::time::Duration, String> {
+    let duration = nanoseconds(text).map(jiff::SignedDuration::from_nanos).or_else(|| text.parse().ok());
+    let duration = duration.ok_or_else(|| format!("{text:?} is not a duration such as 15s or 1m30s"))?;
+    duration.try_into().map_err(|_| format!("{text:?} is negative"))
+}
+
 fn scaled(number: &str, unit: &str) -> Option<i128> {
     let unit: i128 = match unit {
         "ns" => 1,

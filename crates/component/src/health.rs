@@ -22,8 +22,9 @@ use k8s_openapi::api::authorization::v1::NonResourceAttributes;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+
 use tokio_rustls::TlsAcceptor;
+use transport::accept::ConnectionLimit;
 
 use crate::Context;
 use crate::clients::{Client, Clients};
@@ -31,7 +32,7 @@ use crate::reload::Reloading;
 use crate::reviews::{self, Wanted};
 
 /// Connections at a time; more wait.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 /// How long a client may take to introduce itself, and for the head of a request.
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// How long the API server may take to say who asks.
@@ -121,25 +122,16 @@ impl Server {
     }
 
     async fn serve(self, context: Context, metrics: Option<Metrics>) {
-        let room = Arc::new(Semaphore::new(CONNECTIONS));
-        let mut backoff = retry::ACCEPT;
+        let limit = ConnectionLimit::new(MAX_CONNECTIONS);
         loop {
-            let Ok(place) = room.clone().acquire_owned().await else { return };
-            match self.listener.accept().await {
-                Ok((stream, _)) => {
-                    let (tls, metrics) = (self.tls.as_ref().map(Reloading::get), metrics.clone());
-                    let own = context.clone();
-                    context.tasks.spawn(async move {
-                        let shutdown = own.shutdown.clone();
-                        shutdown.run_until_cancelled(connection(stream, tls, own, metrics)).await;
-                        drop(place);
-                    });
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "a connection was not accepted");
-                    backoff.wait().await;
-                }
-            }
+            let (stream, _, permit) = limit.accept(&self.listener).await;
+            let tls = self.tls.as_ref().map(Reloading::get);
+            let (serving, shutdown) =
+                (connection(stream, tls, context.clone(), metrics.clone()), context.shutdown.clone());
+            context.tasks.spawn(async move {
+                shutdown.run_until_cancelled(serving).await;
+                drop(permit);
+            });
         }
     }
 }

@@ -1,161 +1,226 @@
-//! The part of a kubeconfig file that components use: cluster and user of its current context, or the first ones where it has
-//! none. Deliberately absent: passwords and programs that fetch credentials.
+//! Reads the cluster and the user of a kubeconfig's current context, or the first ones if it has no current context.
+//!
+//! The entries are decoded by kube. Its file reader is not used: it does not bound YAML aliases, rejects entries that
+//! kubectl accepts, and takes a proxy from the environment, which would reroute the API traffic of existing nodes.
 
 use std::path::{Path, PathBuf};
 
 use api_machinery::decode;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
+use kube::config::{AuthInfo, Cluster, ExecAuthCluster, ExecConfig};
+use secrecy::ExposeSecret;
+use serde_json::Value;
 
-use crate::connect::{ConnectError, read};
+/// Fields of a cluster or a user that have no effect. A client warns of them.
+const UNSUPPORTED: [&str; 8] = [
+    "insecure-skip-tls-verify",
+    "username",
+    "password",
+    "auth-provider",
+    "as",
+    "as-uid",
+    "as-groups",
+    "as-user-extra",
+];
 
-/// Which cluster, and as whom.
-#[derive(Debug)]
-pub struct Kubeconfig {
-    /// The server's address.
+/// A kubeconfig is unreadable or invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct KubeconfigError(String);
+
+impl KubeconfigError {
+    pub(crate) fn new(path: &Path, problem: impl std::fmt::Display) -> Self {
+        Self(format!("{}: {problem}", path.display()))
+    }
+}
+
+/// How to reach and verify an API server.
+#[derive(Clone, Default, PartialEq)]
+pub struct Endpoint {
+    /// The server's URL.
     pub server: String,
-    /// PEM of who signed its certificate.
+    /// The CA bundle, in PEM.
     pub authority: Vec<u8>,
-    user: Option<User>,
+    /// The name to verify the server's certificate against, instead of the URL's host.
+    pub tls_server_name: Option<String>,
+    /// The proxy to connect through. It may hold a password.
+    pub proxy_url: Option<String>,
+}
+
+impl Endpoint {
+    pub(crate) fn new(server: &str, authority: &[u8]) -> Self {
+        Self { server: server.to_owned(), authority: authority.to_vec(), ..Self::default() }
+    }
+}
+
+/// How a user authenticates.
+#[derive(PartialEq)]
+pub(crate) enum Credentials {
+    Token(String),
+    TokenFile(PathBuf),
+    /// The certificate and the key, in PEM.
+    Certificate(Vec<u8>, Vec<u8>),
+    Exec(Exec),
+}
+
+/// A credential plugin, comparable so that a reload notices a change.
+pub(crate) struct Exec(pub(crate) Box<ExecConfig>);
+
+impl PartialEq for Exec {
+    fn eq(&self, other: &Self) -> bool {
+        serde_json::to_value(&self.0).ok() == serde_json::to_value(&other.0).ok()
+    }
+}
+
+/// The selected cluster and user of a kubeconfig.
+pub struct Kubeconfig {
+    /// The cluster.
+    pub endpoint: Endpoint,
+    /// The unsupported fields that are set.
+    pub(crate) ignored: Vec<&'static str>,
+    user: AuthInfo,
     path: PathBuf,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct File {
-    current_context: String,
-    contexts: Vec<Named<Context>>,
-    clusters: Vec<Named<Cluster>>,
-    users: Vec<Named<User>>,
-}
-
-#[derive(Deserialize)]
-struct Named<T> {
-    #[serde(default)]
-    name: String,
-    #[serde(alias = "context", alias = "cluster", alias = "user")]
-    value: T,
-}
-
-#[derive(Deserialize)]
-struct Context {
-    cluster: String,
-    #[serde(default)]
-    user: String,
-}
-
-/// The one of this name, or the first if no name is asked for.
-fn choose<T>(all: Vec<Named<T>>, name: Option<&str>) -> Option<T> {
-    all.into_iter().find(|one| name.is_none_or(|name| one.name == name)).map(|one| one.value)
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Cluster {
-    server: String,
-    certificate_authority: Option<PathBuf>,
-    certificate_authority_data: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct User {
-    client_certificate: Option<PathBuf>,
-    client_certificate_data: Option<String>,
-    client_key: Option<PathBuf>,
-    client_key_data: Option<String>,
-    token: Option<String>,
-    #[serde(rename = "tokenFile")]
-    token_file: Option<PathBuf>,
-}
-
-/// Without what is secret.
-impl std::fmt::Debug for User {
+/// Leaves out everything secret.
+impl std::fmt::Debug for Kubeconfig {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("User").finish_non_exhaustive()
+        formatter.debug_struct("Kubeconfig").field("path", &self.path).finish_non_exhaustive()
     }
 }
 
 impl Kubeconfig {
-    /// Reads a file, and the certificate authority that it may name.
-    ///
-    /// # Errors
-    /// A file cannot be read, or does not say what is needed.
-    pub fn read(path: &Path) -> Result<Self, ConnectError> {
+    /// Reads a kubeconfig, and the CA file that it may name.
+    pub fn read(path: &Path) -> Result<Self, KubeconfigError> {
         let bytes = read(path)?;
-        let text = decode::yaml::text(&bytes).map_err(|error| wrong(path, error.to_string()))?;
-        Self::parse(&text, path)
+        Self::parse(&decode::yaml::text(&bytes).map_err(|error| KubeconfigError::new(path, error))?, path)
     }
 
-    /// Reads the text of the file at `path`, to which the paths in it are relative.
-    ///
-    /// # Errors
-    /// As [`Kubeconfig::read`].
-    pub fn parse(text: &str, path: &Path) -> Result<Self, ConnectError> {
-        let decoded = decode::yaml(text.as_bytes(), None).map_err(|error| wrong(path, error.to_string()))?;
-        let mut value = decoded.value;
-        // kubectl writes lists without items so.
-        if let Some(fields) = value.as_object_mut() {
-            fields.retain(|_, value| !value.is_null());
+    /// Parses the text of the kubeconfig at `path`. File names in it are relative to that file's directory.
+    pub fn parse(text: &str, path: &Path) -> Result<Self, KubeconfigError> {
+        let invalid = |problem: String| KubeconfigError::new(path, problem);
+        let file = decode::yaml(text.as_bytes(), None).map_err(|error| invalid(error.to_string()))?.value;
+        let context = file["current-context"].as_str().filter(|name| !name.is_empty()).map(|name| {
+            entry(&file, "context", Some(name))
+                .ok_or_else(|| invalid(format!("current context {name:?} not found")))
+        });
+        let context = context.transpose()?;
+        let select =
+            |kind| entry(&file, kind, context.map(|context| context[kind].as_str().unwrap_or_default()));
+        let cluster = select("cluster").ok_or_else(|| invalid("no cluster found".to_owned()))?;
+        let user = select("user").unwrap_or(&Value::Null);
+        let ignored =
+            UNSUPPORTED.into_iter().filter(|field| is_set(&cluster[field]) || is_set(&user[field])).collect();
+        let mut user: AuthInfo =
+            decode_entry(user).map_err(|error| invalid(format!("invalid user: {error}")))?;
+        let extensions = &cluster["extensions"];
+        let cluster: Cluster =
+            decode_entry(cluster).map_err(|error| invalid(format!("invalid cluster: {error}")))?;
+        let (data, file) =
+            (cluster.certificate_authority_data.as_deref(), cluster.certificate_authority.as_deref());
+        let endpoint = Endpoint {
+            server: cluster.server.ok_or_else(|| invalid("the cluster has no server".to_owned()))?,
+            authority: data_or_file(path, data, file, "certificate-authority")?,
+            tls_server_name: cluster.tls_server_name,
+            proxy_url: cluster.proxy_url,
+        };
+        if let Some(exec) = &mut user.exec {
+            // As in client-go, a bare command is looked up in PATH.
+            if let Some(command) = exec.command.as_mut().filter(|command| command.contains('/')) {
+                *command = resolve(path, command).to_string_lossy().into_owned();
+            }
+            let mut extensions = extensions.as_array().into_iter().flatten();
+            let config =
+                extensions.find(|extension| extension["name"] == "client.authentication.k8s.io/exec");
+            exec.cluster = Some(ExecAuthCluster {
+                server: Some(endpoint.server.clone()),
+                certificate_authority_data: Some(endpoint.authority.clone()),
+                proxy_url: endpoint.proxy_url.clone(),
+                tls_server_name: endpoint.tls_server_name.clone(),
+                config: config.map(|config| config["extension"].clone()),
+                insecure_skip_tls_verify: None,
+            });
         }
-        let file = File::deserialize(value).map_err(|error| wrong(path, error.to_string()))?;
-        let current = Some(file.current_context).filter(|name| !name.is_empty());
-        let context =
-            match &current {
-                Some(name) => Some(choose(file.contexts, Some(name)).ok_or_else(|| {
-                    wrong(path, format!("has no context {name:?}, which is its current one"))
-                })?),
-                None => None,
-            };
-        let cluster = choose(file.clusters, context.as_ref().map(|context| context.cluster.as_str()));
-        let cluster = cluster.ok_or_else(|| wrong(path, "lists no cluster".to_owned()))?;
-        let (data, named) = (cluster.certificate_authority_data, cluster.certificate_authority);
-        let authority = part(path, data.as_deref(), named.as_deref(), "certificate-authority")?;
-        let user = choose(file.users, context.as_ref().map(|context| context.user.as_str()));
-        Ok(Self { server: cluster.server, authority, user, path: path.to_owned() })
+        Ok(Self { endpoint, ignored, user, path: path.to_owned() })
     }
 
     /// The user's bearer token.
     pub fn token(&self) -> Option<&str> {
-        self.user.as_ref()?.token.as_deref().filter(|token| !token.is_empty())
+        self.user.token.as_ref().map(ExposeSecret::expose_secret)
     }
 
-    /// The file that holds the user's bearer token of the moment.
-    pub fn token_file(&self) -> Option<PathBuf> {
-        let named = self.user.as_ref()?.token_file.as_deref().filter(|path| !path.as_os_str().is_empty())?;
-        Some(self.path.parent().unwrap_or(Path::new("")).join(named))
-    }
-
-    /// The user's certificate and key, as PEM.
-    ///
-    /// # Errors
-    /// There is no user, or it has none, or they cannot be read.
-    pub fn certificate(&self) -> Result<(Vec<u8>, Vec<u8>), ConnectError> {
-        let user = self.user.as_ref().ok_or_else(|| wrong(&self.path, "lists no user".to_owned()))?;
-        let part = |data: &Option<String>, named: &Option<PathBuf>, name: &str| {
-            part(&self.path, data.as_deref(), named.as_deref(), name)
-        };
+    /// The user's certificate and key, in PEM.
+    pub fn certificate(&self) -> Result<(Vec<u8>, Vec<u8>), KubeconfigError> {
+        let Self { user, path, .. } = self;
+        let certificate = user.client_certificate_data.as_deref();
+        let key = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);
         Ok((
-            part(&user.client_certificate_data, &user.client_certificate, "client-certificate")?,
-            part(&user.client_key_data, &user.client_key, "client-key")?,
+            data_or_file(path, certificate, user.client_certificate.as_deref(), "client-certificate")?,
+            data_or_file(path, key, user.client_key.as_deref(), "client-key")?,
         ))
     }
-}
 
-/// What is in the kubeconfig itself, or in the file that it names.
-fn part(path: &Path, data: Option<&str>, named: Option<&Path>, name: &str) -> Result<Vec<u8>, ConnectError> {
-    match (data, named) {
-        (Some(data), _) => {
-            STANDARD.decode(data.trim()).map_err(|error| wrong(path, format!("{name}: {error}")))
+    /// As in client-go, a plugin only runs for a user without other credentials.
+    pub(crate) fn credentials(&self) -> Result<Credentials, KubeconfigError> {
+        let user = &self.user;
+        let has_certificate = user.client_certificate.is_some() || user.client_certificate_data.is_some();
+        match (self.token(), &user.token_file, &user.exec) {
+            (Some(token), ..) => Ok(Credentials::Token(token.to_owned())),
+            (_, Some(file), _) => Ok(Credentials::TokenFile(resolve(&self.path, file))),
+            (.., Some(exec)) if !has_certificate => Ok(Credentials::Exec(Exec(Box::new(exec.clone())))),
+            _ => self.certificate().map(|(certificate, key)| Credentials::Certificate(certificate, key)),
         }
-        (None, Some(named)) => read(&path.parent().unwrap_or(Path::new("")).join(named)),
-        (None, None) => Err(wrong(path, format!("has no {name}"))),
     }
 }
 
-pub(crate) fn wrong(path: &Path, what: String) -> ConnectError {
-    ConnectError::Kubeconfig { path: path.to_owned(), what }
+/// The cluster, user or context of this name, or the first one.
+fn entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
+    let mut entries = file[format!("{kind}s")].as_array()?.iter();
+    let found =
+        entries.find(|entry| name.is_none_or(|name| entry["name"].as_str().unwrap_or_default() == name));
+    Some(&found?[kind])
+}
+
+/// kubectl writes unset fields as null, empty or false.
+fn is_set(value: &Value) -> bool {
+    !value.is_null() && *value != "" && *value != false
+}
+
+/// Decodes the supported fields that are set, so that no other field can make the file invalid.
+fn decode_entry<T: serde::de::DeserializeOwned>(entry: &Value) -> serde_json::Result<T> {
+    let mut fields = entry.as_object().cloned().unwrap_or_default();
+    let unused =
+        |name: &str| UNSUPPORTED.contains(&name) || ["extensions", "disable-compression"].contains(&name);
+    fields.retain(|name, value| is_set(value) && !unused(name));
+    if let Some(Value::Object(exec)) = fields.get_mut("exec") {
+        exec.retain(|_, value| is_set(value));
+    }
+    serde_json::from_value(fields.into())
+}
+
+fn resolve(kubeconfig: &Path, file: &str) -> PathBuf {
+    kubeconfig.parent().unwrap_or(Path::new("")).join(file)
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, KubeconfigError> {
+    std::fs::read(path).map_err(|error| KubeconfigError(format!("cannot read {}: {error}", path.display())))
+}
+
+/// The value of `FIELD-data`, or the contents of the file that `FIELD` names.
+fn data_or_file(
+    path: &Path,
+    data: Option<&str>,
+    file: Option<&str>,
+    field: &str,
+) -> Result<Vec<u8>, KubeconfigError> {
+    match (data, file) {
+        (Some(data), _) => STANDARD
+            .decode(data.trim())
+            .map_err(|error| KubeconfigError::new(path, format!("{field}: {error}"))),
+        (None, Some(file)) => read(&resolve(path, file)),
+        (None, None) => Err(KubeconfigError::new(path, format!("has no {field}"))),
+    }
 }
 
 #[cfg(test)]
@@ -185,11 +250,11 @@ users:
             ("work", Ok(("https://b", Some("for-b")))),
             ("nobody", Ok(("https://b", None))),
             ("''", Ok(("https://a", Some("for-a")))),
-            ("lost", Err("config: has no context \"lost\", which is its current one")),
+            ("lost", Err("config: current context \"lost\" not found")),
         ];
         for (current, wanted) in table {
             let read = Kubeconfig::parse(&text(current), Path::new("config"));
-            let read = read.as_ref().map(|read| (read.server.as_str(), read.token()));
+            let read = read.as_ref().map(|read| (read.endpoint.server.as_str(), read.token()));
             assert_eq!(read.map_err(ToString::to_string), wanted.map_err(str::to_owned), "{current}");
         }
     }
@@ -199,8 +264,16 @@ users:
         let text = "{contexts: null, current-context: '', users: [{name: a, user: {token: ''}}], clusters: \
                     [{name: a, cluster: {server: 'https://a', certificate-authority-data: YQ==}}]}";
         let read = Kubeconfig::parse(text, Path::new("config")).expect("as kubectl writes it");
-        assert_eq!((read.server.as_str(), read.token()), ("https://a", None));
+        assert_eq!((read.endpoint.server.as_str(), read.token()), ("https://a", None));
         let none = Kubeconfig::parse("{clusters: null, users: null}", Path::new("config"));
-        assert_eq!(none.expect_err("nobody to ask").to_string(), "config: lists no cluster");
+        assert_eq!(none.expect_err("nobody to ask").to_string(), "config: no cluster found");
+    }
+
+    #[test]
+    fn unnamed_entries_and_unused_fields_of_any_type_load() {
+        let text = "{preferences: [], users: [{user: {token: t, as: 1}}, {user: {exec: 1}}], clusters: \
+            [{cluster: {server: 'https://a', certificate-authority-data: ' YQ== ', extensions: 1}}]}";
+        let read = Kubeconfig::parse(text, Path::new("config")).expect("valid");
+        assert_eq!((read.token(), read.ignored.as_slice()), (Some("t"), &["as"][..]));
     }
 }

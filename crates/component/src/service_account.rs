@@ -16,7 +16,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::Api;
-use crate::connect::{ConnectError, Way};
+use crate::connect::{ConnectError, ConnectionPool};
 use crate::kubeconfig::Kubeconfig;
 
 const NAMESPACE: &str = "kube-system";
@@ -29,7 +29,7 @@ const RENEWED: Duration = LIFETIME.saturating_mul(4).checked_div(5).expect("five
 #[derive(Clone)]
 pub struct Accounts {
     client: kube::Client,
-    way: Way,
+    pool: ConnectionPool,
 }
 
 impl std::fmt::Debug for Accounts {
@@ -45,13 +45,17 @@ impl Accounts {
     /// The file cannot be read, or does not say how to get there.
     pub fn new(client: kube::Client, kubeconfig: &Path) -> Result<Self, ConnectError> {
         let config = Kubeconfig::read(kubeconfig)?;
-        Ok(Self { client, way: Way::to(&config.server, &config.authority)? })
+        Ok(Self { client, pool: ConnectionPool::anonymous(&config.endpoint)? })
     }
 
     /// A client that acts as this account, which is made when there is none.
     pub fn client(&self, name: &str) -> kube::Client {
         let accounts = Api::namespaced(self.client.clone(), NAMESPACE);
-        self.way.client(Arc::new(Account { accounts, name: name.to_owned(), held: Mutex::default() }))
+        let account = Arc::new(Account { accounts, name: name.to_owned(), held: Mutex::default() });
+        self.pool.client(move || {
+            let account = account.clone();
+            async move { account.authorization().await }
+        })
     }
 }
 

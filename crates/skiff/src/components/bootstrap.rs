@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use component::identity::Identity;
-use component::kubeconfig::Kubeconfig;
+use component::kubeconfig::{Endpoint, Kubeconfig};
 
 use crate::join::certificates::{self, Kept, Pair, Purpose};
 use crate::join::{Base, unusable};
@@ -28,11 +28,16 @@ pub struct Bootstrapped {
 }
 
 /// A kubeconfig of the node, as upstream's kubelet writes it.
-fn kubeconfig(way: &Kubeconfig, pair: &Path) -> String {
+fn kubeconfig(way: &Endpoint, pair: &Path) -> String {
     let (data, pair) = (STANDARD.encode(&way.authority), pair.display());
+    let optional = [("tls-server-name", &way.tls_server_name), ("proxy-url", &way.proxy_url)];
+    let line = |(field, value): (&str, &Option<String>)| {
+        Some(format!("    {field}: {}\n", serde_json::json!(value.as_ref()?)))
+    };
+    let optional: String = optional.into_iter().filter_map(line).collect();
     format!(
         "apiVersion: v1\nkind: Config\nclusters:\n- name: default-cluster\n  cluster:\n    certificate-authority-data: {data}\n    \
-         server: {}\ncontexts:\n- name: default-context\n  context:\n    cluster: default-cluster\n    namespace: default\n    \
+         server: {}\n{optional}contexts:\n- name: default-context\n  context:\n    cluster: default-cluster\n    namespace: default\n    \
          user: default-auth\ncurrent-context: default-context\nusers:\n- name: default-auth\n  user:\n    \
          client-certificate: {pair}\n    client-key: {pair}\n",
         way.server
@@ -41,14 +46,14 @@ fn kubeconfig(way: &Kubeconfig, pair: &Path) -> String {
 
 /// What the node was before: by the certificate that was renewed last, or else by that of the kubeconfig, where whoever made
 /// the cluster may have put it.
-fn before(written: &Path, path: &Path, node: &str, base: &Base) -> Result<Option<Kubeconfig>> {
+fn before(written: &Path, path: &Path, node: &str, base: &Base) -> Result<Option<Endpoint>> {
     if !written.exists() {
         return Ok(None);
     }
     let way = Kubeconfig::read(written).context("--kubeconfig")?;
     let is_good = |pair: &Pair| unusable(pair, node, base).is_none();
     if Pair::read(path)?.as_ref().is_some_and(is_good) {
-        return Ok(Some(way));
+        return Ok(Some(way.endpoint));
     }
     let Ok((certificate, key)) = way.certificate() else { return Ok(None) };
     let text = |bytes| String::from_utf8(bytes).context("--kubeconfig: a certificate or key is not PEM");
@@ -57,7 +62,7 @@ fn before(written: &Path, path: &Path, node: &str, base: &Base) -> Result<Option
         return Ok(None);
     }
     pair.write(path)?;
-    Ok(Some(way))
+    Ok(Some(way.endpoint))
 }
 
 /// Becomes the node, or goes on as the node that it became before; `None` when told to end first.
@@ -72,10 +77,8 @@ pub async fn bootstrap(
     let way = match before(written, &path, node, base)? {
         Some(before) => before,
         None => {
-            let way = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?;
-            let token = way.token().context("--bootstrap-kubeconfig: its first user has no token")?;
-            let first = component::connect::with_token(&way.server, &way.authority, token)
-                .context("--bootstrap-kubeconfig")?;
+            let way = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?.endpoint;
+            let first = component::connect::from_kubeconfig(from).context("--bootstrap-kubeconfig")?;
             let asking = certificates::request(&first, node, &Purpose::Client);
             let Some(pair) = base.shutdown.run_until_cancelled(asking).await else { return Ok(None) };
             let pair = pair.context("no certificate for the kubelet")?;
@@ -86,8 +89,8 @@ pub async fn bootstrap(
         }
     };
     let client_identity = Identity::from_files(&path, &path).context("the client certificate")?;
-    let client = component::connect::with_identity(&way.server, &way.authority, client_identity.clone())
-        .context("--kubeconfig")?;
+    let client =
+        component::connect::endpoint_with_identity(&way, client_identity.clone()).context("--kubeconfig")?;
     let (folder, node) = (folder.to_owned(), node.to_owned());
     Ok(Some(Bootstrapped { client, client_identity, folder, node }))
 }
@@ -130,17 +133,21 @@ mod tests {
         let bootstrap = "
 apiVersion: v1
 kind: Config
-clusters: [{name: c, cluster: {server: 'https://192.0.2.1:6443', certificate-authority-data: UEVN}}]
+clusters: [{name: c, cluster: {server: 'https://192.0.2.1:6443', certificate-authority-data: UEVN,
+  tls-server-name: api, proxy-url: 'http://proxy'}}]
 contexts: [{name: x, context: {cluster: c, user: u}}]
 current-context: x
 users: [{name: u, user: {token: abcdef.0123456789abcdef}}]
 ";
         let way = Kubeconfig::parse(bootstrap, Path::new("/k")).expect("a kubeconfig");
-        assert_eq!((way.server.as_str(), way.authority.as_slice()), ("https://192.0.2.1:6443", &b"PEM"[..]));
+        assert_eq!(
+            (way.endpoint.server.as_str(), way.endpoint.authority.as_slice()),
+            ("https://192.0.2.1:6443", &b"PEM"[..])
+        );
         assert_eq!(way.token(), Some("abcdef.0123456789abcdef"));
-        let written = kubeconfig(&way, Path::new("/p/current.pem"));
+        let written = kubeconfig(&way.endpoint, Path::new("/p/current.pem"));
         let again = Kubeconfig::parse(&written, Path::new("/k")).expect("a kubeconfig");
-        assert_eq!((&again.server, &again.authority), (&way.server, &way.authority));
+        assert!(again.endpoint == way.endpoint && again.endpoint.proxy_url.is_some(), "{written}");
         assert_eq!(again.token(), None, "the token is for the beginning only");
         assert!(written.contains("client-key: /p/current.pem"), "{written}");
         for bad in ["clusters: []\nusers: []", "clusters: [{cluster: {server: s}}]\nusers: []", "x"] {

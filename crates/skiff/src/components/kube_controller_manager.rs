@@ -241,7 +241,7 @@ impl KubeControllerManagerFlags {
 pub async fn run(flags: KubeControllerManagerFlags, shutdown: CancellationToken) -> Result<()> {
     let context = super::context(&flags.kubeconfig, &shutdown)?;
     let mut config = flags.config()?;
-    let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?;
+    let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?.endpoint;
     let server: http::Uri = kubeconfig.server.parse().context("--kubeconfig")?;
     config.api_servers.names.extend(server.host().map(str::to_owned));
     config.api_servers.url = Some(kubeconfig.server);

@@ -1,0 +1,218 @@
+//! Opens connections to an API server: TCP, then the kubeconfig's proxy if it has one, then TLS.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use http::{HeaderValue, Uri};
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
+use rustls::ClientConfig;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls_pki_types::{CertificateDer, ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+use tower::{BoxError, Service, ServiceExt as _};
+use transport::cork::Corked;
+
+/// Timeout of each step of connecting: TCP, the proxy's handshake, TLS.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A connection to the API server before TLS: plain TCP, or a tunnel through an HTTPS proxy.
+type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// The connector of hyper's connection pool.
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub(super) proxy: Option<Proxy>,
+    pub(super) tls: TlsConnector,
+    /// The name that the server's certificate must have.
+    pub(super) name: ServerName<'static>,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<NegotiatedStream>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, server: Uri) -> Self::Future {
+        let Self { proxy, tls, name } = self.clone();
+        Box::pin(async move {
+            let socket = match proxy {
+                Some(proxy) => tokio::time::timeout(2 * CONNECT_TIMEOUT, proxy.tunnel(server)).await??,
+                None => dial(server, None).await?,
+            };
+            let stream =
+                tokio::time::timeout(CONNECT_TIMEOUT, tls.connect(name, socket.into_inner())).await??;
+            Ok(TokioIo::new(NegotiatedStream(match stream.get_ref().1.alpn_protocol() {
+                Some(b"h2") => Either::Left(Corked::new(stream)),
+                _ => Either::Right(stream),
+            })))
+        })
+    }
+}
+
+/// The host of a URL, as a name to verify a certificate against.
+pub(super) fn server_name(url: &Uri) -> Option<ServerName<'static>> {
+    ServerName::try_from(url.host()?.trim_matches(['[', ']']).to_owned()).ok()
+}
+
+fn dial(url: Uri, tls: Option<TlsConnector>) -> BoxFuture<'static, Result<TokioIo<Socket>, BoxError>> {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    Box::pin(async move {
+        let stream = tcp.oneshot(url.clone()).await?.into_inner();
+        let Some(tls) = tls else { return Ok(TokioIo::new(Either::Left(stream))) };
+        let name = server_name(&url).ok_or("invalid host name in proxy-url")?;
+        Ok(TokioIo::new(Either::Right(Box::new(tls.connect(name, stream).await?))))
+    })
+}
+
+/// A kubeconfig's `proxy-url`: an HTTP or HTTPS proxy that supports CONNECT, or a SOCKS5 proxy.
+#[derive(Clone)]
+pub(super) struct Proxy {
+    url: Uri,
+    /// User name and password.
+    credentials: Option<(String, String)>,
+    tls: Option<TlsConnector>,
+}
+
+impl Proxy {
+    /// `None` if the URL is invalid. As in client-go, an HTTPS proxy is verified with the cluster's TLS configuration.
+    pub(super) fn new(url: &str, tls: &ClientConfig) -> Option<Self> {
+        let url: Uri = url.parse().ok()?;
+        let (scheme, host) = (url.scheme_str()?, url.host()?);
+        let default_port = match scheme {
+            "http" => 80,
+            "https" => 443,
+            "socks5" => 1080,
+            _ => return None,
+        };
+        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        let credentials = url.authority()?.as_str().rsplit_once('@').map(|(userinfo, _)| {
+            let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
+            (decode(user), decode(password))
+        });
+        let tls = (scheme == "https").then(|| {
+            let mut tls = tls.clone();
+            tls.alpn_protocols.clear();
+            TlsConnector::from(Arc::new(tls))
+        });
+        let url = format!("{scheme}://{host}:{}", url.port_u16().unwrap_or(default_port)).parse().ok()?;
+        Some(Self { url, credentials, tls })
+    }
+
+    fn tunnel(self, server: Uri) -> BoxFuture<'static, Result<TokioIo<Socket>, BoxError>> {
+        let Self { url, credentials, tls } = self;
+        let to_proxy = tower::service_fn(move |url| dial(url, tls.clone()));
+        if url.scheme_str() == Some("socks5") {
+            let mut socks = SocksV5::new(url, to_proxy);
+            if let Some((user, password)) = credentials {
+                socks = socks.with_auth(user, password);
+            }
+            return socks.call(server).map(|socket| socket.map_err(BoxError::from)).boxed();
+        }
+        let mut tunnel = Tunnel::new(url, to_proxy);
+        if let Some((user, password)) = credentials {
+            let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+            tunnel = tunnel.with_auth(HeaderValue::try_from(basic).expect("base64 is valid in a header"));
+        }
+        tunnel.call(server).map(|socket| socket.map_err(BoxError::from)).boxed()
+    }
+}
+
+/// A TLS connection that reports to hyper whether ALPN selected HTTP/2.
+pub(super) struct NegotiatedStream(Either<Corked<TlsStream<Socket>>, TlsStream<Socket>>);
+
+impl Connection for NegotiatedStream {
+    fn connected(&self) -> Connected {
+        match self.0 {
+            Either::Left(_) => Connected::new().negotiated_h2(),
+            Either::Right(_) => Connected::new(),
+        }
+    }
+}
+
+impl tokio::io::AsyncRead for NegotiatedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut tokio::io::ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(context, buffer)
+    }
+}
+
+impl tokio::io::AsyncWrite for NegotiatedStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}
+
+/// Accepts any server certificate. Only checks that the server holds its key.
+#[derive(Debug)]
+pub(super) struct NoCertificateVerification(pub(super) Arc<rustls::crypto::CryptoProvider>);
+
+impl ServerCertVerifier for NoCertificateVerification {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: rustls_pki_types::UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &rustls::DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &self.0.signature_verification_algorithms;
+        rustls::crypto::verify_tls12_signature(message, certificate, signature, algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &rustls::DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let algorithms = &self.0.signature_verification_algorithms;
+        rustls::crypto::verify_tls13_signature(message, certificate, signature, algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
+        self.0.signature_verification_algorithms.supported_schemes()
+    }
+}

@@ -1,0 +1,348 @@
+//! Clients of an API server over the network: TLS with the cluster's CA, and one HTTP/2 connection whose keep-alive pings
+//! detect a peer that has vanished.
+
+mod connector;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use http::header::{AUTHORIZATION, HeaderValue};
+use http::uri::{Authority, Scheme};
+use http::{Request, Response, StatusCode, Uri};
+use hyper::body::Incoming;
+use hyper_util::client::legacy::Client as HttpClient;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use kube::client::middleware::AuthLayer;
+use kube::client::{Body, ConfigExt as _};
+use rustls::client::WantsClientCert;
+use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tower::{BoxError, Layer as _, ServiceExt as _};
+
+use self::connector::{CONNECT_TIMEOUT, Connector, NoCertificateVerification, Proxy, server_name};
+use crate::busy;
+use crate::identity::Identity;
+use crate::kubeconfig::{Credentials, Endpoint, Kubeconfig, KubeconfigError};
+use crate::reload::Reloading;
+use crate::token_file::TokenFile;
+
+/// Interval of HTTP/2 pings, and the timeout of each.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// HTTP/2 flow control windows. As large as client-go's, so that a long list does not wait for window updates.
+const STREAM_WINDOW: u32 = 4 << 20;
+const CONNECTION_WINDOW: u32 = 16 << 20;
+
+/// Why a client could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// The kubeconfig, or a file that it names, is unreadable or invalid.
+    #[error(transparent)]
+    Kubeconfig(#[from] KubeconfigError),
+    /// The server's URL is invalid.
+    #[error("{0:?} is not of the form https://HOST:PORT")]
+    Server(String),
+    /// The CA, the credentials or a connection setting is invalid.
+    #[error("invalid {0}: {1}")]
+    Invalid(&'static str, String),
+    /// The server cannot be reached.
+    #[error("failed to connect to {0}: {1}")]
+    Unreachable(String, std::io::Error),
+    /// rustls rejects a certificate or key.
+    #[error("invalid TLS configuration")]
+    Tls(#[from] rustls::Error),
+}
+
+/// A client for the cluster and the user of a kubeconfig's current context.
+///
+/// When the kubeconfig or a file that it names changes, later requests use new connections with the new credentials.
+/// Running requests, watches included, finish on the old ones.
+pub fn from_kubeconfig(path: &Path) -> Result<kube::Client, ConnectError> {
+    let file = path.to_owned();
+    let read = move || {
+        let config = Kubeconfig::read(&file)?;
+        Ok::<_, ConnectError>((config.credentials()?, config.endpoint, config.ignored))
+    };
+    let name = PathBuf::from(path);
+    let build = move |(credentials, endpoint, ignored): &(Credentials, Endpoint, Vec<&'static str>)| {
+        for field in ignored {
+            tracing::warn!(kubeconfig = %name.display(), field, "ignoring unsupported kubeconfig field");
+        }
+        let sender = sender(endpoint, credentials);
+        sender.map_err(|error| KubeconfigError::new(&name, format!("{:#}", anyhow::Error::new(error))).into())
+    };
+    let sender = match path.is_file() {
+        true => Reloading::new(path.display().to_string(), read, build)?,
+        false => Reloading::fixed(build(&read()?)?),
+    };
+    Ok(client(move |request| sender.get()(request)))
+}
+
+type ResponseFuture = BoxFuture<'static, Result<Response<Incoming>, BoxError>>;
+/// Authenticates and sends a request.
+type Sender = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;
+
+fn client(send: impl Fn(Request<Body>) -> ResponseFuture + Send + 'static) -> kube::Client {
+    kube::Client::new(tower::service_fn(send), "default")
+}
+
+fn sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender, ConnectError> {
+    Ok(match credentials {
+        Credentials::Token(token) => {
+            let header = HeaderValue::try_from(format!("Bearer {token}"));
+            let mut header = header.map_err(|error| ConnectError::Invalid("token", error.to_string()))?;
+            header.set_sensitive(true);
+            ConnectionPool::anonymous(endpoint)?.authorized_by(move || std::future::ready(Ok(header.clone())))
+        }
+        Credentials::TokenFile(path) => {
+            let file = Arc::new(TokenFile::new(path.clone()));
+            ConnectionPool::anonymous(endpoint)?.authorized_by(move || {
+                let file = file.clone();
+                async move { file.authorization().await }
+            })
+        }
+        Credentials::Certificate(certificate, key) => {
+            let key = PrivateKeyDer::from_pem_slice(key);
+            let key = key.map_err(|error| ConnectError::Invalid("client-key", error.to_string()))?;
+            let chain = certificates("client-certificate", certificate)?;
+            let pool = ConnectionPool::new(
+                endpoint,
+                verifying(&endpoint.authority)?.with_client_auth_cert(chain, key)?,
+            )?;
+            Arc::new(move |request| pool.send(request))
+        }
+        Credentials::Exec(exec) => {
+            // Reports invalid connection settings now, and not at the first request.
+            ConnectionPool::anonymous(endpoint)?;
+            let mut config = kube::Config::new(url(&endpoint.server)?);
+            let roots = certificates("certificate-authority", &endpoint.authority)?;
+            config.root_cert = Some(roots.iter().map(|root| root.to_vec()).collect());
+            config.auth_info.exec = Some((*exec.0).clone());
+            let plugin =
+                Arc::new(ExecPlugin { config, endpoint: endpoint.clone(), session: Default::default() });
+            Arc::new(move |request| Box::pin(plugin.clone().send(request)))
+        }
+    })
+}
+
+/// A client-go credential plugin. kube runs it, and runs it again before a token expires.
+struct ExecPlugin {
+    config: kube::Config,
+    endpoint: Endpoint,
+    /// Connections with the plugin's certificate, or its token. Dropped when a request is not authenticated.
+    session: tokio::sync::Mutex<Option<Arc<ExecSession>>>,
+}
+
+type ExecSession = (ConnectionPool, Option<AuthLayer>);
+
+impl ExecPlugin {
+    /// Runs the plugin. Blocks.
+    fn log_in(&self) -> Result<ExecSession, BoxError> {
+        Ok(match self.config.auth_layer()? {
+            Some(token) => (ConnectionPool::anonymous(&self.endpoint)?, Some(token)),
+            None => (ConnectionPool::new(&self.endpoint, self.config.rustls_client_config()?)?, None),
+        })
+    }
+
+    async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Incoming>, BoxError> {
+        let session = match &mut *self.session.lock().await {
+            Some(session) => session.clone(),
+            missing => {
+                let plugin = self.clone();
+                missing.insert(Arc::new(tokio::task::spawn_blocking(move || plugin.log_in()).await??)).clone()
+            }
+        };
+        let pool = session.0.clone();
+        let sending: ResponseFuture = match &session.1 {
+            Some(token) => {
+                Box::pin(token.layer(tower::service_fn(move |request| pool.send(request))).oneshot(request))
+            }
+            None => pool.send(request),
+        };
+        let response = sending.await;
+        // An expired certificate fails the TLS handshake.
+        if !response.as_ref().is_ok_and(|response| response.status() != StatusCode::UNAUTHORIZED) {
+            self.session.lock().await.take_if(|current| Arc::ptr_eq(current, &session));
+        }
+        response
+    }
+}
+
+/// A client whose certificate may be replaced while it is in use.
+pub fn with_identity(
+    server: &str,
+    authority: &[u8],
+    identity: Arc<Identity>,
+) -> Result<kube::Client, ConnectError> {
+    endpoint_with_identity(&Endpoint::new(server, authority), identity)
+}
+
+/// Like [`with_identity`], with the proxy and the TLS server name of a kubeconfig.
+pub fn endpoint_with_identity(
+    endpoint: &Endpoint,
+    identity: Arc<Identity>,
+) -> Result<kube::Client, ConnectError> {
+    let (endpoint, resolver) = (endpoint.clone(), identity.clone());
+    let connect = move || {
+        ConnectionPool::new(
+            &endpoint,
+            verifying(&endpoint.authority)?.with_client_cert_resolver(resolver.clone()),
+        )
+    };
+    // A connection keeps the certificate of its handshake, so a new certificate needs new connections.
+    let current = Mutex::new((identity.version(), connect()?));
+    Ok(client(move |request| {
+        let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+        let version = identity.version();
+        if current.0 != version
+            && let Ok(pool) = connect()
+        {
+            *current = (version, pool);
+        }
+        current.1.send(request)
+    }))
+}
+
+/// A client that authenticates with a bearer token.
+pub fn with_token(server: &str, authority: &[u8], token: &str) -> Result<kube::Client, ConnectError> {
+    let sender = sender(&Endpoint::new(server, authority), &Credentials::Token(token.to_owned()))?;
+    Ok(client(move |request| sender(request)))
+}
+
+/// A client that does not verify the server, for discovery. It must send no secret, and its responses must be verified.
+pub fn unverified(server: &str) -> Result<kube::Client, ConnectError> {
+    let pool = ConnectionPool::new(&Endpoint::new(server, &[]), any_certificate()?)?;
+    Ok(client(move |request| pool.send(request)))
+}
+
+/// A TLS configuration that accepts any certificate, for peers identified by their address alone, such as a probed pod.
+pub fn any_certificate() -> Result<ClientConfig, rustls::Error> {
+    let verifier = Arc::new(NoCertificateVerification(Arc::new(rustls::crypto::ring::default_provider())));
+    Ok(tls_builder()?.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+}
+
+/// Opens an HTTP/1.1 connection outside the pool, for upgrades and tunnels. Also returns the server's `host:port`.
+pub async fn dedicated(
+    server: &str,
+    authority: &[u8],
+    identity: &Arc<Identity>,
+) -> Result<(TlsStream<TcpStream>, String), ConnectError> {
+    let uri = url(server)?;
+    let name = server_name(&uri).ok_or_else(|| ConnectError::Server(server.to_owned()))?;
+    let mut config = verifying(authority)?.with_client_cert_resolver(identity.clone());
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let connecting = async {
+        let stream = TcpStream::connect((name.to_str().into_owned(), uri.port_u16().unwrap_or(443))).await?;
+        stream.set_nodelay(true)?;
+        TlsConnector::from(Arc::new(config)).connect(name, stream).await
+    };
+    let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
+        .await
+        .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
+        .map_err(|error| ConnectError::Unreachable(server.to_owned(), error))?;
+    Ok((stream, uri.authority().map(ToString::to_string).unwrap_or_default()))
+}
+
+/// Connections to one API server. Clones share them.
+#[derive(Clone)]
+pub(crate) struct ConnectionPool {
+    http: HttpClient<Connector, Body>,
+    authority: Option<Authority>,
+}
+
+impl ConnectionPool {
+    /// Connections without a client certificate.
+    pub(crate) fn anonymous(endpoint: &Endpoint) -> Result<Self, ConnectError> {
+        Self::new(endpoint, verifying(&endpoint.authority)?.with_no_client_auth())
+    }
+
+    fn new(endpoint: &Endpoint, mut tls: ClientConfig) -> Result<Self, ConnectError> {
+        let server = url(&endpoint.server)?;
+        let name = match &endpoint.tls_server_name {
+            Some(name) => ServerName::try_from(name.clone())
+                .map_err(|error| ConnectError::Invalid("tls-server-name", error.to_string()))?,
+            None => server_name(&server).ok_or_else(|| ConnectError::Server(endpoint.server.clone()))?,
+        };
+        // The URL is not repeated: it may hold a password.
+        let invalid =
+            || ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned());
+        let proxy =
+            endpoint.proxy_url.as_ref().map(|url| Proxy::new(url, &tls).ok_or_else(invalid)).transpose()?;
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let http = HttpClient::builder(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .pool_timer(TokioTimer::new())
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .http2_keep_alive_timeout(PING_INTERVAL)
+            .http2_initial_stream_window_size(STREAM_WINDOW)
+            .http2_initial_connection_window_size(CONNECTION_WINDOW)
+            .build(Connector { proxy, tls: TlsConnector::from(Arc::new(tls)), name });
+        Ok(Self { http, authority: server.authority().cloned() })
+    }
+
+    fn send(&self, mut request: Request<Body>) -> ResponseFuture {
+        let Self { http, authority } = self.clone();
+        Box::pin(async move {
+            let mut parts = request.uri().clone().into_parts();
+            parts.scheme = Some(Scheme::HTTPS);
+            parts.authority = authority;
+            *request.uri_mut() = Uri::from_parts(parts)?;
+            Ok(busy::patiently(request, |request| http.request(request)).await?)
+        })
+    }
+
+    /// A client on these connections that calls `authorization` for the header of each request.
+    pub(crate) fn client<F>(&self, authorization: impl Fn() -> F + Send + Sync + 'static) -> kube::Client
+    where
+        F: Future<Output = kube::Result<HeaderValue>> + Send + 'static,
+    {
+        let sender = self.clone().authorized_by(authorization);
+        client(move |request| sender(request))
+    }
+
+    fn authorized_by<F>(self, authorization: impl Fn() -> F + Send + Sync + 'static) -> Sender
+    where
+        F: Future<Output = kube::Result<HeaderValue>> + Send + 'static,
+    {
+        Arc::new(move |mut request| {
+            let (pool, header) = (self.clone(), authorization());
+            Box::pin(async move {
+                let header = header.await?;
+                request.headers_mut().insert(AUTHORIZATION, header);
+                pool.send(request).await
+            })
+        })
+    }
+}
+
+fn url(server: &str) -> Result<Uri, ConnectError> {
+    let valid = |uri: &Uri| uri.scheme() == Some(&Scheme::HTTPS) && uri.host().is_some();
+    server.parse().ok().filter(valid).ok_or_else(|| ConnectError::Server(server.to_owned()))
+}
+
+fn certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if !found.is_empty() => Ok(found),
+        Ok(_) => Err(ConnectError::Invalid(field, "no PEM certificate found".to_owned())),
+        Err(error) => Err(ConnectError::Invalid(field, error.to_string())),
+    }
+}
+
+/// A TLS configuration that verifies servers against the CA bundle `authority`.
+fn verifying(authority: &[u8]) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, ConnectError> {
+    let mut roots = rustls::RootCertStore::empty();
+    certificates("certificate-authority", authority)?.into_iter().try_for_each(|root| roots.add(root))?;
+    Ok(tls_builder()?.with_root_certificates(roots))
+}
+
+fn tls_builder() -> Result<ConfigBuilder<ClientConfig, WantsVerifier>, rustls::Error> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()
+}

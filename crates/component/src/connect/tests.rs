@@ -1,0 +1,181 @@
+//! Clients from kubeconfigs with `tls-server-name`, `proxy-url` and `exec`, against servers on loopback.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::os::unix::fs::symlink;
+
+use http_body_util::Full;
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+use super::*;
+
+/// An HTTPS server for `api.test` and `localhost`. It responds with the request's bearer token, or with `certificate` to a
+/// client that has one, and rejects the token `expired`.
+struct Fixture {
+    directory: tempfile::TempDir,
+    address: SocketAddr,
+    acceptor: TlsAcceptor,
+    tasks: JoinSet<()>,
+}
+
+async fn listen() -> (SocketAddr, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    (listener.local_addr().expect("an address"), listener)
+}
+
+impl Fixture {
+    async fn start() -> Self {
+        let names = ["api.test", "localhost"].map(str::to_owned);
+        let signed = rcgen::generate_simple_self_signed(names).expect("a certificate");
+        let directory = tempfile::tempdir().expect("a directory");
+        std::fs::write(directory.path().join("ca.pem"), signed.cert.pem()).expect("written");
+        std::fs::write(directory.path().join("key.pem"), signed.signing_key.serialize_pem())
+            .expect("written");
+        let clients = crate::clients::Clients::new(Some(signed.cert.pem().as_bytes()), None).expect("a CA");
+        let key = PrivateKeyDer::try_from(signed.signing_key.serialize_der()).expect("a key");
+        let config = rustls::ServerConfig::builder().with_client_cert_verifier(clients.verifier());
+        let config = config.with_single_cert(vec![signed.cert.der().clone()], key).expect("valid");
+        let acceptor = TlsAcceptor::from(Arc::new(config));
+        let ((address, listener), tls, mut tasks) = (listen().await, acceptor.clone(), JoinSet::new());
+        tasks.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let Ok(stream) = tls.accept(stream).await else { continue };
+                let certified = stream.get_ref().1.peer_certificates().is_some();
+                let service = hyper::service::service_fn(move |request: Request<Incoming>| async move {
+                    let header = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+                    let user = if certified { "certificate" } else { header.unwrap_or_default() };
+                    let response =
+                        Response::builder().status(if user == "Bearer expired" { 401 } else { 200 });
+                    Ok::<_, Infallible>(
+                        response.body(Full::<bytes::Bytes>::from(user.to_owned())).expect("valid"),
+                    )
+                });
+                let mut server = hyper::server::conn::http1::Builder::new();
+                drop(server.keep_alive(false).serve_connection(TokioIo::new(stream), service).await);
+            }
+        });
+        Self { directory, address, acceptor, tasks }
+    }
+
+    fn client(&self, mut cluster: Value, user: Value) -> Result<kube::Client, ConnectError> {
+        cluster["certificate-authority"] = "ca.pem".into();
+        let path = self.directory.path().join("kubeconfig");
+        let config = json!({"clusters": [{"cluster": cluster}], "users": [{"user": user}]});
+        std::fs::write(&path, config.to_string()).expect("written");
+        from_kubeconfig(&path)
+    }
+
+    fn cluster(&self) -> Value {
+        json!({"server": format!("https://{}", self.address), "tls-server-name": "api.test"})
+    }
+
+    /// A client whose plugin, named by a relative path, prints the file `status`.
+    fn exec_client(&self) -> kube::Client {
+        symlink("/bin/sh", self.directory.path().join("sh")).expect("a link");
+        let exec = json!({
+            "apiVersion": "client.authentication.k8s.io/v1", "command": "./sh", "interactiveMode": "Never",
+            "args": ["-c", r#"case $KUBERNETES_EXEC_INFO in *api.test*) cat "$FILE";; esac"#],
+            "env": [{"name": "FILE", "value": self.directory.path().join("status")}], "provideClusterInfo": true,
+        });
+        self.client(self.cluster(), json!({"exec": exec})).expect("a client")
+    }
+
+    fn set_plugin_status(&self, status: Value) {
+        std::fs::write(self.directory.path().join("status"), json!({"status": status}).to_string())
+            .expect("written");
+    }
+}
+
+async fn get(client: &kube::Client) -> kube::Result<String> {
+    client.request_text(Request::get("/").body(Vec::new()).expect("a request")).await
+}
+
+#[tokio::test]
+async fn tls_server_name_replaces_the_host() {
+    let fixture = Fixture::start().await;
+    for (name, expected) in [("api.test", Some("Bearer t")), ("other.test", None), ("", None)] {
+        let mut cluster = fixture.cluster();
+        cluster["tls-server-name"] = name.into();
+        let client = fixture.client(cluster, json!({"token": "t"})).expect("a client");
+        assert_eq!(get(&client).await.ok().as_deref(), expected, "{name}");
+    }
+}
+
+/// Checks each request of a proxy handshake, responds to it, and then relays to `server`.
+async fn relay(
+    mut client: impl AsyncRead + AsyncWrite + Unpin,
+    steps: &[(&[u8], &[u8])],
+    server: SocketAddr,
+) {
+    for (expected, response) in steps {
+        let mut request = Vec::new();
+        while !request.to_ascii_lowercase().ends_with(&expected.to_ascii_lowercase()) {
+            request.push(client.read_u8().await.expect("the expected request"));
+        }
+        client.write_all(response).await.expect("written");
+    }
+    let mut server = TcpStream::connect(server).await.expect("connected");
+    drop(tokio::io::copy_bidirectional(&mut client, &mut server).await);
+}
+
+#[tokio::test]
+async fn proxy_url_is_used_with_its_credentials() {
+    const CONNECT: &[(&[u8], &[u8])] =
+        &[(b"Proxy-Authorization: Basic dTpwQA==\r\n\r\n", b"HTTP/1.1 200 OK\r\n\r\n")];
+    const SOCKS: &[(&[u8], &[u8])] = &[
+        (b"\x05\x01\x02", b"\x05\x02"),
+        (b"\x01\x01u\x02p@", b"\x01\x00"),
+        (b"\x7f\0\0\x01\0\x01", b"\x05\0\0\x01\0\0\0\0\0\0"),
+    ];
+    let mut fixture = Fixture::start().await;
+    // Only the proxy's relay reaches the server, not this port.
+    let cluster = |proxy: &str| json!({"server": "https://127.0.0.1:1", "tls-server-name": "api.test", "proxy-url": proxy});
+    for (scheme, steps) in [("http", CONNECT), ("https", CONNECT), ("socks5", SOCKS)] {
+        let ((proxy, listener), server, tls) = (listen().await, fixture.address, fixture.acceptor.clone());
+        fixture.tasks.spawn(async move {
+            let (stream, _) = listener.accept().await.expect("a connection");
+            match scheme {
+                "https" => relay(tls.accept(stream).await.expect("TLS"), steps, server).await,
+                _ => relay(stream, steps, server).await,
+            }
+        });
+        let url = format!("{scheme}://u:p%40@localhost:{}", proxy.port());
+        let client = fixture.client(cluster(&url), json!({"token": "t"})).expect("a client");
+        assert_eq!(get(&client).await.expect(scheme), "Bearer t");
+    }
+    let error =
+        fixture.client(cluster("ftp://u:secret@localhost"), json!({"token": "t"})).err().expect("invalid");
+    assert!(
+        error.to_string().ends_with("kubeconfig: invalid proxy-url: must be an http, https or socks5 URL")
+    );
+}
+
+#[tokio::test]
+async fn an_exec_token_is_cached_until_it_is_rejected() {
+    let fixture = Fixture::start().await;
+    let client = fixture.exec_client();
+    assert!(get(&client).await.is_err(), "the plugin fails without its file");
+    for (token, expected) in [("expired", None), ("a", Some("Bearer a")), ("b", Some("Bearer a"))] {
+        fixture.set_plugin_status(json!({"token": token}));
+        assert_eq!(get(&client).await.ok().as_deref(), expected, "{token}");
+    }
+}
+
+#[tokio::test]
+async fn certificates_come_from_files_or_from_an_exec_plugin() {
+    let fixture = Fixture::start().await;
+    let user =
+        json!({"client-certificate": "ca.pem", "client-key": "key.pem", "exec": {"command": "./missing"}});
+    let client = fixture.client(fixture.cluster(), user).expect("a client");
+    assert_eq!(get(&client).await.expect("the plugin does not run"), "certificate");
+    let read = |name| std::fs::read_to_string(fixture.directory.path().join(name)).expect("a file");
+    fixture.set_plugin_status(
+        json!({"clientCertificateData": read("ca.pem"), "clientKeyData": read("key.pem")}),
+    );
+    assert_eq!(get(&fixture.exec_client()).await.expect("a response"), "certificate");
+}

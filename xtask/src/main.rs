@@ -21,11 +21,16 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Chore {
-    /// Check lengths, module documentation and the dependency table
+    /// Check the dependency table, import cycles, module documentation and lengths
     Tidy {
         /// Write today's lengths into the ratchet (it may only shrink)
         #[arg(long)]
         bless: bool,
+    },
+    /// List the import cycles between top-level modules
+    Cycles {
+        /// Check only this crate
+        name: Option<String>,
     },
     /// Build the OCI images of the demo and the tests from Debian packages
     Images {
@@ -43,6 +48,7 @@ enum Chore {
 fn main() -> ExitCode {
     let outcome = match Arguments::parse().chore {
         Chore::Tidy { bless } => tidy::run(&repository(), bless),
+        Chore::Cycles { name } => tidy::print_cycles(&repository(), name.as_deref()),
         Chore::Images { out, applications } => {
             let out = repository().join(out);
             images::build(&out)

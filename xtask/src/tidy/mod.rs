@@ -1,15 +1,17 @@
-//! The part of the style guide that a test can hold: file and function lengths, module documentation, which crate may
-//! depend on which, and that libraries are built once. Lengths are a ratchet: what is over the limit today is listed in
-//! `xtask/ratchet.txt` and may only shrink. Formatting and lints belong to rustfmt and clippy.
+//! Checks of the code's structure: dependencies between crates, import cycles inside them, unified library features,
+//! module documentation, and file and function lengths. Lengths over the limit are listed in `xtask/ratchet.txt` and
+//! may only shrink. Formatting and lints are left to rustfmt and clippy.
 
+mod cycles;
 mod dependencies;
 mod features;
+mod imports;
 mod lengths;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 /// Runs every check and reports all findings at once.
 pub fn run(repository: &Path, bless: bool) -> Result<()> {
@@ -19,6 +21,7 @@ pub fn run(repository: &Path, bless: bool) -> Result<()> {
     let names: Vec<String> =
         packages.iter().filter_map(|package| Some(package["name"].as_str()?.to_owned())).collect();
     findings.extend(features::check(repository, &names)?);
+    findings.extend(cycles::check(repository, &files)?);
     findings.extend(undocumented(repository, &files)?);
     findings.extend(lengths::check(repository, &files, bless)?);
     for finding in &findings {
@@ -29,6 +32,16 @@ pub fn run(repository: &Path, bless: bool) -> Result<()> {
         return Ok(());
     }
     bail!("tidy: {} findings", findings.len())
+}
+
+/// Prints only the import cycles, of one crate or of all.
+pub fn print_cycles(repository: &Path, only: Option<&str>) -> Result<()> {
+    let mut files = sources(repository)?;
+    files.retain(|file| only.is_none_or(|name| file.iter().take(2).any(|part| part == name)));
+    let findings = cycles::check(repository, &files)?;
+    findings.iter().for_each(|finding| println!("{finding}"));
+    ensure!(findings.is_empty(), "{} import cycles", findings.len());
+    Ok(())
 }
 
 /// All hand-written Rust files that git knows or could know, in order.

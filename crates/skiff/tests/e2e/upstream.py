@@ -305,6 +305,8 @@ CHANCE = [
     (r"kube-api-access-[a-z0-9]{5}", "kube-api-access-?"),
     (r"\b3[0-2]\d{3}\b", "PORT"),
     (r'"(\d+[dhms])+"', '"AGE"'),
+    # An error quotes the patched object, with each server's resourceVersion and field order.
+    (r'Invalid value: \\"\{.*\}\\": ', "Invalid value: OBJECT: "),
 ]
 OWN = {"resourceVersion", "storageVersionHash", "serverAddressByClientCIDRs"}
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from .client import Response
-from .documents import Json
+from .documents import Edit, Json, Location, edited, lookup
 
 # Values that each server chooses for itself. Generated times are in 2020, and fixed addresses in 10.43.7.0/24.
 CHOSEN_BY_SERVER = [
@@ -30,6 +30,13 @@ REWORDED = [
 ]
 # Controllers inside the API server write the status of these kinds at any time.
 ASYNCHRONOUS_STATUS = {"APIService", "CustomResourceDefinition", "FlowSchema", "ValidatingAdmissionPolicy"}
+# Fields that differ in every object of a kind because upstream changed after 1.34. Comparing them would end each
+# sequence at its first request. `field3` is a protobuf field that the stock server's descriptors lack.
+SKEWED_FIELDS: dict[str, list[Location]] = {
+    "CSINode": [("status",), ("field3",)],
+    "HorizontalPodAutoscaler": [("metadata", "generation")],
+    "StatefulSet": [("spec", "updateStrategy", "rollingUpdate", "maxUnavailable")],
+}
 POD_TEMPLATE = re.compile(r"^(spec\.jobTemplate\.)?(spec\.)?template\.(?=spec\b)")
 SHOWN_VALUE = re.compile(r"(Invalid|Unsupported|Duplicate) value: ")
 MAX_SIGNATURE_LENGTH = 150
@@ -117,6 +124,8 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
     if skiff.code != stock.code:
         reason = min(theirs, default="")
         text = signature("code", kind, reason) + f" ({skiff.code} for {stock.code})"
+        if stock.code in (0, 500) and 400 <= skiff.code < 500:
+            text = "code a client error where the stock server fails"
         return [Difference(text, f"{skiff.code} {sorted(ours)}", f"{stock.code} {sorted(theirs)}")]
     differences = list(compare_texts("error", kind, ours, theirs))
     if skiff.ok:
@@ -143,6 +152,8 @@ def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
     ]
     if differences:
         return differences
+    if our_owners and not their_owners:
+        return [Difference("owner the stock server has no managedFields", str(sorted(our_owners)), MISSING)]
     only = {path: MISSING for _, path in our_owners ^ their_owners}
     return [
         Difference(
@@ -158,6 +169,8 @@ def compare_objects(kind: str, skiff: Json, stock: Json) -> list[Difference]:
 def comparable(kind: str, document: Json) -> tuple[Json, set[tuple[str, str]]]:
     """The object without what each server chooses, and its managed fields as pairs of manager and path."""
     document = json.loads(masked(json.dumps(document)))
+    skewed = SKEWED_FIELDS.get(kind, [])
+    document = edited(document, [Edit(field, remove=True) for field in skewed if lookup(document, field) is not None])
     metadata = document.get("metadata") or {}
     metadata.pop("resourceVersion", None)
     entries = metadata.pop("managedFields", None) or []
@@ -172,6 +185,7 @@ def comparable(kind: str, document: Json) -> tuple[Json, set[tuple[str, str]]]:
         (f"{entry.get('manager')}/{entry.get('operation')}/{entry.get('subresource', '')}", path.lstrip("."))
         for entry in entries
         for path in owned_paths(entry.get("fieldsV1") or {}, "")
+        if tuple(path.split(".")[1:]) not in skewed
     }
     return document, owners
 

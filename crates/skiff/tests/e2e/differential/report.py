@@ -1,12 +1,15 @@
 """Groups differences by signature, and matches them against the lists of known differences."""
 
 from collections import Counter
+from collections.abc import Container
 from pathlib import Path
 
 from .compare import Difference
 from .sequence import Outcome
 
 KNOWN_LISTS = ("skew.txt", "deliberate.txt", "faults.txt")
+# The lists hold exactly the signatures of these seeds.
+LISTED_SEEDS = range(2700)
 MAX_SHOWN_LENGTH = 1500
 
 
@@ -24,11 +27,14 @@ class KnownDifferences:
     def list_of(self, signature: str) -> str | None:
         return self._lists.get(signature)
 
+    def missing_from(self, seen: Container[str]) -> dict[str, str]:
+        return {signature: name for signature, name in self._lists.items() if signature not in seen}
+
 
 class Report:
     def __init__(self) -> None:
         self.known = KnownDifferences()
-        self.sequences = 0
+        self.seeds: set[int] = set()
         self.requests: Counter[str] = Counter()
         self.accepted: Counter[str] = Counter()
         self.counts: Counter[str] = Counter()
@@ -36,7 +42,7 @@ class Report:
         self.examples: dict[str, tuple[int, Difference, str]] = {}
 
     def add(self, outcome: Outcome) -> None:
-        self.sequences += 1
+        self.seeds.add(outcome.seed)
         self.requests.update(operation for operation, _ in outcome.requests)
         self.accepted.update(operation for operation, code in outcome.requests if 200 <= code < 300)
         for difference, request in outcome.differences:
@@ -54,7 +60,10 @@ class Report:
                 print(f"{signature}\n    {name}, {self.counts[signature]} times, as with seed {seed}")
                 for label, text in (("Skiff", difference.skiff), ("stock", difference.stock), ("after", request)):
                     print(f"    {label} {text[:MAX_SHOWN_LENGTH]}")
-        print(f"{self.sequences} sequences; requests that the stock server accepted, of all that were compared:")
+        if self.seeds.issuperset(LISTED_SEEDS):
+            for signature, name in self.known.missing_from(self.counts).items():
+                print(f"{signature}\n    STALE, not seen: remove it from {name}")
+        print(f"{len(self.seeds)} sequences; requests that the stock server accepted, of all that were compared:")
         for operation, count in sorted(self.requests.items()):
             print(f"    {operation}: {self.accepted[operation]} of {count}")
         print(f"signatures by list: {dict(Counter(lists.values()))}")

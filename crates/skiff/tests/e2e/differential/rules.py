@@ -44,6 +44,7 @@ VALID_SPEC: Json = {
     "parts": [{"name": "a", "size": 1}, {"name": "b"}],
 }
 
+# The lists extension (`sort`, `distinct`) is left out: 1.34 does not allow it in new expressions.
 # By type: the leaves, and the productions, in which <type> stands for an expression.
 GRAMMAR: dict[str, tuple[str, str]] = {
     "bool": (
@@ -75,11 +76,11 @@ GRAMMAR: dict[str, tuple[str, str]] = {
     ),
     "ints": (
         "[1, 2]; self.numbers",
-        "(<ints> + <ints>); <ints>.filter(x, x > <int>); <strings>.map(x, size(x)); [<int>]; <ints>.sort()",
+        "(<ints> + <ints>); <ints>.filter(x, x > <int>); <strings>.map(x, size(x)); [<int>]",
     ),
     "strings": (
         "['a']; self.tags; self.parts.map(p, p.name)",
-        "<string>.split('.'); <strings>.filter(x, x != <string>); [<string>, <string>]; <strings>.distinct()",
+        "<string>.split('.'); <strings>.filter(x, x != <string>); [<string>, <string>]",
     ),
 }
 ILL_TYPED = 0.01

@@ -1,21 +1,21 @@
-//! Expressions as trees. Macros are nodes of their own rather than expansions: what they cost is in [`Fold::price`].
+//! The syntax tree. Macros are nodes of their own and are not expanded; [`Fold::price`] has their costs.
 
 use crate::types::Type;
 
 /// One node.
 #[derive(Clone, Debug)]
 pub struct Expr {
-    /// Where it is in the source, in characters.
+    /// The offset in the source, in characters.
     pub offset: u32,
     /// Levels below it, itself included.
     pub depth: u32,
-    /// What it is.
+    /// The kind of node.
     pub node: Node,
     /// The kind of its type: set by the checker.
     pub class: Class,
 }
 
-/// As much of a type as the cost estimate depends on.
+/// The part of a type that the cost estimate depends on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Class {
     /// A number, boolean, timestamp or duration, or an optional one.
@@ -54,7 +54,7 @@ impl Class {
     }
 }
 
-/// What a node is.
+/// The kind of an expression node.
 #[derive(Clone, Debug)]
 pub enum Node {
     /// A constant.
@@ -95,9 +95,9 @@ pub enum Literal {
 /// `operand.field`.
 #[derive(Clone, Debug)]
 pub struct Select {
-    /// Of what.
+    /// The value selected from.
     pub operand: Expr,
-    /// Which.
+    /// The field name.
     pub field: String,
     /// `has(operand.field)`.
     pub test: bool,
@@ -110,7 +110,7 @@ pub struct Select {
 /// A call. Operators have names such as `_+_`.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Of methods.
+    /// The receiver of a method.
     pub target: Option<Expr>,
     /// The name; a namespaced one in full once it is checked.
     pub function: String,
@@ -120,7 +120,7 @@ pub struct Call {
     pub resolved: Resolved,
 }
 
-/// What the checker found that a call can be.
+/// The overloads that the type checker found for a call.
 #[derive(Clone, Debug, Default)]
 pub struct Resolved {
     /// The function.
@@ -145,7 +145,7 @@ pub struct Entry {
 pub struct Message {
     /// The name of the type.
     pub name: String,
-    /// What is said of it.
+    /// The field initializers.
     pub fields: Vec<Member>,
     /// The type: set by the checker.
     pub ty: Option<std::sync::Arc<crate::types::Object>>,
@@ -162,21 +162,21 @@ pub struct Member {
     pub value: Expr,
 }
 
-/// `cel.bind` and its like.
+/// `cel.bind` and similar macros.
 #[derive(Clone, Debug)]
 pub struct Bind {
     /// The variable.
     pub name: String,
-    /// What it stands for.
+    /// The bound value.
     pub value: Expr,
-    /// Where it may be used.
+    /// The scope of the binding.
     pub body: Expr,
 }
 
-/// A macro over a range.
+/// A comprehension macro.
 #[derive(Clone, Debug)]
 pub struct Comprehension {
-    /// Which.
+    /// The macro.
     pub fold: Fold,
     /// The list or map.
     pub range: Expr,
@@ -186,11 +186,11 @@ pub struct Comprehension {
     pub second: Option<String>,
     /// A condition that selects, of `map` and `transform*` with one more argument.
     pub filter: Option<Expr>,
-    /// What is asked or computed of each.
+    /// The predicate or transformation.
     pub body: Expr,
 }
 
-/// The macros that go through a range.
+/// The comprehension macros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names are those of the macros")]
 pub enum Fold {
@@ -205,9 +205,9 @@ pub enum Fold {
     SortBy,
 }
 
-/// What a macro costs beside its range and its body.
+/// The cost of a comprehension besides its range and body.
 #[derive(Clone, Copy, Debug)]
-pub struct Price {
+pub struct ComprehensionCost {
     /// Once.
     pub once: u64,
     /// Each item.
@@ -220,16 +220,16 @@ pub struct Price {
 
 impl Fold {
     /// As upstream counts: each name that its expansion reads is one, an operator one, a new list ten.
-    pub fn price(self) -> Price {
+    pub fn price(self) -> ComprehensionCost {
         match self {
-            Fold::All => Price { once: 1, each: 3, taken: 0, skipped: 0 },
-            Fold::Exists => Price { once: 1, each: 4, taken: 0, skipped: 0 },
-            Fold::ExistsOne => Price { once: 2, each: 0, taken: 2, skipped: 1 },
-            Fold::Map | Fold::TransformList => Price { once: 11, each: 0, taken: 12, skipped: 1 },
-            Fold::Filter => Price { once: 11, each: 0, taken: 13, skipped: 1 },
-            Fold::TransformMap => Price { once: 31, each: 0, taken: 3, skipped: 1 },
-            Fold::TransformMapEntry => Price { once: 31, each: 0, taken: 2, skipped: 1 },
-            Fold::SortBy => Price { once: 34, each: 0, taken: 12, skipped: 1 },
+            Fold::All => ComprehensionCost { once: 1, each: 3, taken: 0, skipped: 0 },
+            Fold::Exists => ComprehensionCost { once: 1, each: 4, taken: 0, skipped: 0 },
+            Fold::ExistsOne => ComprehensionCost { once: 2, each: 0, taken: 2, skipped: 1 },
+            Fold::Map | Fold::TransformList => ComprehensionCost { once: 11, each: 0, taken: 12, skipped: 1 },
+            Fold::Filter => ComprehensionCost { once: 11, each: 0, taken: 13, skipped: 1 },
+            Fold::TransformMap => ComprehensionCost { once: 31, each: 0, taken: 3, skipped: 1 },
+            Fold::TransformMapEntry => ComprehensionCost { once: 31, each: 0, taken: 2, skipped: 1 },
+            Fold::SortBy => ComprehensionCost { once: 34, each: 0, taken: 12, skipped: 1 },
         }
     }
 

@@ -1,7 +1,7 @@
-//! The type checker: whether an expression can be evaluated at all, and what it gives.
+//! The type checker.
 //!
-//! Types of what is overloaded or generic are found by unification. An expression that passes and touches nothing of
-//! type `dyn` never fails for want of an overload.
+//! It resolves overloaded and generic functions by unification. A checked expression that involves no `dyn` never fails
+//! with a missing overload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::pattern::Pattern;
 use crate::source::Issue;
 use crate::types::{Schema, Type};
 
-/// The work after which no more patterns of an expression are read, in the unit of [`Pattern::measured`].
-const MOST_PATTERNS: u64 = 250_000;
+/// The budget for compiling an expression's constant regular expressions, in the unit of [`Pattern::measured`].
+const PATTERN_COMPILE_BUDGET: u64 = 250_000;
 
-/// What the checker finds out about an expression.
+/// The result of type checking.
 pub(crate) struct Checked {
     pub result: Type,
     pub issues: Vec<Issue>,
@@ -60,8 +60,8 @@ pub(crate) fn type_named(name: &str) -> Option<Type> {
         "map" => Type::map(Type::Dyn, Type::Dyn),
         "type" => Type::Type(Arc::new(Type::Dyn)),
         "optional_type" => Type::optional(Type::Dyn),
-        "net.IP" => Type::Opaque(library::IP),
-        "net.CIDR" => Type::Opaque(library::CIDR),
+        "net.IP" => Type::Opaque(crate::opaque::IP),
+        "net.CIDR" => Type::Opaque(crate::opaque::CIDR),
         _ => return None,
     })
 }
@@ -79,16 +79,16 @@ fn is_wider(one: &Type, other: &Type) -> bool {
 
 struct Checker<'e> {
     variables: &'e BTreeMap<String, Arc<Schema>>,
-    /// Whether objects and patches may be made.
+    /// Whether objects and JSON patches may be constructed.
     makes: bool,
     /// Inside a call of `format`, where literals may mix types.
     in_format: bool,
     scopes: Vec<(String, Type)>,
-    /// What type parameters stand for, by their number.
+    /// The bindings of type parameters, by number.
     bindings: Vec<Option<Type>>,
     issues: Vec<Issue>,
     patterns: BTreeMap<String, Arc<Pattern>>,
-    /// What work the patterns were that have been read.
+    /// The work spent on compiling patterns so far.
     read_patterns: u64,
     used: BTreeSet<String>,
 }
@@ -152,7 +152,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Makes a parameter stand for `ty` too. One that is bound already is widened to the more general type.
+    /// Unifies a type parameter with `ty`. A bound one is widened to the more general type.
     fn unify(&mut self, number: u32, ty: &Type) -> bool {
         let (bound, ty) = (self.resolved(&Type::Param(number)), self.resolved(ty));
         match (&bound, &ty) {
@@ -391,7 +391,7 @@ impl Checker<'_> {
             _ => None,
         };
         if let Some((source, offset)) = pattern.and_then(|expr| Some((text(expr)?, expr.offset))) {
-            if self.read_patterns > MOST_PATTERNS {
+            if self.read_patterns > PATTERN_COMPILE_BUDGET {
                 self.issue(offset, format!("too many large patterns before this {function} argument"));
             } else if !self.patterns.contains_key(&source) {
                 let (pattern, effort) = Pattern::measured(&source);

@@ -1,7 +1,7 @@
-//! `matchConditions` of webhooks and policies: whether a request concerns them.
+//! `matchConditions` of admission webhooks and policies.
 //!
-//! All conditions are evaluated within one budget; one that is false outweighs those that fail. What a failure means is
-//! decided by the failure policy of the caller.
+//! All conditions share one cost budget, and a false one overrides errors in others. The caller applies its failure
+//! policy to errors.
 
 use std::sync::{Arc, LazyLock};
 
@@ -9,12 +9,14 @@ use api_machinery::field::{Errors, Path};
 use serde_json::{Value as Json, json};
 
 use crate::authorizer::{authorizer_type, request_resource_type};
+use crate::cost::PER_CALL_LIMIT;
+use crate::eval::Activation;
+use crate::program::{Environment, Program};
 use crate::schema::{declare, declare_named};
 use crate::types::{Field, Object, Schema, Type};
 use crate::value::Value;
-use crate::{Activation, Environment, PER_CALL_LIMIT, Program};
 
-/// The most that all conditions together may cost.
+/// The cost budget of all conditions together.
 pub const BUDGET: u64 = 2_500_000;
 
 /// The variables of admission: `object`, `oldObject`, `request`, `namespaceObject`, `authorizer` and `authorizer.requestResource`.
@@ -24,7 +26,7 @@ pub fn environment() -> Environment {
         .with_type("authorizer.requestResource", request_resource_type())
 }
 
-/// The same where nobody may ask the authorizer.
+/// The admission variables without `authorizer`.
 pub(crate) fn objects() -> Environment {
     let environment = Environment::new().with_type("object", Type::Dyn).with_type("oldObject", Type::Dyn);
     environment.with("request", request_schema()).with("namespaceObject", namespace_schema())
@@ -89,7 +91,7 @@ pub fn request_schema() -> Arc<Schema> {
 #[derive(Debug, Default)]
 pub struct Conditions(Vec<Condition>);
 
-/// One of them.
+/// A compiled match condition.
 #[derive(Debug)]
 struct Condition {
     name: String,
@@ -97,7 +99,7 @@ struct Condition {
     program: Program,
 }
 
-/// What came of them.
+/// The result of evaluating match conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Every one is true.
@@ -109,7 +111,7 @@ pub enum Verdict {
 }
 
 impl Conditions {
-    /// Compiles a list of `{name, expression}` whose place is `path`. What is wrong goes into `errors`.
+    /// Compiles the list of `{name, expression}` at `path`, adding to `errors`.
     pub fn compile(
         list: &Json,
         environment: &Environment,
@@ -165,12 +167,12 @@ impl Conditions {
 mod tests {
     use super::*;
     use crate::Variables;
-    use crate::authorizer::{Authorizer, Decision, Question, authorizer, request_resource};
+    use crate::authorizer::{Attributes, Authorizer, Decision, authorizer, request_resource};
 
     struct OnlyGet;
 
     impl Authorizer for OnlyGet {
-        fn authorize(&self, question: &Question) -> Decision {
+        fn authorize(&self, question: &Attributes) -> Decision {
             let allowed = question.verb == "get" && question.resource == "pods" && question.namespace == "ns";
             Decision { allowed, ..Decision::default() }
         }
@@ -189,7 +191,7 @@ mod tests {
         let object = json!({"metadata": {"name": "web", "labels": {"app": "web"}}});
         let schema = request_schema();
         let question =
-            Question { resource: "pods".to_owned(), namespace: "ns".to_owned(), ..Question::default() };
+            Attributes { resource: "pods".to_owned(), namespace: "ns".to_owned(), ..Attributes::default() };
         let variables = Variables(vec![
             ("object", Value::from_json(&object, None)),
             ("oldObject", Value::Null),

@@ -1,10 +1,15 @@
-//! What calls cost: one formula a function, over ranges of sizes. The estimate puts in what schemas allow, the
-//! evaluator what is really there.
+//! Cost formulas of functions, over ranges of sizes. The estimator passes the bounds of schemas, the evaluator actual
+//! sizes.
 //!
-//! The figures are upstream's, since they decide which rules may be written. Where an operation can make more than
-//! it is charged for (long lists, patterns that expand), the evaluator charges for that as well.
+//! The figures are upstream's, since they decide which rules are accepted. The evaluator charges extra where an
+//! operation can produce more than its formula covers (long lists, regular expressions that expand).
 
-/// From the least to the most.
+/// The cost limit of one evaluation.
+pub const PER_CALL_LIMIT: u64 = 1_000_000;
+/// The cost budget of all validation rules of one object.
+pub const PER_OBJECT_BUDGET: u64 = 10_000_000;
+
+/// A range of sizes or costs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
     /// The least.
@@ -13,21 +18,23 @@ pub struct Range {
     pub max: u64,
 }
 
-/// What walking over a character costs.
-const CHARACTER: f64 = 0.1;
-/// What a character of a pattern multiplies with.
-const PATTERN: f64 = 0.25;
-/// What creating a list costs.
+/// The cost of traversing one character.
+const STRING_TRAVERSAL_COST: f64 = 0.1;
+/// The cost factor of each character of a regular expression.
+const REGEX_COST_FACTOR: f64 = 0.25;
+/// The cost of creating a list.
 pub(crate) const NEW_LIST: u64 = 10;
-/// What creating a map costs.
+/// The cost of creating a map.
 pub(crate) const NEW_MAP: u64 = 30;
+/// The cost of creating an object from named fields.
+pub(crate) const NEW_MESSAGE: u64 = 40;
 /// An address has four bytes or sixteen.
 const ADDRESS: Range = Range { min: 4, max: 16 };
 
 impl Range {
-    /// Nothing.
+    /// Zero.
     pub const ZERO: Range = Range::exactly(0);
-    /// Anything.
+    /// Unbounded.
     pub const ANY: Range = Range { min: 0, max: u64::MAX };
 
     /// A range of one number.
@@ -67,18 +74,18 @@ impl Range {
         Range { min: scale(self.min), max: scale(self.max) }
     }
 
-    /// What holds both.
+    /// The smallest range that contains both.
     #[must_use]
     pub fn union(self, other: Range) -> Range {
         Range { min: self.min.min(other.min), max: self.max.max(other.max) }
     }
 
     fn walked(self) -> Range {
-        self.scaled(CHARACTER)
+        self.scaled(STRING_TRAVERSAL_COST)
     }
 }
 
-/// What a call costs and how large its result can be, if that is known.
+/// The cost of a call, and the size of its result if known.
 #[derive(Clone, Copy, Debug)]
 pub struct Estimate {
     /// Beside its arguments.
@@ -87,12 +94,12 @@ pub struct Estimate {
     pub result: Option<Range>,
 }
 
-/// How a function is charged. Numbers are positions of arguments, the target being the first.
+/// The cost formula of a function. Numbers are argument positions, with the target first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Charge {
     /// Nothing of its own: the evaluator counts what is evaluated.
     Free,
-    /// One.
+    /// A cost of one.
     One,
     /// A question to the authorizer: two of them fit into a call.
     Authorization,
@@ -100,11 +107,11 @@ pub enum Charge {
     Text(usize),
     /// A walk over the first text, which the estimate counts as one.
     Parse,
-    /// As many walks as that over the first text; the result has up to that many parts.
+    /// Two traversals of the first string; the result has at most that many parts.
     Split,
     /// Two walks; the length of the result follows from what is replaced.
     Replace,
-    /// A walk over what comes out.
+    /// A traversal of the result.
     Join,
     /// The first text by the second as a pattern.
     Matches,
@@ -114,7 +121,7 @@ pub enum Charge {
     Find,
     /// The first text by the second.
     Contains,
-    /// Items of the list in that place.
+    /// The size of the list at that position.
     Items(usize),
     /// Items of the first list, with their texts.
     Walk,
@@ -122,7 +129,7 @@ pub enum Charge {
     AddText,
     /// One; the result is as long as both.
     AddList,
-    /// As much as the smaller has.
+    /// A traversal of the smaller operand.
     Compare,
     /// Text to bytes.
     Encode,
@@ -149,8 +156,12 @@ impl Charge {
             Charge::Authorization => (Range::exactly(350_000), None),
             Charge::Text(index) => (size(index).walked(), Some(Range { min: 0, max: size(index).max })),
             Charge::Parse => (size(0).walked(), None),
-            Charge::Split => (size(0).scaled(2.0 * CHARACTER), Some(Range { min: 0, max: size(0).max })),
-            Charge::Replace => (size(0).scaled(2.0 * CHARACTER), Some(replaced(size(0), size(1), size(2)))),
+            Charge::Split => {
+                (size(0).scaled(2.0 * STRING_TRAVERSAL_COST), Some(Range { min: 0, max: size(0).max }))
+            }
+            Charge::Replace => {
+                (size(0).scaled(2.0 * STRING_TRAVERSAL_COST), Some(replaced(size(0), size(1), size(2))))
+            }
             Charge::Join => {
                 let separators =
                     Range { min: size(0).min.saturating_sub(1), max: size(0).max.saturating_sub(1) };
@@ -188,12 +199,12 @@ impl Charge {
 
 /// Comparing each item of a list with each other one.
 pub(crate) fn pairwise(size: Range, texts: bool) -> Range {
-    size.times(size).scaled(if texts { 2.0 + CHARACTER } else { 2.0 })
+    size.times(size).scaled(if texts { 2.0 + STRING_TRAVERSAL_COST } else { 2.0 })
 }
 
 /// An empty text is matched too, so that an expensive pattern is never free.
 fn pattern(text: Range, pattern: Range) -> Range {
-    text.plus(Range::exactly(1)).walked().times(pattern.scaled(PATTERN))
+    text.plus(Range::exactly(1)).walked().times(pattern.scaled(REGEX_COST_FACTOR))
 }
 
 fn addresses(text: bool, other: Range) -> Range {

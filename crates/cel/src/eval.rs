@@ -1,34 +1,23 @@
-//! Evaluation of checked expressions. Every step is charged before it is taken, so that no expression runs longer
-//! than its limit allows, and recursion is as deep as the expression.
+//! The evaluator of checked expressions. Each step is charged before it runs, so no expression exceeds its cost limit.
+//! Recursion is as deep as the expression.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use crate::ast::{Bind, Call, Comprehension, Entry, Expr, Fold, Literal, Message, Node, Select};
-use crate::cost::{Charge, NEW_LIST, NEW_MAP, Range};
+use crate::cost::{Charge, NEW_LIST, NEW_MAP, NEW_MESSAGE, Range};
 use crate::library::{self, Outcome};
+use crate::meter::Meter;
 use crate::mutation;
-use crate::pattern::Pattern;
 use crate::value::{EvalError, Key, List, Map, Text, Value};
 
-/// Deeper values are not shown.
-pub(crate) const MAX_VALUE_DEPTH: usize = 300;
-/// What making a value of named fields costs.
-pub(crate) const MESSAGE: u64 = 40;
-/// What compiling a pattern costs that is only known when it is used; and what each unit of work costs that it turns out to be.
-const COMPILATION: u64 = 500;
-const COMPILING: u64 = 4;
-/// How many of those are remembered.
-const REMEMBERED: usize = 16;
-
-/// Where the variables of an expression get their values.
+/// Supplies the values of an expression's variables.
 pub trait Activation<'a> {
     /// The value of a declared variable, or nothing if it has none now.
     fn variable(&self, name: &str) -> Option<Result<Value<'a>, EvalError>>;
 }
 
-/// Variables that are known before.
+/// An activation with precomputed values.
 #[derive(Clone, Debug, Default)]
 pub struct Variables<'a>(pub Vec<(&'a str, Value<'a>)>);
 
@@ -38,85 +27,16 @@ impl<'a> Activation<'a> for Variables<'a> {
     }
 }
 
-/// One evaluation as it goes on: what functions see of it.
-pub struct Context<'p, 'a> {
+/// The state of one evaluation.
+pub(crate) struct Evaluator<'p, 'a> {
     variables: &'p dyn Activation<'a>,
-    patterns: &'a BTreeMap<String, Arc<Pattern>>,
     locals: Vec<(&'a str, Value<'a>)>,
-    made_patterns: Vec<(String, Arc<Pattern>)>,
-    cost: u64,
-    limit: u64,
-    work: usize,
+    pub meter: Meter<'a>,
 }
 
-impl<'p, 'a> Context<'p, 'a> {
-    pub(crate) fn new(
-        variables: &'p dyn Activation<'a>,
-        patterns: &'a BTreeMap<String, Arc<Pattern>>,
-        limit: u64,
-    ) -> Context<'p, 'a> {
-        Context {
-            variables,
-            patterns,
-            locals: Vec::new(),
-            made_patterns: Vec::new(),
-            cost: 0,
-            limit,
-            work: 0,
-        }
-    }
-
-    /// What was spent.
-    pub(crate) fn cost(&self) -> u64 {
-        self.cost
-    }
-
-    /// Spends.
-    pub(crate) fn charge(&mut self, cost: u64) -> Result<(), EvalError> {
-        self.cost = self.cost.saturating_add(cost);
-        if self.cost > self.limit { Err(EvalError::CostExceeded) } else { Ok(()) }
-    }
-
-    /// Looking at so many values inside of others.
-    pub(crate) fn charge_work(&mut self, values: usize) -> Result<(), EvalError> {
-        self.work = self.work.saturating_add(values);
-        let cost = self.work / 8;
-        self.work %= 8;
-        self.charge(cost as u64)
-    }
-
-    /// Making a list of so many items.
-    pub(crate) fn charge_made(&mut self, items: usize) -> Result<(), EvalError> {
-        self.charge(items as u64 / 4)
-    }
-
-    /// Making so many bytes of text.
-    pub(crate) fn charge_text(&mut self, bytes: usize) -> Result<(), EvalError> {
-        self.charge(bytes as u64 / 16)
-    }
-
-    /// A compiled pattern, with what it costs more than it looks when it is matched against this text.
-    pub(crate) fn pattern(&mut self, source: &str, subject: &str) -> Result<Arc<Pattern>, EvalError> {
-        let made =
-            || self.made_patterns.iter().find(|(known, _)| known == source).map(|(_, pattern)| pattern);
-        let pattern = match self.patterns.get(source).or_else(made) {
-            Some(pattern) => Arc::clone(pattern),
-            None => {
-                self.charge(COMPILATION)?;
-                let (pattern, effort) = Pattern::measured(source);
-                self.charge(COMPILING * effort)?;
-                let pattern = Arc::new(pattern.map_err(EvalError::failed)?);
-                if self.made_patterns.len() == REMEMBERED {
-                    self.made_patterns.remove(0);
-                }
-                self.made_patterns.push((source.to_owned(), Arc::clone(&pattern)));
-                pattern
-            }
-        };
-        let extra = pattern.weight - (source.chars().count() as u64).min(pattern.weight);
-        let sizes = [Range::exactly(subject.len() as u64), Range::exactly(extra)];
-        self.charge(if extra == 0 { 0 } else { Charge::Matches.estimate(&sizes, None).cost.max })?;
-        Ok(pattern)
+impl<'p, 'a> Evaluator<'p, 'a> {
+    pub(crate) fn new(variables: &'p dyn Activation<'a>, meter: Meter<'a>) -> Evaluator<'p, 'a> {
+        Evaluator { variables, locals: Vec::new(), meter }
     }
 
     /// The value of an expression.
@@ -131,7 +51,7 @@ impl<'p, 'a> Context<'p, 'a> {
             Node::Message(message) => self.message(message),
             Node::Fold(fold) => self.fold(fold),
             Node::Bind(bind) => {
-                self.charge(10)?;
+                self.meter.charge(10)?;
                 let value = self.eval(&bind.value)?;
                 self.with(&bind.name, value, &bind.body)
             }
@@ -147,7 +67,7 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 
     fn name(&mut self, name: &'a str) -> Outcome<'a> {
-        self.charge(1)?;
+        self.meter.charge(1)?;
         if let Some((_, value)) = self.locals.iter().rev().find(|(known, _)| *known == name) {
             return Ok(value.clone());
         }
@@ -171,7 +91,7 @@ impl<'p, 'a> Context<'p, 'a> {
         }
         let operand = self.eval(&select.operand)?;
         if !select.test {
-            self.charge(1)?;
+            self.meter.charge(1)?;
         }
         let (found, optional) = match &operand {
             Value::Optional(None) => (None, true),
@@ -214,7 +134,7 @@ impl<'p, 'a> Context<'p, 'a> {
     fn apply(&mut self, call: &'a Call, values: &[Value<'a>]) -> Outcome<'a> {
         // Indexing takes any kind of number, and tells a missing key from a wrong operand itself.
         if let (function @ ("_[_]" | "_[?_]"), [operand, key]) = (call.function.as_str(), values) {
-            self.charge(1)?;
+            self.meter.charge(1)?;
             return library::index(operand, key, function == "_[?_]");
         }
         let function = call.resolved.function.ok_or(EvalError::NoOverload)?;
@@ -231,8 +151,8 @@ impl<'p, 'a> Context<'p, 'a> {
                 charge.estimate(&sizes, None).cost.max
             }
         };
-        self.charge(cost)?;
-        (overload.call)(self, values)
+        self.meter.charge(cost)?;
+        (overload.call)(&mut self.meter, values)
     }
 
     /// `or` and `orValue`, which evaluate their argument only for an empty optional.
@@ -264,7 +184,7 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 
     fn list(&mut self, items: &'a [(bool, Expr)]) -> Outcome<'a> {
-        self.charge(NEW_LIST)?;
+        self.meter.charge(NEW_LIST)?;
         let mut values = Vec::with_capacity(items.len());
         for (optional, item) in items {
             match self.eval(item)? {
@@ -277,7 +197,7 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 
     fn map(&mut self, entries: &'a [Entry]) -> Outcome<'a> {
-        self.charge(NEW_MAP)?;
+        self.meter.charge(NEW_MAP)?;
         let mut map = BTreeMap::new();
         for entry in entries {
             let key = self.eval(&entry.key)?;
@@ -295,7 +215,7 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 
     fn message(&mut self, message: &'a Message) -> Outcome<'a> {
-        self.charge(MESSAGE)?;
+        self.meter.charge(NEW_MESSAGE)?;
         let ty = message.ty.clone().ok_or_else(|| EvalError::NoAttribute(message.name.clone()))?;
         let mut fields = BTreeMap::new();
         for field in &message.fields {
@@ -311,7 +231,7 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 
     fn optional_map(&mut self, bind: &'a Bind, flat: bool) -> Outcome<'a> {
-        self.charge(10)?;
+        self.meter.charge(10)?;
         match self.eval(&bind.value)? {
             Value::Optional(None) => Ok(Value::Optional(None)),
             Value::Optional(Some(inner)) => {
@@ -324,7 +244,7 @@ impl<'p, 'a> Context<'p, 'a> {
 
     fn fold(&mut self, fold: &'a Comprehension) -> Outcome<'a> {
         let range = self.eval(&fold.range)?;
-        self.charge(fold.fold.price().once)?;
+        self.meter.charge(fold.fold.price().once)?;
         let depth = self.locals.len();
         let result = match &range {
             Value::List(list) => {
@@ -352,7 +272,7 @@ impl<'p, 'a> Context<'p, 'a> {
         let mut state = State::of(fold.fold);
         let price = fold.fold.price();
         for (first, second) in items {
-            self.charge(price.each)?;
+            self.meter.charge(price.each)?;
             self.locals.push((&fold.first, first));
             if let (Some(name), Some(second)) = (&fold.second, second) {
                 self.locals.push((name, second));
@@ -363,22 +283,22 @@ impl<'p, 'a> Context<'p, 'a> {
                 break;
             }
         }
-        state.finish(self)
+        state.finish(&mut self.meter)
     }
 
-    /// One item; whether no more need be looked at.
+    /// Processes one item and returns whether the comprehension is done.
     fn step(&mut self, fold: &'a Comprehension, state: &mut State<'a>) -> Result<bool, EvalError> {
         let price = fold.fold.price();
         if let Some(filter) = &fold.filter
             && !condition(self.eval(filter)?)?
         {
-            self.charge(price.skipped)?;
+            self.meter.charge(price.skipped)?;
             return Ok(false);
         }
         let variables = self.locals.len() - 1 - usize::from(fold.second.is_some());
         let found = self.eval(&fold.body);
         let taken = !fold.fold.asks() || matches!(found, Ok(Value::Bool(true)));
-        self.charge(if taken { price.taken } else { price.skipped })?;
+        self.meter.charge(if taken { price.taken } else { price.skipped })?;
         match state {
             State::Any { decides, failed, decided } => {
                 match found {
@@ -412,9 +332,9 @@ impl<'p, 'a> Context<'p, 'a> {
     }
 }
 
-/// What a macro has so far.
+/// The accumulator of a comprehension.
 enum State<'a> {
-    /// `all` and `exists`: ends with the answer that decides.
+    /// `all` and `exists`, which stop at the first deciding item.
     Any {
         decides: bool,
         decided: bool,
@@ -439,12 +359,12 @@ impl<'a> State<'a> {
         }
     }
 
-    fn finish(self, cx: &mut Context<'_, 'a>) -> Outcome<'a> {
+    fn finish(self, meter: &mut Meter<'a>) -> Outcome<'a> {
         match self {
             State::Any { decides, decided: true, .. } => Ok(Value::Bool(decides)),
             State::Any { failed: Some(error), .. } => Err(error),
             State::Any { decides, .. } => Ok(Value::Bool(!decides)),
-            State::Keyed(pairs) => library::sort_by_keys(cx, pairs),
+            State::Keyed(pairs) => library::sort_by_keys(meter, pairs),
             State::Count(count) => Ok(Value::Bool(count == 1)),
             State::List(items) => Ok(Value::List(List::Owned(Rc::new(items)))),
             State::Map(map) => Ok(Value::Map(Map::Owned(Rc::new(map)))),

@@ -1,8 +1,7 @@
-//! What expressions of mutating policies make: `Object{spec: Object.spec{replicas: 3}}`, of which only what is said counts,
-//! and `JSONPatch{op: "add", path: "/a", value: 1}`.
+//! The results of MutatingAdmissionPolicy expressions: apply configurations such as `Object{spec: Object.spec{replicas:
+//! 3}}`, and `JSONPatch{op: "add", path: "/a", value: 1}`.
 //!
-//! Which fields an object has is not known here: its types are named after the path of their fields, which is checked when a
-//! value has been made. What is made of it, the caller decides.
+//! The object's schema is not known here. Types are named after their field paths, which is checked after evaluation.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -12,31 +11,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map as JsonMap, Value as Json};
 
-use crate::cost::Charge::Text as Walked;
-use crate::eval::MAX_VALUE_DEPTH;
-use crate::library::{Line, text};
 use crate::types::{Field, Object, Schema, Type};
-use crate::value::{Key, Map, Text, Value};
+use crate::value::{Key, MAX_VALUE_DEPTH, Map, Message, Text, Value};
 
-/// The type of what an object is to have.
+/// The root type of an apply configuration.
 pub const OBJECT: &str = "Object";
-/// The type of one step of a patch.
+/// The type of a JSON patch operation.
 pub const PATCH: &str = "JSONPatch";
-/// What only such expressions may call.
+/// A function that only mutating policies may call.
 pub(crate) const ESCAPE: &str = "jsonpatch.escapeKey";
-
-pub(crate) const LINES: &[Line] = &[(ESCAPE, "(string) -> string", Walked(0), |_, args| {
-    Ok(Value::text(text(&args[0])?.replace('~', "~0").replace('/', "~1")))
-})];
-
-/// A value that was made of named fields.
-#[derive(Clone, Debug)]
-pub struct Message<'a> {
-    /// Its type.
-    pub ty: Arc<Object>,
-    /// What was said of it.
-    pub fields: BTreeMap<Key<'a>, Value<'a>>,
-}
 
 static STEP: LazyLock<Arc<Object>> = LazyLock::new(|| {
     let field =
@@ -50,7 +33,7 @@ static STEP: LazyLock<Arc<Object>> = LazyLock::new(|| {
     Arc::new(Object { name: PATCH.to_owned(), fields: fields.into() })
 });
 
-/// The type of this name that values can be made of.
+/// The constructible type with this name.
 pub(crate) fn named(name: &str) -> Option<Arc<Object>> {
     if name == PATCH {
         return Some(Arc::clone(&STEP));
@@ -73,7 +56,7 @@ pub fn patch_type() -> Type {
     Type::list(Type::Object(Arc::clone(&STEP)))
 }
 
-/// What is wrong with the names of types: what is made for a field is called after the way to it.
+/// Errors for nested objects whose type names do not match their field paths.
 pub fn misnamed(value: &Value<'_>) -> Vec<String> {
     let mut wrong = Vec::new();
     let Value::Map(Map::Message(message)) = value else { return wrong };
@@ -137,7 +120,7 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, String> {
             let mut fields = JsonMap::new();
             for (key, value) in map.iter() {
                 let Key::String(key) = &key else {
-                    return Err(format!("map key {:?} is not a string", key.value()));
+                    return Err(format!("map key of type {} is not a string", key.value().ty()));
                 };
                 fields.insert(key.as_str().to_owned(), json_at(&value, depth + 1)?);
             }

@@ -1,41 +1,42 @@
-//! Regular expressions as RE2 reads them, matched in time linear in text and pattern, and bounded in size.
+//! Regular expressions in RE2 syntax, bounded in size and matched in linear time.
 //!
-//! The engine's own syntax differs: `\d`, `\w`, `\s` and `\b` are ASCII in RE2, and brackets in a class are plain.
+//! The engine's syntax differs and is translated: in RE2 `\d`, `\w`, `\s` and `\b` are ASCII, and brackets in a class
+//! are literal.
 
 use regex_automata::nfa::thompson::{self, NFA, pikevm::PikeVM};
 use regex_syntax::ast::parse::ParserBuilder;
 use regex_syntax::ast::{self, Ast, ClassSetItem, ErrorKind, Flag, Flags};
 use regex_syntax::hir::translate::TranslatorBuilder;
 
-/// The largest automaton, in bytes: some thousand states.
+/// The size limit of an automaton, in bytes: a few thousand states.
 const MAX_AUTOMATON: usize = 1 << 20;
 /// The longest pattern, in bytes.
 const MAX_PATTERN: usize = 64 << 10;
 /// The deepest nesting of groups.
 const MAX_NESTING: u32 = 100;
-/// The most work that reading one may be, in the unit of [`Pattern::measured`].
+/// The limit on the work of compiling one pattern, in the unit of [`Pattern::measured`].
 const MAX_EFFORT: u64 = 250_000;
-/// What one whose automaton would be too large had cost until then.
+/// The work charged for a pattern whose automaton exceeds the size limit.
 const TOO_LARGE: u64 = MAX_AUTOMATON as u64 / BYTES;
-/// So many bytes of an automaton, or characters whose other case is looked for, are one unit of work.
+/// One unit of work, in bytes of an automaton or in case-folded characters.
 const BYTES: u64 = 16;
 
 /// A compiled pattern.
 #[derive(Debug)]
 pub struct Pattern {
     engine: PikeVM,
-    /// What it counts as when it is matched: its length, or its states if those are more.
+    /// The size for matching costs: the larger of its length and its number of states.
     pub weight: u64,
 }
 
 impl Pattern {
-    /// Compiles; the error is what Go says behind `error parsing regexp: `.
+    /// Compiles a pattern. The error has Go's wording.
     pub fn new(source: &str) -> Result<Pattern, String> {
         Pattern::measured(source).0
     }
 
-    /// Compiles, and tells what work that was: about the microseconds that a debug build takes. Few characters can be much
-    /// work, also when nothing comes of them.
+    /// Compiles a pattern and returns the work, in roughly the microseconds of a debug build. A short or invalid
+    /// pattern can be much work.
     pub fn measured(source: &str) -> (Result<Pattern, String>, u64) {
         let too_large = || Err("error parsing regexp: expression too large".to_owned());
         if source.len() > MAX_PATTERN {
@@ -70,21 +71,21 @@ impl Pattern {
         self.engine.is_match(&mut self.engine.create_cache(), text)
     }
 
-    /// Up to so many places where it is found, from the left.
+    /// The first `most` matches.
     pub fn find<'t>(&self, text: &'t str, most: usize) -> Vec<&'t str> {
         let mut cache = self.engine.create_cache();
         self.engine.find_iter(&mut cache, text).take(most).map(|found| &text[found.range()]).collect()
     }
 }
 
-/// What work the classes of a pattern are.
+/// The work of compiling a pattern's character classes.
 fn classes(parsed: &Ast) -> u64 {
     let mut classes = Classes::default();
     let Ok(()) = ast::visit(parsed, &mut classes);
     if classes.fold { classes.folded } else { classes.named * 50 }
 }
 
-/// Counts classes, and the characters of which the other case is looked for if case does not matter.
+/// Counts character classes, and the characters that need case folding.
 #[derive(Default)]
 struct Classes {
     fold: bool,

@@ -1,8 +1,7 @@
-//! The expressions of an admission policy: its conditions, variables, validations, messages, audit annotations and
+//! The expressions of an admission policy: match conditions, variables, validations, messages, audit annotations and
 //! mutations.
 //!
-//! Compiled once when the policy is written, to be refused, and once when it is used. Which requests a policy is about, and
-//! what becomes of what it finds, is decided by the caller.
+//! They are compiled once for validation and once for use. The caller matches requests and acts on the results.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,15 +11,19 @@ use api_machinery::field::{Errors, Path};
 use serde_json::Value as Json;
 
 use crate::conditions::{self, Conditions, Verdict};
+use crate::cost::PER_CALL_LIMIT;
+use crate::eval::Activation;
 use crate::mutation::{self, to_json};
+use crate::program::{Environment, Program};
 use crate::types::{Object, Type};
 use crate::value::{EvalError, Value};
-use crate::{Activation, Environment, PER_CALL_LIMIT, Program};
 
-/// The most that the validations and messages of a policy may cost together, and its annotations again.
+pub use self::FailedValidation as Complaint; // COMPAT
+
+/// The cost budget of a policy's validations and messages. Its audit annotations have the same budget again.
 const BUDGET: u64 = 10_000_000;
-/// The longest message and the longest annotation that an expression may make.
-const MOST_TEXT: usize = 5 << 10;
+/// The length limit of a computed message or audit annotation.
+const MAX_MESSAGE_BYTES: usize = 5 << 10;
 const VARIABLES: &str = "variables.";
 
 /// A policy's expressions, compiled.
@@ -33,15 +36,15 @@ pub struct Policy {
     mutations: Vec<Mutation>,
 }
 
-/// What a policy makes of an object.
+/// A compiled mutation.
 #[derive(Debug)]
 struct Mutation {
     expression: Expression,
-    /// Whether it says what the object is to have, or which steps lead there.
+    /// Whether it is an ApplyConfiguration and not a JSONPatch.
     merges: bool,
 }
 
-/// What one mutation wants.
+/// The result of one mutation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
     /// The object is to have this.
@@ -64,27 +67,27 @@ struct Validation {
     reason: String,
 }
 
-/// What a policy finds.
+/// The result of evaluating a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
-    /// What is wrong, in the order of the validations.
-    pub complaints: Vec<Complaint>,
-    /// What goes into the audit log: key and text.
+    /// The failed validations, in order.
+    pub complaints: Vec<FailedValidation>,
+    /// Audit annotations, as keys and values.
     pub annotations: Vec<(String, String)>,
-    /// Annotations that could not be made, and why.
+    /// Errors of audit annotations.
     pub unreadable: Vec<String>,
 }
 
-/// A validation that is not true.
+/// A failed validation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Complaint {
-    /// Which one; 0 if it is all of them.
+pub struct FailedValidation {
+    /// The index of the validation; 0 if the failure concerns all.
     pub index: usize,
-    /// What the policy says of it, or what went wrong.
+    /// The validation's message, or the evaluation error.
     pub message: String,
     /// `Invalid` unless the policy says otherwise.
     pub reason: String,
-    /// It is the policy that went wrong, not the request.
+    /// Whether evaluation failed, as opposed to returning false.
     pub failed: bool,
 }
 
@@ -102,7 +105,7 @@ pub(crate) fn variable_name(variable: &Json) -> String {
     format!("{VARIABLES}{}", text(variable, "name"))
 }
 
-/// Compiles an expression that must give one of `wanted`, of which `described` tells.
+/// Compiles an expression whose type must be one of `wanted`, which `described` names.
 fn compile(
     environment: &Environment,
     at: &Path<'_>,
@@ -130,8 +133,7 @@ pub(crate) fn text<'a>(value: &'a Json, field: &str) -> &'a str {
 }
 
 impl Policy {
-    /// Compiles the expressions of a policy's spec, whose place is `path`. What is wrong goes into `errors`; expressions that
-    /// are not there are left out.
+    /// Compiles the expressions of the policy spec at `path`, adding to `errors`. Absent expressions are skipped.
     pub fn compile(spec: &Json, path: &Path<'_>, errors: &mut Errors) -> Policy {
         let params = spec["paramKind"].is_object();
         let mut full = environment(params, true);
@@ -188,10 +190,10 @@ impl Policy {
         self.mutations.len()
     }
 
-    /// What one of its mutations wants of the object of a request.
+    /// Evaluates one mutation for a request.
     ///
     /// # Errors
-    /// The expression fails, or what it makes is nothing that an object can have; in upstream's words.
+    /// Evaluation fails or its result is invalid, with upstream's message.
     pub fn mutate<'a>(&'a self, index: usize, known: &dyn Activation<'a>) -> Result<Change, String> {
         let Mutation { expression, merges } = &self.mutations[index];
         let made = self.scope(known, BUDGET).evaluate(&expression.program);
@@ -225,13 +227,13 @@ impl Policy {
         Scope { policy: self, known, budget: Cell::new(budget), values: RefCell::default() }
     }
 
-    /// Judges a request by the variables that are known of it; `None` if its conditions exclude it.
+    /// Evaluates the policy for a request; `None` if its match conditions exclude it.
     pub fn judge<'a>(&'a self, known: &dyn Activation<'a>) -> Option<Findings> {
         match self.applies(known) {
             Verdict::Matches => {}
             Verdict::Excluded(_) => return None,
             Verdict::Failed(why) => {
-                let complaint = Complaint::failure(0, api_machinery::field::aggregate(&why));
+                let complaint = FailedValidation::failure(0, api_machinery::field::aggregate(&why));
                 return Some(Findings { complaints: vec![complaint], ..Findings::default() });
             }
         }
@@ -240,7 +242,7 @@ impl Policy {
         for (index, validation) in self.validations.iter().enumerate() {
             match scope.evaluate(&validation.expression.program) {
                 Ok(Value::Bool(true)) => {}
-                Ok(_) => findings.complaints.push(Complaint {
+                Ok(_) => findings.complaints.push(FailedValidation {
                     index,
                     message: validation.message(&scope),
                     reason: validation.reason.clone(),
@@ -248,7 +250,7 @@ impl Policy {
                 }),
                 Err(error) => {
                     let why = validation.expression.complaint(&error);
-                    findings.complaints.push(Complaint::failure(index, why));
+                    findings.complaints.push(FailedValidation::failure(index, why));
                 }
             }
         }
@@ -258,7 +260,7 @@ impl Policy {
                 Ok(Value::String(text)) if text.as_str().trim().is_empty() => {}
                 Ok(Value::String(text)) => {
                     let text = text.as_str().trim();
-                    let cut = text.floor_char_boundary(2 * MOST_TEXT);
+                    let cut = text.floor_char_boundary(2 * MAX_MESSAGE_BYTES);
                     findings.annotations.push((key.clone(), text[..cut].to_owned()));
                 }
                 Ok(_) => {}
@@ -307,9 +309,9 @@ fn mutation(making: &Environment, one: &Json, path: &Path<'_>, errors: &mut Erro
     Some(Mutation { expression, merges })
 }
 
-impl Complaint {
-    fn failure(index: usize, message: String) -> Complaint {
-        Complaint { index, message, reason: "Invalid".to_owned(), failed: true }
+impl FailedValidation {
+    fn failure(index: usize, message: String) -> FailedValidation {
+        FailedValidation { index, message, reason: "Invalid".to_owned(), failed: true }
     }
 }
 
@@ -320,13 +322,13 @@ impl Expression {
 }
 
 impl Validation {
-    /// What is said of the request: what the policy computes if that can be shown, or else what it says.
+    /// The result of `messageExpression` if it is usable, otherwise the static message.
     fn message<'a>(&'a self, scope: &Scope<'_, 'a>) -> String {
         let computed = self.message_expression.as_ref().and_then(|expression| {
             let value = scope.evaluate(&expression.program).ok()?;
             let Value::String(text) = value else { return None };
             let text = text.as_str().trim();
-            let fits = !text.is_empty() && text.len() <= MOST_TEXT && !text.contains('\n');
+            let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
             fits.then(|| text.to_owned())
         });
         match computed {
@@ -337,7 +339,7 @@ impl Validation {
     }
 }
 
-/// The variables of one evaluation: those of the request, and those of the policy as far as somebody wanted to know them.
+/// The variables of one evaluation: the request's, and the policy's own, which are evaluated lazily.
 struct Scope<'p, 'a> {
     policy: &'a Policy,
     known: &'p dyn Activation<'a>,
@@ -361,7 +363,7 @@ impl<'a> Activation<'a> for Scope<'_, 'a> {
         if let Some(value) = self.values.borrow().get(own.as_str()) {
             return Some(value.clone());
         }
-        // A variable speaks of earlier ones only, so this ends.
+        // A variable refers only to earlier ones, so this terminates.
         let value = self.evaluate(program).map_err(|error| match error {
             EvalError::CostExceeded => error,
             _ => {
@@ -411,7 +413,7 @@ mod tests {
         });
         assert_eq!(judge(&spec, &json!({"kind": "b"})), None);
         let findings = judge(&spec, &json!({"kind": "a", "size": 5})).expect("it applies");
-        let complaint = |index, message: &str, reason: &str, failed| Complaint {
+        let complaint = |index, message: &str, reason: &str, failed| FailedValidation {
             index,
             message: message.to_owned(),
             reason: reason.to_owned(),
@@ -448,7 +450,7 @@ mod tests {
         let complaints = judge(&spec, &json!({})).expect("it applies").complaints;
         let why = "expression 'variables.broken == 1' resulted in error: composited variable \"broken\" fails to \
                    evaluate: no such key: nothing";
-        assert_eq!(complaints, [Complaint::failure(2, why.to_owned())]);
+        assert_eq!(complaints, [FailedValidation::failure(2, why.to_owned())]);
         let mut errors = Errors::new();
         Policy::compile(
             &json!({"validations": [{"expression": "has(variables.two)"}]}),

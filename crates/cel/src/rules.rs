@@ -1,36 +1,38 @@
-//! `x-kubernetes-validations` of structural schemas: compiled once when a resource is defined, evaluated over new and
-//! old objects. Pure: errors and warnings are handed back, in upstream's words.
+//! CRD validation rules (`x-kubernetes-validations`): compiled once for a schema, and evaluated against new and old
+//! objects, with upstream's messages.
 //!
-//! Rules below `allOf` are not looked at.
+//! Rules below `allOf` are not evaluated.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_machinery::correlate::Earlier;
+use api_machinery::correlate::OldItems;
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use serde_json::Value as Json;
 
+use crate::cost::{PER_CALL_LIMIT, PER_OBJECT_BUDGET};
+use crate::eval::Variables;
+use crate::program::{Environment, Program};
 use crate::schema::{MAX_REQUEST, declare};
 use crate::types::{Schema, Type};
 use crate::value::{EvalError, Value};
-use crate::{Environment, PER_CALL_LIMIT, PER_OBJECT_BUDGET, Program, Variables};
 
-/// The most that one rule may cost by the estimate.
+/// The limit on the estimated cost of one rule.
 pub const RULE_LIMIT: u64 = 10_000_000;
-/// The most that all rules of a schema may cost by the estimate.
+/// The limit on the estimated cost of all rules of a schema.
 pub const SCHEMA_LIMIT: u64 = 100_000_000;
-/// How many expressions are named when all together cost too much.
-const MOST_CULPRITS: usize = 4;
-/// The longest message that an expression may make.
-const MAX_MESSAGE: usize = 5 * 1024;
-/// The deepest schema that is looked at.
+/// How many expressions are named when the total cost exceeds its limit.
+const MAX_NAMED_EXPRESSIONS: usize = 4;
+/// The length limit of a computed message.
+const MAX_MESSAGE_BYTES: usize = 5 * 1024;
+/// The nesting limit of a schema.
 const MAX_DEPTH: usize = 100;
 
 /// The rules of a schema.
 #[derive(Debug, Default)]
 pub struct Rules(Option<Level>);
 
-/// A level of the schema that has rules, or something below it has.
+/// A schema node with rules in it or below it.
 #[derive(Debug)]
 struct Level {
     /// Only with rules.
@@ -39,7 +41,7 @@ struct Level {
     rules: Vec<Rule>,
     properties: BTreeMap<String, Level>,
     inner: Option<Box<Level>>,
-    /// The fields that tell items apart, if they can be told apart.
+    /// The map keys of a correlatable list.
     keys: Vec<String>,
 }
 
@@ -61,15 +63,14 @@ impl Rules {
     }
 }
 
-/// Compiles all rules of a schema, whose place is `path`. What is wrong with them goes into `errors`; a rule that is
-/// wrong is left out.
+/// Compiles all rules of the schema at `path`. Invalid rules are reported in `errors` and left out.
 pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
     let mut compiler = Compiler { errors, total: 0, costs: Vec::new(), uncorrelatable: None };
     let level = compiler.level(schema, true, Some(1), path, 0);
     let (total, mut costs) = (compiler.total, compiler.costs);
     if total > SCHEMA_LIMIT {
         costs.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
-        for (_, place) in costs.into_iter().take(MOST_CULPRITS) {
+        for (_, place) in costs.into_iter().take(MAX_NAMED_EXPRESSIONS) {
             let culprit =
                 "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
             errors.forbidden(&Path::new(&place), culprit);
@@ -103,9 +104,9 @@ fn excess(name: &str, cost: u64, limit: u64) -> String {
 struct Compiler<'e> {
     errors: &'e mut Errors,
     total: u64,
-    /// What each expression costs, and where it is.
+    /// The cost and path of each expensive expression.
     costs: Vec<(u64, String)>,
-    /// The outermost list around the level whose items nobody can tell apart: which one was which before is not known.
+    /// The outermost enclosing list whose items cannot be correlated with their old values.
     uncorrelatable: Option<String>,
 }
 
@@ -176,6 +177,15 @@ impl Compiler<'_> {
             self.errors.required(&path.child("rule"), "rule is not specified");
             return None;
         }
+        // As upstream, a rule with an invalid path is not compiled.
+        let mut field_path = None;
+        if let Some(text) = rule["fieldPath"].as_str().filter(|text| !text.is_empty()) {
+            field_path = crate::field_path::resolve(schema, text);
+            if field_path.is_none() {
+                self.errors.invalid(&path.child("fieldPath"), text, "must be a valid path");
+                return None;
+            }
+        }
         let optional_old = rule["optionalOldSelf"] == Json::Bool(true);
         let old = if optional_old {
             Arc::new(Schema {
@@ -197,14 +207,6 @@ impl Compiler<'_> {
             message_expression = Some(program);
         }
         self.transition(rule, &program, path);
-        let mut field_path = None;
-        if let Some(text) = rule["fieldPath"].as_str().filter(|text| !text.is_empty()) {
-            field_path = crate::field_path::resolve(schema, text);
-            if field_path.is_none() {
-                self.errors.invalid(&path.child("fieldPath"), text, "must be a valid path");
-                return None;
-            }
-        }
         Some(Rule {
             source: source.trim().to_owned(),
             program,
@@ -219,8 +221,8 @@ impl Compiler<'_> {
         })
     }
 
-    /// What was before can be spoken of only where it is known what that was. Such a rule is kept: where one is stored, it
-    /// is judged whenever there is something to judge it by.
+    /// `oldSelf` needs a correlatable schema. A stored rule that violates this is kept, and evaluated whenever there is
+    /// an old value.
     fn transition(&mut self, rule: &Json, program: &Program, path: &Path<'_>) {
         match (program.uses("oldSelf"), &self.uncorrelatable, rule["optionalOldSelf"].as_bool()) {
             (true, Some(within), _) => {
@@ -271,36 +273,36 @@ impl Compiler<'_> {
     }
 }
 
-/// What came of the rules of one object.
+/// The errors and warnings of one object's rules.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// What is wrong.
+    /// The failed rules.
     pub errors: Errors,
-    /// What is wrong, but was so before and has not been changed.
+    /// Failed rules that are ratcheted because their values are unchanged.
     pub warnings: Vec<String>,
 }
 
 /// Evaluates the rules over an object, and over what it was before if there was one.
 pub fn validate(rules: &Rules, new: &Json, old: Option<&Json>, path: &Path<'_>) -> Findings {
-    let mut run = Run { findings: Findings::default(), budget: PER_OBJECT_BUDGET };
-    let pair = Pair { new, old, nearest: None };
-    // Where it ends early, an error says why.
+    let mut run = RuleEvaluator { findings: Findings::default(), budget: PER_OBJECT_BUDGET };
+    let pair = CorrelatedValue { new, old, nearest: None };
+    // If evaluation stops early, an error says why.
     rules.0.as_ref().and_then(|level| run.level(level, pair, path));
     run.findings
 }
 
-/// A value and what it was.
+/// A value and its correlated old value.
 #[derive(Clone, Copy)]
-struct Pair<'a> {
+struct CorrelatedValue<'a> {
     new: &'a Json,
     old: Option<&'a Json>,
     /// The nearest level above that was there before.
     nearest: Option<(&'a Json, &'a Json)>,
 }
 
-impl<'a> Pair<'a> {
-    fn below(self, new: &'a Json, old: Option<&'a Json>) -> Pair<'a> {
-        Pair { new, old, nearest: self.old.map(|old| (self.new, old)).or(self.nearest) }
+impl<'a> CorrelatedValue<'a> {
+    fn below(self, new: &'a Json, old: Option<&'a Json>) -> CorrelatedValue<'a> {
+        CorrelatedValue { new, old, nearest: self.old.map(|old| (self.new, old)).or(self.nearest) }
     }
 
     fn is_unchanged(self) -> bool {
@@ -312,16 +314,16 @@ impl<'a> Pair<'a> {
     }
 }
 
-struct Run {
+struct RuleEvaluator {
     findings: Findings,
     budget: u64,
 }
 
-/// Nothing when no more may be evaluated.
-type Goes = Option<()>;
+/// `None` stops the evaluation of further rules.
+type Continue = Option<()>;
 
-impl Run {
-    fn level(&mut self, level: &Level, pair: Pair<'_>, path: &Path<'_>) -> Goes {
+impl RuleEvaluator {
+    fn level(&mut self, level: &Level, pair: CorrelatedValue<'_>, path: &Path<'_>) -> Continue {
         if pair.new.is_null() {
             return Some(());
         }
@@ -341,7 +343,7 @@ impl Run {
             }
             Json::Array(items) => {
                 let Some(inner) = &level.inner else { return Some(()) };
-                let earlier = Earlier::new(&level.keys, pair.old, items.len());
+                let earlier = OldItems::new(&level.keys, pair.old, items.len());
                 for (index, item) in items.iter().enumerate() {
                     self.level(inner, pair.below(item, earlier.of(item)), &path.index(index))?;
                 }
@@ -351,7 +353,7 @@ impl Run {
         Some(())
     }
 
-    fn rule(&mut self, rule: &Rule, level: &Level, pair: Pair<'_>, path: &Path<'_>) -> Goes {
+    fn rule(&mut self, rule: &Rule, level: &Level, pair: CorrelatedValue<'_>, path: &Path<'_>) -> Continue {
         let transition = rule.program.uses("oldSelf");
         if transition && pair.old.is_none() && !rule.optional_old {
             return Some(());
@@ -421,7 +423,7 @@ impl Run {
         }
     }
 
-    /// The message that an expression makes; `Some(None)` if it makes none that can be shown.
+    /// The result of `messageExpression`; `Some(None)` if it is unusable.
     fn message<'a>(
         &mut self,
         rule: &'a Rule,
@@ -442,7 +444,7 @@ impl Run {
         self.budget = left;
         let Ok(Value::String(text)) = evaluation.result else { return Some(None) };
         let text = text.as_str().trim();
-        let fits = !text.is_empty() && text.len() <= MAX_MESSAGE && !text.contains('\n');
+        let fits = !text.is_empty() && text.len() <= MAX_MESSAGE_BYTES && !text.contains('\n');
         Some(fits.then(|| text.to_owned()))
     }
 }

@@ -1,7 +1,7 @@
-//! Declared types from structural schemas, as custom resources have them: JSON under `openAPIV3Schema`.
+//! CEL types from the structural schemas of CRDs (`openAPIV3Schema`).
 //!
-//! Sizes are what a request can hold where the schema sets no bound. Not exposed, as upstream: properties without a
-//! type, and unknown fields of objects that keep them.
+//! An unbounded size defaults to what fits into a request. As upstream, untyped properties and preserved unknown fields
+//! are not exposed.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,13 +11,13 @@ use serde_json::{Value as Json, json};
 
 use crate::types::{Field, ListKind, Object, Schema, Type, escape};
 
-/// The largest request, in bytes.
+/// The size limit of a request, in bytes.
 pub const MAX_REQUEST: u64 = 3 * 1024 * 1024;
-/// The deepest schema that is looked at.
+/// The nesting limit of a schema.
 const MAX_DEPTH: usize = 100;
-/// Two quotes.
+/// The JSON size of an empty string.
 const MIN_STRING: u64 = 2;
-/// A date, a duration or a time in quotes, at most.
+/// The largest JSON size of a date, duration or timestamp.
 const TIME: u64 = 32;
 const DATE: u64 = 12;
 

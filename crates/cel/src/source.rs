@@ -1,25 +1,28 @@
-//! What is wrong with an expression, and where: messages as upstream prints them, with the line and a caret.
+//! Compile errors, formatted as upstream does, with the source line and a caret.
 
 use std::fmt;
 
-/// One finding: the place as an offset in characters, and what it is.
+/// One compile error and its offset in characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
     /// In characters from the start.
     pub offset: u32,
-    /// What is wrong.
+    /// The message.
     pub message: String,
 }
 
-/// Why an expression was not compiled. Shown as upstream does, a paragraph for each issue.
+/// The compile errors of an expression.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct CompileError {
     text: String,
-    /// In the order of their places.
+    /// In source order.
     pub issues: Vec<Issue>,
 }
 
-/// More would only repeat themselves.
+/// The longest source, in characters.
+pub(crate) const MAX_SOURCE: usize = 100_000;
+
+/// The limit on reported issues.
 const MAX_ISSUES: usize = 100;
 
 impl CompileError {
@@ -27,7 +30,7 @@ impl CompileError {
         issues.sort_by_key(|issue| issue.offset);
         issues.truncate(MAX_ISSUES);
         // A source that is refused for its length is not repeated.
-        let text = if source.len() > crate::parse::MAX_SOURCE { String::new() } else { source.to_owned() };
+        let text = if source.len() > MAX_SOURCE { String::new() } else { source.to_owned() };
         CompileError { text, issues }
     }
 }
@@ -46,6 +49,10 @@ impl fmt::Display for CompileError {
                 } else {
                     column += 1;
                 }
+            }
+            // Upstream finds no line in an empty expression.
+            if self.text.is_empty() && issue.message.starts_with("Syntax error") {
+                return write!(out, "ERROR: <input>:1:0: {}", issue.message);
             }
             write!(out, "ERROR: <input>:{line}:{}: {}", column + 1, issue.message)?;
             if let Some(text) = self.text.split('\n').nth(line - 1) {

@@ -7,7 +7,7 @@ use jiff::SignedDuration;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-/// Nanoseconds.
+/// A duration in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Duration(pub i64);
 
@@ -116,7 +116,7 @@ impl Timestamp {
         (text.len() == 10).then(|| Timestamp::parse(&format!("{text}T00:00:00Z")))?
     }
 
-    /// So many seconds after 1970.
+    /// From Unix time.
     pub fn from_seconds(seconds: i64) -> Option<Timestamp> {
         Timestamp::from_nanos(i128::from(seconds) * SECOND, 0)
     }

@@ -1,13 +1,32 @@
-//! Types of expressions, and declared types of data: what a schema says about a value.
+//! The types of expressions, and the declared types of data.
 //!
-//! A [`Type`] is what the checker reasons with. A [`Schema`] adds what values and costs need: how long a list or
-//! string can be, what a JSON string stands for, which lists are sets or maps.
+//! The type checker works with [`Type`]. A [`Schema`] adds what evaluation and cost estimation need: size bounds,
+//! string formats and list types.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::parse::RESERVED;
+/// CEL's reserved identifiers.
+pub(crate) const RESERVED: &[&str] = &[
+    "as",
+    "break",
+    "const",
+    "continue",
+    "else",
+    "for",
+    "function",
+    "if",
+    "import",
+    "let",
+    "loop",
+    "package",
+    "namespace",
+    "return",
+    "var",
+    "void",
+    "while",
+];
 
 /// The type of an expression.
 #[derive(Clone, Debug)]
@@ -104,7 +123,7 @@ impl fmt::Display for Type {
 /// An object type and its fields by the names that expressions use.
 #[derive(Clone, Debug, Default)]
 pub struct Object {
-    /// Tells types apart: two of one name are the same.
+    /// Types with equal names are the same type.
     pub name: String,
     /// By escaped name.
     pub fields: BTreeMap<String, Field>,
@@ -123,11 +142,11 @@ impl Object {
 pub struct Field {
     /// The name in JSON.
     pub json: String,
-    /// What it holds.
+    /// The field's schema.
     pub schema: Arc<Schema>,
 }
 
-/// How the items of a list are told apart.
+/// `x-kubernetes-list-type`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ListKind {
     /// By position.
@@ -139,7 +158,7 @@ pub enum ListKind {
     Map(Vec<String>),
 }
 
-/// A declared type: a [`Type`] and what else is known of its values.
+/// A declared type: a [`Type`] with bounds and formats.
 #[derive(Clone, Debug)]
 pub struct Schema {
     /// The type in expressions.
@@ -174,8 +193,8 @@ impl Schema {
     }
 }
 
-/// Words of the language; with those that it keeps for itself they cannot be field names in expressions.
-const WORDS: &[&str] = &["true", "false", "null", "in"];
+/// CEL's keywords. Like reserved identifiers, they are escaped in field names.
+const KEYWORDS: &[&str] = &["true", "false", "null", "in"];
 
 /// The name of a property in expressions, or nothing if it has none.
 pub fn escape(name: &str) -> Option<String> {
@@ -185,7 +204,7 @@ pub fn escape(name: &str) -> Option<String> {
     if !may_start || !name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-/".contains(c)) {
         return None;
     }
-    if WORDS.contains(&name) || RESERVED.contains(&name) {
+    if KEYWORDS.contains(&name) || RESERVED.contains(&name) {
         return Some(format!("__{name}__"));
     }
     let escaped = name.replace("__", "__underscores__");

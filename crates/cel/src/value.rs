@@ -1,5 +1,4 @@
-//! Values of expressions. Data stays where it is: lists, maps and strings of an object are borrowed from its JSON,
-//! together with what its schema says of them.
+//! Runtime values. An object's lists, maps and strings are borrowed from its JSON, together with their schemas.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -11,10 +10,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value as Json;
 
-use crate::library::Opaque;
-use crate::mutation::Message;
+use crate::opaque::Opaque;
 use crate::time::{Duration, Timestamp};
-use crate::types::{ListKind, Schema, Type};
+use crate::types::{ListKind, Object, Schema, Type};
+
+/// The nesting limit for formatting and converting values.
+pub(crate) const MAX_VALUE_DEPTH: usize = 300;
 
 /// The value of an expression.
 #[derive(Clone, Debug)]
@@ -41,7 +42,7 @@ pub enum Value<'a> {
 pub enum Text<'a> {
     /// Part of the data or of the expression.
     Borrowed(&'a str),
-    /// Made.
+    /// Computed.
     Owned(Rc<str>),
 }
 
@@ -60,7 +61,7 @@ impl Text<'_> {
 pub enum List<'a> {
     /// Part of the data.
     Json(&'a [Json], Option<&'a Schema>),
-    /// Made.
+    /// Computed.
     Owned(Rc<Vec<Value<'a>>>),
     /// The sum of a set or map list and another list, which is unordered too.
     Merged(Rc<Vec<Value<'a>>>, &'a ListKind),
@@ -71,13 +72,22 @@ pub enum List<'a> {
 pub enum Map<'a> {
     /// Part of the data.
     Json(&'a serde_json::Map<String, Json>, Option<&'a Schema>),
-    /// Made.
+    /// Computed.
     Owned(Rc<BTreeMap<Key<'a>, Value<'a>>>),
-    /// Made of a type's fields.
+    /// A constructed object.
     Message(Rc<Message<'a>>),
 }
 
-/// What maps are keyed by. Whole numbers are one kind of key, signed or not.
+/// An object constructed from named fields.
+#[derive(Clone, Debug)]
+pub struct Message<'a> {
+    /// Its type.
+    pub ty: Arc<Object>,
+    /// The fields that were set.
+    pub fields: BTreeMap<Key<'a>, Value<'a>>,
+}
+
+/// A map key. Signed and unsigned integers of equal value are the same key.
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the names are those of the language")]
 pub enum Key<'a> {
@@ -146,14 +156,19 @@ impl<'a> Key<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// A string that was made.
+    /// A computed string.
     pub fn text(text: impl Into<Rc<str>>) -> Value<'a> {
         Value::String(Text::Owned(text.into()))
     }
 
-    /// A list that was made.
+    /// A computed list.
     pub fn list(items: Vec<Value<'a>>) -> Value<'a> {
         Value::List(List::Owned(Rc::new(items)))
+    }
+
+    /// A value of a library's type.
+    pub fn opaque(opaque: Opaque<'a>) -> Value<'a> {
+        Value::Opaque(Rc::new(opaque))
     }
 
     /// Something that is there.
@@ -161,7 +176,7 @@ impl<'a> Value<'a> {
         Value::Optional(Some(Rc::new(value)))
     }
 
-    /// JSON data under what its schema says, or as it is. What does not fit its schema is shown as it is.
+    /// JSON data typed by its schema. Data that does not fit the schema keeps its JSON type.
     pub fn from_json(json: &'a Json, schema: Option<&'a Schema>) -> Value<'a> {
         let ty = schema.map(|schema| &schema.ty);
         match json {
@@ -199,7 +214,7 @@ impl<'a> Value<'a> {
         size as u64
     }
 
-    /// The type as far as the value itself tells.
+    /// The runtime type.
     pub fn ty(&self) -> Type {
         match self {
             Value::Null => Type::Null,
@@ -234,7 +249,7 @@ fn formatted<'a>(text: &str, ty: &Type) -> Option<Value<'a>> {
 }
 
 impl<'a> List<'a> {
-    /// How many.
+    /// The number of items.
     pub fn len(&self) -> usize {
         match self {
             List::Json(items, _) => items.len(),
@@ -247,7 +262,7 @@ impl<'a> List<'a> {
         self.len() == 0
     }
 
-    /// One of them.
+    /// The item at an index.
     pub fn get(&self, index: usize) -> Option<Value<'a>> {
         match self {
             List::Json(items, schema) => items.get(index).map(|item| Value::from_json(item, inner(*schema))),
@@ -260,7 +275,7 @@ impl<'a> List<'a> {
         (0..self.len()).filter_map(|index| self.get(index))
     }
 
-    /// How items are told apart: part of the data knows that from its schema.
+    /// The list type, from the schema if there is one.
     pub fn kind(&self) -> &'a ListKind {
         match self {
             List::Json(_, Some(schema)) => &schema.list,
@@ -339,7 +354,7 @@ impl<'a> Map<'a> {
     }
 }
 
-/// Why an evaluation gave no value, in upstream's words.
+/// An evaluation error, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EvalError {
     /// The values have types that the function does not take.
@@ -351,7 +366,7 @@ pub enum EvalError {
     /// A variable that is not set.
     #[error("no such attribute(s): {0}")]
     NoAttribute(String),
-    /// Whatever the function says.
+    /// An error of a library function.
     #[error("{0}")]
     Failed(Cow<'static, str>),
     /// More than may be spent.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use crate::cost::Range;
 use crate::types::{Schema, Type};
 
-/// How large a value can be.
+/// The size bounds of a value.
 #[derive(Clone)]
 pub(super) struct Bounds<'e> {
     /// Characters, bytes, items or entries.

@@ -14,8 +14,7 @@ use std::sync::Arc;
 use self::bounds::Bounds;
 use self::path::{FieldPath, Step};
 use crate::ast::{Bind, Call, Class, Comprehension, Entry, Expr, Fold, Literal, Node, Select};
-use crate::cost::{NEW_LIST, NEW_MAP, Range, pairwise};
-use crate::eval::MESSAGE;
+use crate::cost::{NEW_LIST, NEW_MAP, NEW_MESSAGE, Range, pairwise};
 use crate::types::{Schema, Type};
 
 /// The cost of a name or a selection.
@@ -27,7 +26,7 @@ pub(crate) fn estimate(expr: &Expr, variables: &BTreeMap<String, Arc<Schema>>) -
     Estimator { variables, root, scopes: Vec::new() }.at(expr).0
 }
 
-/// What is known of a value.
+/// The size bounds and field path of a value.
 #[derive(Clone)]
 struct Operand<'e> {
     bounds: Bounds<'e>,
@@ -68,7 +67,7 @@ impl<'e> Estimator<'e> {
             Node::Map(entries) => self.map(entries),
             Node::Message(message) => {
                 let fields = message.fields.iter().map(|field| self.at(&field.value).0);
-                (fields.fold(Range::exactly(MESSAGE), Range::plus), Operand::computed(Bounds::UNKNOWN))
+                (fields.fold(Range::exactly(NEW_MESSAGE), Range::plus), Operand::computed(Bounds::UNKNOWN))
             }
             Node::Fold(fold) => self.fold(fold),
             Node::Bind(bind) => self.bind(bind, true),

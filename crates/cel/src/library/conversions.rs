@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
-use super::{Line, Outcome, text};
+use super::{Declaration, Outcome, text};
 use crate::cost::Charge::{Decode, Encode, One, Parse};
-use crate::eval::Context;
+use crate::meter::Meter;
+use crate::opaque::Opaque;
 use crate::time::{Duration, Timestamp};
 use crate::value::{EvalError, Value};
 
-pub(super) const LINES: &[Line] = &[
+pub(super) const DECLARATIONS: &[Declaration] = &[
     ("size", "(string) -> int", One, size),
     ("size", "(bytes) -> int", One, size),
     ("size", "(list(A)) -> int", One, size),
@@ -64,11 +65,11 @@ pub(super) const LINES: &[Line] = &[
     }),
 ];
 
-fn same<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn same<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(args[0].clone())
 }
 
-fn size<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn size<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::Int(i64::try_from(args[0].size()).unwrap_or(i64::MAX)))
 }
 
@@ -76,7 +77,7 @@ fn conversion(value: &Value<'_>, to: &str) -> EvalError {
     EvalError::failed(format!("type conversion error from '{}' to '{to}'", value.ty()))
 }
 
-fn to_int<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_int<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let overflow = || EvalError::failed("integer overflow");
     Ok(Value::Int(match &args[0] {
         Value::Uint(value) => i64::try_from(*value).map_err(|_| overflow())?,
@@ -90,7 +91,7 @@ fn to_int<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }))
 }
 
-fn to_uint<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_uint<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let overflow = || EvalError::failed("unsigned integer overflow");
     Ok(Value::Uint(match &args[0] {
         Value::Int(value) => u64::try_from(*value).map_err(|_| overflow())?,
@@ -101,7 +102,7 @@ fn to_uint<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }))
 }
 
-fn to_double<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_double<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::Double(match &args[0] {
         Value::Int(value) => *value as f64,
         Value::Uint(value) => *value as f64,
@@ -110,7 +111,7 @@ fn to_double<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }))
 }
 
-fn to_bool<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_bool<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match text(&args[0])? {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(Value::Bool(true)),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(Value::Bool(false)),
@@ -118,7 +119,7 @@ fn to_bool<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn to_string<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn to_string<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     if let Value::Bytes(bytes) = &args[0] {
         let decoded = std::str::from_utf8(bytes);
         return decoded
@@ -141,8 +142,8 @@ pub(crate) fn shown(value: &Value<'_>) -> String {
         Value::Duration(value) => value.to_string(),
         Value::Type(ty) => type_name(ty),
         Value::Opaque(opaque) => match &**opaque {
-            super::Opaque::Ip(ip) => ip.to_string(),
-            super::Opaque::Cidr(cidr) => cidr.to_string(),
+            Opaque::Ip(ip) => ip.to_string(),
+            Opaque::Cidr(cidr) => cidr.to_string(),
             _ => opaque.ty().to_string(),
         },
         other => other.ty().to_string(),

@@ -1,22 +1,13 @@
 //! Named formats, such as those of Kubernetes' names: `format.dns1123Label().validate(name)`.
 
-use std::rc::Rc;
-
 use api_machinery::names;
 use base64::Engine as _;
 
-use super::{Line, Opaque, Outcome, Url, text};
+use super::{Declaration, Outcome, text};
 use crate::cost::Charge::{One, Text as Walked};
+use crate::opaque::{NamedFormat, Opaque, Url};
 use crate::time::Timestamp;
 use crate::value::{EvalError, Value};
-
-/// A format and how a text is checked against it.
-#[derive(Debug)]
-pub struct Named {
-    /// As `format.named` knows it.
-    pub name: &'static str,
-    check: fn(&str) -> Vec<String>,
-}
 
 fn prefix(value: &str, check: fn(&str) -> Vec<String>) -> Vec<String> {
     // A prefix may end where a generated suffix begins.
@@ -27,26 +18,29 @@ fn one(fine: bool, message: &str) -> Vec<String> {
     if fine { Vec::new() } else { vec![message.to_owned()] }
 }
 
-static FORMATS: [Named; 13] = [
-    Named { name: "dns1123Label", check: names::is_dns1123_label },
-    Named { name: "dns1123Subdomain", check: names::is_dns1123_subdomain },
-    Named { name: "dns1035Label", check: names::is_dns1035_label },
-    Named { name: "qualifiedName", check: names::is_qualified_name },
-    Named { name: "dns1123LabelPrefix", check: |value| prefix(value, names::is_dns1123_label) },
-    Named { name: "dns1123SubdomainPrefix", check: |value| prefix(value, names::is_dns1123_subdomain) },
-    Named { name: "dns1035LabelPrefix", check: |value| prefix(value, names::is_dns1035_label) },
-    Named { name: "labelValue", check: names::is_valid_label_value },
-    Named { name: "uuid", check: |value| one(is_uuid(value), "does not match the UUID format") },
-    Named {
+static FORMATS: [NamedFormat; 13] = [
+    NamedFormat { name: "dns1123Label", check: names::is_dns1123_label },
+    NamedFormat { name: "dns1123Subdomain", check: names::is_dns1123_subdomain },
+    NamedFormat { name: "dns1035Label", check: names::is_dns1035_label },
+    NamedFormat { name: "qualifiedName", check: names::is_qualified_name },
+    NamedFormat { name: "dns1123LabelPrefix", check: |value| prefix(value, names::is_dns1123_label) },
+    NamedFormat { name: "dns1123SubdomainPrefix", check: |value| prefix(value, names::is_dns1123_subdomain) },
+    NamedFormat { name: "dns1035LabelPrefix", check: |value| prefix(value, names::is_dns1035_label) },
+    NamedFormat { name: "labelValue", check: names::is_valid_label_value },
+    NamedFormat { name: "uuid", check: |value| one(is_uuid(value), "does not match the UUID format") },
+    NamedFormat {
         name: "byte",
         check: |value| {
             let fine = base64::engine::general_purpose::STANDARD.decode(value).is_ok();
             one(fine, "invalid base64")
         },
     },
-    Named { name: "date", check: |value| one(Timestamp::parse_date(value).is_some(), "invalid date") },
-    Named { name: "datetime", check: |value| one(Timestamp::parse(value).is_some(), "invalid datetime") },
-    Named {
+    NamedFormat { name: "date", check: |value| one(Timestamp::parse_date(value).is_some(), "invalid date") },
+    NamedFormat {
+        name: "datetime",
+        check: |value| one(Timestamp::parse(value).is_some(), "invalid datetime"),
+    },
+    NamedFormat {
         name: "uri",
         check: |value| one(Url::parse(value).is_some(), &format!("parse {value:?}: invalid URI for request")),
     },
@@ -72,7 +66,7 @@ macro_rules! named {
     };
 }
 
-pub(super) const LINES: &[Line] = named! {
+pub(super) const DECLARATIONS: &[Declaration] = named! {
     "format.dns1123Label" => 0,
     "format.dns1123Subdomain" => 1,
     "format.dns1035Label" => 2,
@@ -88,8 +82,8 @@ pub(super) const LINES: &[Line] = named! {
     "format.uri" => 12,
 };
 
-fn value<'a>(format: &'static Named) -> Value<'a> {
-    Value::Opaque(Rc::new(Opaque::Format(format)))
+fn value<'a>(format: &'static NamedFormat) -> Value<'a> {
+    Value::opaque(Opaque::Format(format))
 }
 
 fn validate<'a>(args: &[Value<'a>]) -> Outcome<'a> {

@@ -6,13 +6,14 @@ use std::cmp::Ordering;
 
 use super::lists::list;
 use super::operators::{compare, equal};
-use super::{Line, Outcome, int};
+use super::{Declaration, Outcome, int};
 use crate::cost::Charge::One;
 use crate::cost::{NEW_LIST, Range, pairwise};
-use crate::eval::{Context, MAX_VALUE_DEPTH};
+use crate::meter::Meter;
+use crate::value::MAX_VALUE_DEPTH;
 use crate::value::{EvalError, List, Value};
 
-pub(super) const LINES: &[Line] = &[
+pub(super) const DECLARATIONS: &[Declaration] = &[
     ("slice", "list(A).(int, int) -> list(A)", One, slice),
     ("flatten", "list(list(A)).() -> list(A)", One, flatten),
     ("flatten", "list(dyn).(int) -> list(dyn)", One, flatten),
@@ -25,19 +26,19 @@ pub(super) const LINES: &[Line] = &[
     ("sort", "list(string).() -> list(string)", One, sort),
     ("sort", "list(bytes).() -> list(bytes)", One, sort),
     ("distinct", "list(A).() -> list(A)", One, distinct),
-    ("reverse", "list(A).() -> list(A)", One, |cx, args| {
+    ("reverse", "list(A).() -> list(A)", One, |meter, args| {
         let list = list(&args[0])?;
-        cx.charge(NEW_LIST + list.len() as u64)?;
+        meter.charge(NEW_LIST + list.len() as u64)?;
         Ok(Value::list((0..list.len()).rev().filter_map(|index| list.get(index)).collect()))
     }),
-    ("lists.range", "(int) -> list(int)", One, |cx, args| {
+    ("lists.range", "(int) -> list(int)", One, |meter, args| {
         let end = int(&args[0])?.max(0);
-        cx.charge(NEW_LIST + end.unsigned_abs())?;
+        meter.charge(NEW_LIST + end.unsigned_abs())?;
         Ok(Value::list((0..end).map(Value::Int).collect()))
     }),
 ];
 
-fn slice<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn slice<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let (list, start, end) = (list(&args[0])?, int(&args[1])?, int(&args[2])?);
     let refused = |why: &str| Err(EvalError::failed(format!("cannot slice({start}, {end}), {why}")));
     let (Ok(start), Ok(end)) = (usize::try_from(start), usize::try_from(end)) else {
@@ -49,22 +50,22 @@ fn slice<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     if end > list.len() {
         return refused(&format!("list is length {}", list.len()));
     }
-    cx.charge(NEW_LIST + (end - start) as u64)?;
+    meter.charge(NEW_LIST + (end - start) as u64)?;
     Ok(Value::list((start..end).filter_map(|index| list.get(index)).collect()))
 }
 
-fn flatten<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn flatten<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let levels = usize::try_from(args.get(1).map_or(Ok(1), int)?);
     let levels = levels.map_err(|_| EvalError::failed("level must be non-negative"))?;
     let list = list(&args[0])?;
-    cx.charge(NEW_LIST + list.len() as u64)?;
+    meter.charge(NEW_LIST + list.len() as u64)?;
     let mut items = Vec::new();
-    flatten_into(cx, list, (0, levels), &mut items)?;
+    flatten_into(meter, list, (0, levels), &mut items)?;
     Ok(Value::list(items))
 }
 
 fn flatten_into<'a>(
-    cx: &mut Context<'_, 'a>,
+    meter: &mut Meter<'a>,
     list: &List<'a>,
     (depth, levels): (usize, usize),
     items: &mut Vec<Value<'a>>,
@@ -72,24 +73,24 @@ fn flatten_into<'a>(
     if depth > MAX_VALUE_DEPTH {
         return Err(EvalError::failed("value nests too deeply"));
     }
-    cx.charge_work(2 * list.len())?;
+    meter.charge_work(2 * list.len())?;
     for item in list.iter() {
         match item {
-            Value::List(inner) if depth < levels => flatten_into(cx, &inner, (depth + 1, levels), items)?,
+            Value::List(inner) if depth < levels => flatten_into(meter, &inner, (depth + 1, levels), items)?,
             other => items.push(other),
         }
     }
     Ok(())
 }
 
-fn distinct<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn distinct<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let list = list(&args[0])?;
-    cx.charge(NEW_LIST)?;
-    cx.charge(pairwise(Range::exactly(list.len() as u64), false).max)?;
+    meter.charge(NEW_LIST)?;
+    meter.charge(pairwise(Range::exactly(list.len() as u64), false).max)?;
     let mut unique: Vec<Value<'a>> = Vec::new();
     'items: for item in list.iter() {
         for seen in &unique {
-            if equal(cx, &item, seen)? {
+            if equal(meter, &item, seen)? {
                 continue 'items;
             }
         }
@@ -98,17 +99,14 @@ fn distinct<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::list(unique))
 }
 
-fn sort<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    cx.charge(NEW_LIST)?;
-    sort_by_keys(cx, list(&args[0])?.iter().map(|item| (item.clone(), item)).collect())
+fn sort<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    meter.charge(NEW_LIST)?;
+    sort_by_keys(meter, list(&args[0])?.iter().map(|item| (item.clone(), item)).collect())
 }
 
 /// The items of `(key, item)` pairs in the order of their keys.
-pub(crate) fn sort_by_keys<'a>(
-    cx: &mut Context<'_, 'a>,
-    mut pairs: Vec<(Value<'a>, Value<'a>)>,
-) -> Outcome<'a> {
-    cx.charge(pairwise(Range::exactly(pairs.len() as u64), false).max)?;
+pub(crate) fn sort_by_keys<'a>(meter: &mut Meter<'a>, mut pairs: Vec<(Value<'a>, Value<'a>)>) -> Outcome<'a> {
+    meter.charge(pairwise(Range::exactly(pairs.len() as u64), false).max)?;
     if let Some((first, _)) = pairs.first() {
         if compare(first, first).is_err() {
             return Err(EvalError::failed("list elements must be comparable"));

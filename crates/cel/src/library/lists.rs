@@ -1,11 +1,11 @@
-//! Lists: order, sums, extremes, positions; and lists as sets.
+//! The Kubernetes list library (`isSorted`, `sum`, `min`, `max`, `indexOf`) and the sets extension.
 
 use std::cmp::Ordering;
 
 use super::operators::{compare, contains, equal};
-use super::{Line, Outcome};
+use super::{Declaration, Outcome};
 use crate::cost::Charge::{Pairs, Walk};
-use crate::eval::Context;
+use crate::meter::Meter;
 use crate::time::Duration;
 use crate::value::{EvalError, List, Value};
 
@@ -13,7 +13,7 @@ macro_rules! for_types {
     ($name:literal, $call:expr, $($signature:literal),*) => { &[$(($name, $signature, Walk, $call as super::Call)),*] };
 }
 
-const SORTED: &[Line] = for_types!(
+const SORTED: &[Declaration] = for_types!(
     "isSorted",
     is_sorted,
     "list(int).() -> bool",
@@ -25,7 +25,7 @@ const SORTED: &[Line] = for_types!(
     "list(string).() -> bool",
     "list(bytes).() -> bool"
 );
-const MIN: &[Line] = for_types!(
+const MIN: &[Declaration] = for_types!(
     "min",
     |_, args| extreme(args, Ordering::Less),
     "list(int).() -> int",
@@ -37,7 +37,7 @@ const MIN: &[Line] = for_types!(
     "list(string).() -> string",
     "list(bytes).() -> bytes"
 );
-const MAX: &[Line] = for_types!(
+const MAX: &[Declaration] = for_types!(
     "max",
     |_, args| extreme(args, Ordering::Greater),
     "list(int).() -> int",
@@ -49,25 +49,27 @@ const MAX: &[Line] = for_types!(
     "list(string).() -> string",
     "list(bytes).() -> bytes"
 );
-const OTHERS: [Line; 9] = [
-    ("sum", "list(int).() -> int", Walk, |cx, args| sum(cx, args, Value::Int(0))),
-    ("sum", "list(uint).() -> uint", Walk, |cx, args| sum(cx, args, Value::Uint(0))),
-    ("sum", "list(double).() -> double", Walk, |cx, args| sum(cx, args, Value::Double(0.0))),
-    ("sum", "list(duration).() -> duration", Walk, |cx, args| sum(cx, args, Value::Duration(Duration(0)))),
-    ("indexOf", "list(A).(A) -> int", Walk, |cx, args| index_of(cx, args, false)),
-    ("lastIndexOf", "list(A).(A) -> int", Walk, |cx, args| index_of(cx, args, true)),
-    ("sets.contains", "(list(A), list(A)) -> bool", Pairs(1), |cx, args| {
-        let [Value::List(a), Value::List(b)] = args else { return Err(EvalError::NoOverload) };
-        Ok(Value::Bool(holds_all(cx, a, b)?))
+const OTHERS: [Declaration; 9] = [
+    ("sum", "list(int).() -> int", Walk, |meter, args| sum(meter, args, Value::Int(0))),
+    ("sum", "list(uint).() -> uint", Walk, |meter, args| sum(meter, args, Value::Uint(0))),
+    ("sum", "list(double).() -> double", Walk, |meter, args| sum(meter, args, Value::Double(0.0))),
+    ("sum", "list(duration).() -> duration", Walk, |meter, args| {
+        sum(meter, args, Value::Duration(Duration(0)))
     }),
-    ("sets.equivalent", "(list(A), list(A)) -> bool", Pairs(2), |cx, args| {
+    ("indexOf", "list(A).(A) -> int", Walk, |meter, args| index_of(meter, args, false)),
+    ("lastIndexOf", "list(A).(A) -> int", Walk, |meter, args| index_of(meter, args, true)),
+    ("sets.contains", "(list(A), list(A)) -> bool", Pairs(1), |meter, args| {
         let [Value::List(a), Value::List(b)] = args else { return Err(EvalError::NoOverload) };
-        Ok(Value::Bool(holds_all(cx, a, b)? && holds_all(cx, b, a)?))
+        Ok(Value::Bool(holds_all(meter, a, b)?))
     }),
-    ("sets.intersects", "(list(A), list(A)) -> bool", Pairs(1), |cx, args| {
+    ("sets.equivalent", "(list(A), list(A)) -> bool", Pairs(2), |meter, args| {
+        let [Value::List(a), Value::List(b)] = args else { return Err(EvalError::NoOverload) };
+        Ok(Value::Bool(holds_all(meter, a, b)? && holds_all(meter, b, a)?))
+    }),
+    ("sets.intersects", "(list(A), list(A)) -> bool", Pairs(1), |meter, args| {
         let [Value::List(a), Value::List(b)] = args else { return Err(EvalError::NoOverload) };
         for item in b.iter() {
-            if contains(cx, a, &item)? {
+            if contains(meter, a, &item)? {
                 return Ok(Value::Bool(true));
             }
         }
@@ -75,7 +77,7 @@ const OTHERS: [Line; 9] = [
     }),
 ];
 
-pub(super) const LINES: &[Line] = &{
+pub(super) const DECLARATIONS: &[Declaration] = &{
     let mut lines = [OTHERS[0]; 33];
     let mut index = 0;
     while index < 8 {
@@ -99,7 +101,7 @@ pub(super) fn list<'v, 'a>(value: &'v Value<'a>) -> Result<&'v List<'a>, EvalErr
     }
 }
 
-fn is_sorted<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn is_sorted<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let mut last: Option<Value<'a>> = None;
     for item in list(&args[0])?.iter() {
         if let Some(last) = &last
@@ -127,22 +129,22 @@ fn extreme<'a>(args: &[Value<'a>], wanted: Ordering) -> Outcome<'a> {
     best.ok_or_else(|| EvalError::failed(format!("{name} called on empty list")))
 }
 
-fn sum<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>], zero: Value<'a>) -> Outcome<'a> {
+fn sum<'a>(meter: &mut Meter<'a>, args: &[Value<'a>], zero: Value<'a>) -> Outcome<'a> {
     let add = super::function("_+_").ok_or(EvalError::NoOverload)?;
     let mut total = zero;
     for item in list(&args[0])?.iter() {
         let pair = [total, item];
         let fitting =
             add.overloads.iter().find(|o| o.params.iter().zip(&pair).all(|(ty, v)| super::fits(ty, v)));
-        total = (fitting.ok_or(EvalError::NoOverload)?.call)(cx, &pair)?;
+        total = (fitting.ok_or(EvalError::NoOverload)?.call)(meter, &pair)?;
     }
     Ok(total)
 }
 
-fn index_of<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>], last: bool) -> Outcome<'a> {
+fn index_of<'a>(meter: &mut Meter<'a>, args: &[Value<'a>], last: bool) -> Outcome<'a> {
     let mut found = -1;
     for (index, item) in list(&args[0])?.iter().enumerate() {
-        if equal(cx, &item, &args[1])? {
+        if equal(meter, &item, &args[1])? {
             found = i64::try_from(index).unwrap_or(i64::MAX);
             if !last {
                 break;
@@ -152,9 +154,9 @@ fn index_of<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>], last: bool) -> Out
     Ok(Value::Int(found))
 }
 
-fn holds_all<'a>(cx: &mut Context<'_, 'a>, list: &List<'a>, wanted: &List<'a>) -> Result<bool, EvalError> {
+fn holds_all<'a>(meter: &mut Meter<'a>, list: &List<'a>, wanted: &List<'a>) -> Result<bool, EvalError> {
     for item in wanted.iter() {
-        if !contains(cx, list, &item)? {
+        if !contains(meter, list, &item)? {
             return Ok(false);
         }
     }

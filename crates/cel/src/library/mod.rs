@@ -1,9 +1,9 @@
-//! All functions: what they are called, what they take, what they give and cost, and how they are computed.
+//! The function libraries: names, signatures, costs and implementations.
 //!
-//! Each library is a table of lines; [`functions`] joins them once. Signatures are text in the notation of error
-//! messages: `(string) -> int` for a function, `string.(int) -> string` for a method; capital letters are types that
-//! fit whatever is there.
+//! Each library is a table of declarations, joined on first use. Signatures use the notation of error messages:
+//! `(string) -> int` for a function, `string.(int) -> string` for a method. Capital letters are type parameters.
 
+mod authorizer;
 mod conversions;
 mod formats;
 mod list_extensions;
@@ -23,17 +23,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 pub(crate) use conversions::shown;
-pub use formats::Named;
 pub(crate) use list_extensions::sort_by_keys;
-pub use net::Cidr;
 pub(crate) use operators::index;
 pub use operators::{equal, join_lists};
-pub use semver::Semver;
-pub use url::Url;
 
-use crate::authorizer;
 use crate::cost::Charge;
-use crate::eval::Context;
+use crate::meter::Meter;
+pub use crate::opaque::Opaque; // COMPAT
 use crate::types::Type;
 use crate::value::{EvalError, Value};
 
@@ -53,90 +49,40 @@ pub struct Overload {
     pub method: bool,
     /// The target of methods first.
     pub params: Vec<Type>,
-    /// What it gives.
+    /// The result type.
     pub result: Type,
-    /// How it is charged.
+    /// The cost formula.
     pub charge: Charge,
-    /// How it is computed.
+    /// The implementation.
     pub call: Call,
 }
 
-/// A computation over a target and arguments that have the types of the overload.
-pub type Call = for<'a> fn(&mut Context<'_, 'a>, &[Value<'a>]) -> Result<Value<'a>, EvalError>;
+/// The implementation of an overload. Its arguments have the overload's types.
+pub type Call = for<'a> fn(&mut Meter<'a>, &[Value<'a>]) -> Result<Value<'a>, EvalError>;
 
-/// A line of a library: name, signature, charge, computation.
-pub(crate) type Line = (&'static str, &'static str, Charge, Call);
+/// An entry of a library's table: name, signature, cost formula and implementation.
+pub(crate) type Declaration = (&'static str, &'static str, Charge, Call);
 
-/// What an evaluation gives.
+/// The result of an evaluation.
 pub(crate) type Outcome<'a> = Result<Value<'a>, EvalError>;
-
-/// Values that only functions know.
-#[derive(Debug)]
-#[expect(missing_docs, reason = "each is named after its type")]
-pub enum Opaque<'a> {
-    Quantity(api_machinery::quantity::Quantity),
-    Url(Url),
-    Ip(std::net::IpAddr),
-    Cidr(Cidr),
-    Semver(Semver),
-    Format(&'static Named),
-    Authorization(authorizer::Stage<'a>),
-}
-
-pub(crate) const QUANTITY: &str = "kubernetes.Quantity";
-pub(crate) const URL: &str = "kubernetes.URL";
-pub(crate) const IP: &str = "net.IP";
-pub(crate) const CIDR: &str = "net.CIDR";
-pub(crate) const SEMVER: &str = "kubernetes.Semver";
-pub(crate) const FORMAT: &str = "kubernetes.NamedFormat";
-
-impl Opaque<'_> {
-    /// Its type.
-    pub fn ty(&self) -> Type {
-        Type::Opaque(match self {
-            Opaque::Quantity(_) => QUANTITY,
-            Opaque::Url(_) => URL,
-            Opaque::Ip(_) => IP,
-            Opaque::Cidr(_) => CIDR,
-            Opaque::Semver(_) => SEMVER,
-            Opaque::Format(_) => FORMAT,
-            Opaque::Authorization(stage) => stage.type_name(),
-        })
-    }
-
-    /// Its size as costs count it.
-    pub fn size(&self) -> u64 {
-        match self {
-            Opaque::Ip(ip) | Opaque::Cidr(Cidr { address: ip, .. }) => {
-                if ip.is_ipv4() {
-                    4
-                } else {
-                    16
-                }
-            }
-            _ => 1,
-        }
-    }
-}
 
 /// All libraries, joined.
 static FUNCTIONS: LazyLock<BTreeMap<&'static str, Function>> = LazyLock::new(|| {
     let tables = [
-        operators::LINES,
-        conversions::LINES,
-        times::LINES,
-        strings::LINES,
-        lists::LINES,
-        list_extensions::LINES,
-        optionals::LINES,
-        patterns::LINES,
-        url::LINES,
-        net::LINES,
-        quantities::LINES,
-        semver::LINES,
-        formats::LINES,
-        authorizer::LINES,
-        crate::mutation::LINES,
+        operators::DECLARATIONS,
+        conversions::DECLARATIONS,
+        times::DECLARATIONS,
+        strings::DECLARATIONS,
+        lists::DECLARATIONS,
+        list_extensions::DECLARATIONS,
+        optionals::DECLARATIONS,
+        patterns::DECLARATIONS,
+        url::DECLARATIONS,
+        net::DECLARATIONS,
+        quantities::DECLARATIONS,
+        semver::DECLARATIONS,
+        formats::DECLARATIONS,
+        authorizer::DECLARATIONS,
     ];
     let mut functions: BTreeMap<&'static str, Function> = BTreeMap::new();
     for (name, signature, charge, call) in tables.into_iter().flatten() {

@@ -1,11 +1,12 @@
-//! Operators: arithmetic that overflows into errors, order and equality over all numbers, indexing, membership.
+//! Operators: checked arithmetic, ordering and equality across numeric types, indexing and membership.
 
 use std::cmp::Ordering;
 use std::rc::Rc;
 
-use super::{Line, Outcome};
+use super::{Declaration, Outcome};
 use crate::cost::Charge;
-use crate::eval::Context;
+use crate::meter::Meter;
+use crate::opaque::Opaque;
 use crate::types::ListKind;
 use crate::value::{EvalError, Key, List, Map, Value};
 
@@ -35,12 +36,12 @@ macro_rules! comparison {
     };
 }
 
-const LESS: [Line; 14] = comparison!("_<_", Ordering::is_lt);
-const LESS_EQUAL: [Line; 14] = comparison!("_<=_", Ordering::is_le);
-const GREATER: [Line; 14] = comparison!("_>_", Ordering::is_gt);
-const GREATER_EQUAL: [Line; 14] = comparison!("_>=_", Ordering::is_ge);
+const LESS: [Declaration; 14] = comparison!("_<_", Ordering::is_lt);
+const LESS_EQUAL: [Declaration; 14] = comparison!("_<=_", Ordering::is_le);
+const GREATER: [Declaration; 14] = comparison!("_>_", Ordering::is_gt);
+const GREATER_EQUAL: [Declaration; 14] = comparison!("_>=_", Ordering::is_ge);
 
-const OTHERS: [Line; 41] = [
+const OTHERS: [Declaration; 41] = [
     ("_&&_", "(bool, bool) -> bool", Free, intrinsic),
     ("_||_", "(bool, bool) -> bool", Free, intrinsic),
     ("_?_:_", "(bool, A, A) -> A", Free, intrinsic),
@@ -48,8 +49,8 @@ const OTHERS: [Line; 41] = [
         [Value::Bool(value)] => Ok(Value::Bool(!value)),
         _ => Err(EvalError::NoOverload),
     }),
-    ("_==_", "(A, A) -> bool", Compare, |cx, args| Ok(Value::Bool(equal(cx, &args[0], &args[1])?))),
-    ("_!=_", "(A, A) -> bool", Compare, |cx, args| Ok(Value::Bool(!equal(cx, &args[0], &args[1])?))),
+    ("_==_", "(A, A) -> bool", Compare, |meter, args| Ok(Value::Bool(equal(meter, &args[0], &args[1])?))),
+    ("_!=_", "(A, A) -> bool", Compare, |meter, args| Ok(Value::Bool(!equal(meter, &args[0], &args[1])?))),
     ("@in", "(A, list(A)) -> bool", Items(1), is_in),
     ("@in", "(A, map(A, B)) -> bool", One, is_in),
     ("_[_]", "(list(A), int) -> A", One, intrinsic),
@@ -70,8 +71,8 @@ const OTHERS: [Line; 41] = [
         [Value::Bytes(a), Value::Bytes(b)] => Ok(Value::Bytes([&a[..], &b[..]].concat().into())),
         _ => Err(EvalError::NoOverload),
     }),
-    ("_+_", "(list(A), list(A)) -> list(A)", AddList, |cx, args| match args {
-        [Value::List(a), Value::List(b)] => join_lists(cx, a, b),
+    ("_+_", "(list(A), list(A)) -> list(A)", AddList, |meter, args| match args {
+        [Value::List(a), Value::List(b)] => join_lists(meter, a, b),
         _ => Err(EvalError::NoOverload),
     }),
     ("_+_", "(timestamp, duration) -> timestamp", One, moved),
@@ -99,8 +100,8 @@ const OTHERS: [Line; 41] = [
     ("-_", "(double) -> double", One, negate),
 ];
 
-/// What the parser makes of operators.
-pub(super) const LINES: &[Line] = &{
+/// The operators, under the function names that the parser gives them.
+pub(super) const DECLARATIONS: &[Declaration] = &{
     let mut lines = [LESS[0]; 41 + 4 * 14];
     let mut index = 0;
     while index < 14 {
@@ -139,24 +140,24 @@ fn doubles<'a>(args: &[Value<'a>], op: fn(f64, f64) -> f64) -> Outcome<'a> {
     }
 }
 
-fn arithmetic<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn arithmetic<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [Value::Int(_), _] => ints(args, i64::checked_add, "integer overflow"),
         _ => uints(args, u64::checked_add, "unsigned integer overflow"),
     }
 }
 
-fn divide<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn divide<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let by_zero = matches!(args, [_, Value::Int(0)]);
     ints(args, i64::checked_div, if by_zero { "division by zero" } else { "integer overflow" })
 }
 
-fn divide_rest<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn divide_rest<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let by_zero = matches!(args, [_, Value::Int(0)]);
     ints(args, i64::checked_rem, if by_zero { "modulus by zero" } else { "integer overflow" })
 }
 
-fn negate<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn negate<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [Value::Int(value)] => {
             value.checked_neg().map(Value::Int).ok_or(EvalError::failed("integer overflow"))
@@ -166,7 +167,7 @@ fn negate<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn moved<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn moved<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [Value::Timestamp(at), Value::Duration(by)] | [Value::Duration(by), Value::Timestamp(at)] => {
             at.plus(*by).map(Value::Timestamp).ok_or(EvalError::failed("timestamp overflow"))
@@ -179,14 +180,14 @@ fn moved<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     }
 }
 
-fn moved_back<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn moved_back<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
         [Value::Timestamp(a), Value::Timestamp(b)] => {
             a.since(*b).map(Value::Duration).ok_or(EvalError::failed("timestamp overflow"))
         }
         [first, Value::Duration(by)] => {
             let back = by.0.checked_neg().ok_or(EvalError::failed("integer overflow"))?;
-            moved(cx, &[first.clone(), Value::Duration(crate::time::Duration(back))])
+            moved(meter, &[first.clone(), Value::Duration(crate::time::Duration(back))])
         }
         _ => Err(EvalError::NoOverload),
     }
@@ -234,22 +235,22 @@ fn against_whole(double: f64, whole: i128) -> Option<Ordering> {
 
 /// Whether two values are equal. Values of different types are not; numbers are compared as numbers. Charges for
 /// what it looks at beyond the first level.
-pub fn equal<'a>(cx: &mut Context<'_, 'a>, a: &Value<'a>, b: &Value<'a>) -> Result<bool, EvalError> {
+pub fn equal<'a>(meter: &mut Meter<'a>, a: &Value<'a>, b: &Value<'a>) -> Result<bool, EvalError> {
     Ok(match (a, b) {
         (Value::Null, Value::Null) => true,
         (Value::Type(a), Value::Type(b)) => a == b,
         (Value::Optional(None), Value::Optional(None)) => true,
-        (Value::Optional(Some(a)), Value::Optional(Some(b))) => equal(cx, a, b)?,
-        (Value::List(a), Value::List(b)) => equal_lists(cx, a, b)?,
-        (Value::Map(a), Value::Map(b)) => equal_maps(cx, a, b)?,
+        (Value::Optional(Some(a)), Value::Optional(Some(b))) => equal(meter, a, b)?,
+        (Value::List(a), Value::List(b)) => equal_lists(meter, a, b)?,
+        (Value::Map(a), Value::Map(b)) => equal_maps(meter, a, b)?,
         (Value::Opaque(a), Value::Opaque(b)) => a.equals(b),
         _ => matches!(compare(a, b), Ok(Some(Ordering::Equal))),
     })
 }
 
-impl super::Opaque<'_> {
-    fn equals(&self, other: &super::Opaque<'_>) -> bool {
-        use super::Opaque::{Cidr, Format, Ip, Quantity, Semver, Url};
+impl Opaque<'_> {
+    fn equals(&self, other: &Opaque<'_>) -> bool {
+        use Opaque::{Cidr, Format, Ip, Quantity, Semver, Url};
         match (self, other) {
             (Quantity(a), Quantity(b)) => a == b,
             (Url(a), Url(b)) => a == b,
@@ -262,15 +263,15 @@ impl super::Opaque<'_> {
     }
 }
 
-fn equal_lists<'a>(cx: &mut Context<'_, 'a>, a: &List<'a>, b: &List<'a>) -> Result<bool, EvalError> {
+fn equal_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Result<bool, EvalError> {
     if a.len() != b.len() {
         return Ok(false);
     }
-    cx.charge_work(a.len())?;
+    meter.charge_work(a.len())?;
     // Unordered lists are usually in the same order too, which saves comparing all pairs.
     let mut in_order = true;
     for (a, b) in a.iter().zip(b.iter()) {
-        if !equal(cx, &a, &b)? {
+        if !equal(meter, &a, &b)? {
             in_order = false;
             break;
         }
@@ -279,20 +280,20 @@ fn equal_lists<'a>(cx: &mut Context<'_, 'a>, a: &List<'a>, b: &List<'a>) -> Resu
         _ if in_order => Ok(true),
         ListKind::Atomic => Ok(false),
         ListKind::Set => {
-            cx.charge_work(a.len().saturating_mul(a.len()))?;
+            meter.charge_work(a.len().saturating_mul(a.len()))?;
             for item in a.iter() {
-                if !contains(cx, b, &item)? {
+                if !contains(meter, b, &item)? {
                     return Ok(false);
                 }
             }
             Ok(true)
         }
         ListKind::Map(keys) => {
-            cx.charge_work(a.len().saturating_mul(a.len()))?;
+            meter.charge_work(a.len().saturating_mul(a.len()))?;
             for item in a.iter() {
                 let other = b.iter().find(|other| same_keys(keys, &item, other));
                 let Some(other) = other else { return Ok(false) };
-                if !equal(cx, &item, &other)? {
+                if !equal(meter, &item, &other)? {
                     return Ok(false);
                 }
             }
@@ -314,14 +315,14 @@ fn same_keys(keys: &[String], a: &Value<'_>, b: &Value<'_>) -> bool {
     })
 }
 
-fn equal_maps<'a>(cx: &mut Context<'_, 'a>, a: &Map<'a>, b: &Map<'a>) -> Result<bool, EvalError> {
+fn equal_maps<'a>(meter: &mut Meter<'a>, a: &Map<'a>, b: &Map<'a>) -> Result<bool, EvalError> {
     if a.len() != b.len() {
         return Ok(false);
     }
-    cx.charge_work(a.len())?;
+    meter.charge_work(a.len())?;
     // Both sides are in the order of their keys.
     for ((key, value), (other_key, other)) in a.iter().zip(b.iter()) {
-        if key != other_key || !equal(cx, &value, &other)? {
+        if key != other_key || !equal(meter, &value, &other)? {
             return Ok(false);
         }
     }
@@ -330,21 +331,21 @@ fn equal_maps<'a>(cx: &mut Context<'_, 'a>, a: &Map<'a>, b: &Map<'a>) -> Result<
 
 /// Whether a list has it.
 pub(super) fn contains<'a>(
-    cx: &mut Context<'_, 'a>,
+    meter: &mut Meter<'a>,
     list: &List<'a>,
     wanted: &Value<'a>,
 ) -> Result<bool, EvalError> {
     for item in list.iter() {
-        if equal(cx, &item, wanted)? {
+        if equal(meter, &item, wanted)? {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn is_in<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn is_in<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     match args {
-        [wanted, Value::List(list)] => Ok(Value::Bool(contains(cx, list, wanted)?)),
+        [wanted, Value::List(list)] => Ok(Value::Bool(contains(meter, list, wanted)?)),
         [wanted, Value::Map(map)] => {
             Ok(Value::Bool(Key::of(wanted).is_some_and(|key| map.get(&key).is_some())))
         }
@@ -353,7 +354,7 @@ fn is_in<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 /// Stands in for functions that the evaluator computes itself, such as those that short-circuit.
-pub(super) fn intrinsic<'a>(_: &mut Context<'_, 'a>, _: &[Value<'a>]) -> Outcome<'a> {
+pub(super) fn intrinsic<'a>(_: &mut Meter<'a>, _: &[Value<'a>]) -> Outcome<'a> {
     Err(EvalError::NoOverload)
 }
 
@@ -368,7 +369,7 @@ pub(crate) fn index<'a>(operand: &Value<'a>, key: &Value<'a>, optional: bool) ->
             let item = usize::try_from(position).ok().and_then(|position| list.get(position));
             item.ok_or_else(|| EvalError::failed(format!("index out of bounds: {position}")))
         }
-        // What cannot be a key is a key that no map has.
+        // A value that is no valid key is in no map.
         Value::Map(map) => Key::of(key).and_then(|key| map.get(&key)).ok_or_else(missing),
         _ => Err(missing()),
     };
@@ -385,22 +386,22 @@ fn whole_index(position: &Value<'_>) -> Result<i64, EvalError> {
     }
 }
 
-/// `a + b`. Sets and lists that are known by keys are merged: what is in both stays in its place.
-pub fn join_lists<'a>(cx: &mut Context<'_, 'a>, a: &List<'a>, b: &List<'a>) -> Outcome<'a> {
-    cx.charge_made(a.len() + b.len())?;
+/// `a + b`. Sets and map lists are merged: an item in both keeps its position.
+pub fn join_lists<'a>(meter: &mut Meter<'a>, a: &List<'a>, b: &List<'a>) -> Outcome<'a> {
+    meter.charge_made(a.len() + b.len())?;
     let mut items: Vec<Value<'a>> = a.iter().collect();
     match a.kind() {
         ListKind::Atomic => items.extend(b.iter()),
         ListKind::Set => {
-            cx.charge_work(a.len().saturating_mul(b.len()))?;
+            meter.charge_work(a.len().saturating_mul(b.len()))?;
             for item in b.iter() {
-                if !contains(cx, a, &item)? {
+                if !contains(meter, a, &item)? {
                     items.push(item);
                 }
             }
         }
         ListKind::Map(keys) => {
-            cx.charge_work(a.len().saturating_mul(b.len()))?;
+            meter.charge_work(a.len().saturating_mul(b.len()))?;
             for item in b.iter() {
                 match items.iter_mut().find(|known| same_keys(keys, known, &item)) {
                     Some(known) => *known = item,

@@ -1,13 +1,13 @@
-//! Values that may be absent.
+//! The optional types library.
 
 use super::lists::list;
 use super::operators::intrinsic;
-use super::{Line, Outcome};
+use super::{Declaration, Outcome};
 use crate::cost::Charge::One;
-use crate::eval::Context;
+use crate::meter::Meter;
 use crate::value::{EvalError, Value};
 
-pub(super) const LINES: &[Line] = &[
+pub(super) const DECLARATIONS: &[Declaration] = &[
     ("optional.of", "(A) -> optional_type(A)", One, |_, args| Ok(Value::some(args[0].clone()))),
     ("optional.none", "() -> optional_type(A)", One, |_, _| Ok(Value::Optional(None))),
     ("optional.ofNonZeroValue", "(A) -> optional_type(A)", One, |_, args| {
@@ -35,9 +35,9 @@ pub(super) const LINES: &[Line] = &[
 ];
 
 /// The values of those optionals of a list that have one.
-fn present<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn present<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let list = list(&args[0])?;
-    cx.charge_made(list.len())?;
+    meter.charge_made(list.len())?;
     let mut values = Vec::new();
     for item in list.iter() {
         let Value::Optional(inner) = item else { return Err(EvalError::NoOverload) };

@@ -1,15 +1,15 @@
 //! Quantities such as `1.5Gi`.
 
 use std::cmp::Ordering;
-use std::rc::Rc;
 
 use api_machinery::quantity::{Notation, Quantity};
 
-use super::{Line, Opaque, text};
+use super::{Declaration, text};
 use crate::cost::Charge::{One, Text as Walked};
+use crate::opaque::Opaque;
 use crate::value::{EvalError, Value};
 
-pub(super) const LINES: &[Line] = &[
+pub(super) const DECLARATIONS: &[Declaration] = &[
     ("quantity", "(string) -> kubernetes.Quantity", Walked(0), |_, args| {
         Quantity::parse(text(&args[0])?).map(value).map_err(|error| EvalError::failed(error.to_string()))
     }),
@@ -56,7 +56,7 @@ pub(super) const LINES: &[Line] = &[
 ];
 
 fn value<'a>(quantity: Quantity) -> Value<'a> {
-    Value::Opaque(Rc::new(Opaque::Quantity(quantity)))
+    Value::opaque(Opaque::Quantity(quantity))
 }
 
 fn of(value: &Value<'_>) -> Result<Quantity, EvalError> {

@@ -3,13 +3,13 @@
 use super::conversions::{shown, type_name};
 use super::strings::quote;
 use super::{Outcome, text};
-use crate::eval::Context;
+use crate::meter::Meter;
 use crate::value::{EvalError, Value};
 
-/// The most digits behind the point that can be asked for.
+/// The limit on the precision of a format clause.
 const MAX_PRECISION: usize = 1000;
 
-pub(super) fn format<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+pub(super) fn format<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let Value::List(list) = &args[1] else { return Err(EvalError::NoOverload) };
     let mut out = String::new();
     let mut characters = text(&args[0])?.chars().peekable();
@@ -39,8 +39,8 @@ pub(super) fn format<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcom
         let value = list.get(next).ok_or_else(|| EvalError::failed(format!("index {next} out of range")))?;
         next += 1;
         let before = out.len();
-        clause(cx, verb, precision, &value, &mut out)?;
-        cx.charge_text(out.len() - before)?;
+        clause(meter, verb, precision, &value, &mut out)?;
+        meter.charge_text(out.len() - before)?;
     }
     Ok(Value::text(out))
 }
@@ -66,14 +66,14 @@ fn refused(verb: char, value: &Value<'_>) -> EvalError {
 }
 
 fn clause<'a>(
-    cx: &mut Context<'_, 'a>,
+    meter: &mut Meter<'a>,
     verb: char,
     precision: Option<usize>,
     value: &Value<'a>,
     out: &mut String,
 ) -> Result<(), EvalError> {
     match verb {
-        's' => plain(cx, value, out, 0)?,
+        's' => plain(meter, value, out, 0)?,
         'd' => match value {
             Value::Int(number) => out.push_str(&number.to_string()),
             Value::Uint(number) => out.push_str(&number.to_string()),
@@ -155,23 +155,23 @@ fn fixed_point(number: f64, precision: usize) -> String {
 
 /// Values as `%s` shows them: inside lists and maps, as literals.
 fn plain<'a>(
-    cx: &mut Context<'_, 'a>,
+    meter: &mut Meter<'a>,
     value: &Value<'a>,
     out: &mut String,
     depth: usize,
 ) -> Result<(), EvalError> {
-    if depth > crate::eval::MAX_VALUE_DEPTH {
+    if depth > crate::value::MAX_VALUE_DEPTH {
         return Err(EvalError::failed("value nests too deeply"));
     }
     match value {
         Value::List(list) => {
             out.push('[');
             for (index, item) in list.iter().enumerate() {
-                cx.charge_work(1)?;
+                meter.charge_work(1)?;
                 if index > 0 {
                     out.push_str(", ");
                 }
-                plain(cx, &item, out, depth + 1)?;
+                plain(meter, &item, out, depth + 1)?;
             }
             out.push(']');
         }
@@ -180,20 +180,20 @@ fn plain<'a>(
             entries.sort_by(|(a, _), (b, _)| a.cmp(b));
             out.push('{');
             for (index, (key, item)) in entries.iter().enumerate() {
-                cx.charge_work(1 + key.len() / 2)?;
+                meter.charge_work(1 + key.len() / 2)?;
                 if index > 0 {
                     out.push_str(", ");
                 }
                 out.push_str(key);
                 out.push(':');
-                plain(cx, item, out, depth + 1)?;
+                plain(meter, item, out, depth + 1)?;
             }
             out.push('}');
         }
         Value::Optional(_) | Value::Opaque(_) => return Err(refused('s', value)),
         scalar if depth > 0 => {
             let text = literal(scalar);
-            cx.charge_work(text.len() / 2)?;
+            meter.charge_work(text.len() / 2)?;
             out.push_str(&text);
         }
         Value::Bytes(bytes) => out.push_str(&String::from_utf8_lossy(bytes)),

@@ -1,11 +1,11 @@
 //! Strings. Positions and lengths count characters, not bytes.
 
-use super::{Line, Outcome, int, text};
+use super::{Declaration, Outcome, int, text};
 use crate::cost::Charge::{Contains, Join, Parse, Quote, Replace, Split, Text as Walked};
-use crate::eval::Context;
+use crate::meter::Meter;
 use crate::value::{EvalError, Value};
 
-pub(super) const LINES: &[Line] = &[
+pub(super) const DECLARATIONS: &[Declaration] = &[
     ("contains", "string.(string) -> bool", Contains, |_, args| {
         Ok(Value::Bool(text(&args[0])?.contains(text(&args[1])?)))
     }),
@@ -36,6 +36,9 @@ pub(super) const LINES: &[Line] = &[
     ("join", "list(string).() -> string", Join, join),
     ("join", "list(string).(string) -> string", Join, join),
     ("strings.quote", "(string) -> string", Quote, |_, args| Ok(Value::text(quote(text(&args[0])?)))),
+    (crate::mutation::ESCAPE, "(string) -> string", Walked(0), |_, args| {
+        Ok(Value::text(text(&args[0])?.replace('~', "~0").replace('/', "~1")))
+    }),
     ("format", "string.(list(dyn)) -> string", Walked(0), super::strfmt::format),
 ];
 
@@ -51,7 +54,7 @@ fn in_range(position: i64, length: usize) -> Result<usize, EvalError> {
     }
 }
 
-fn char_at<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn char_at<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let text = text(&args[0])?;
     let position = in_range(int(&args[1])?, text.chars().count())?;
     Ok(Value::text(text.chars().nth(position).map(String::from).unwrap_or_default()))
@@ -62,7 +65,7 @@ fn position(found: Option<usize>, text: &str) -> Value<'static> {
     Value::Int(count.and_then(|count| i64::try_from(count).ok()).unwrap_or(-1))
 }
 
-fn index_of<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let (text, wanted) = (text(&args[0])?, text(&args[1])?);
     let from = args.get(2).map_or(Ok(0), int)?;
     if wanted.is_empty() {
@@ -72,30 +75,30 @@ fn index_of<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(position(text[start..].find(wanted).map(|byte| byte + start), text))
 }
 
-fn last_index_of<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn last_index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let (text, wanted) = (text(&args[0])?, text(&args[1])?);
     let length = text.chars().count();
     let until = match args.get(2) {
         Some(last) => in_range(int(last)?, length)?,
         None => length,
     };
-    // What is found begins at `until` or before.
+    // A match must begin at or before `until`.
     let end = byte_of(text, until.saturating_add(wanted.chars().count()));
     Ok(position(text[..end].rfind(wanted), text))
 }
 
-fn replace<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn replace<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let (source, from, to) = (text(&args[0])?, text(&args[1])?, text(&args[2])?);
     let most = match args.get(3) {
         Some(most) => usize::try_from(int(most)?).unwrap_or(usize::MAX),
         None => usize::MAX,
     };
     let found = if from.is_empty() { source.chars().count() + 1 } else { source.matches(from).count() };
-    cx.charge_text(source.len().saturating_add(found.min(most).saturating_mul(to.len())))?;
+    meter.charge_text(source.len().saturating_add(found.min(most).saturating_mul(to.len())))?;
     Ok(Value::text(source.replacen(from, to, most)))
 }
 
-fn split<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn split<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let (source, separator) = (text(&args[0])?, text(&args[1])?);
     let most = match args.get(2).map(int).transpose()? {
         Some(0) => return Ok(Value::list(Vec::new())),
@@ -104,7 +107,7 @@ fn split<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     };
     let count =
         if separator.is_empty() { source.chars().count() } else { source.matches(separator).count() + 1 };
-    cx.charge_made(count.min(most))?;
+    meter.charge_made(count.min(most))?;
     let parts = if separator.is_empty() {
         characters(source, most)
     } else {
@@ -124,7 +127,7 @@ fn characters(source: &str, most: usize) -> Vec<&str> {
     parts
 }
 
-fn substring<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn substring<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let source = text(&args[0])?;
     let length = source.chars().count();
     let start = in_range(int(&args[1])?, length)?;
@@ -138,13 +141,13 @@ fn substring<'a>(_: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::text(&source[byte_of(source, start)..byte_of(source, end)]))
 }
 
-fn join<'a>(cx: &mut Context<'_, 'a>, args: &[Value<'a>]) -> Outcome<'a> {
+fn join<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let Value::List(list) = &args[0] else { return Err(EvalError::NoOverload) };
     let separator = args.get(1).map_or(Ok(""), text)?;
     let mut joined = String::new();
     for (index, item) in list.iter().enumerate() {
         let item = text(&item)?.to_owned();
-        cx.charge_text(separator.len() + item.len())?;
+        meter.charge_text(separator.len() + item.len())?;
         if index > 0 {
             joined.push_str(separator);
         }

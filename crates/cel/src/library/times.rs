@@ -1,8 +1,8 @@
-//! What calendars and clocks show of timestamps and durations.
+//! Accessors of timestamps and durations, such as `getHours`.
 
 use jiff::civil::DateTime;
 
-use super::{Line, Outcome, text};
+use super::{Declaration, Outcome, text};
 use crate::cost::Charge::One;
 use crate::value::{EvalError, Value};
 
@@ -20,7 +20,7 @@ macro_rules! parts {
     };
 }
 
-pub(super) const LINES: &[Line] = parts! {
+pub(super) const DECLARATIONS: &[Declaration] = parts! {
     "getFullYear" => |at| i64::from(at.year());
     "getMonth" => |at| i64::from(at.month()) - 1;
     "getDate" => |at| i64::from(at.day());

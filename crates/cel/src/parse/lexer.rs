@@ -4,7 +4,7 @@ use super::literal;
 use crate::ast::Literal;
 use crate::source::Issue;
 
-/// What a token is.
+/// The kind of a token.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Kind {
     /// A name, reserved ones included.
@@ -19,7 +19,7 @@ pub(super) enum Kind {
     End,
 }
 
-/// A token and its place in characters.
+/// A token and its offset in characters.
 #[derive(Clone, Debug)]
 pub(super) struct Token {
     pub kind: Kind,
@@ -32,7 +32,7 @@ const SYMBOLS: &[&str] = &[
     "[", "]", "{", "}",
 ];
 
-/// All tokens, with [`Kind::End`] last, or the first thing that is none.
+/// All tokens, ending with [`Kind::End`], or the first lexical error.
 pub(super) fn tokens(source: &str) -> Result<Vec<Token>, Issue> {
     let characters: Vec<char> = source.chars().collect();
     let mut lexer = Lexer { characters: &characters, at: 0 };

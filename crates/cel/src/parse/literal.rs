@@ -1,4 +1,4 @@
-//! Numbers and strings as they are written. Escapes are those of the language's specification.
+//! Number and string literals, with the escapes of the CEL specification.
 
 use super::lexer::Kind;
 use crate::ast::Literal;
@@ -51,11 +51,11 @@ pub(super) fn bytes(body: &[char], raw: bool) -> Option<Literal> {
         Piece::Byte(byte) => bytes.push(byte),
         Piece::Code(_) => codes = true,
     })?;
-    // Code points have no place in bytes.
+    // Unicode escapes are not allowed in bytes.
     (!codes).then_some(Literal::Bytes(bytes))
 }
 
-/// Line ends are always a line feed.
+/// Line ends are normalized to a line feed.
 fn lines(body: &[char]) -> String {
     body.iter().collect::<String>().replace("\r\n", "\n").replace('\r', "\n")
 }
@@ -68,7 +68,7 @@ enum Piece {
     Code(char),
 }
 
-/// Tells the parts of a body in order; nothing if an escape is wrong.
+/// Reports the pieces of a literal in order; `None` for an invalid escape.
 fn walk(body: &[char], mut tell: impl FnMut(Piece)) -> Option<()> {
     let mut at = 0;
     while at < body.len() {

@@ -1,4 +1,4 @@
-//! Calls that are not functions: their arguments are names and expressions over them.
+//! Macro expansion: calls whose arguments are variable names and expressions over them.
 
 use super::{Parsed, call, tree};
 use crate::ast::{Bind, Comprehension, Expr, Fold, Node};

@@ -1,6 +1,6 @@
-//! Tokens to expressions: operators by precedence, macros where they are called. Bounded in length and depth.
+//! A precedence-climbing parser, bounded in length and depth.
 //!
-//! Knows no types. Recovers from nothing: the first error is the one that is told.
+//! It does not recover from errors, so it reports only the first.
 
 mod lexer;
 mod literal;
@@ -9,43 +9,20 @@ mod macros;
 use lexer::{Kind, Token};
 
 use crate::ast::{Call, Class, Entry, Expr, Literal, Member, Message, Node, Select};
-use crate::source::{CompileError, Issue};
+use crate::source::{CompileError, Issue, MAX_SOURCE};
+use crate::types::RESERVED;
 
-/// The longest source, in characters.
-pub const MAX_SOURCE: usize = 100_000;
-
-/// The deepest tree.
+/// The depth limit of the syntax tree.
 const MAX_DEPTH: u32 = 250;
 
-/// The deepest nesting of brackets and conditions: the parser recurses, and its threads have small stacks.
+/// The nesting limit of brackets and conditionals: the parser recurses, and its threads have small stacks.
 const MAX_NESTING: u32 = 100;
 
-/// What may start an expression, as upstream lists it.
+/// The tokens that can start an expression, as upstream lists them.
 const PRIMARY: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, \
                        BYTES, IDENTIFIER}";
 
-/// Words that the language keeps for itself.
-pub(crate) const RESERVED: &[&str] = &[
-    "as",
-    "break",
-    "const",
-    "continue",
-    "else",
-    "for",
-    "function",
-    "if",
-    "import",
-    "let",
-    "loop",
-    "package",
-    "namespace",
-    "return",
-    "var",
-    "void",
-    "while",
-];
-
-/// Binary operators and how strongly they bind; `||` and `&&` are apart, since chains of them are balanced.
+/// Binary operators and their precedence. `||` and `&&` are parsed separately, into balanced trees.
 const OPERATORS: &[(&str, &str, u8)] = &[
     ("==", "_==_", 1),
     ("!=", "_!=_", 1),
@@ -112,7 +89,7 @@ impl Parser {
         &self.token().kind
     }
 
-    /// The place of the next token.
+    /// The offset of the next token.
     fn offset(&self) -> u32 {
         self.token().offset
     }
@@ -143,12 +120,11 @@ impl Parser {
 
     fn unexpected(&self, expected: &str) -> Issue {
         let token = self.token();
-        let message = if *expected == *"<EOF>" {
-            format!("Syntax error: extraneous input '{}' expecting <EOF>", token.text)
-        } else {
-            let found = if token.kind == Kind::End { "<EOF>" } else { &token.text };
-            format!("Syntax error: mismatched input '{found}' expecting {expected}")
-        };
+        let found = if token.kind == Kind::End { "<EOF>" } else { &token.text };
+        // ANTLR calls a token extraneous if the expected one follows it.
+        let is_last = self.tokens.get(self.at + 1).is_some_and(|next| next.kind == Kind::End);
+        let problem = if expected == "<EOF>" && is_last { "extraneous" } else { "mismatched" };
+        let message = format!("Syntax error: {problem} input '{found}' expecting {expected}");
         Issue { offset: token.offset, message }
     }
 
@@ -246,6 +222,11 @@ impl Parser {
             let offset = self.offset();
             if self.eat(".") {
                 let optional = self.eat("?");
+                if !optional && !matches!(self.peek(), Kind::Ident(_)) {
+                    let message =
+                        format!("Syntax error: no viable alternative at input '.{}'", self.token().text);
+                    return Err(Issue { offset: self.offset(), message });
+                }
                 let field = self.name()?;
                 if !optional && self.is("(") {
                     let at = self.offset();
@@ -271,7 +252,7 @@ impl Parser {
         }
     }
 
-    /// What is between the braces behind the name of a type.
+    /// The field initializers after a type name.
     fn message(&mut self, name: String, offset: u32) -> Parsed {
         self.expect("{")?;
         let mut fields = Vec::new();

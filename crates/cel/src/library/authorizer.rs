@@ -1,0 +1,145 @@
+//! The authorizer library: `authorizer.group('apps').resource('deployments').check('get').allowed()`.
+
+use super::{Declaration, Outcome, text};
+use crate::cost::Charge::{Authorization, One};
+use crate::meter::Meter;
+use crate::opaque::Opaque;
+use crate::opaque::authorization::{Attributes, Decision, Stage};
+use crate::value::{EvalError, Value};
+
+macro_rules! resource_part {
+    ($name:literal, $field:ident) => {
+        (
+            $name,
+            "kubernetes.authorization.ResourceCheck.(string) -> kubernetes.authorization.ResourceCheck",
+            One,
+            |_, args| {
+                step(args, |stage, text| match stage {
+                    Stage::Resource(who, question) => {
+                        Some(Stage::Resource(who, Attributes { $field: text.to_owned(), ..question }))
+                    }
+                    _ => None,
+                })
+            },
+        )
+    };
+}
+
+pub(super) const DECLARATIONS: &[Declaration] = &[
+    (
+        "path",
+        "kubernetes.authorization.Authorizer.(string) -> kubernetes.authorization.PathCheck",
+        One,
+        |_, args| {
+            step(args, |stage, text| match stage {
+                Stage::Authorizer(who, question) => {
+                    Some(Stage::Path(who, Attributes { path: Some(text.to_owned()), ..question }))
+                }
+                _ => None,
+            })
+        },
+    ),
+    (
+        "group",
+        "kubernetes.authorization.Authorizer.(string) -> kubernetes.authorization.GroupCheck",
+        One,
+        |_, args| {
+            step(args, |stage, text| match stage {
+                Stage::Authorizer(who, question) => {
+                    Some(Stage::Group(who, Attributes { group: text.to_owned(), ..question }))
+                }
+                _ => None,
+            })
+        },
+    ),
+    (
+        "serviceAccount",
+        "kubernetes.authorization.Authorizer.(string, string) -> kubernetes.authorization.Authorizer",
+        One,
+        |_, args| {
+            let name = text(&args[2])?.to_owned();
+            step(args, |stage, namespace| match stage {
+                Stage::Authorizer(who, question) => {
+                    let service_account = Some((namespace.to_owned(), name));
+                    Some(Stage::Authorizer(who, Attributes { service_account, ..question }))
+                }
+                _ => None,
+            })
+        },
+    ),
+    (
+        "resource",
+        "kubernetes.authorization.GroupCheck.(string) -> kubernetes.authorization.ResourceCheck",
+        One,
+        |_, args| {
+            step(args, |stage, text| match stage {
+                Stage::Group(who, question) => {
+                    Some(Stage::Resource(who, Attributes { resource: text.to_owned(), ..question }))
+                }
+                _ => None,
+            })
+        },
+    ),
+    resource_part!("subresource", subresource),
+    resource_part!("namespace", namespace),
+    resource_part!("name", name),
+    resource_part!("fieldSelector", field_selector),
+    resource_part!("labelSelector", label_selector),
+    (
+        "check",
+        "kubernetes.authorization.PathCheck.(string) -> kubernetes.authorization.Decision",
+        Authorization,
+        check,
+    ),
+    (
+        "check",
+        "kubernetes.authorization.ResourceCheck.(string) -> kubernetes.authorization.Decision",
+        Authorization,
+        check,
+    ),
+    ("allowed", "kubernetes.authorization.Decision.() -> bool", One, |_, args| {
+        decision(args).map(|found| Value::Bool(found.allowed))
+    }),
+    ("reason", "kubernetes.authorization.Decision.() -> string", One, |_, args| {
+        decision(args).map(|found| Value::text(found.reason.as_str()))
+    }),
+    ("errored", "kubernetes.authorization.Decision.() -> bool", One, |_, args| {
+        decision(args).map(|found| Value::Bool(found.error.is_some()))
+    }),
+    ("error", "kubernetes.authorization.Decision.() -> string", One, |_, args| {
+        decision(args).map(|found| Value::text(found.error.as_deref().unwrap_or_default()))
+    }),
+];
+
+fn stage<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Stage<'a>, EvalError> {
+    match value {
+        Value::Opaque(opaque) => match &**opaque {
+            Opaque::Authorization(stage) => Ok(stage),
+            _ => Err(EvalError::NoOverload),
+        },
+        _ => Err(EvalError::NoOverload),
+    }
+}
+
+fn step<'a>(args: &[Value<'a>], next: impl FnOnce(Stage<'a>, &str) -> Option<Stage<'a>>) -> Outcome<'a> {
+    next(stage(&args[0])?.clone(), text(&args[1])?)
+        .map(Opaque::Authorization)
+        .map(Value::opaque)
+        .ok_or(EvalError::NoOverload)
+}
+
+fn check<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
+    step(args, |stage, verb| match stage {
+        Stage::Path(who, question) | Stage::Resource(who, question) => {
+            Some(Stage::Decision(who.authorize(&Attributes { verb: verb.to_owned(), ..question })))
+        }
+        _ => None,
+    })
+}
+
+fn decision<'v>(args: &'v [Value<'_>]) -> Result<&'v Decision, EvalError> {
+    match stage(&args[0])? {
+        Stage::Decision(decision) => Ok(decision),
+        _ => Err(EvalError::NoOverload),
+    }
+}

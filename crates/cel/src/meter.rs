@@ -1,0 +1,85 @@
+//! The runtime cost of one evaluation. Library functions charge their work here, and compile regular expressions through it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::cost::{Charge, Range};
+use crate::pattern::Pattern;
+use crate::value::EvalError;
+
+/// The fixed cost of compiling a regular expression at runtime.
+const COMPILE_COST: u64 = 500;
+/// The cost of each unit of work in that compilation.
+const COMPILE_COST_PER_UNIT: u64 = 4;
+/// The size of the cache of regular expressions compiled at runtime.
+const MAX_CACHED_PATTERNS: usize = 16;
+
+/// Tracks the cost of an evaluation against its limit.
+pub struct Meter<'a> {
+    /// The constant regular expressions, which the type checker compiled.
+    patterns: &'a BTreeMap<String, Arc<Pattern>>,
+    cached_patterns: Vec<(String, Arc<Pattern>)>,
+    cost: u64,
+    limit: u64,
+    work: usize,
+}
+
+impl<'a> Meter<'a> {
+    pub(crate) fn new(patterns: &'a BTreeMap<String, Arc<Pattern>>, limit: u64) -> Meter<'a> {
+        Meter { patterns, cached_patterns: Vec::new(), cost: 0, limit, work: 0 }
+    }
+
+    /// The cost so far.
+    pub(crate) fn cost(&self) -> u64 {
+        self.cost
+    }
+
+    /// Spends.
+    pub(crate) fn charge(&mut self, cost: u64) -> Result<(), EvalError> {
+        self.cost = self.cost.saturating_add(cost);
+        if self.cost > self.limit { Err(EvalError::CostExceeded) } else { Ok(()) }
+    }
+
+    /// Looking at so many values inside of others.
+    pub(crate) fn charge_work(&mut self, values: usize) -> Result<(), EvalError> {
+        self.work = self.work.saturating_add(values);
+        let cost = self.work / 8;
+        self.work %= 8;
+        self.charge(cost as u64)
+    }
+
+    /// Making a list of so many items.
+    pub(crate) fn charge_made(&mut self, items: usize) -> Result<(), EvalError> {
+        self.charge(items as u64 / 4)
+    }
+
+    /// Making so many bytes of text.
+    pub(crate) fn charge_text(&mut self, bytes: usize) -> Result<(), EvalError> {
+        self.charge(bytes as u64 / 16)
+    }
+
+    /// A compiled pattern. Charges for matching `subject` if the automaton is larger than the pattern's length
+    /// suggests.
+    pub(crate) fn pattern(&mut self, source: &str, subject: &str) -> Result<Arc<Pattern>, EvalError> {
+        let made =
+            || self.cached_patterns.iter().find(|(known, _)| known == source).map(|(_, pattern)| pattern);
+        let pattern = match self.patterns.get(source).or_else(made) {
+            Some(pattern) => Arc::clone(pattern),
+            None => {
+                self.charge(COMPILE_COST)?;
+                let (pattern, effort) = Pattern::measured(source);
+                self.charge(COMPILE_COST_PER_UNIT * effort)?;
+                let pattern = Arc::new(pattern.map_err(EvalError::failed)?);
+                if self.cached_patterns.len() == MAX_CACHED_PATTERNS {
+                    self.cached_patterns.remove(0);
+                }
+                self.cached_patterns.push((source.to_owned(), Arc::clone(&pattern)));
+                pattern
+            }
+        };
+        let extra = pattern.weight - (source.chars().count() as u64).min(pattern.weight);
+        let sizes = [Range::exactly(subject.len() as u64), Range::exactly(extra)];
+        self.charge(if extra == 0 { 0 } else { Charge::Matches.estimate(&sizes, None).cost.max })?;
+        Ok(pattern)
+    }
+}

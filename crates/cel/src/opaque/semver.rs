@@ -1,0 +1,84 @@
+//! Parsing and ordering of semantic versions (semver.org 2.0.0).
+
+use std::cmp::Ordering;
+
+/// A semantic version. Build metadata is neither compared nor kept.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Semver {
+    pub(crate) numbers: [u64; 3],
+    pre_release: Vec<Part>,
+}
+
+/// A pre-release identifier. Numeric ones sort first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Part {
+    Number(u64),
+    Word(String),
+}
+
+impl Semver {
+    pub(crate) fn parse(source: &str) -> Result<Semver, &'static str> {
+        let (rest, build) =
+            source.split_once('+').map_or((source, None), |(rest, build)| (rest, Some(build)));
+        let (core, pre) = rest.split_once('-').map_or((rest, None), |(core, pre)| (core, Some(pre)));
+        let parts: Vec<&str> = core.split('.').collect();
+        let [major, minor, patch] = parts[..] else { return Err("No Major.Minor.Patch elements found") };
+        let numbers = [number(major)?, number(minor)?, number(patch)?];
+        let words = |text: &str| text.split('.').all(|part| !part.is_empty() && part.chars().all(is_word));
+        if !pre.is_none_or(words) || !build.is_none_or(words) {
+            return Err("Invalid character(s) found in prerelease or build");
+        }
+        let pre_release = pre.map_or(Ok(Vec::new()), |pre| pre.split('.').map(part_of).collect())?;
+        Ok(Semver { numbers, pre_release })
+    }
+
+    /// Without a leading `v`, missing parts or leading zeros.
+    pub(crate) fn normalised(source: &str) -> String {
+        let source = source.strip_prefix('v').unwrap_or(source);
+        let end = source.find(['-', '+']).unwrap_or(source.len());
+        let (core, rest) = source.split_at(end);
+        let mut parts: Vec<&str> = core.split('.').collect();
+        parts.resize(parts.len().max(3), "0");
+        let trimmed: Vec<&str> = parts
+            .iter()
+            .map(|part| match part.trim_start_matches('0') {
+                "" if !part.is_empty() => "0",
+                trimmed => trimmed,
+            })
+            .collect();
+        format!("{}{rest}", trimmed.join("."))
+    }
+
+    pub(crate) fn compare(&self, other: &Semver) -> Ordering {
+        self.numbers.cmp(&other.numbers).then_with(|| {
+            // A release sorts after its pre-releases.
+            match (self.pre_release.is_empty(), other.pre_release.is_empty()) {
+                (true, false) => Ordering::Greater,
+                (false, true) => Ordering::Less,
+                _ => self.pre_release.cmp(&other.pre_release),
+            }
+        })
+    }
+}
+
+fn is_word(character: char) -> bool {
+    character.is_ascii_alphanumeric() || character == '-'
+}
+
+fn number(text: &str) -> Result<u64, &'static str> {
+    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Err("Invalid character(s) found in version number");
+    }
+    if text.len() > 1 && text.starts_with('0') {
+        return Err("Version number must not contain leading zeroes");
+    }
+    text.parse().map_err(|_| "Version number is too large")
+}
+
+fn part_of(text: &str) -> Result<Part, &'static str> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        number(text).map(Part::Number)
+    } else {
+        Ok(Part::Word(text.to_owned()))
+    }
+}

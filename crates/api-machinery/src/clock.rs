@@ -1,11 +1,11 @@
-//! Time as a parameter: the wall clock, or one that follows tokio's (paused, virtual) time.
+//! An injectable clock: the wall clock, or one that follows tokio's (paused, virtual) time.
 //!
-//! Does not sleep or schedule; tokio's timers do that and obey the same virtual time.
+//! It does not sleep or schedule; tokio's timers do that and follow the same virtual time.
 
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
 
-/// Where "now" comes from. Cheap to clone.
+/// The source of the current time. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Clock(Source);
 

@@ -1,26 +1,28 @@
-//! Items of a list and what they were before: only lists whose items are known by keys tell.
+//! Correlates the items of a list with their old values, for validation ratcheting. Only `map` lists are correlatable.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-/// The most comparisons that are made without an index.
-const FEW: usize = 256;
+pub use self::OldItems as Earlier; // COMPAT
 
-/// The items that a list held before.
-pub struct Earlier<'a> {
+/// Above this many comparisons, lookups use an index.
+const MAX_UNINDEXED_COMPARISONS: usize = 256;
+
+/// The items of the old list, by their map keys.
+pub struct OldItems<'a> {
     keys: Vec<&'a str>,
     items: &'a [Value],
     index: Option<BTreeMap<String, &'a Value>>,
 }
 
-impl<'a> Earlier<'a> {
-    /// Those of `old`, about which `times` questions will be asked. Without keys nothing can be told.
-    pub fn new<K: AsRef<str>>(keys: &'a [K], old: Option<&'a Value>, times: usize) -> Earlier<'a> {
+impl<'a> OldItems<'a> {
+    /// Indexes `old` for `times` lookups. Without keys no item is correlated.
+    pub fn new<K: AsRef<str>>(keys: &'a [K], old: Option<&'a Value>, times: usize) -> OldItems<'a> {
         let items = old.and_then(Value::as_array).filter(|_| !keys.is_empty()).map_or(&[][..], Vec::as_slice);
-        let mut earlier = Earlier { keys: keys.iter().map(AsRef::as_ref).collect(), items, index: None };
-        if items.len().saturating_mul(times) > FEW {
-            // Of items with the same keys the first is meant, as without an index.
+        let mut earlier = OldItems { keys: keys.iter().map(AsRef::as_ref).collect(), items, index: None };
+        if items.len().saturating_mul(times) > MAX_UNINDEXED_COMPARISONS {
+            // Among items with equal keys the first wins, as without an index.
             let named = items.iter().rev().map(|item| (earlier.name(item), item));
             earlier.index = Some(named.collect());
         }
@@ -32,7 +34,7 @@ impl<'a> Earlier<'a> {
         values.collect::<Vec<String>>().join("\n")
     }
 
-    /// What this item was.
+    /// The old value of an item.
     pub fn of(&self, item: &Value) -> Option<&'a Value> {
         if self.items.is_empty() {
             return None;
@@ -57,13 +59,13 @@ mod tests {
         let keys = ["a".to_owned(), "b".to_owned()];
         let old = json!([{"a": 1, "v": 1}, {"a": 1, "b": "x", "v": 2}, {"a": 1, "b": "x", "v": 3}, null]);
         for times in [1, 1000] {
-            let earlier = Earlier::new(&keys, Some(&old), times);
+            let earlier = OldItems::new(&keys, Some(&old), times);
             let found = |item: Value| earlier.of(&item).map(|old| old["v"].clone());
             assert_eq!(found(json!({"a": 1, "b": "x"})), Some(json!(2)), "{times}");
             assert_eq!(found(json!({"a": 1, "c": 1})), Some(json!(1)), "{times}");
             assert_eq!(found(json!({"a": "1"})), None, "{times}");
         }
-        assert_eq!(Earlier::new::<&str>(&[], Some(&old), 1).of(&json!({"a": 1})), None);
-        assert_eq!(Earlier::new(&keys, None, 1).of(&json!({"a": 1})), None);
+        assert_eq!(OldItems::new::<&str>(&[], Some(&old), 1).of(&json!({"a": 1})), None);
+        assert_eq!(OldItems::new(&keys, None, 1).of(&json!({"a": 1})), None);
     }
 }

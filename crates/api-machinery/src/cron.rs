@@ -1,23 +1,23 @@
-//! Schedules of CronJobs: five fields, nicknames and `@every`, as upstream's library reads them. A day has to match both
-//! the day of the month and that of the week unless both are given: then one is enough.
+//! CronJob schedules as upstream parses them: five fields, descriptors such as `@daily`, and `@every`. If both the day
+//! of the month and the day of the week are restricted, either may match.
 //!
-//! Times that a clock skips when summer begins do not happen; those that it repeats when it ends happen twice.
+//! A time skipped by a daylight saving change never fires; a repeated one fires twice.
 
 use std::time::Duration;
 
 use jiff::civil::Date;
 use jiff::{ToSpan, Unit, Zoned, ZonedRound};
 
-/// When something is to happen again and again.
+/// A parsed cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Schedule {
     /// At minutes that match.
     Calendar(Calendar),
-    /// So long after the last time.
+    /// A fixed interval after the previous run.
     Every(Duration),
 }
 
-/// A set of small numbers.
+/// A bit set of field values.
 type Set = u64;
 
 /// The minutes, hours, days and months that match.
@@ -38,8 +38,8 @@ const RANGES: [(u32, u32); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 6)];
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-/// What does not happen within so many years never does: the 30th of February.
-const YEARS: i16 = 5;
+/// The search limit for the next run. A schedule such as February 30 never fires.
+const MAX_SEARCH_YEARS: i16 = 5;
 
 impl Schedule {
     /// Reads a schedule.
@@ -170,7 +170,7 @@ impl Calendar {
     fn next(&self, after: &Zoned) -> Option<Zoned> {
         let minute = ZonedRound::new().smallest(Unit::Minute).mode(jiff::RoundMode::Trunc);
         let mut at = after.round(minute).ok()?.checked_add(1.minute()).ok()?;
-        let last = at.year().saturating_add(YEARS);
+        let last = at.year().saturating_add(MAX_SEARCH_YEARS);
         while at.year() <= last {
             at = if !holds(self.months, at.month()) {
                 let month = at.date().first_of_month().checked_add(1.month()).ok()?;

@@ -1,8 +1,7 @@
-//! Bytes from a client -> a value: bounded in size and depth, with unknown and duplicate fields found on the way.
+//! Decodes request bodies within limits on size and depth, and collects unknown and duplicate fields.
 //!
-//! With a schema, fields that it does not know never become part of the value, and `null` is absence unless the
-//! schema says otherwise. What is done about the findings (refuse, warn, ignore) is [`crate::structural`]'s to say,
-//! as is whether values have the right types.
+//! With a schema, unknown fields are dropped, and `null` counts as absent unless the field is nullable.
+//! [`crate::structural`] applies the `fieldValidation` directive and checks types.
 
 pub mod yaml;
 
@@ -17,25 +16,27 @@ use crate::field::{Path, go_quote};
 use crate::schema::{Kind, View};
 use crate::status::ApiError;
 
-/// The largest body of a request.
+pub use self::MemoryBudget as Held; // COMPAT
+
+/// The size limit of a request body.
 pub const MAX_BYTES: usize = 3 * 1024 * 1024;
 
-/// The deepest nesting of a value, in a request and in the store. It bounds the stack of every walker.
+/// The nesting limit of a value, in a request and in storage. It bounds the recursion of every traversal.
 pub const MAX_DEPTH: usize = 127;
 
-/// About how many bytes the value of a body may take in memory: many times its own size, if it says little in each value.
-const MAX_HELD: usize = 48 << 20;
-/// An item of a list, which grows by doubling.
-const ITEM: usize = 64;
-/// A field of an object, in a node that is half empty.
-const FIELD: usize = 112;
-/// An object that is not empty.
-const OBJECT: usize = 600;
+/// The approximate memory limit of a decoded body. A body of many small values takes many times its own size.
+const MAX_DECODED_BYTES: usize = 48 << 20;
+/// The memory charged for a list item; lists grow by doubling.
+const ITEM_BYTES: usize = 64;
+/// The memory charged for a field, in a half-empty B-tree node.
+const FIELD_BYTES: usize = 112;
+/// The memory charged for a non-empty object.
+const OBJECT_BYTES: usize = 600;
 
-/// How many unknown or duplicate fields are told.
+/// The limit on reported unknown and duplicate fields.
 const MAX_FINDINGS: usize = 100;
 
-/// The two formats that bodies come in.
+/// The text formats of request bodies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// `application/json`.
@@ -44,16 +45,16 @@ pub enum Format {
     Yaml,
 }
 
-/// A value and what was odd about its bytes.
+/// A decoded value, with its unknown and duplicate fields.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Decoded {
-    /// What was read. Of duplicate fields the last counts.
+    /// The decoded value. Of duplicate fields the last wins.
     pub value: Value,
     /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, in the order of the bytes, each once.
     pub findings: Vec<String>,
 }
 
-/// Why bytes are not a value.
+/// A body that cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// More than [`MAX_BYTES`].
@@ -109,8 +110,8 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
     finish(value, findings)
 }
 
-/// Whether JSON opens more brackets than may be open at once. Looked at before anything else, since what is unknown is
-/// skipped without being counted.
+/// Whether JSON nests deeper than [`MAX_DEPTH`]. This runs first, since unknown fields are skipped without being
+/// counted.
 pub fn brackets_too_deep(bytes: &[u8]) -> bool {
     // Counting is vectorized, and most objects have too few brackets.
     if bytes.iter().filter(|byte| matches!(byte, b'[' | b'{')).count() <= MAX_DEPTH {
@@ -138,7 +139,7 @@ pub fn brackets_too_deep(bytes: &[u8]) -> bool {
 const TOO_DEEP: &str = "exceeded max depth";
 const TOO_MANY: &str = "too many values";
 
-/// Our own findings come back as text of the reader's errors.
+/// The visitor's own errors come back as text in the deserializer's error.
 fn malformed(error: &dyn fmt::Display, is_eof: bool) -> DecodeError {
     let text = error.to_string();
     if text.contains(TOO_DEEP) {
@@ -174,39 +175,39 @@ pub fn is_too_deep(value: &Value) -> bool {
     deeper(value, MAX_DEPTH)
 }
 
-/// About how many bytes a value that is being read takes in memory so far.
+/// The approximate memory used by a value that is being decoded.
 #[derive(Debug, Default)]
-pub struct Held(usize);
+pub struct MemoryBudget(usize);
 
-impl Held {
-    /// One more item of a list.
+impl MemoryBudget {
+    /// Charges one list item.
     ///
     /// # Errors
-    /// That is too much.
+    /// The budget is exceeded.
     pub fn item(&mut self) -> Result<(), DecodeError> {
-        self.charge(ITEM)
+        self.charge(ITEM_BYTES)
     }
 
-    /// One more field of an object that has so many.
+    /// Charges one field of an object that already has `others`.
     ///
     /// # Errors
-    /// That is too much.
+    /// The budget is exceeded.
     pub fn field(&mut self, key: &str, others: usize) -> Result<(), DecodeError> {
-        self.charge(FIELD + key.len() + if others == 0 { OBJECT } else { 0 })
+        self.charge(FIELD_BYTES + key.len() + if others == 0 { OBJECT_BYTES } else { 0 })
     }
 
     fn charge(&mut self, bytes: usize) -> Result<(), DecodeError> {
         self.0 += bytes;
-        if self.0 > MAX_HELD { Err(DecodeError::TooMany) } else { Ok(()) }
+        if self.0 > MAX_DECODED_BYTES { Err(DecodeError::TooMany) } else { Ok(()) }
     }
 }
 
-/// Messages about fields, each once, and the size of the value so far.
+/// Deduplicated strict decoding errors, and the memory used so far.
 #[derive(Default)]
 pub(crate) struct Findings {
     pub(crate) list: Vec<String>,
     seen: BTreeSet<String>,
-    held: Held,
+    held: MemoryBudget,
 }
 
 impl Findings {
@@ -229,7 +230,7 @@ impl Findings {
     }
 }
 
-/// Reads one value at one place.
+/// Deserializes the value at one path.
 struct Seed<'a> {
     path: Path<'a>,
     schema: Option<View<'a>>,
@@ -346,7 +347,7 @@ pub(crate) fn is_closed(schema: View<'_>) -> bool {
 
 /// Whether `null` in a field means that the field is not there.
 pub(crate) fn null_is_absence(schema: View<'_>) -> bool {
-    // Free-form fields of built-in kinds may be anything; definitions say which may be null.
+    // Free-form fields of built-in kinds may be null; CRDs declare which fields are nullable.
     !schema.nullable() && (*schema.kind() != Kind::Any || schema.preserve_unknown())
 }
 

@@ -1,4 +1,4 @@
-//! Spans of time as Go writes them: `1h30m`, `1.5s`, `-300ms`, `0`. Nanoseconds in 64 bits, as there.
+//! Go's duration syntax: `1h30m`, `1.5s`, `-300ms`, `0`. As in Go, a duration is 64 bits of nanoseconds.
 
 const SECOND: i128 = 1_000_000_000;
 

@@ -1,7 +1,7 @@
-//! The stored form of an object, and the revision that is spliced into it on the way out.
+//! The storage encoding of an object.
 //!
-//! Stored bytes are compact JSON that always begin `{"metadata":{` and have no `resourceVersion`: the revision is
-//! the store's, known only after the commit. Readers get prefix, revision and rest as three pieces, nothing copied.
+//! Stored bytes are compact JSON that begins with `{"metadata":{` and has no `resourceVersion`, which is known only
+//! after the commit. Readers get prefix, revision and remainder as three slices, without copying.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,10 +11,10 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-/// How stored bytes begin.
+/// The prefix of every stored object.
 pub const PREFIX: &str = "{\"metadata\":{";
 
-/// Why a value has no stored form, or bytes are not one.
+/// A value that cannot be stored, or stored bytes that are malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
     /// Not an object, or one without metadata.
@@ -33,8 +33,8 @@ pub fn stored(object: &Value) -> Result<Bytes, EncodeError> {
     write(object, None)
 }
 
-/// The stored form with this JSON as `metadata.managedFields`, or without any when it is empty; what the object says of
-/// them does not count.
+/// The storage encoding with this JSON as `metadata.managedFields`, or with none if it is empty. The object's own list
+/// is ignored.
 pub fn stored_with(object: &Value, managed_fields: &str) -> Result<Bytes, EncodeError> {
     write(object, Some(managed_fields))
 }
@@ -65,7 +65,7 @@ fn write(object: &Value, managed_fields: Option<&str>) -> Result<Bytes, EncodeEr
         write_member(&mut out, key, value);
     }
     out.push(b'}');
-    // These bytes stay for as long as the object does, so there is no room left at their end.
+    // Copied to drop spare capacity, since the bytes live as long as the object.
     Ok(Bytes::copy_from_slice(&out))
 }
 
@@ -117,8 +117,7 @@ fn metadata(stored: &[u8]) -> Option<(&[u8], &[u8])> {
     Some(metadata.split_at(values.byte_offset()))
 }
 
-/// The `apiVersion` of an object in stored form, where it stands right behind the metadata: it does in what nobody has given
-/// fields with names in front of it.
+/// The `apiVersion` of a stored object, if it directly follows the metadata, as it does unless a field sorts before it.
 pub fn api_version(stored: &[u8]) -> Option<&str> {
     let rest = metadata(stored)?.1.strip_prefix(b",\"apiVersion\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
@@ -160,23 +159,23 @@ fn parse_with_extra_levels(json: &[u8], levels: usize) -> serde_json::Result<Val
     }
 }
 
-/// The same without who owns which field: that is as much to read as the rest of most objects, and few ask.
+/// Parses without `managedFields`, which are as large as the rest of most objects and rarely needed.
 pub fn parse_unowned(stored: &[u8], revision: u64) -> Result<Value, EncodeError> {
     let mut reader = serde_json::Deserializer::from_slice(stored);
-    let object = Unowned::Object.deserialize(&mut reader);
+    let object = WithoutManagedFields::Object.deserialize(&mut reader);
     let mut object = object.map_err(|error| EncodeError::NotJson(error.to_string()))?;
     crate::meta::set_resource_version(&mut object, revision);
     Ok(object)
 }
 
-/// Reads an object, or its metadata.
+/// Deserializes an object or its metadata, skipping `managedFields`.
 #[derive(Clone, Copy, PartialEq)]
-enum Unowned {
+enum WithoutManagedFields {
     Object,
     Metadata,
 }
 
-impl<'de> DeserializeSeed<'de> for Unowned {
+impl<'de> DeserializeSeed<'de> for WithoutManagedFields {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
@@ -184,7 +183,7 @@ impl<'de> DeserializeSeed<'de> for Unowned {
     }
 }
 
-impl<'de> Visitor<'de> for Unowned {
+impl<'de> Visitor<'de> for WithoutManagedFields {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -195,9 +194,11 @@ impl<'de> Visitor<'de> for Unowned {
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             match (self, key.as_str()) {
-                (Unowned::Metadata, "managedFields") => drop(entries.next_value::<IgnoredAny>()?),
-                (Unowned::Object, "metadata") => {
-                    drop(fields.insert(key, entries.next_value_seed(Unowned::Metadata)?));
+                (WithoutManagedFields::Metadata, "managedFields") => {
+                    drop(entries.next_value::<IgnoredAny>()?)
+                }
+                (WithoutManagedFields::Object, "metadata") => {
+                    drop(fields.insert(key, entries.next_value_seed(WithoutManagedFields::Metadata)?));
                 }
                 _ => drop(fields.insert(key, entries.next_value()?)),
             }

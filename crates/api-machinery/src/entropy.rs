@@ -1,31 +1,31 @@
-//! Randomness as a parameter: the operating system's, or a seeded stream that replays.
+//! Injectable randomness: the operating system's, or a reproducible seeded stream.
 //!
-//! The seeded stream is for the simulation and tests and is not fit for secrets; keys and tokens of a real server
-//! come from `from_os`.
+//! The seeded stream is for the simulation and tests and is unfit for secrets; a real server's keys and tokens come
+//! from `from_os`.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ring::rand::{SecureRandom, SystemRandom};
 
-/// The alphabet of names made from `generateName`: no vowels, so that no words appear.
+/// The alphabet of `generateName` suffixes. It has no vowels, so that suffixes spell no words.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// Where random bytes come from. Clones share one stream.
+/// A source of random bytes. Clones share one stream.
 #[derive(Clone)]
 pub struct Entropy(Arc<Source>);
 
 enum Source {
-    Os(SystemRandom, Mutex<Drawn>),
+    Os(SystemRandom, Mutex<RandomBuffer>),
     Seeded(Mutex<SplitMix>),
 }
 
-/// Random bytes that were drawn ahead: asking the system costs more than all the rest of a name.
+/// Buffered random bytes: a system call would dominate the cost of generating a name.
 #[derive(Default)]
-struct Drawn(Vec<u8>);
+struct RandomBuffer(Vec<u8>);
 
-impl Drawn {
-    /// Hands out bytes that nobody has had, and keeps none of them.
+impl RandomBuffer {
+    /// Returns unused bytes and removes them from the buffer.
     fn take(&mut self, buffer: &mut [u8], random: &SystemRandom) {
         if self.0.len() < buffer.len() {
             self.0.resize(1024, 0);
@@ -118,13 +118,13 @@ impl Entropy {
         (self.u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// `len` characters of the alphabet that upstream makes names from.
+    /// A `generateName` suffix of `len` characters.
     pub fn suffix(&self, len: usize) -> String {
         let mut drawn = vec![0; 8 * len];
         self.fill(&mut drawn);
         let letters = drawn.chunks_exact(8).map(|bytes| {
             let number = u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
-            // Of so many numbers, that there is one more for some letters than for others is nothing.
+            // The modulo bias is negligible.
             char::from(SUFFIX_ALPHABET[(number % SUFFIX_ALPHABET.len() as u64) as usize])
         });
         letters.collect()

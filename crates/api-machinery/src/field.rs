@@ -1,13 +1,13 @@
-//! Errors about one field of an object, and the paths that name fields, worded as upstream words them.
+//! Field paths and field errors, as in upstream's `validation/field` package.
 //!
-//! Paths borrow their parents and cost nothing until an error is written. What an answer to a client looks like is
-//! [`crate::status`]'s to say.
+//! Paths borrow their parents and allocate nothing until an error is formatted. [`crate::status`] turns errors into
+//! responses.
 
 use std::fmt;
 
 use serde_json::Value;
 
-/// The way to a field: `spec.containers[0].ports`, `metadata.labels[app]`.
+/// A field path: `spec.containers[0].ports`, `metadata.labels[app]`.
 #[derive(Clone, Copy, Debug)]
 pub struct Path<'a> {
     parent: Option<&'a Path<'a>>,
@@ -73,7 +73,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// What is wrong with a field.
+/// The type of a field error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ErrorKind {
     /// The named thing does not exist.
@@ -135,13 +135,13 @@ impl ErrorKind {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {}", self.body())]
 pub struct FieldError {
-    /// What is wrong.
+    /// The error type.
     pub kind: ErrorKind,
     /// The path of the field.
     pub field: String,
     /// The value that was found, as it is shown; `None` where the kind shows none.
     pub value: Option<String>,
-    /// What would be right.
+    /// An explanation.
     pub detail: String,
 }
 
@@ -233,7 +233,7 @@ pub fn is_printable(letter: char) -> bool {
     !letter.is_whitespace() && !format!("a{letter}").escape_debug().any(|escaped| escaped == '{')
 }
 
-/// Field errors as they are found.
+/// A list of field errors, in the order found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Errors(Vec<FieldError>);
 

@@ -1,7 +1,7 @@
-//! Pure, kind-free mechanics of the Kubernetes API: what an object, a schema, a patch, a selector or an error is.
+//! The kind-independent parts of the Kubernetes API: object metadata, schemas, patches, selectors and errors.
 //!
-//! Nothing here knows a kind, opens a socket, reads a clock or waits. Objects are `serde_json::Value` under a
-//! [`schema`]; what is particular to one kind is data in a [`resource::Resource`], written by `api-catalog`.
+//! Nothing here knows a kind, does I/O, reads a clock or blocks. Objects are `serde_json::Value` with a [`schema`];
+//! `api-catalog` describes each kind in a [`resource::Resource`].
 
 pub mod apply;
 pub mod clock;
@@ -17,8 +17,8 @@ pub mod names;
 pub mod negotiate;
 pub mod normalize;
 pub mod openapi;
+pub mod partial;
 pub mod patch;
-pub mod places;
 pub mod quantity;
 pub mod range;
 pub mod resource;
@@ -29,9 +29,13 @@ pub mod structural;
 pub mod table;
 pub mod timestamp;
 pub mod tunnel;
+pub mod unmarshal;
 pub mod unreadable;
+mod zero_value;
 
-/// The Kubernetes release whose API this is, and whose it is: what `/version` and nodes say.
+pub use partial as places; // COMPAT
+
+/// The Kubernetes version that Skiff serves, as `/version` and nodes report it.
 pub const VERSION: &str = concat!("v1.37.1+skiff-", env!("CARGO_PKG_VERSION"));
 
 /// Key in the user's `extra` of a CSR that a bootstrap token submitted from the API server's own machine.

@@ -1,6 +1,6 @@
-//! What names may look like: DNS labels and subdomains, qualified names, label values and their kin.
+//! Name validation: DNS labels and subdomains, qualified names, label values and similar formats.
 //!
-//! Every check returns messages without a path, empty when the name is fine, worded as upstream words them.
+//! Each function returns upstream's messages without a field path, and none for a valid name.
 
 /// `IsDNS1123Label`.
 pub fn is_dns1123_label(value: &str) -> Vec<String> {
@@ -183,7 +183,7 @@ pub fn inclusive_range(low: i64, high: i64) -> String {
     format!("must be between {low} and {high}, inclusive")
 }
 
-/// What every object name must hold to be one segment of a path, whatever its kind says.
+/// Validates that a name can be a URL path segment, as every kind requires.
 pub fn is_path_segment(value: &str) -> Vec<String> {
     match value {
         "." => return vec!["may not be '.'".to_owned()],
@@ -221,7 +221,7 @@ pub fn path_segment_name(name: &str, prefix: bool) -> Vec<String> {
     if prefix { path_segment_prefix(name) } else { is_path_segment(name) }
 }
 
-/// A prefix that ends in a dash is fine when what follows will be: the dash counts as a letter.
+/// A prefix may end in a dash, which counts as a letter.
 fn unprefixed(name: &str, prefix: bool) -> String {
     match name.strip_suffix('-') {
         Some(stem) if prefix && name.len() > 1 => format!("{stem}a"),
@@ -284,6 +284,9 @@ fn qualified_name(value: &str) -> bool {
     let inner = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     alphanumeric(value.bytes().next()) && alphanumeric(value.bytes().last()) && value.bytes().all(inner)
 }
+
+/// Validates a name, or with `prefix` a `generateName`, which may end in a dash. Returns messages without a field path.
+pub type NameRule = fn(name: &str, prefix: bool) -> Vec<String>;
 
 #[cfg(test)]
 mod tests {

@@ -1,15 +1,15 @@
-//! Content types: what a body is, and what an answer should be, from the headers of a request.
+//! Content negotiation: the formats of the request body and of the response.
 //!
-//! Protobuf is written for those who read nothing else, or like it better: of clients that read both equally well, which are
-//! most, JSON is what objects are stored as. Bodies in protobuf are read by the API server before they come here.
+//! A client that accepts JSON and protobuf equally gets JSON, the storage format. The API server decodes protobuf
+//! bodies itself.
 
 use crate::decode::Format;
-use crate::status::ApiError;
+use crate::status::{ApiError, Details, Reason};
 
-/// What bodies may be.
-pub const MEDIA_TYPES: [&str; 2] = ["application/json", "application/yaml"];
+/// The media types of built-in resources.
+const MEDIA_TYPES: [&str; 3] = ["application/json", "application/yaml", PROTOBUF];
 
-/// How an answer is written.
+/// The encoding of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Media {
     /// `application/json`
@@ -23,19 +23,19 @@ pub enum Media {
 /// The media type of Kubernetes' protobuf.
 pub const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 
-/// What an endpoint can answer beside plain JSON and YAML.
+/// The representations that an endpoint supports besides plain JSON and YAML.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Offer {
-    /// Its objects can be shown as something else.
+    /// Whether `as=` transformations are supported.
     pub transforms: bool,
-    /// Its objects have a form in protobuf.
+    /// Whether protobuf is supported.
     pub protobuf: bool,
 }
 
-/// What a list of objects, or an object, is turned into on the way out.
+/// The `as=` parameter of an `Accept` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Transform {
-    /// As it is.
+    /// The object itself.
     None,
     /// `meta.k8s.io` `Table`.
     Table,
@@ -45,12 +45,12 @@ pub enum Transform {
     PartialObjectMetadataList,
 }
 
-/// What an answer should be.
+/// The negotiated representation of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accepted {
-    /// How it is written.
+    /// The encoding.
     pub format: Media,
-    /// What it is turned into.
+    /// The transformation.
     pub transform: Transform,
     /// The version of that: `v1`, or `v1beta1` from old clients.
     pub version: String,
@@ -111,20 +111,30 @@ impl Clause<'_> {
     }
 }
 
-/// What the client likes best of what there is.
+/// Chooses the supported representation that the client prefers.
 pub fn accept(header: Option<&str>, offer: Offer) -> Result<Accepted, ApiError> {
     let header = header.map(str::trim).filter(|header| !header.is_empty()).unwrap_or("*/*");
     let mut clauses: Vec<Clause<'_>> =
         header.split(',').filter_map(Clause::parse).filter(|clause| clause.quality > 0.0).collect();
     clauses.sort_by(|a, b| b.quality.total_cmp(&a.quality));
     let mut found = clauses.iter().filter_map(|clause| Some((clause.quality, clause.accepted(offer)?)));
-    let (quality, first) = found.next().ok_or_else(|| ApiError::not_acceptable(&MEDIA_TYPES))?;
+    let (quality, first) = found.next().ok_or_else(|| not_acceptable(&clauses, offer))?;
     if first.format != Media::Protobuf {
         return Ok(first);
     }
     let as_good =
         |(other, accepted): &(f32, Accepted)| *other == quality && accepted.transform == first.transform;
     Ok(found.find(as_good).map_or(first, |(_, accepted)| accepted))
+}
+
+/// Upstream's router refuses unknown media types for built-in resources; its handlers refuse the rest, in other words.
+fn not_acceptable(clauses: &[Clause<'_>], offer: Offer) -> ApiError {
+    let known = |clause: &Clause<'_>| clause.media == "*/*" || MEDIA_TYPES.contains(&clause.media.as_str());
+    if !offer.protobuf || clauses.iter().any(known) {
+        return ApiError::not_acceptable(&MEDIA_TYPES[..2 + usize::from(offer.protobuf)]);
+    }
+    let message = format!("406: Not Acceptable\n\nAvailable representations: {}", MEDIA_TYPES.join(", "));
+    ApiError::new(Reason::NotAcceptable, message).with_details(Details::default())
 }
 
 #[cfg(test)]
@@ -136,12 +146,12 @@ mod tests {
         assert_eq!(content_type(None), Ok(Format::Json));
         assert_eq!(content_type(Some("application/json; charset=utf-8")), Ok(Format::Json));
         assert_eq!(content_type(Some("application/YAML")), Ok(Format::Yaml));
-        let refused = content_type(Some("application/vnd.kubernetes.protobuf")).expect_err("not spoken");
+        let refused = content_type(Some("text/plain")).expect_err("not spoken");
         assert_eq!(refused.code(), 415);
         assert_eq!(
             refused.message(),
             "the body of the request was in an unknown format - accepted media types include: \
-             application/json, application/yaml"
+             application/json, application/yaml, application/vnd.kubernetes.protobuf"
         );
     }
 

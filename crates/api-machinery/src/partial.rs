@@ -1,6 +1,6 @@
-//! Reads and writes some places of an object in stored form, and makes no tree of the rest: that is most of what reading costs.
+//! Reads and writes selected fields of a stored object without decoding the rest, which is most of the cost of a read.
 //!
-//! Deliberately absent: schemas, defaults and owners. Who writes here answers for what he writes.
+//! No schema, defaulting or field management applies: the caller must write valid values.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,17 +14,17 @@ use serde_json::{Map, Value};
 
 use crate::encode::EncodeError;
 
-/// An object with at least what the stored one has at and below these places, given as JSON pointers.
+/// An object with at least what the stored one has at and below these partial, given as JSON pointers.
 pub fn read(stored: &[u8], pointers: &[&str]) -> Result<Value, EncodeError> {
-    let places = Places(pointers).deserialize(&mut serde_json::Deserializer::from_slice(stored));
-    // Rarely something else than an object is on the way to a place.
-    places.or_else(|_| serde_json::from_slice(stored)).map_err(not_json)
+    let partial = Pointers(pointers).deserialize(&mut serde_json::Deserializer::from_slice(stored));
+    // Decode everything in the rare case that a pointer passes through a non-object.
+    partial.or_else(|_| serde_json::from_slice(stored)).map_err(not_json)
 }
 
-/// The stored form with all that `places` holds: objects are merged, everything else is replaced, nothing is removed.
-pub fn write(stored: &[u8], places: &Value) -> Result<Bytes, EncodeError> {
+/// The stored form with all that `partial` holds: objects are merged, everything else is replaced, nothing is removed.
+pub fn write(stored: &[u8], partial: &Value) -> Result<Bytes, EncodeError> {
     let mut out = Vec::with_capacity(stored.len() + 512);
-    merge(std::str::from_utf8(stored).map_err(not_json)?, places, Level::Object, &mut out)
+    merge(std::str::from_utf8(stored).map_err(not_json)?, partial, Level::Object, &mut out)
         .map_err(not_json)?;
     Ok(Bytes::copy_from_slice(&out))
 }
@@ -33,13 +33,13 @@ fn not_json(error: impl fmt::Display) -> EncodeError {
     EncodeError::NotJson(error.to_string())
 }
 
-/// The name of a member, not copied unless it has escapes.
+/// A JSON key, borrowed unless it has escapes.
 #[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
-struct Places<'a>(&'a [&'a str]);
+struct Pointers<'a>(&'a [&'a str]);
 
-impl<'de> DeserializeSeed<'de> for Places<'_> {
+impl<'de> DeserializeSeed<'de> for Pointers<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
@@ -47,7 +47,7 @@ impl<'de> DeserializeSeed<'de> for Places<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Places<'_> {
+impl<'de> Visitor<'de> for Pointers<'_> {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -66,20 +66,20 @@ impl<'de> Visitor<'de> for Places<'_> {
             if inner.is_empty() {
                 entries.next_value::<IgnoredAny>()?;
             } else {
-                fields.insert(key.into_owned(), entries.next_value_seed(Places(&inner))?);
+                fields.insert(key.into_owned(), entries.next_value_seed(Pointers(&inner))?);
             }
         }
         Ok(Value::Object(fields))
     }
 }
 
-/// What is left of a pointer, if this is its first step.
+/// The rest of a pointer that starts with this step.
 fn below<'a>(pointer: &'a str, step: &str) -> Option<&'a str> {
     let (first, rest) = pointer.get(1..)?.split_at_checked(step.len())?;
     (matches!(rest.as_bytes(), [] | [b'/', ..]) && first == step).then_some(rest)
 }
 
-/// Where in an object something is, as far as the order of the stored form depends on it.
+/// The position in an object, as far as it affects the key order of the storage encoding.
 #[derive(Clone, Copy)]
 enum Level {
     Object,
@@ -88,7 +88,7 @@ enum Level {
 }
 
 impl Level {
-    /// Whether a member comes before, among or behind those in order of name; and where that is which it holds.
+    /// The sort rank of a key relative to the alphabetically ordered ones, and the level of its value.
     fn of(self, key: &str) -> (i8, Level) {
         match (self, key) {
             (Level::Object, "metadata") => (-1, Level::Metadata),
@@ -98,9 +98,9 @@ impl Level {
     }
 }
 
-fn merge(text: &str, places: &Value, level: Level, out: &mut Vec<u8>) -> serde_json::Result<()> {
-    let Some(changed) = places.as_object().filter(|_| text.starts_with('{')) else {
-        return serde_json::to_writer(out, places);
+fn merge(text: &str, partial: &Value, level: Level, out: &mut Vec<u8>) -> serde_json::Result<()> {
+    let Some(changed) = partial.as_object().filter(|_| text.starts_with('{')) else {
+        return serde_json::to_writer(out, partial);
     };
     let mut members: BTreeMap<Key<'_>, &RawValue> = serde_json::from_str(text)?;
     for key in changed.keys() {
@@ -114,7 +114,7 @@ fn merge(text: &str, places: &Value, level: Level, out: &mut Vec<u8>) -> serde_j
         serde_json::to_writer(&mut *out, key)?;
         out.push(b':');
         match changed.get(&**key) {
-            Some(places) => merge(text.get(), places, level.of(key).1, out)?,
+            Some(partial) => merge(text.get(), partial, level.of(key).1, out)?,
             None => out.extend_from_slice(text.get().as_bytes()),
         }
     }
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn what_is_written_is_what_the_whole_object_would_be_stored_as() {
         let before = json!({"kind": "K", "metadata": {"name": "a"}, "spec": {"a\"": [1], "list": [1], "odd": 1, "z": {}}});
-        let places = json!({
+        let partial = json!({
             "metadata": {"labels": {"a": "b"}, "uid": "u"}, "spec": {"list": [2], "metadata": 1, "odd": {"a": 1}}, "status": {},
         });
         let after = json!({
@@ -161,7 +161,7 @@ mod tests {
             "spec": {"a\"": [1], "list": [2], "metadata": 1, "odd": {"a": 1}, "z": {}}, "status": {},
         });
         let bytes = stored_with(&before, "[1]").expect("has metadata");
-        assert_eq!(write(&bytes, &places), stored_with(&after, "[1]"));
-        assert!(write(b"{\"a\":", &places).is_err());
+        assert_eq!(write(&bytes, &partial), stored_with(&after, "[1]"));
+        assert!(write(b"{\"a\":", &partial).is_err());
     }
 }

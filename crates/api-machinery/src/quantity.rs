@@ -1,19 +1,19 @@
-//! Quantities such as `100m`, `1.5Gi` and `2e3`: read exactly, compared, added and written in canonical form.
+//! Resource quantities such as `100m`, `1.5Gi` and `2e3`: exact parsing, comparison, addition and canonical formatting.
 //!
-//! Upstream keeps the notation of what it reads and so does this: `1024Mi` becomes `1Gi`, `1000m` becomes `1`,
-//! `2e3` stays decimal exponent. Smaller than a nano is rounded away from zero.
+//! As upstream, a quantity keeps its notation: `1024Mi` becomes `1Gi`, `1000m` becomes `1`, and `2e3` keeps its
+//! exponent. Fractions of a nano are rounded away from zero.
 
 use std::cmp::Ordering;
 use std::fmt;
 
-/// An exact number of nano-units and the notation that it was read in.
+/// An exact number of nano-units, with the notation it was parsed in.
 #[derive(Clone, Copy, Debug)]
 pub struct Quantity {
     nanos: i128,
     notation: Notation,
 }
 
-/// How a quantity is written.
+/// Upstream's `resource.Format`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Notation {
     /// `m`, `k`, `M`: powers of ten.
@@ -24,7 +24,7 @@ pub enum Notation {
     DecimalExponent,
 }
 
-/// Why text is not a quantity, in upstream's words.
+/// An invalid quantity, with upstream's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     /// The characters are wrong.
@@ -44,7 +44,7 @@ const NANO: i128 = 1_000_000_000;
 const MAX_NANOS: i128 = i64::MAX as i128 * NANO;
 
 impl Quantity {
-    /// Nothing.
+    /// Zero.
     pub const ZERO: Quantity = Quantity { nanos: 0, notation: Notation::DecimalSi };
 
     /// A whole number of units.
@@ -141,7 +141,7 @@ fn round_up(value: u128, unit: u128) -> u128 {
     value.div_ceil(unit)
 }
 
-/// What a suffix multiplies with.
+/// The multiplier of a suffix.
 #[derive(Clone, Copy)]
 enum Scale {
     Ten(i32),

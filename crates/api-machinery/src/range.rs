@@ -1,18 +1,16 @@
-//! An address range of either family, such as `10.42.1.0/24` or `fd00:1::/64`: the bits that all its addresses share. Who uses
-//! the addresses for what is not known here.
+//! CIDR ranges of either IP family, such as `10.42.1.0/24` or `fd00:1::/64`, with the arithmetic that allocators need.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// A range in CIDR form whose base has no bit outside the prefix.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Range {
-    base: IpAddr,
-    prefix: u8,
-}
+use ipnet::IpNet;
 
-/// A text that is not a range.
+/// A CIDR range without host bits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Range(IpNet);
+
+/// An invalid CIDR.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid CIDR address: {0}")]
 pub struct ParseRangeError(String);
@@ -21,21 +19,21 @@ impl Range {
     /// Whether addresses are of version 4.
     #[must_use]
     pub fn is_v4(&self) -> bool {
-        self.base.is_ipv4()
+        self.0.addr().is_ipv4()
     }
 
     /// The shared bits.
     #[must_use]
     pub fn prefix(&self) -> u8 {
-        self.prefix
+        self.0.prefix_len()
     }
 
     fn width(&self) -> u8 {
-        if self.is_v4() { 32 } else { 128 }
+        self.0.max_prefix_len()
     }
 
     fn bits(&self) -> u128 {
-        match self.base {
+        match self.0.addr() {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits(),
         }
@@ -44,29 +42,28 @@ impl Range {
     /// `IPv4` or `IPv6`, as the API names families.
     #[must_use]
     pub fn family(&self) -> &'static str {
-        family(self.base)
+        family(self.0.addr())
     }
 
     /// Whether an address is in the range. An IPv4 address in IPv6 clothes is in none of IPv4.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        let single = Range { base: address, prefix: if address.is_ipv4() { 32 } else { 128 } };
-        self.covers(&single)
+        self.0.contains(&address)
     }
 
     /// Whether all addresses of another range are in this one.
     #[must_use]
     pub fn covers(&self, other: &Range) -> bool {
-        self.prefix <= other.prefix && self.overlaps(other)
+        self.0.contains(&other.0)
     }
 
     /// How many addresses there are; one less for all of IPv6.
     #[must_use]
     pub fn size(&self) -> u128 {
-        1_u128.checked_shl(u32::from(self.width() - self.prefix)).unwrap_or(u128::MAX)
+        1_u128.checked_shl(u32::from(self.width() - self.prefix())).unwrap_or(u128::MAX)
     }
 
-    /// The address at a place in the range; `None` beyond the last.
+    /// The address at an offset; `None` beyond the last.
     #[must_use]
     pub fn nth(&self, offset: u128) -> Option<IpAddr> {
         (offset < self.size()).then(|| address(self.bits() | offset, self.is_v4()))
@@ -75,14 +72,13 @@ impl Range {
     /// Whether an address is in both.
     #[must_use]
     pub fn overlaps(&self, other: &Range) -> bool {
-        let shared = self.prefix.min(other.prefix);
-        self.is_v4() == other.is_v4() && top(self, shared) == top(other, shared)
+        self.covers(other) || other.covers(self)
     }
 
-    /// How many ranges of `prefix` shared bits this one is divided into; none if it is smaller than one of them.
+    /// The number of subnets with this prefix length; zero if the range is smaller than one.
     #[must_use]
     pub fn parts(&self, prefix: u8) -> u128 {
-        match prefix.checked_sub(self.prefix) {
+        match prefix.checked_sub(self.prefix()) {
             Some(bits) if prefix <= self.width() => 1_u128.checked_shl(u32::from(bits)).unwrap_or(u128::MAX),
             _ => 0,
         }
@@ -95,7 +91,7 @@ impl Range {
             return None;
         }
         let bits = self.bits() | number.checked_shl(u32::from(self.width() - prefix)).unwrap_or(0);
-        Some(Range { base: address(bits, self.is_v4()), prefix })
+        IpNet::new(address(bits, self.is_v4()), prefix).ok().map(Range)
     }
 
     /// The numbers of the parts that share an address with `other`, first and last.
@@ -104,12 +100,12 @@ impl Range {
         if !self.overlaps(other) || self.parts(prefix) == 0 {
             return None;
         }
-        if other.prefix <= self.prefix {
+        if other.prefix() <= self.prefix() {
             return Some((0, self.parts(prefix) - 1));
         }
         let shift = u32::from(self.width() - prefix);
         let number = |bits: u128| (bits ^ self.bits()).checked_shr(shift).unwrap_or(0);
-        let host = u32::from(other.width() - other.prefix);
+        let host = u32::from(other.width() - other.prefix());
         let last = other.bits() | 1_u128.checked_shl(host).map_or(u128::MAX, |size| size - 1);
         Some((number(other.bits()), number(last)))
     }
@@ -119,11 +115,6 @@ impl Range {
 #[must_use]
 pub fn family(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
-}
-
-/// The first `prefix` bits of a range's base.
-fn top(range: &Range, prefix: u8) -> u128 {
-    range.bits().checked_shr(u32::from(range.width() - prefix)).unwrap_or(0)
 }
 
 fn address(bits: u128, v4: bool) -> IpAddr {
@@ -139,23 +130,18 @@ impl FromStr for Range {
     type Err = ParseRangeError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        // `IpNet`'s own parser accepts leading zeros in an IPv4 address, which Go's refuses.
         let fail = || ParseRangeError(text.to_owned());
         let (base, prefix) = text.split_once('/').ok_or_else(fail)?;
         let base: IpAddr = base.parse().map_err(|_| fail())?;
         let prefix: u8 = prefix.parse().map_err(|_| fail())?;
-        let range = Range { base, prefix };
-        if prefix > range.width() {
-            return Err(fail());
-        }
-        let host = u32::from(range.width() - prefix);
-        let bits = range.bits().checked_shr(host).unwrap_or(0).checked_shl(host).unwrap_or(0);
-        Ok(Range { base: address(bits, range.is_v4()), prefix })
+        IpNet::new(base, prefix).map(|range| Range(range.trunc())).map_err(|_| fail())
     }
 }
 
 impl fmt::Display for Range {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.base, self.prefix)
+        write!(formatter, "{}", self.0)
     }
 }
 

@@ -1,7 +1,7 @@
-//! The shape of a catalogue entry: all that the generic path needs to know about one resource.
+//! The description of an API resource that the generic request path works from.
 //!
-//! Built-in kinds and custom resources have the same type. What is particular to a kind is data, or one of the small
-//! pure functions in [`Rules`]; there is no place here for a handler.
+//! Built-in and custom resources use the same type. Per-kind behaviour is data or a pure function in [`Rules`], never a
+//! handler.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,11 +10,11 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::field::Errors;
-use crate::names;
+use crate::names::{self, NameRule};
 use crate::schema::SchemaRef;
 pub use crate::table::{Cell, Column};
 
-/// Text that built-ins have as a literal and custom resources as their own.
+/// A string that is a literal for built-in resources and owned for custom ones.
 pub type Text = Cow<'static, str>;
 
 /// One resource in one version.
@@ -38,11 +38,11 @@ pub struct Resource {
     pub categories: Vec<Text>,
     /// Whether objects live in namespaces.
     pub scope: Scope,
-    /// What may be done to the main resource.
+    /// The verbs of the main resource.
     pub verbs: Verbs,
     /// Whether objects are kept at all.
     pub storage: Storage,
-    /// What hangs below `/NAME/`.
+    /// The subresources.
     pub subresources: Subresources,
     /// Whether `metadata.generation` counts changes of anything but metadata and status.
     pub has_generation: bool,
@@ -50,25 +50,25 @@ pub struct Resource {
     pub columns: Vec<Column>,
     /// Fields for field selectors beyond `metadata.name` and `metadata.namespace`.
     pub selectable: Vec<Selectable>,
-    /// What an object looks like.
+    /// The schema of an object.
     pub schema: SchemaRef,
     /// The name of the schema in OpenAPI documents, such as `io.k8s.api.apps.v1.Deployment`.
     pub definition: Text,
-    /// What is truly the kind's own.
+    /// The kind's strategy.
     pub rules: Rules,
     /// The group's preferred version comes first in discovery: higher is preferred.
     pub priority: i32,
-    /// What clients are warned of that still use the resource.
+    /// The deprecation warning.
     pub deprecation: Option<&'static str>,
     /// Set when the objects are another resource's, served in another form.
     pub view_of: Option<ViewOf>,
-    /// What a definition in the cluster says of its objects beyond structure; `None` for built-in kinds.
+    /// The validation of a CRD version; `None` for built-in kinds.
     pub defined: Option<Arc<dyn Defined>>,
 }
 
-/// Rules that are data of a cluster and so can't be function pointers: what a CustomResourceDefinition says of values.
+/// The validation and OpenAPI schema of a CRD version, which are cluster data and so cannot be function pointers.
 ///
-/// Unknown fields, defaults and types are the schema's, as for built-in kinds. Runs beside the kind's [`Rules`].
+/// It runs in addition to [`Rules`]. Pruning, defaulting and types come from the schema, as for built-in kinds.
 pub trait Defined: fmt::Debug + Send + Sync {
     /// Checks a new object, or the new state of one that was `old`, which what has not changed is not checked for again.
     fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Errors);
@@ -77,10 +77,10 @@ pub trait Defined: fmt::Debug + Send + Sync {
     fn openapi(&self, v2: bool, reference: &mut dyn FnMut(&str) -> Value) -> Value;
 }
 
-/// Where a resource's objects really are, such as core `events` for `events.k8s.io`.
+/// The conversion of a resource that is stored as another, such as `events.k8s.io` Events as core Events.
 ///
-/// A body is decoded and checked for unknown fields under the view's own schema, turned into the stored form, and from
-/// there on is an object of the stored resource: its rules, its key, its watch. Answers are turned back.
+/// A body is decoded against the view's own schema and converted. From there on it has the stored resource's rules, key
+/// and watch. Responses are converted back.
 #[derive(Clone, Copy, Debug)]
 pub struct ViewOf {
     /// The stored resource's group.
@@ -149,7 +149,7 @@ pub fn group_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
-/// Where objects live.
+/// Whether a resource is namespaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
     /// In a namespace.
@@ -158,18 +158,18 @@ pub enum Scope {
     Cluster,
 }
 
-/// Whether objects are kept.
+/// Whether a resource is persisted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Storage {
     /// In the store.
     Stored,
-    /// Answered on create and forgotten, such as `SubjectAccessReview`.
+    /// Evaluated on create and not stored, such as `SubjectAccessReview`.
     Review,
-    /// Worked out by the server whenever somebody gets or lists them, such as `ComponentStatus`.
+    /// Computed on each get or list, such as `ComponentStatus`.
     Computed,
 }
 
-/// What can be done to a resource.
+/// An API verb.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "the names are the API's own")]
 pub enum Verb {
@@ -184,7 +184,7 @@ pub enum Verb {
 }
 
 impl Verb {
-    /// All of them, in discovery's order.
+    /// All verbs, in discovery order.
     pub const ALL: [Verb; 8] = [
         Verb::Create,
         Verb::Delete,
@@ -220,11 +220,11 @@ impl Verbs {
     pub const ALL: Verbs = Verbs(0xff);
     /// None.
     pub const NONE: Verbs = Verbs(0);
-    /// What reviews can do.
+    /// The verbs of reviews.
     pub const CREATE: Verbs = Verbs::of(&[Verb::Create]);
-    /// What can be done to objects that are worked out.
+    /// The verbs of computed resources.
     pub const GET_LIST: Verbs = Verbs::of(&[Verb::Get, Verb::List]);
-    /// What `status` and `scale` can do.
+    /// The verbs of `status` and `scale`.
     pub const GET_PATCH_UPDATE: Verbs = Verbs::of(&[Verb::Get, Verb::Patch, Verb::Update]);
 
     /// Exactly these.
@@ -249,7 +249,7 @@ impl Verbs {
     }
 }
 
-/// What hangs below `/NAME/`.
+/// The subresources of a resource.
 #[derive(Clone, Debug, Default)]
 pub struct Subresources {
     /// `/status`, with its own strategy.
@@ -282,23 +282,23 @@ pub struct Subresource {
     pub version: Text,
     /// The kind of its body, such as `Eviction`.
     pub kind: Text,
-    /// What may be done to it.
+    /// Its verbs.
     pub verbs: Verbs,
 }
 
-/// A field that field selectors may name.
+/// A field that field selectors support.
 #[derive(Clone, Debug)]
 pub struct Selectable {
     /// Such as `spec.nodeName`.
     pub field: Text,
-    /// Where it is, as JSON pointers: the first that holds something counts.
+    /// JSON pointers to the value; the first that is set wins.
     pub pointers: Vec<Text>,
-    /// What an absent field compares as: mostly empty.
+    /// The value of an absent field, usually empty.
     pub absent: Text,
 }
 
 impl Selectable {
-    /// The field at the place that its name says, such as `status.phase` at `/status/phase`.
+    /// A field whose name is its path, such as `status.phase`.
     pub fn plain(field: &'static str) -> Selectable {
         let pointer = format!("/{}", field.replace('.', "/"));
         Selectable { field: field.into(), pointers: vec![pointer.into()], absent: "".into() }
@@ -316,7 +316,7 @@ impl Selectable {
     }
 }
 
-/// What a deletion does to dependents when the request does not say.
+/// The default propagation policy of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
     /// Deleted in the background: the default.
@@ -325,13 +325,10 @@ pub enum Propagation {
     Orphan,
 }
 
-/// Checks a name; with `prefix` a `generateName`, which may end in a dash. Returns messages without a path.
-pub type NameRule = fn(name: &str, prefix: bool) -> Vec<String>;
-
-/// What is truly a kind's own: small pure functions. All of them see whole objects.
+/// The strategy of a kind: pure functions for defaulting, preparation and validation. Each sees whole objects.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
-    /// Fills in defaults that the schema cannot say. Runs after schema defaults, on every write.
+    /// Applies defaults that the schema cannot express. Runs after schema defaults, on every write.
     pub default: fn(&mut Value),
     /// Checks a new object, or the new state of an updated one.
     pub validate: fn(&Value, &mut Errors),
@@ -351,15 +348,20 @@ pub struct Rules {
     pub derive: &'static DerivedFields,
     /// Warnings for the client about what is accepted but unwise.
     pub warnings: &'static WarningRules,
-    /// What names look like.
+    /// Validates names.
     pub name: NameRule,
+    /// When the kind's own validation covers `metadata`.
+    pub metadata_validation: MetadataValidation,
+    /// Whether field managers own `spec`. They do not in a CertificateSigningRequest.
+    pub managed_spec: bool,
     /// Whether PUT to a name that does not exist creates the object.
     pub allow_create_on_update: bool,
     /// Whether PUT without a `resourceVersion` overwrites.
     pub allow_unconditional_update: bool,
-    /// How many seconds a deletion waits, given the request's `gracePeriodSeconds`; `None`: kinds that go at once.
+    /// The grace period in seconds, given the request's `gracePeriodSeconds`; `None` for kinds without graceful
+    /// deletion.
     pub graceful_delete: Option<fn(object: &Value, requested: Option<i64>) -> i64>,
-    /// What happens to dependents by default.
+    /// The default propagation policy.
     pub propagation: Propagation,
     /// A finalizer that a deletion puts on an object, for those whose going leaves something to clear away.
     pub cleanup: Option<&'static str>,
@@ -369,6 +371,17 @@ pub struct Rules {
     pub qualified_finalizers: bool,
     /// Subresources other than `status` through which a part of the object itself is changed, such as `approval`.
     pub parts: &'static [Part],
+}
+
+/// When upstream's validation of a kind includes `metadata`, with the kind's name rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetadataValidation {
+    /// Never: the generic checks run on create only if the kind's validation passes.
+    Never,
+    /// On create. An update may set any `generateName` that is a path segment.
+    OnCreate,
+    /// On create, and on updates of the main resource.
+    Always,
 }
 
 /// Sets the fields that the server derives, after mutating admission and before validation. No field manager owns them.
@@ -406,7 +419,7 @@ impl WarningRules {
     }
 }
 
-/// A subresource that shows the whole object and lets a part of it be changed.
+/// A subresource that returns the whole object and updates a part of it, such as `approval`.
 #[derive(Clone, Copy, Debug)]
 pub struct Part {
     /// Its name in paths, such as `approval`; the catalogue entry lists it with the object's own kind.
@@ -431,6 +444,8 @@ impl Default for Rules {
             derive: &DerivedFields::NONE,
             warnings: &WarningRules::NONE,
             name: names::dns_subdomain_name,
+            metadata_validation: MetadataValidation::OnCreate,
+            managed_spec: true,
             allow_create_on_update: false,
             allow_unconditional_update: true,
             graceful_delete: None,
@@ -467,7 +482,7 @@ pub fn keep_all_but_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// Makes a top-level field of `new` what it is in `old`, absence included.
+/// Copies a top-level field from `old` to `new`, or removes it if `old` has none.
 pub fn copy_field(new: &mut Value, old: &Value, field: &str) {
     let Some(fields) = new.as_object_mut() else { return };
     match old.get(field) {

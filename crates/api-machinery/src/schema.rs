@@ -1,7 +1,7 @@
-//! What objects look like: a compact arena of schema nodes that all kinds share.
+//! Object schemas, in a compact arena of nodes that all kinds share.
 //!
-//! Serialisable, so that a build script can write it. Descriptions are kept apart ([`Descriptions`]), since only
-//! OpenAPI documents need them. Says nothing about how values are checked; [`crate::structural`] does.
+//! It is serializable so that a build script can generate it. [`Descriptions`] are separate, since only OpenAPI
+//! documents need them. [`crate::structural`] validates values.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,12 +26,12 @@ pub struct Arena {
     defaulted: Defaulted,
 }
 
-/// For each node, whether an absent value gets a default there or anywhere below. Found out when somebody first asks: most
-/// of what most objects could have has none, and need not be looked for.
+/// For each node, whether it or a descendant has a default. Computed on first use; it lets defaulting skip most of an
+/// object.
 #[derive(Clone, Debug, Default)]
 struct Defaulted(OnceLock<Box<[bool]>>);
 
-/// It follows from the nodes.
+/// The cache is derived from the nodes.
 impl PartialEq for Defaulted {
     fn eq(&self, _: &Defaulted) -> bool {
         true
@@ -62,7 +62,7 @@ impl Defaulted {
     }
 }
 
-/// The JSON type of a value and what is inside it.
+/// The JSON type of a value, with the schemas of its contents.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub enum Kind {
     /// Anything at all; nothing in it is unknown or pruned.
@@ -90,7 +90,7 @@ pub enum Kind {
     Ref(NodeId),
 }
 
-/// How strings and numbers are to be read.
+/// The OpenAPI `format` of a string or number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the names are OpenAPI's own")]
 pub enum Format {
@@ -153,7 +153,7 @@ impl Presence {
     }
 }
 
-/// `x-kubernetes-patch-strategy` and its key. One that says nothing is `replace`.
+/// `x-kubernetes-patch-strategy` and its merge key. The default is `replace`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PatchStrategy {
     /// Lists are merged (by `merge_key`, or as a set of scalars) rather than replaced.
@@ -162,7 +162,7 @@ pub struct PatchStrategy {
     /// Keys that a patch does not name are cleared first.
     #[serde(default, skip_serializing_if = "is_false")]
     pub retain_keys: bool,
-    /// The field that tells items apart; empty for scalars.
+    /// The merge key; empty for scalars.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub merge_key: String,
 }
@@ -172,7 +172,7 @@ pub struct PatchStrategy {
 pub struct Node {
     /// The type.
     pub kind: Kind,
-    /// How to read it.
+    /// The OpenAPI format.
     #[serde(default, skip_serializing_if = "is_default")]
     pub format: Format,
     /// Whether `null` is a value rather than absence.
@@ -184,7 +184,7 @@ pub struct Node {
     /// How Go holds the field that this node describes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub presence: Presence,
-    /// What most nodes lack.
+    /// Rarely used attributes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extra: Option<Box<Extra>>,
 }
@@ -192,19 +192,19 @@ pub struct Node {
 /// The rarer attributes of a node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Extra {
-    /// What an absent field becomes.
+    /// The default value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default: Option<Value>,
     /// The only values.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub enumeration: Vec<Value>,
-    /// How items are told apart.
+    /// `x-kubernetes-list-type`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub list_type: ListType,
     /// With [`ListType::Map`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub map_keys: Vec<String>,
-    /// How strategic merge patches treat it.
+    /// The strategic merge patch strategy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub patch: Option<PatchStrategy>,
     /// An object or map that is owned and applied as a whole: `x-kubernetes-map-type: atomic`.
@@ -311,13 +311,12 @@ impl Arena {
         self.nodes.is_empty()
     }
 
-    /// A node to look at.
+    /// A view of a node.
     pub fn view(&self, id: NodeId) -> View<'_> {
         View { arena: self, id }
     }
 
-    /// Whether every reference leads somewhere and no chain of references is endless: what makes data from outside
-    /// safe to walk.
+    /// Whether all references resolve and none is cyclic, which makes an arena from outside safe to traverse.
     pub fn is_sound(&self) -> bool {
         let known = |id: &NodeId| (id.0 as usize) < self.nodes.len();
         let links = self.nodes.iter().all(|node| match &node.kind {
@@ -342,10 +341,10 @@ impl Arena {
     }
 }
 
-/// A node together with its arena: what walkers carry.
+/// A node with its arena, which traversals pass around.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// Where the node lives.
+    /// The node's arena.
     pub arena: &'a Arena,
     /// The node.
     pub id: NodeId,
@@ -384,13 +383,13 @@ impl<'a> View<'a> {
         self.chain().filter_map(|node| node.extra.as_deref()).find_map(get)
     }
 
-    /// Whether [`View::default`] says something, here or anywhere below.
+    /// Whether this node or a descendant has a default.
     pub fn is_defaulted(self) -> bool {
         let all = self.arena.defaulted.0.get_or_init(|| Defaulted::of(&self.arena.nodes));
         all[self.id.0 as usize]
     }
 
-    /// What an absent field becomes.
+    /// The default value.
     pub fn default(self) -> Option<&'a Value> {
         self.extra(|extra| extra.default.as_ref())
     }
@@ -400,18 +399,18 @@ impl<'a> View<'a> {
         self.extra(|extra| (!extra.enumeration.is_empty()).then_some(&extra.enumeration[..])).unwrap_or(&[])
     }
 
-    /// How strategic merge patches treat it.
+    /// The strategic merge patch strategy.
     pub fn patch(self) -> Option<&'a PatchStrategy> {
         self.extra(|extra| extra.patch.as_ref())
     }
 
-    /// How items are told apart.
+    /// `x-kubernetes-list-type`.
     pub fn list_type(self) -> ListType {
         self.extra(|extra| (extra.list_type != ListType::Atomic).then_some(extra.list_type))
             .unwrap_or_default()
     }
 
-    /// With [`ListType::Map`], the fields that tell items apart.
+    /// `x-kubernetes-list-map-keys`.
     pub fn map_keys(self) -> &'a [String] {
         self.extra(|extra| (!extra.map_keys.is_empty()).then_some(&extra.map_keys[..])).unwrap_or(&[])
     }
@@ -432,7 +431,7 @@ impl<'a> View<'a> {
         self.extra(|extra| extra.decoded_as).map(|id| self.arena.view(id))
     }
 
-    /// How to read strings and numbers.
+    /// The OpenAPI format.
     pub fn format(self) -> Format {
         self.chain().map(|node| node.format).find(|format| *format != Format::None).unwrap_or_default()
     }
@@ -476,37 +475,36 @@ impl<'a> View<'a> {
     }
 }
 
-/// An arena that several hold, and that may be built only when somebody looks into it: definitions are many, and few of
-/// them are used.
+/// A shared arena that can be built lazily: a cluster may have many CRDs and use few of them.
 #[derive(Clone)]
-pub struct SharedArena(Held);
+pub struct SharedArena(MaybeLazy);
 
 type Build = Box<dyn FnOnce() -> Arena + Send>;
 
 #[derive(Clone)]
-enum Held {
+enum MaybeLazy {
     Built(Arc<Arena>),
     Later(Arc<LazyLock<Arena, Build>>),
 }
 
 impl SharedArena {
-    /// One that is built when it is first looked into.
+    /// An arena that is built on first use.
     pub fn later(build: impl FnOnce() -> Arena + Send + 'static) -> SharedArena {
-        SharedArena(Held::Later(Arc::new(LazyLock::new(Box::new(build)))))
+        SharedArena(MaybeLazy::Later(Arc::new(LazyLock::new(Box::new(build)))))
     }
 
     /// Whether it is there already.
     pub fn is_built(&self) -> bool {
         match &self.0 {
-            Held::Built(_) => true,
-            Held::Later(arena) => LazyLock::get(arena).is_some(),
+            MaybeLazy::Built(_) => true,
+            MaybeLazy::Later(arena) => LazyLock::get(arena).is_some(),
         }
     }
 }
 
 impl From<Arc<Arena>> for SharedArena {
     fn from(arena: Arc<Arena>) -> SharedArena {
-        SharedArena(Held::Built(arena))
+        SharedArena(MaybeLazy::Built(arena))
     }
 }
 
@@ -521,8 +519,8 @@ impl Deref for SharedArena {
 
     fn deref(&self) -> &Arena {
         match &self.0 {
-            Held::Built(arena) => arena,
-            Held::Later(arena) => arena,
+            MaybeLazy::Built(arena) => arena,
+            MaybeLazy::Later(arena) => arena,
         }
     }
 }
@@ -537,7 +535,7 @@ impl fmt::Debug for SharedArena {
 /// A root in a shared arena: the schema of one kind.
 #[derive(Clone, Debug)]
 pub struct SchemaRef {
-    /// Where the nodes live.
+    /// The arena of the nodes.
     pub arena: SharedArena,
     /// The kind's own node.
     pub root: NodeId,
@@ -556,7 +554,7 @@ impl SchemaRef {
         SchemaRef { arena: arena.into(), root }
     }
 
-    /// To look at.
+    /// A view of the root.
     pub fn view(&self) -> View<'_> {
         self.arena.view(self.root)
     }

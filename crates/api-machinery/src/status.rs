@@ -1,6 +1,4 @@
-//! The answer to a request that fails: a `Status` object with upstream's reasons, codes and wording.
-//!
-//! Only the shape and the words; which error applies is decided by who constructs it.
+//! API errors: `Status` objects with upstream's reasons, codes and messages.
 
 use std::fmt;
 
@@ -115,7 +113,7 @@ impl Reason {
 pub struct Cause {
     /// Such as `FieldValueInvalid`; may be empty.
     pub reason: String,
-    /// What is wrong.
+    /// A description of the cause.
     pub message: String,
     /// The field, or empty.
     pub field: String,
@@ -132,7 +130,7 @@ pub struct Details {
     pub kind: String,
     /// The object's uid, or empty.
     pub uid: String,
-    /// One by one.
+    /// The individual causes.
     pub causes: Vec<Cause>,
     /// 0 when there is no point in telling.
     pub retry_after_seconds: u32,
@@ -274,7 +272,7 @@ impl ApiError {
         ApiError::new(Reason::Forbidden, message).with_details(about(group, plural, name))
     }
 
-    /// 401. Says no more than that, so that nothing is learned from it.
+    /// 401, without details, so that it reveals nothing.
     pub fn unauthorized() -> ApiError {
         ApiError::new(Reason::Unauthorized, "Unauthorized")
     }
@@ -308,7 +306,7 @@ impl ApiError {
         ApiError::expired(format!("too old resource version: {asked} ({oldest})"))
     }
 
-    /// 410: what is asked for is gone and will not come back.
+    /// 410: the resource is permanently gone.
     pub fn gone(message: impl Into<String>) -> ApiError {
         ApiError::new(Reason::Gone, message)
     }
@@ -452,7 +450,7 @@ impl Cause {
     }
 }
 
-/// The `Status` that answers a successful deletion or other request without an object of its own.
+/// The `Status` of a successful request that returns no object.
 pub fn success(details: Option<&Details>) -> Value {
     let mut status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
     if let Some(details) = details {

@@ -1,8 +1,7 @@
-//! A value against its schema: unknown fields, defaults and types.
+//! Pruning, defaulting and type checks of a value against its structural schema.
 //!
-//! Structure only. What values must be beyond their type (names, ranges, what goes with what) is in the rules of each
-//! kind. Walkers recurse as deep as the value, which decoding and patching keep within
-//! [`crate::decode::MAX_DEPTH`].
+//! Other validation (names, ranges, related fields) is in each kind's rules. Traversals recurse as deep as the value,
+//! which decoding and patching keep within [`crate::decode::MAX_DEPTH`].
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,14 +12,14 @@ use crate::field::{Errors, Path};
 use crate::quantity::Quantity;
 use crate::schema::{Field, Format, Kind, View};
 use crate::status::ApiError;
-use crate::{normalize, timestamp};
+use crate::{timestamp, zero_value};
 
-/// What is done about unknown and duplicate fields: the `fieldValidation` of a request.
+/// The `fieldValidation` directive: how a request handles unknown and duplicate fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FieldValidation {
     /// Refused.
     Strict,
-    /// Told in `Warning` headers; what a request that does not say gets.
+    /// Reported in `Warning` headers. The default.
     #[default]
     Warn,
     /// Dropped without a word.
@@ -38,7 +37,7 @@ impl FieldValidation {
         }
     }
 
-    /// The warnings to send with the answer, or the refusal. `kind` and `version` are the object's.
+    /// The warnings for the response, or the error. `kind` and `version` are the object's.
     pub fn judge(self, findings: Vec<String>, kind: &str, version: &str) -> Result<Vec<String>, ApiError> {
         match self {
             FieldValidation::Strict if !findings.is_empty() => Err(strict_error(&findings, kind, version)),
@@ -56,7 +55,7 @@ pub fn strict_error(findings: &[String], kind: &str, version: &str) -> ApiError 
     ))
 }
 
-/// Removes what the schema does not know and fields that are null, as decoding does; tells of the unknown.
+/// Removes unknown and null fields, as decoding does, and returns the unknown ones.
 pub fn prune(value: &mut Value, schema: View<'_>) -> Vec<String> {
     let mut findings = Findings::default();
     prune_at(value, schema, &Path::root(), &mut findings);
@@ -103,7 +102,7 @@ pub fn apply_defaults(value: &mut Value, schema: View<'_>) {
             for field in fields.iter().filter(|field| inner(field).is_defaulted()) {
                 let inner = inner(field);
                 match object.get_mut(&field.name) {
-                    Some(value) if !normalize::is_unset(value, inner) => apply_defaults(value, inner),
+                    Some(value) if !zero_value::is_unset(value, inner) => apply_defaults(value, inner),
                     _ => {
                         if let Some(default) = inner.default() {
                             let mut default = default.clone();
@@ -128,7 +127,7 @@ pub fn apply_defaults(value: &mut Value, schema: View<'_>) {
     }
 }
 
-/// Which checks [`validate`] makes beyond types.
+/// The checks that [`validate`] runs besides types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checks {
     /// Required fields must be there.
@@ -144,7 +143,7 @@ impl Checks {
     pub const BUILT_IN: Checks = Checks { required: false, enumerations: true, stored: false };
     /// What typed clients need in order to decode an object.
     pub const STORED: Checks = Checks { required: false, enumerations: false, stored: true };
-    /// Everything that a schema can say, as for custom resources.
+    /// Every check, as for custom resources.
     pub const ALL: Checks = Checks { required: true, enumerations: true, stored: false };
 }
 

@@ -1,7 +1,7 @@
-//! Server-side tables: columns, their cells, rows, and ages as kubectl shows them.
+//! Server-side printing: `Table` columns, rows and cells, and ages as kubectl shows them.
 //!
-//! Which columns a kind has is the catalogue's to say. Cells find their values by simple JSON paths: fields, indices,
-//! `[*]` and filters for equality; a path that cannot be understood finds nothing.
+//! The catalog defines each kind's columns. Cells use a subset of JSONPath: fields, indices, `[*]` and equality
+//! filters. An unsupported path matches nothing.
 
 use std::borrow::Cow;
 
@@ -19,15 +19,15 @@ pub struct Column {
     pub kind: Cow<'static, str>,
     /// `name` for the name column, mostly empty.
     pub format: Cow<'static, str>,
-    /// For people.
+    /// A human-readable description.
     pub description: Cow<'static, str>,
     /// 0 is always shown, more only in wide output.
     pub priority: i32,
-    /// Where the cells come from.
+    /// The source of the cells.
     pub cell: Cell,
 }
 
-/// Where a cell comes from.
+/// The source of a cell's value.
 #[derive(Clone, Debug)]
 pub enum Cell {
     /// A simple JSON path such as `.spec.replicas` or `.status.conditions[?(@.type=="Ready")].status`.
@@ -38,12 +38,12 @@ pub enum Cell {
     Fn(fn(&Value, Timestamp) -> Value),
 }
 
-/// What a row holds besides its cells: the `includeObject` of a request.
+/// The `includeObject` parameter: what a row contains besides its cells.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum IncludeObject {
     /// Nothing.
     None,
-    /// The metadata; what a request that does not say gets.
+    /// The metadata. The default.
     #[default]
     Metadata,
     /// The whole object.
@@ -109,7 +109,7 @@ pub fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
     }
 }
 
-/// What was found, as a cell of the column's type shows it.
+/// Formats a value for the column's type.
 fn shown(found: &[&Value], kind: &str, now: Timestamp) -> Value {
     let Some(first) = found.first() else { return Value::Null };
     match (kind, first) {
@@ -146,12 +146,12 @@ pub fn partial_metadata(object: &Value, version: &str) -> Value {
     })
 }
 
-/// How long an object has been there, or `<unknown>`.
+/// The age of an object, or `<unknown>`.
 pub fn age(object: &Value, now: Timestamp) -> String {
     meta::creation_timestamp(object).map_or_else(|| "<unknown>".to_owned(), |then| since(then, now))
 }
 
-/// How long ago that was.
+/// The time elapsed since a timestamp.
 pub fn since(then: Timestamp, now: Timestamp) -> String {
     human_duration(now.duration_since(then).as_secs())
 }

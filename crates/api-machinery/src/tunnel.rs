@@ -1,24 +1,24 @@
-//! What both ends of a tunnel must agree on: a node opens a connection to an API server, and the server reaches the node's
-//! kubelet and pods through it.
+//! The protocol of node tunnels: a node connects to an API server, which reaches the node's kubelet and pods through
+//! that connection.
 //!
-//! The node asks for [`PATH`]`/NODE` with an upgrade to [`PROTOCOL`]. From then on the server speaks HTTP/2 as the client:
-//! each stream is a CONNECT to a literal address and port, which the node makes or refuses. Nothing here opens anything.
+//! The node requests [`PATH`]`/NODE` with an upgrade to [`PROTOCOL`]. The server then acts as an HTTP/2 client: each
+//! stream is a CONNECT to a literal address and port, which the node dials or refuses. This module does no I/O.
 
 use std::io::{Error, ErrorKind};
 use std::net::IpAddr;
 
-/// Where a node asks for its tunnel; its name follows behind a slash.
+/// The URL path of tunnels, followed by a slash and the node's name.
 pub const PATH: &str = "/v1-skiff/connect";
-/// What the connection is upgraded to.
+/// The value of the `Upgrade` header.
 pub const PROTOCOL: &str = "skiff-tunnel";
-/// Streams of one tunnel at the same time.
+/// The limit on concurrent streams of one tunnel.
 pub const STREAMS: u32 = 256;
-/// What may wait in one stream of a tunnel for its reader.
+/// The flow control window of one stream.
 pub const STREAM_BYTES: u32 = 128 << 10;
-/// What may wait in all of them: readers that do not read keep nobody else waiting.
+/// The flow control window of the connection, large enough that a stalled stream blocks no other.
 pub const CONNECTION_BYTES: u32 = STREAMS * STREAM_BYTES;
 
-/// Why a connection was not made, in the words that every Kubernetes client knows.
+/// A dial error in Go's words, which clients recognize.
 pub fn dial_error(error: &Error) -> String {
     let known = match error.kind() {
         ErrorKind::ConnectionRefused => "connect: connection refused",
@@ -31,11 +31,11 @@ pub fn dial_error(error: &Error) -> String {
     known.to_owned()
 }
 
-/// The same for one that took too long.
+/// The error text for a dial that timed out, as Go words it.
 pub const TIMEOUT: &str = "i/o timeout";
 
-/// Whether an address leads to one other machine at most, and neither back to the one that connects nor to a cloud's metadata.
-/// Neither end connects to any other, whatever a Node, a pod or an EndpointSlice names.
+/// Whether an address is unicast, and neither loopback nor a cloud metadata service. Neither end of a tunnel dials any
+/// other address, whatever a Node, pod or EndpointSlice names.
 pub fn is_ordinary(address: IpAddr) -> bool {
     let odd = match address {
         IpAddr::V4(address) => {

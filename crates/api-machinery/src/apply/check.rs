@@ -1,6 +1,6 @@
-//! Whether an applied object fits its schema, in the words of upstream's typed objects.
+//! Checks an apply configuration against its schema, with the messages of upstream's typed values.
 //!
-//! Stricter than decoding: what the schema does not know is refused, since nobody could own it.
+//! This is stricter than decoding: unknown fields are refused, since no manager could own them.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use super::typed::element_of;
 use crate::decode::is_closed;
 use crate::schema::{Kind, ListType, View};
 
-/// What is wrong, as one text; `None` when nothing is.
+/// All errors as one message, or `None` if the value is valid.
 pub(super) fn check(value: &Value, schema: View<'_>) -> Option<String> {
     let mut errors = Vec::new();
     walk(value, schema, &mut String::new(), &mut errors);
@@ -21,13 +21,13 @@ pub(super) fn check(value: &Value, schema: View<'_>) -> Option<String> {
     }
 }
 
-/// More errors than anybody reads.
-const MOST: usize = 100;
+/// The limit on reported errors.
+const MAX_ERRORS: usize = 100;
 
 fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<String>) {
     let here = path.len();
     let add = |path: &str, text: String, errors: &mut Vec<String>| {
-        if errors.len() < MOST {
+        if errors.len() < MAX_ERRORS {
             errors.push(if path.is_empty() { text } else { format!("{path}: {text}") });
         }
     };
@@ -81,7 +81,7 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
     }
 }
 
-/// What is wrong with a value of another type than the schema's.
+/// The error for a value of the wrong type.
 fn scalar(kind: &Kind, value: &Value) -> Option<String> {
     let shown = match value {
         Value::String(text) => text.clone(),

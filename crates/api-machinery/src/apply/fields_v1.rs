@@ -1,7 +1,7 @@
-//! `FieldsV1`: field sets as they are written in `managedFields`.
+//! The `FieldsV1` encoding of field sets in `managedFields`.
 //!
-//! An object whose keys are steps: `f:` a field, `k:` the key fields of an item, `v:` a member of a set, `i:` a position. What
-//! is below a step is its value; `.` is the place itself, where something is below it too.
+//! Keys are path elements: `f:` a field, `k:` the keys of a list item, `v:` a set member, `i:` an index. `.` marks a
+//! node that is a member and also has children.
 
 use std::borrow::Cow;
 
@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 
 use super::set::{Element, FieldSet, in_order};
 
-/// Why a value is no field set. The text is upstream's.
+/// An invalid `FieldsV1` value, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FieldsError {
     /// A step without a letter and a colon.
@@ -21,7 +21,7 @@ pub enum FieldsError {
     /// A step that is no JSON, or an index that is no number.
     #[error("parsing value: {0}")]
     BadValue(String),
-    /// What is below a step must be an object.
+    /// A path element's value is not an object.
     #[error("a field set must be an object")]
     NoObject,
 }
@@ -33,7 +33,7 @@ pub fn decode(value: &Value) -> Result<FieldSet<'_>, FieldsError> {
     for (step, below) in steps.iter().filter(|(step, _)| *step != ".") {
         let Some(element) = element(step)? else { continue };
         let mut inner = decode(below)?;
-        // Nothing below is the place itself.
+        // An empty object marks a member.
         inner.member |= inner.inner.is_empty();
         places.push((element, inner));
     }
@@ -64,7 +64,7 @@ fn element(step: &str) -> Result<Option<Element<'_>>, FieldsError> {
 
 /// Writes a field set.
 pub fn encode(set: &FieldSet<'_>, out: &mut String) {
-    // At the top there is no place to be the set's own.
+    // The root is never a member.
     write(set, false, &mut String::new(), out);
 }
 

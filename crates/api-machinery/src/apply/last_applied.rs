@@ -1,6 +1,6 @@
-//! Moving from `kubectl apply` on the client's side: the annotation in which it remembers what it applied.
+//! Migration from client-side apply, through kubectl's `last-applied-configuration` annotation.
 //!
-//! Only the manager `kubectl` has it; whoever wants none of this uses another name.
+//! It applies only to the field manager `kubectl`.
 
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ use crate::meta;
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const KUBECTL: &str = "kubectl";
 
-/// What kubectl applied last on the client's side, if `kubectl` is who applies now.
+/// The last applied configuration, if the applying manager is `kubectl`.
 pub(super) fn of_live(live: Option<&Value>, write: &Write<'_>) -> Option<Value> {
     if write.manager != KUBECTL {
         return None;
@@ -23,7 +23,7 @@ pub(super) fn of_live(live: Option<&Value>, write: &Write<'_>) -> Option<Value> 
     fits.then_some(applied)
 }
 
-/// What of it the live object still holds as it was applied: that is kubectl's to take over.
+/// The last applied fields that are unchanged in the live object. kubectl may take them over without conflict.
 pub(super) fn still_true<'a>(applied: &'a Value, live: Option<&Value>, write: &Write<'a>) -> FieldSet<'a> {
     let mut fields = stated(applied, Some(write.schema));
     let found = difference(Some(applied), live, write.schema);

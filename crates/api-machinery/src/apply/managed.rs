@@ -1,6 +1,4 @@
-//! `metadata.managedFields`: who owns which fields, as it is stored and sent.
-//!
-//! Reading, writing, and the bound on how many updaters are told apart. What a write does to owners is [`super`]'s to say.
+//! Decoding and encoding of `metadata.managedFields`, and the cap on its `Update` entries.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -12,19 +10,19 @@ use super::fields_v1::{self, FieldsError, quoted};
 use super::set::FieldSet;
 use crate::clock;
 
-/// Entries that are read; no object has this many owners.
+/// The limit on decoded entries, far above any real object's.
 const MAX_ENTRIES: usize = 1000;
-/// The longest name of a manager, as upstream has it.
+/// Upstream's length limit for a manager's name.
 const MAX_NAME_BYTES: usize = 128;
-/// Updaters that are told apart; the oldest of more become one.
+/// The limit on `Update` entries; the oldest beyond it are merged.
 const MAX_UPDATERS: usize = 10;
-/// The name of those that became one.
-const OLDEST: &str = "ancient-changes";
+/// The manager of merged `Update` entries.
+const MERGED_MANAGER: &str = "ancient-changes";
 
-/// How a manager came to own its fields.
+/// The `operation` of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Operation {
-    /// By server-side apply: what it leaves out next time goes.
+    /// Server-side apply: fields that the next apply omits are removed.
     Apply,
     /// By any other write.
     Update,
@@ -73,7 +71,7 @@ impl Entry<'_> {
 
     /// Whether it stands for several old updaters.
     fn is_bucket(&self) -> bool {
-        self.manager == OLDEST && self.operation == Operation::Update && self.subresource.is_empty()
+        self.manager == MERGED_MANAGER && self.operation == Operation::Update && self.subresource.is_empty()
     }
 
     /// As conflicts name it: `"kubectl" with subresource "scale" using apps/v1`.
@@ -89,22 +87,22 @@ impl Entry<'_> {
     }
 }
 
-/// Why `managedFields` cannot be read. The text is upstream's.
+/// Invalid `managedFields`, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManagedError {
     /// Neither of the two words.
     #[error("operation must be `Apply` or `Update`")]
     Operation,
-    /// Nobody knows in which version the fields are named.
+    /// An entry without `apiVersion`.
     #[error("apiVersion must not be empty")]
     NoVersion,
-    /// Nothing says how the fields are written.
+    /// An entry without `fieldsType`.
     #[error("missing fieldsType in managed fields entry {0}")]
     NoType(usize),
     /// Fields in a way that is not known.
     #[error("invalid fieldsType {1:?} in managed fields entry {0}")]
     BadType(usize, String),
-    /// More than can be told apart in time, or a name that is longer than any.
+    /// Too many entries, or a manager name that is too long.
     #[error("too many managed fields entries, or the name of a manager is too long")]
     TooMuch,
     /// The fields themselves.
@@ -165,7 +163,7 @@ impl<'a> Managed<'a> {
         Ok(managed)
     }
 
-    /// As JSON: appliers first, then the longest unchanged; empty text when nobody owns anything.
+    /// As JSON, `Apply` entries first and then by time; empty if there are no entries.
     pub fn encode(mut self) -> String {
         if self.0.is_empty() {
             return String::new();
@@ -228,7 +226,7 @@ impl<'a> Managed<'a> {
             let bucket = &mut self.0[first];
             bucket.fields.add(fields);
             bucket.time = time;
-            bucket.manager = Cow::Borrowed(OLDEST);
+            bucket.manager = Cow::Borrowed(MERGED_MANAGER);
             bucket.subresource = Cow::Borrowed("");
             gone.push(at);
             left -= 1;

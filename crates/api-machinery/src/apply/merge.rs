@@ -1,4 +1,4 @@
-//! What an applied object makes of the stored one: it is merged in, and what its manager no longer states is taken out.
+//! Merges an apply configuration into the live object, and prunes the fields that its manager no longer sets.
 
 use std::collections::BTreeMap;
 
@@ -75,18 +75,17 @@ fn merge_items(live: &Items<'_>, applied: &Items<'_>, schema: Option<View<'_>>) 
     merged
 }
 
-/// Takes out what the manager stated last and does not state now, where nobody else owns it. `owned` is what all own now,
-/// the new statement included.
+/// Removes the fields of the manager's last apply that no manager owns any more. `owned` includes the new apply.
 pub(super) fn prune(value: &mut Value, last: &FieldSet<'_>, owned: &FieldSet<'_>, schema: Option<View<'_>>) {
     Pruner::default().walk(value, last, Some(owned), schema);
 }
 
-/// What is known of the place above.
+/// The state that pruning passes from a field to its children.
 #[derive(Clone, Copy, Default)]
 struct Pruner {
-    /// It, or one above it, was stated last.
+    /// The field or an ancestor was in the last apply.
     covered: bool,
-    /// It, or one above it, has lost its last owner.
+    /// The field or an ancestor has lost its last manager.
     dropped: bool,
 }
 
@@ -119,7 +118,7 @@ impl Pruner {
         }
     }
 
-    /// Whether a place stays; what goes below it goes. An object that the schema names is there through what is in it.
+    /// Prunes a field's children and returns whether it stays. A struct field is owned through its children.
     fn keeps(
         self,
         value: &mut Value,
@@ -137,7 +136,7 @@ impl Pruner {
         }
         let had_some = !is_empty(value);
         Pruner { covered, dropped }.walk(value, last, owned, schema);
-        // What was emptied goes with what was in it.
+        // A field that pruning emptied is removed too.
         !(had_some && is_empty(value))
     }
 }

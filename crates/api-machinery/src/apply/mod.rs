@@ -1,11 +1,10 @@
-//! Who owns which field of an object, and server-side apply.
+//! Field management and server-side apply.
 //!
-//! Two questions are answered, both purely: what a write does to `metadata.managedFields` ([`track`]), and what an applied
-//! object makes of the stored one ([`apply`]). The list comes out as JSON that is written into the stored bytes as it is,
-//! so that no write makes a second tree of its object.
+//! [`track`] computes `metadata.managedFields` after an update, and [`apply`] merges an apply configuration into the
+//! live object. Both are pure. The list is returned as JSON text that is spliced into the stored bytes, so that a write
+//! builds no second tree.
 //!
-//! All owners of an object name fields as its stored version does: where a group has several versions, they share names.
-//! Nothing here knows a kind, reads a clock or stores anything.
+//! All managers name fields as the stored version does. Nothing here knows a kind.
 
 mod check;
 mod fields_v1;
@@ -28,10 +27,10 @@ use self::typed::difference;
 use crate::schema::View;
 use crate::status::{ApiError, Cause, Reason};
 
-/// The owner of what nobody owned when an object was first applied.
-const BEFORE_FIRST: &str = "before-first-apply";
+/// The manager of the fields that were unmanaged when an object was first applied.
+const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// Metadata that is the server's or says which object it is: nobody owns it.
+/// Metadata that identifies the object or that the server sets. No manager owns it.
 const UNOWNED_METADATA: [&str; 8] = [
     "creationTimestamp",
     "generation",
@@ -43,7 +42,7 @@ const UNOWNED_METADATA: [&str; 8] = [
     "uid",
 ];
 
-/// The part of an object that a path writes; what else is sent is not owned by it.
+/// The fields that a request path can own: the complement of upstream's reset fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// All of it.
@@ -52,6 +51,8 @@ pub enum Part {
     ButStatus,
     /// `status` and metadata.
     Status,
+    /// Only metadata.
+    Metadata,
 }
 
 impl Part {
@@ -60,16 +61,17 @@ impl Part {
             Part::Whole => true,
             Part::ButStatus => field != "status",
             Part::Status => field == "status",
+            Part::Metadata => false,
         }
     }
 }
 
-/// A write as far as ownership is concerned.
+/// The attributes of a write that field management needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Write<'a> {
-    /// What the object looks like.
+    /// The schema of the object.
     pub schema: View<'a>,
-    /// Who writes.
+    /// The field manager.
     pub manager: &'a str,
     /// Through which subresource, or empty.
     pub subresource: &'a str,
@@ -77,22 +79,22 @@ pub struct Write<'a> {
     pub api_version: &'a str,
     /// All versions that are served. Owners in others are forgotten.
     pub versions: &'a [String],
-    /// What the path writes.
+    /// The fields that the request can own.
     pub part: Part,
     /// When.
     pub now: Timestamp,
 }
 
-/// What a write comes to for `managedFields`.
+/// The `managedFields` after a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tracked {
     /// The list as JSON; empty when there is none.
     pub json: String,
-    /// Whether anybody owns something else than before, times apart.
+    /// Whether any manager's fields changed, ignoring timestamps.
     pub changed: bool,
 }
 
-/// Why an object cannot be applied.
+/// A failed server-side apply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     /// The applied object does not fit the schema.
@@ -100,7 +102,7 @@ pub enum ApplyError {
     NotTyped {
         /// `NAMESPACE/NAME; GROUP/VERSION, Kind=KIND`.
         object: String,
-        /// What does not fit.
+        /// The schema violation.
         why: String,
     },
     /// Ownership is not the client's to state.
@@ -155,9 +157,9 @@ impl From<ApplyError> for ApiError {
     }
 }
 
-/// What a write other than apply does to the owners of an object: the writer owns what it added or changed, and nobody else
-/// does. Without a live object it is about to be made. The new object may bring a list of its own, except through a
-/// subresource; a list of one empty entry resets ownership, after which writes are not tracked until somebody applies.
+/// `managedFields` after an update: the manager becomes the only owner of what it added or changed. `live` is `None` on
+/// create. The request may replace the list, except through a subresource; a single empty entry resets it, and updates
+/// are then not tracked until the next apply.
 pub fn track(live: Option<&Value>, new: &Value, write: &Write<'_>) -> Tracked {
     let (mut managed, mut changed) = owners(live, new, write);
     if managed.0.is_empty() && live.is_some() {
@@ -168,7 +170,7 @@ pub fn track(live: Option<&Value>, new: &Value, write: &Write<'_>) -> Tracked {
     Tracked { json: managed.encode(), changed }
 }
 
-/// The owners to begin with, and whether they are others than the stored.
+/// The managers to start from, and whether they differ from the stored ones.
 fn owners<'a>(live: Option<&'a Value>, new: &'a Value, write: &Write<'_>) -> (Managed<'a>, bool) {
     let (stored, sent) = (list_of(live), list_of(Some(new)));
     if write.subresource.is_empty() {
@@ -190,7 +192,7 @@ fn owners<'a>(live: Option<&'a Value>, new: &'a Value, write: &Write<'_>) -> (Ma
     }
 }
 
-/// Gives what a write added or changed to its writer; says whether any owner owns something else now.
+/// Assigns added and changed fields to the writing manager. Returns whether any ownership changed.
 fn updated<'a>(
     managed: &mut Managed<'a>,
     live: Option<&'a Value>,
@@ -244,7 +246,7 @@ fn forget_versions(managed: &mut Managed<'_>, write: &Write<'_>) -> bool {
     managed.0.len() != before
 }
 
-/// Leaves out what nobody owns.
+/// Removes the fields that this write cannot own.
 fn strip(set: &mut FieldSet<'_>, part: Part) {
     set.member = false;
     set.inner.retain_mut(|(element, inner)| {
@@ -264,17 +266,18 @@ fn strip(set: &mut FieldSet<'_>, part: Part) {
     });
 }
 
-/// What applying comes to.
+/// The result of a server-side apply.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
     /// The object as it is to be, with the list of the live one if that has one.
     pub object: Value,
-    /// Who owns it.
+    /// Its `managedFields`.
     pub tracked: Tracked,
 }
 
-/// Applies an object to the live one; without one it is about to be made. What the manager applied last and leaves out now
-/// goes, unless somebody else owns it. What others own and this changes is a conflict, unless `force` takes it over.
+/// Merges an apply configuration into the live object, which is `None` on create. Fields that the manager no longer
+/// sets are removed unless another manager owns them. Changing another manager's field is a conflict unless `force` is
+/// set.
 pub fn apply(
     live: Option<&Value>,
     applied: &Value,
@@ -288,11 +291,11 @@ pub fn apply(
     let mut managed = Managed::decode(list_of(live))?;
     let mut changed = forget_versions(&mut managed, write);
     if managed.0.is_empty() && live.is_some() {
-        let first = Write { manager: BEFORE_FIRST, ..*write };
+        let first = Write { manager: BEFORE_FIRST_APPLY, ..*write };
         changed |= live.is_some_and(|live| updated(&mut managed, None, live, &first));
     }
     let mut stated = typed::stated(applied, Some(write.schema));
-    // With the fields that nobody owns: the name keeps `metadata` when its last owned field goes.
+    // Includes unowned fields: the name keeps `metadata` when its last owned field is pruned.
     let mut owned = stated.clone();
     strip(&mut stated, write.part);
     let me = entry(write, Operation::Apply);
@@ -331,18 +334,18 @@ pub fn apply(
     Ok(Applied { object, tracked: Tracked { json, changed } })
 }
 
-/// Why something is not merged into an object.
+/// An ApplyConfiguration mutation that cannot be merged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MergeError {
     /// It does not fit the schema.
     #[error("failed to convert patch object to typed object: {0}")]
     NotTyped(ApplyError),
-    /// It would replace what is there as a whole, where only parts are said.
+    /// It would replace an atomic value.
     #[error("invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}", .0.join(", "))]
     Atomic(Vec<String>),
 }
 
-/// An object with everything that another one states, where nobody owns anything.
+/// Merges an apply configuration into an object, without field management.
 pub fn merged(
     live: &Value,
     applied: &Value,

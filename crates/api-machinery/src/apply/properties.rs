@@ -1,4 +1,4 @@
-//! What must hold for any objects and any managers.
+//! Property tests of field management.
 
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
@@ -75,7 +75,7 @@ fn unique(items: Vec<Value>, key: impl Fn(&Value) -> String) -> Value {
     items.into_iter().filter(|item| seen.insert(key(item))).collect()
 }
 
-/// Anything that JSON can say, with keys that mean something to the schema now and then.
+/// Arbitrary JSON, with some keys that the schema knows.
 fn anything() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -171,7 +171,7 @@ proptest! {
 
     #[test]
     fn leaving_all_out_brings_back_what_was(live in spec(), applied in spec()) {
-        // What others own stays, values included, if nothing of theirs was overruled.
+        // Other managers' fields and values stay unless they were forced.
         let live = put_applied(None, &thing_of(live), &write("other", 1), false).expect("free");
         if let Ok(both) = put_applied(Some(&live), &thing_of(applied), &write("me", 2), false) {
             let before = owned_by(&both, "other");

@@ -1,8 +1,7 @@
-//! Sets of fields: which places of an object somebody owns.
+//! Sets of field paths, as in structured-merge-diff's `fieldpath.Set`.
 //!
-//! A set is a tree in the shape of the object. It borrows names and keys from the objects that it was read off, so that
-//! making one costs little more than the walk. What the places mean is [`super::typed`]'s to say, and how they are written
-//! [`super::fields_v1`]'s.
+//! A set is a tree in the shape of the object. It borrows names and keys from that object, so building one costs little
+//! more than the traversal. [`super::typed`] derives sets and [`super::fields_v1`] encodes them.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -12,7 +11,7 @@ use serde_json::{Number, Value};
 
 use crate::field::go_quote;
 
-/// One step of the way to a field.
+/// One element of a field path.
 #[derive(Clone, Debug)]
 pub enum Element<'a> {
     /// A field of an object, or an entry of a map.
@@ -146,7 +145,7 @@ fn between(whole: i128, broken: f64) -> Ordering {
     if whole <= floor { Ordering::Less } else { Ordering::Greater }
 }
 
-/// Places below one, which come in any order and more than once, as a set keeps them.
+/// Sorts children and merges duplicates.
 pub(super) fn in_order<'a>(mut places: Vec<(Element<'a>, FieldSet<'a>)>) -> Vec<(Element<'a>, FieldSet<'a>)> {
     places.retain(|(_, inner)| !inner.is_empty());
     if places.is_sorted_by(|(a, _), (b, _)| a < b) {
@@ -163,12 +162,12 @@ pub(super) fn in_order<'a>(mut places: Vec<(Element<'a>, FieldSet<'a>)>) -> Vec<
     kept
 }
 
-/// A set of places at and below one place of an object.
+/// A set of field paths at and below one field.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSet<'a> {
-    /// Whether the place itself is in the set.
+    /// Whether this path itself is in the set.
     pub(super) member: bool,
-    /// The places below, in order, none of them empty.
+    /// The non-empty children, in order.
     pub(super) inner: Vec<(Element<'a>, FieldSet<'a>)>,
 }
 
@@ -178,18 +177,18 @@ impl<'a> FieldSet<'a> {
         !self.member && self.inner.is_empty()
     }
 
-    /// What is in the set at and below a step.
+    /// The subset at a path element.
     pub(super) fn get(&self, element: &Element<'_>) -> Option<&FieldSet<'a>> {
         let at = self.inner.binary_search_by(|(known, _)| known.cmp(element)).ok()?;
         Some(&self.inner[at].1)
     }
 
-    /// What is in the set at and below a field.
+    /// The subset at a field.
     pub(super) fn field(&self, name: &str) -> Option<&FieldSet<'a>> {
         self.get(&Element::Field(Cow::Borrowed(name)))
     }
 
-    /// Adds places below a step; steps come in order.
+    /// Appends a child; children must come in order.
     pub(super) fn push(&mut self, element: Element<'a>, inner: FieldSet<'a>) {
         if !inner.is_empty() {
             debug_assert!(self.inner.last().is_none_or(|(last, _)| *last < element));
@@ -197,7 +196,7 @@ impl<'a> FieldSet<'a> {
         }
     }
 
-    /// Adds all of another set; says whether anything was new.
+    /// Adds another set and returns whether this one changed.
     pub fn add(&mut self, other: FieldSet<'a>) -> bool {
         let mut grew = other.member && !self.member;
         self.member |= other.member;
@@ -230,7 +229,7 @@ impl<'a> FieldSet<'a> {
         }
     }
 
-    /// Takes away all of another set, place by place; says whether anything went.
+    /// Removes another set's members and returns whether this one changed.
     pub fn subtract(&mut self, other: &FieldSet<'_>) -> bool {
         let mut shrank = self.member && other.member;
         self.member &= !other.member;
@@ -246,7 +245,7 @@ impl<'a> FieldSet<'a> {
         shrank
     }
 
-    /// What is in both.
+    /// The intersection.
     #[must_use]
     pub fn intersection(&self, other: &FieldSet<'_>) -> FieldSet<'a> {
         let mut both = FieldSet { member: self.member && other.member, inner: Vec::new() };
@@ -261,8 +260,7 @@ impl<'a> FieldSet<'a> {
         both
     }
 
-    /// Every place as its path, such as `.spec.containers[name="a"].image`: at each depth the places themselves before what
-    /// is below them.
+    /// All members as paths, such as `.spec.containers[name="a"].image`: at each depth, members before their children.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect(&mut String::new(), &mut paths);

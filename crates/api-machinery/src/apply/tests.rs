@@ -1,4 +1,4 @@
-//! Scenarios of several managers, as data.
+//! Scenario tests with several field managers.
 
 use std::sync::LazyLock;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::schema::{Arena, Field, Format, Kind, ListType, Node, NodeId, Presence, SchemaRef};
 
-/// A schema with everything that is owned in its own way.
+/// A schema with every list type and map type.
 pub(super) static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
     let mut arena = Arena::new();
     let root = thing(&mut arena);
@@ -367,7 +367,7 @@ fn updates_take_what_they_change_and_keep_times_otherwise() {
     );
     let nothing = track(Some(&scaled), &scaled, &write("hpa", 9));
     assert_eq!((nothing.changed, with_list(scaled.clone(), &nothing)), (false, scaled.clone()));
-    // What is removed belongs to nobody; who owned only that is gone.
+    // Removed fields have no manager, and a manager without fields is dropped.
     let mut less = scaled.clone();
     less["spec"].as_object_mut().expect("an object").remove("words");
     let less = put(Some(&scaled), less, &write("x", 4));
@@ -397,7 +397,7 @@ fn lists_that_clients_send() {
     assert_eq!(send(other.clone())["metadata"]["managedFields"], other);
     let reset = send(json!([{}]));
     assert_eq!(reset["metadata"].get("managedFields"), None);
-    // Once reset, nothing is tracked until somebody applies.
+    // After a reset, nothing is tracked until the next apply.
     let mut new = reset.clone();
     new["spec"]["replicas"] = json!(4);
     let untracked = put(Some(&reset), new, &write("two", 3));
@@ -410,7 +410,7 @@ fn lists_that_clients_send() {
     );
 }
 
-/// In the order that costs most: what grows with the square of the size does not end in time.
+/// The worst-case order: a quadratic algorithm would not finish.
 #[test]
 fn large_lists_take_no_long_time() {
     let items: Vec<Value> = (0..20_000).rev().map(|at| json!({"name": format!("n{at:06}")})).collect();
@@ -474,4 +474,17 @@ fn metadata_outlives_its_last_owned_field() {
         crate::meta::metadata_mut(&mut after).remove("managedFields");
         assert_eq!(after["metadata"], json!({"name": "a", "namespace": "n", "uid": "u"}), "{field}");
     }
+}
+
+#[test]
+fn fields_that_go_omits_when_empty() {
+    let mut arena = Arena::new();
+    let name = arena.add(Node { presence: Presence::OmitEmpty, ..Node::of(Kind::String) });
+    let reference = object(&mut arena, &[("name", name, false)]);
+    let references = list(&mut arena, reference, ListType::Map, &["name"]);
+    arena.node_mut(references).presence = Presence::OmitEmpty;
+    let root = object(&mut arena, &[("secrets", references, true)]);
+    let new = json!({"secrets": [{}]});
+    let added = difference(None, Some(&new), arena.view(root)).added;
+    assert_eq!(added.paths(), [".secrets", ".secrets[name=\"\"]"]);
 }

@@ -1,7 +1,7 @@
-//! Objects seen as what can be owned: the places that an object holds, and the places in which two of them differ.
+//! The field set of an object, and the difference between two objects.
 //!
-//! The schema says what is owned in pieces and what only as a whole: maps and objects field by field unless they are atomic,
-//! lists item by item if items can be told apart. Values under no schema are owned by field, their lists as a whole.
+//! The schema decides the granularity: maps and structs are owned by field unless atomic, and lists by item if they are
+//! sets or maps. Without a schema, objects are owned by field and lists as a whole.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -10,10 +10,10 @@ use serde_json::{Map, Value};
 
 use super::set::{Element, FieldSet, compare_values, in_order};
 use crate::field::go_quote;
-use crate::normalize;
-use crate::schema::{Kind, ListType, View};
+use crate::schema::{Kind, ListType, Presence, View};
+use crate::zero_value;
 
-/// How the value of a place is owned.
+/// The granularity at which a value is owned.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {
     /// As a whole.
@@ -44,7 +44,7 @@ pub(super) fn child<'s>(schema: Option<View<'s>>, name: &str) -> (Option<View<'s
     (field, named)
 }
 
-/// The places of an object that are owned as a whole and have parts.
+/// Collects the paths of atomic lists, maps and structs.
 pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found: &mut Vec<String>) {
     let before = path.len();
     let is_atomic = match (schema.kind(), value) {
@@ -79,7 +79,7 @@ pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found:
     }
 }
 
-/// What tells an item of a list from others, or upstream's words for why nothing does.
+/// The path element of a list item, or upstream's error.
 pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<'a>, String> {
     if list.list_type() == ListType::Set {
         return match item {
@@ -104,7 +104,10 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
         let field = items.and_then(|items| items.field(name));
         // A key that Go always writes defaults to its zero value, and validation then reports it as missing.
         let zero = || always_there(items, field, name).filter(|zero| zero.is_string() || zero.is_number());
-        let default = || field.and_then(View::default).or_else(zero);
+        // The only field of a LocalObjectReference has `omitempty`, and the empty string as its default.
+        let is_reference = items.is_some_and(|items| items.fields().len() == 1)
+            && field.is_some_and(|field| field.presence() == Presence::OmitEmpty);
+        let default = || field.and_then(View::default).or_else(zero).or(is_reference.then_some(&NO_TEXT));
         // One of several keys may be left out: that is a key of its own.
         if let Some(value) = fields.get(name).or_else(default) {
             key.push((Cow::Borrowed(name.as_str()), Cow::Borrowed(value)));
@@ -121,13 +124,13 @@ pub(super) fn element_of<'a>(item: &'a Value, list: View<'a>) -> Result<Element<
     Ok(Element::Key(key))
 }
 
-/// The items of a list with what tells them apart, in the list's order; `None` where something cannot be told.
+/// The items of a list with their path elements, in list order; `None` if an item has none.
 pub(super) fn elements<'a>(list: &'a Value, schema: View<'a>) -> Option<Vec<(Element<'a>, &'a Value)>> {
     let items = list.as_array().map_or(&[][..], Vec::as_slice);
     items.iter().map(|item| element_of(item, schema).ok().map(|element| (element, item))).collect()
 }
 
-/// All places that an applied object states.
+/// The fields that an apply configuration sets.
 pub(super) fn stated<'a>(value: &'a Value, schema: Option<View<'a>>) -> FieldSet<'a> {
     let mut set = FieldSet::default();
     match (shape(schema, value), value, schema) {
@@ -135,7 +138,7 @@ pub(super) fn stated<'a>(value: &'a Value, schema: Option<View<'a>>) -> FieldSet
             for (name, value) in fields {
                 let (inner, named) = child(schema, name);
                 let mut below = stated(value, inner);
-                // Of what the schema names, the place itself is stated by what is in it.
+                // A struct field is a member only through its children.
                 below.member |= !named || value.is_null() || value.as_object().is_some_and(Map::is_empty);
                 set.push(Element::Field(Cow::Borrowed(name)), below);
             }
@@ -155,21 +158,22 @@ pub(super) fn stated<'a>(value: &'a Value, schema: Option<View<'a>>) -> FieldSet
     set
 }
 
-/// Where a second state of an object differs from the first.
+/// The fields added, modified and removed between two objects.
 #[derive(Debug, Default)]
 pub(super) struct Difference<'a> {
-    /// What only the second has.
+    /// Fields only in the new object.
     pub added: FieldSet<'a>,
-    /// What both have, with different values.
+    /// Fields whose values differ.
     pub modified: FieldSet<'a>,
-    /// What only the first has.
+    /// Fields only in the old object.
     pub removed: FieldSet<'a>,
 }
 
 static NO_FIELDS: LazyLock<Value> = LazyLock::new(|| Value::Object(Map::new()));
+static NO_TEXT: Value = Value::String(String::new());
 static NO_ITEMS: Value = Value::Array(Vec::new());
 
-/// The difference of two states; no state at all is that of an object which is about to be made.
+/// The difference between two objects; `None` is an empty object.
 pub(super) fn difference<'a>(
     before: Option<&'a Value>,
     after: Option<&'a Value>,
@@ -242,7 +246,7 @@ impl<'a> Difference<'a> {
             let mut before = left.next_if(|(known, _)| *known == name).map(|(_, value)| value);
             let mut after = right.next_if(|(known, _)| *known == name).map(|(_, value)| value);
             let (inner, _) = child(schema, name);
-            // What is there even when it is empty is not added by what comes to be in it.
+            // A field that Go always writes is not added when it gains children.
             let absent = both && (before.is_none() || after.is_none());
             let empty = if absent { always_there(schema, inner, name) } else { None };
             before = before.or(empty);
@@ -276,7 +280,7 @@ impl<'a> Difference<'a> {
                     let one = |items: &[(Element<'a>, &'a Value)]| items.first().map(|(_, item)| *item);
                     Difference::of(one(lefts), one(rights), schema)
                 }
-                // Items that cannot be told apart are one thing.
+                // Items with equal keys count as one atomic value.
                 _ if lefts.iter().map(|(_, item)| item).eq(rights.iter().map(|(_, item)| item)) => {
                     Difference::default()
                 }
@@ -304,14 +308,15 @@ fn null_as_empty<'a>(
     }
 }
 
-/// The value of a field that is there even when nobody sets it: one that Go always writes, or a required list.
+/// The zero value of a field that always exists: one that Go always writes, or a required list.
 fn always_there<'a>(schema: Option<View<'_>>, field: Option<View<'_>>, name: &str) -> Option<&'a Value> {
     static ZEROS: LazyLock<[Value; 6]> =
         LazyLock::new(|| [Value::Null, NO_FIELDS.clone(), "".into(), "0".into(), 0.into(), false.into()]);
     let (schema, field) = (schema?, field?);
     let known = schema.fields().iter().find(|known| known.name == name)?;
-    match normalize::absent_value(field) {
+    match zero_value::absent_value(field) {
         Some(absent) => ZEROS.iter().find(|zero| **zero == absent),
+        None if field.presence() == Presence::OmitEmpty => None,
         None => (known.required && matches!(field.kind(), Kind::Array(_))).then_some(&NO_ITEMS),
     }
 }

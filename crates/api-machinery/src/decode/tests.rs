@@ -1,4 +1,4 @@
-//! Cases, bombs and laws of decoding.
+//! Examples, size limits and property tests of decoding.
 
 use proptest::prelude::*;
 use serde_json::json;

@@ -1,6 +1,6 @@
-//! `metadata` of objects: reading, writing, and upstream's checks of it.
+//! Accessors and validation for `ObjectMeta`.
 //!
-//! Names and namespaces of particular kinds are checked with the kind's own rule; nothing here knows a kind.
+//! The caller supplies each kind's name rule.
 
 mod validation;
 
@@ -68,7 +68,7 @@ pub fn set_name(object: &mut Value, name: &str) {
     set_text(object, "name", name);
 }
 
-/// The prefix of a name to be made, or empty.
+/// `generateName`, or empty.
 pub fn generate_name(object: &Value) -> &str {
     text(object, "generateName")
 }
@@ -103,7 +103,7 @@ pub fn set_resource_version(object: &mut Value, revision: u64) {
     metadata_mut(object).insert("resourceVersion".to_owned(), revision.to_string().into());
 }
 
-/// What a JSON pointer leads to, as `Value::pointer`, which copies every step of the way for the sake of escapes.
+/// Like `Value::pointer`, but without copying each step to unescape it.
 pub fn at<'a>(value: &'a Value, pointer: &str) -> Option<&'a Value> {
     let (mut value, mut rest) = (value, pointer);
     while let (Value::Object(fields), Some(steps)) = (value, rest.strip_prefix('/')) {
@@ -197,7 +197,7 @@ pub fn creation_timestamp(object: &Value) -> Option<Timestamp> {
     time(object, "creationTimestamp")
 }
 
-/// When the object is to be gone, if it is being deleted.
+/// `deletionTimestamp`, if set.
 pub fn deletion_timestamp(object: &Value) -> Option<Timestamp> {
     time(object, "deletionTimestamp")
 }
@@ -207,7 +207,7 @@ pub fn is_deleting(object: &Value) -> bool {
     !text(object, "deletionTimestamp").is_empty()
 }
 
-/// How long a deletion waits, if the object is being deleted.
+/// `deletionGracePeriodSeconds`, if set.
 pub fn deletion_grace_period_seconds(object: &Value) -> Option<i64> {
     at(object, "/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64)
 }

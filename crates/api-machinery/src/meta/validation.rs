@@ -1,18 +1,17 @@
-//! Upstream's checks of `metadata`, on create and on update.
+//! `ObjectMeta` validation on create and update.
 
 use serde_json::{Map, Value};
 
 use super::{finalizers, generate_name, metadata, name, namespace, owner_references};
 use crate::field::{Errors, Path};
-use crate::names;
-use crate::resource::NameRule;
+use crate::names::{self, NameRule};
 
-/// The most that all annotations of an object may hold, keys and values together.
+/// The limit on the total size of an object's annotations, keys included.
 pub const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;
 
 const IMMUTABLE: &str = "field is immutable";
 
-/// Checks `metadata` of a new object, once its name has been made.
+/// Validates the metadata of a new object, after name generation.
 pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, errors: &mut Errors) {
     let path = Path::new("metadata");
     let prefix = generate_name(object);
@@ -45,7 +44,7 @@ pub fn validate_meta(object: &Value, namespaced: bool, name_rule: NameRule, erro
     validate_finalizers(object, &path.child("finalizers"), errors);
 }
 
-/// Finalizers of built-in kinds say whose they are, but for those of this server's own.
+/// Requires finalizers to be standard or qualified with a domain, as most built-in kinds do.
 pub fn validate_owners_of_finalizers(object: &Value, errors: &mut Errors) {
     const OWN: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
     let (metadata, why) =
@@ -58,7 +57,7 @@ pub fn validate_owners_of_finalizers(object: &Value, errors: &mut Errors) {
     }
 }
 
-/// Checks `metadata` of an object that is part of another one, at `place`: it needs no name.
+/// Validates the metadata of an embedded resource at `place`, which needs no name.
 pub fn validate_embedded_meta(object: &Value, place: &Path<'_>, errors: &mut Errors) {
     let path = place.child("metadata");
     for (field, text) in [("generateName", generate_name(object)), ("name", name(object))] {
@@ -86,7 +85,7 @@ fn validate_generation(object: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// What is checked on create and on update alike.
+/// The checks common to create and update.
 fn validate_common(object: &Value, path: &Path<'_>, errors: &mut Errors) {
     if let Some(labels) = super::labels(object) {
         validate_labels(labels, &path.child("labels"), errors);

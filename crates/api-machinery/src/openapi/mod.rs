@@ -1,8 +1,8 @@
-//! OpenAPI documents of a set of resources: one v3 document for each group and version, one v2 document for all, the
-//! latter also as protobuf, since older clients ask for nothing else.
+//! OpenAPI documents: one v3 document for each group version, and one v2 document for all, also in protobuf for older
+//! clients.
 //!
-//! Written piece by piece into one buffer: never more than one path or one schema is a tree in memory. When to build
-//! a document and how long to keep it is the caller's to decide.
+//! Documents are streamed into one buffer, so at most one path or schema is a tree in memory. The caller decides when
+//! to build and how long to cache them.
 
 mod operations;
 mod protobuf;
@@ -16,7 +16,7 @@ use crate::resource::{Resource, group_version};
 use crate::schema::Descriptions;
 use schemas::{Catalogue, Style};
 
-/// What documents are made of.
+/// The inputs of the OpenAPI documents.
 pub struct Documents<'a> {
     resources: Vec<&'a Resource>,
     schemas: Catalogue<'a>,
@@ -37,8 +37,7 @@ impl<'a> Documents<'a> {
         Documents { resources, schemas, version, foreign: &Value::Null }
     }
 
-    /// The same, with what others have to say in documents of everything: `paths` and `definitions` of a v2 document, under
-    /// names that are not used here.
+    /// Also merges the `paths` and `definitions` of aggregated API servers' v2 documents, unless their names are taken.
     pub fn with(self, foreign: &'a Value) -> Documents<'a> {
         Documents { foreign, ..self }
     }
@@ -121,7 +120,7 @@ impl<'a> Documents<'a> {
     }
 }
 
-/// Clients look for it.
+/// The document title, which clients check.
 const TITLE: &str = "Kubernetes";
 
 fn security() -> Value {

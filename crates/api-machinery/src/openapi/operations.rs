@@ -1,4 +1,4 @@
-//! Paths and operations of a resource: which there are, and how either version of OpenAPI writes them.
+//! The paths and operations of a resource, in OpenAPI v2 and v3.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +14,13 @@ const PATCH_TYPES: [&str; 4] = [
     "application/strategic-merge-patch+json",
     "application/apply-patch+yaml",
 ];
-/// Those of custom resources: clients read here whether strategies are known.
+/// The patch types of custom resources. Clients learn here that strategic merge patch is unsupported.
 const CUSTOM_PATCH_TYPES: [&str; 3] =
     ["application/json-patch+json", "application/merge-patch+json", "application/apply-patch+yaml"];
 const MEDIA_TYPES: [&str; 2] = ["application/json", "application/yaml"];
 const WATCH_TYPES: [&str; 2] = ["application/json;stream=watch", "application/yaml"];
 
-/// One path and what can be done there.
+/// A path and its operations.
 pub(super) struct PathItem {
     pub(super) path: String,
     parameters: Vec<&'static Parameter>,
@@ -37,12 +37,12 @@ struct Operation {
     action: &'static str,
     /// `x-kubernetes-group-version-kind`.
     kind: Value,
-    /// What a patch may be.
+    /// The supported patch types.
     patches: &'static [&'static str],
     parameters: Vec<&'static Parameter>,
     /// The definition of the body, and whether it must be there.
     body: Option<(String, bool)>,
-    /// The definition of the answer; `None` is plain text.
+    /// The definition of the response; `None` for plain text.
     answer: Option<String>,
     codes: &'static [(&'static str, &'static str)],
 }
@@ -83,7 +83,7 @@ static WATCH: [Parameter; 2] = [
 ];
 static WRITE: [Parameter; 3] = [
     query("dryRun", "string", "When 'All', nothing is stored."),
-    query("fieldManager", "string", "The name of who makes the change."),
+    query("fieldManager", "string", "The name of the field manager that makes the change."),
     query(
         "fieldValidation",
         "string",
@@ -108,7 +108,7 @@ pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathIte
     let group_version = group_version(&resource.group, &resource.version);
     let prefix = if resource.group.is_empty() { "/api" } else { "/apis" };
     let base = format!("{prefix}/{group_version}");
-    let maker = Maker { resource, schemas, namespaced: resource.namespaced() };
+    let maker = OperationBuilder { resource, schemas, namespaced: resource.namespaced() };
     let collection = if resource.namespaced() {
         format!("{base}/namespaces/{{namespace}}/{}", resource.plural)
     } else {
@@ -116,7 +116,7 @@ pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathIte
     };
     let mut items = Vec::new();
     if resource.namespaced() && resource.verbs.contains(Verb::List) {
-        let operation = Maker { namespaced: false, ..maker }.list("ForAllNamespaces");
+        let operation = OperationBuilder { namespaced: false, ..maker }.list("ForAllNamespaces");
         items.push(PathItem {
             path: format!("{base}/{}", resource.plural),
             parameters: vec![&PRETTY],
@@ -144,13 +144,13 @@ pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathIte
 }
 
 #[derive(Clone, Copy)]
-struct Maker<'a> {
+struct OperationBuilder<'a> {
     resource: &'a Resource,
     schemas: &'a Catalogue<'a>,
     namespaced: bool,
 }
 
-impl Maker<'_> {
+impl OperationBuilder<'_> {
     fn item(&self, path: String, named: bool, operations: Vec<Operation>) -> PathItem {
         let name = named.then_some(&NAME);
         let namespace = self.namespaced.then_some(&NAMESPACE);
@@ -280,7 +280,7 @@ impl Maker<'_> {
     fn other(&self, other: &Subresource) -> Vec<Operation> {
         let suffix = capitalised(&other.name);
         let kind = json!({"group": other.group, "version": other.version, "kind": other.kind});
-        // A subresource whose kind is the parent's, such as a log, answers with something else than an object.
+        // A subresource with its parent's kind, such as `log`, does not return an object.
         let plain = other.kind == self.resource.kind;
         let definition = self.schemas.of_kind(&other.group, &other.version, &other.kind);
         let mut operations = match (&definition, plain) {

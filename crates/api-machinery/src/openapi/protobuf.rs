@@ -1,6 +1,6 @@
 //! The v2 document in protobuf: gnostic's `openapi.v2.Document`, encoded from its published field numbers.
 //!
-//! Only what our own v2 JSON holds has a place here; the tests read a document back.
+//! Only the fields that our v2 JSON uses are supported; the tests decode a document again.
 
 use serde_json::{Map, Value};
 

@@ -12,7 +12,7 @@ const OBJECT_META: (&str, &str) =
     ("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta", "Standard object's metadata.");
 const LIST_META: (&str, &str) = ("io.k8s.apimachinery.pkg.apis.meta.v1.ListMeta", "Standard list metadata.");
 
-/// Which OpenAPI.
+/// The OpenAPI version.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
     V2,
@@ -37,7 +37,7 @@ pub(super) struct Catalogue<'a> {
     definitions: BTreeMap<&'a str, Definition<'a>>,
     names: Vec<BTreeMap<NodeId, &'a str>>,
     kinds: BTreeMap<&'a str, Vec<Value>>,
-    /// What definitions in the cluster say of their resources; their arenas are not looked into, and so not built.
+    /// The schemas of CRDs. Their arenas are not read, and so not built.
     defined: BTreeMap<&'a str, (&'a Resource, &'a dyn Defined)>,
     /// Definitions of list kinds that no arena has: what an item is.
     lists: BTreeMap<String, (&'a str, Value)>,

@@ -1,6 +1,6 @@
-//! JSON patch (RFC 6902), with upstream's limits: 10,000 operations, and copies that add up to no more than a body.
+//! JSON patch (RFC 6902), with upstream's limits: 10,000 operations, and copies that total at most the body size limit.
 //!
-//! Errors are worded as those of the library that upstream uses. Negative indices count from the end, as there.
+//! As in upstream's library, whose messages these are, negative indices count from the end.
 
 use std::sync::LazyLock;
 
@@ -11,10 +11,10 @@ use crate::field::go_quote;
 use crate::schema::{Arena, Field, Kind, Node, SchemaRef};
 use crate::status::{ApiError, Cause, Reason};
 
-/// The most operations that one patch may have.
+/// The limit on operations in one patch.
 pub const MAX_OPERATIONS: usize = 10_000;
 
-/// Why a patch does not apply.
+/// A JSON patch that cannot be applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
     /// A path leads nowhere.
@@ -27,6 +27,9 @@ pub enum PatchError {
         /// The path.
         path: String,
     },
+    /// An `op` that RFC 6902 does not define.
+    #[error("Unexpected kind: {0}")]
+    UnknownOperation(String),
     /// A `test` found something else.
     #[error("testing value {0} failed: test failed")]
     TestFailed(String),
@@ -43,7 +46,7 @@ pub enum PatchError {
 
 impl From<PatchError> for ApiError {
     fn from(error: PatchError) -> ApiError {
-        // Upstream's message says no more than this; its cause is what helps.
+        // Upstream sends only this message; the cause is added to help the user.
         let message = "the server rejected our request due to an error in our request";
         let cause = Cause {
             reason: "UnexpectedServerResponse".to_owned(),
@@ -54,7 +57,7 @@ impl From<PatchError> for ApiError {
     }
 }
 
-/// The fields that operations have.
+/// The schema of a list of operations.
 static OPERATIONS: LazyLock<SchemaRef> = LazyLock::new(|| {
     let mut arena = Arena::new();
     let text = arena.add(Node::of(Kind::String));
@@ -108,7 +111,7 @@ impl Patch {
         Patch::read(bytes).map(|(patch, _)| patch)
     }
 
-    /// The same, with what a strict decoder has to say about the operations' own fields.
+    /// Also returns the operations' unknown and duplicate fields.
     pub fn read(bytes: impl AsRef<[u8]>) -> Result<(Patch, Vec<String>), ApiError> {
         let decoded = decode::json(bytes.as_ref(), Some(OPERATIONS.view()))?;
         let Value::Array(operations) = decoded.value else {
@@ -166,7 +169,7 @@ impl Operation {
             "move" => return Ok(Operation::Move { from: pointer(&fields, "from")?, to: path }),
             "copy" => return Ok(Operation::Copy { from: pointer(&fields, "from")?, to: path }),
             "add" | "replace" | "test" => {}
-            _ => return Err(bad(format!("Unexpected kind: {name}"))),
+            _ => return Err(PatchError::UnknownOperation(name).into()),
         }
         let value = fields.remove("value").ok_or_else(|| bad(format!("operation {name:?} needs a value")))?;
         Ok(match name.as_str() {
@@ -210,7 +213,7 @@ impl Document {
             Operation::Move { from, to } if to.is_inside(from) => Err(missing("move", "path", to)),
             Operation::Move { from, to } => {
                 let value = self.remove("move", from, "from path")?;
-                // Going deeper needs a look at all of it: that is paid for like a copy.
+                // Moving a value deeper needs a depth check of all of it, which is charged like a copy.
                 if to.steps.len() > from.steps.len() {
                     charge(&mut self.copied, &value)?;
                 }

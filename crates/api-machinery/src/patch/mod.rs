@@ -1,7 +1,6 @@
-//! The three patches of the API: JSON patch, JSON merge patch and strategic merge patch.
+//! JSON patch, JSON merge patch and strategic merge patch.
 //!
-//! Each turns a value and a patch into a new value and touches neither. What may be patched, and whether the result is
-//! a good object, is decided elsewhere. Server-side apply is not here yet.
+//! Each returns a new value; the caller validates it. Server-side apply is in [`crate::apply`].
 
 pub mod json;
 pub mod merge;

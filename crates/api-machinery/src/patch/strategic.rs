@@ -1,7 +1,7 @@
-//! Strategic merge patch: lists are merged by the keys that the schema names, and directives say what merging cannot.
+//! Strategic merge patch: lists are merged by the schema's merge keys.
 //!
-//! `$patch` (`replace`, `delete`), `$retainKeys`, `$deleteFromPrimitiveList/…` and `$setElementOrder/…` as upstream
-//! has them. Items that are new to a list come before the server's own, as there, unless an order is given.
+//! The directives `$patch` (`replace`, `delete`), `$retainKeys`, `$deleteFromPrimitiveList/…` and `$setElementOrder/…`
+//! work as upstream's. New items come before the live ones unless an order is given.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,13 +15,13 @@ const RETAIN_KEYS: &str = "$retainKeys";
 const DELETE_FROM: &str = "$deleteFromPrimitiveList/";
 const ORDER_OF: &str = "$setElementOrder/";
 
-/// Why a patch does not apply; the text is upstream's.
+/// A strategic merge patch that cannot be applied, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatchError {
     /// Patch or object is no object.
     #[error("invalid JSON document")]
     BadDocument,
-    /// `$patch` says something else.
+    /// An unknown `$patch` directive.
     #[error("unknown patch type {0} in map")]
     BadDirective(String),
     /// `$retainKeys` is no list, or the patch has keys that are not in it.
@@ -41,7 +41,7 @@ pub enum PatchError {
         /// The order that it asks for.
         order: String,
     },
-    /// An item lacks the key that tells it from others.
+    /// An item lacks its merge key.
     #[error("map: {item} does not contain declared merge key: {key}")]
     NoMergeKey {
         /// The item.
@@ -146,7 +146,7 @@ fn replaces(schema: Option<View<'_>>) -> bool {
     schema.and_then(View::patch).is_some_and(|patch| !patch.merge && !patch.retain_keys)
 }
 
-/// The field that tells a list's items apart; empty for scalars and lists that are not merged.
+/// The merge key of a list; empty for scalars and lists that are not merged.
 fn merge_key<'a>(schema: Option<View<'a>>) -> &'a str {
     schema.and_then(View::patch).map_or("", |patch| patch.merge_key.as_str())
 }
@@ -236,7 +236,7 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), PatchE
     Ok(())
 }
 
-/// What tells an item from others: its merge key, or the scalar itself.
+/// The identity of an item: its merge key, or the scalar itself.
 fn identity(item: &Value, key: &str) -> Result<String, PatchError> {
     if key.is_empty() {
         return Ok(item.to_string());

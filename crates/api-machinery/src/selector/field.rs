@@ -8,7 +8,7 @@ use super::SelectorError;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldSelector(Vec<FieldTerm>);
 
-/// One field and what it must, or must not, be.
+/// An equality or inequality on one field.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FieldTerm {
     /// Such as `spec.nodeName`.
@@ -70,7 +70,7 @@ impl FieldSelector {
         self.0.iter().find(|term| !term.negated && term.field == field).map(|term| term.value.as_str())
     }
 
-    /// Whether an object is selected whose fields have the values that `value_of` says; absent fields are empty.
+    /// Whether the selector matches the field values that `value_of` returns; absent fields are empty.
     pub fn matches<V: AsRef<str>>(&self, value_of: impl Fn(&str) -> Option<V>) -> bool {
         self.0.iter().all(|term| {
             let equal =

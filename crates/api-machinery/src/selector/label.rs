@@ -9,14 +9,14 @@ use super::SelectorError;
 use crate::field::{Errors, Path, go_quote};
 use crate::names;
 
-/// A conjunction of requirements, or nothing at all.
+/// A conjunction of requirements, or the selector that matches nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector {
     requirements: Vec<Requirement>,
     nothing: bool,
 }
 
-/// One label key and what its value must be.
+/// A label key, an operator and its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requirement {
     key: String,
@@ -24,7 +24,7 @@ pub struct Requirement {
     values: BTreeSet<String>,
 }
 
-/// How a label is compared.
+/// The operator of a requirement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "the names are the API's own")]
 pub enum Operator {
@@ -96,12 +96,12 @@ impl Requirement {
         &self.key
     }
 
-    /// How it is compared.
+    /// The operator.
     pub fn operator(&self) -> Operator {
         self.operator
     }
 
-    /// What it is compared with.
+    /// The values to compare with.
     pub fn values(&self) -> &BTreeSet<String> {
         &self.values
     }
@@ -234,7 +234,7 @@ impl LabelSelector {
         })
     }
 
-    /// Whether an object is selected whose labels have the values that `value_of` says.
+    /// Whether the selector matches the label values that `value_of` returns.
     pub fn matches_with<'a>(&self, value_of: impl Fn(&str) -> Option<&'a str>) -> bool {
         !self.nothing
             && self.requirements.iter().all(|requirement| requirement.allows(value_of(&requirement.key)))
@@ -316,7 +316,7 @@ fn validate_expression(expression: &Value, path: &Path<'_>, errors: &mut Errors)
     }
 }
 
-/// A word or a sign. `in` and `notin` are words, and operators where one is expected.
+/// An identifier or a symbol. `in` and `notin` are identifiers except where an operator is expected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Token<'a> {
     Word(&'a str),
@@ -334,7 +334,7 @@ impl<'a> Token<'a> {
     }
 }
 
-const SIGNS: [&str; 9] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<"];
+const SYMBOLS: [&str; 9] = ["==", "!=", "=", "!", "(", ")", ",", ">", "<"];
 
 fn is_sign(character: char) -> bool {
     matches!(character, '=' | '!' | '(' | ')' | ',' | '>' | '<')
@@ -348,7 +348,7 @@ fn tokens(text: &str) -> Vec<Token<'_>> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start_matches(is_space);
     while !rest.is_empty() {
-        let token = match SIGNS.iter().find(|sign| rest.starts_with(**sign)) {
+        let token = match SYMBOLS.iter().find(|sign| rest.starts_with(**sign)) {
             Some(sign) => Token::Sign(&rest[..sign.len()]),
             None => {
                 let end = rest.find(|c| is_sign(c) || is_space(c)).unwrap_or(rest.len());

@@ -1,7 +1,6 @@
-//! Label and field selectors: parsed, checked, matched and printed.
+//! Label and field selectors: parsing, validation, matching and formatting.
 //!
-//! Parsed requirements are public, so that lists can use an index. Which fields a kind lets selectors name is the
-//! catalogue's to say.
+//! Requirements are public so that lists can use an index. The catalog defines each kind's selectable fields.
 
 mod field;
 mod label;
@@ -9,7 +8,7 @@ mod label;
 pub use field::{FieldSelector, FieldTerm};
 pub use label::{LabelSelector, Operator, Requirement, validate_label_selector};
 
-/// Why a selector cannot be understood; the text is upstream's.
+/// An invalid selector, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SelectorError(pub String);

@@ -1,5 +1,5 @@
-//! What must hold for any schema and any value: pruning and defaulting are what a few lines of plain recursion say, and
-//! decoding under a schema is decoding and pruning.
+//! Property tests: pruning and defaulting match a simple recursive model, and decoding with a schema equals decoding
+//! and then pruning.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use super::{apply_defaults, prune};
 use crate::decode;
 use crate::schema::{Arena, Field, Kind, Node, NodeId, SchemaRef};
 
-/// A schema as a tree, which is easier to say things about.
+/// A schema as a tree, for the model.
 #[derive(Clone, Debug)]
 struct Shape {
     nullable: bool,

@@ -68,7 +68,10 @@ fn errors() {
             json!([{"op": "add", "path": "/l/x", "value": 1}]),
             "Unable to access invalid index: x: invalid index referenced",
         ),
-        (json!([{"op": "burn", "path": "/a"}]), "error decoding patch: Unexpected kind: burn"),
+        (
+            json!([{"op": "burn", "path": "/a"}]),
+            "the server rejected our request due to an error in our request",
+        ),
         (
             json!([{"op": "add", "path": "a", "value": 1}]),
             "error decoding patch: operation needs a JSON pointer as \"path\"",
@@ -137,7 +140,7 @@ fn operation() -> impl Strategy<Value = Value> {
     })
 }
 
-/// What single operations are made of, said in the words of the RFC.
+/// Each operation in terms of simpler ones, as the RFC defines it.
 fn rewritten(operation: &Value, value: &Value) -> Option<Value> {
     let (path, from) = (operation["path"].as_str()?, operation["from"].as_str());
     let found = || value.pointer(from?).cloned();

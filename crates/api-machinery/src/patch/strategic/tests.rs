@@ -1,4 +1,4 @@
-//! Cases and laws of strategic merge patch.
+//! Examples and property tests of strategic merge patch.
 
 use proptest::prelude::*;
 use serde_json::json;

@@ -1,7 +1,6 @@
-//! Client-side apply: the patch that kubectl computes from what it applied last, what it applies now and what is stored must
-//! make of the stored object what its users expect.
+//! Property test of client-side apply: kubectl's three-way patch must turn the live object into the expected one.
 //!
-//! The patch is computed here as kubectl does, directives and all; what is expected is said without any patch.
+//! The test computes the patch as kubectl does, with directives, and the expected object without any patch.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -9,7 +8,7 @@ use serde_json::json;
 use super::tests::schema;
 use super::*;
 
-/// Which half of the patch is computed: deletions are found against what was applied last, the rest against what is stored.
+/// The half of the patch to compute: deletions come from the last applied configuration, the rest from the live object.
 #[derive(Clone, Copy, PartialEq)]
 enum Half {
     Deletions,
@@ -161,7 +160,7 @@ fn join(patch: &mut Fields, other: Fields, schema: Option<View<'_>>) {
     }
 }
 
-/// What users expect: all that is wanted, nothing of what they no longer want, and what others added.
+/// The expected object: the new configuration, without removed fields, plus other clients' additions.
 fn expected(last: &Value, wanted: &Value, stored: &Value, schema: Option<View<'_>>) -> Value {
     let strategy = schema.and_then(View::patch);
     match (wanted, stored) {

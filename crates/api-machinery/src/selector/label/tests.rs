@@ -1,4 +1,4 @@
-//! Cases and laws of label selectors.
+//! Examples and property tests of label selectors.
 
 use proptest::prelude::*;
 use serde_json::json;

@@ -1,0 +1,174 @@
+//! The errors of Go's typed JSON decoder, which upstream returns for a body that does not fit its kind.
+//!
+//! The schema does not record Go's named scalar types, so a `v1.Protocol` is reported as a `string`.
+
+use serde_json::Value;
+
+use crate::decode::DecodeError;
+use crate::field::Errors;
+use crate::resource::Resource;
+use crate::schema::{Format, Kind, View};
+use crate::status::ApiError;
+use crate::structural::{self, Checks};
+
+/// How many bytes of an unrecognized body the error quotes.
+const MAX_QUOTED_BYTES: usize = 30;
+
+/// Why Go cannot decode a normalized object, if it cannot. Of a custom resource only the metadata has a Go type.
+pub fn error(resource: &Resource, object: &Value) -> Option<String> {
+    let schema = resource.schema.view();
+    match resource.defined {
+        Some(_) => first_error(object.get("metadata")?, schema.field("metadata")?),
+        None => first_error(object, schema),
+    }
+}
+
+fn first_error(value: &Value, schema: View<'_>) -> Option<String> {
+    let mut errors = Errors::new();
+    structural::validate(value, schema, Checks::BUILT_IN, &mut errors);
+    let first = errors.iter().next()?;
+    type_mismatch(value, schema, schema, &mut Vec::new()).or_else(|| {
+        // Types with a decoder of their own, such as quantities and bytes, do not name the field.
+        let starts = ["quantities must match", "unable to parse", "illegal base64"];
+        let start = starts.iter().find_map(|start| first.detail.find(start));
+        Some(start.map_or_else(|| first.to_string(), |start| first.detail[start..].to_owned()))
+    })
+}
+
+/// `parent` is the enclosing struct. Go's `path` has neither list indices nor map keys.
+fn type_mismatch<'a>(
+    value: &'a Value,
+    schema: View<'_>,
+    parent: View<'_>,
+    path: &mut Vec<&'a str>,
+) -> Option<String> {
+    let found = match (schema.kind(), value) {
+        (_, Value::Null)
+        | (Kind::Any | Kind::Quantity, _)
+        | (Kind::String | Kind::IntOrString, Value::String(_))
+        | (Kind::Boolean, Value::Bool(_))
+        | (Kind::Number, Value::Number(_)) => return None,
+        (Kind::Object(_), Value::Object(fields)) => {
+            return fields.iter().find_map(|(name, value)| {
+                let field = schema.field(name)?;
+                path.push(name);
+                let found = type_mismatch(value, field, schema, path);
+                path.pop();
+                found
+            });
+        }
+        (Kind::Map(inner), Value::Object(entries)) => {
+            return entries
+                .values()
+                .find_map(|entry| type_mismatch(entry, schema.arena.view(*inner), parent, path));
+        }
+        (Kind::Array(inner), Value::Array(items)) => {
+            return items
+                .iter()
+                .find_map(|item| type_mismatch(item, schema.arena.view(*inner), parent, path));
+        }
+        (Kind::Integer | Kind::IntOrString, Value::Number(number)) => match number.as_i64() {
+            Some(whole) if go_type(schema) == "int64" || i32::try_from(whole).is_ok() => return None,
+            _ => format!("number {number}"),
+        },
+        (_, Value::Bool(_)) => "bool".to_owned(),
+        (_, Value::Number(_)) => "number".to_owned(),
+        (_, Value::String(_)) => "string".to_owned(),
+        (_, Value::Array(_)) => "array".to_owned(),
+        (_, Value::Object(_)) => "object".to_owned(),
+    };
+    let (parent, wanted) = (go_type(parent), go_type(schema));
+    let name = parent.rsplit('.').next().unwrap_or_default();
+    let target =
+        if path.is_empty() { "value".to_owned() } else { format!("struct field {name}.{}", path.join(".")) };
+    Some(format!("json: cannot unmarshal {found} into Go {target} of type {wanted}"))
+}
+
+fn go_type(schema: View<'_>) -> String {
+    match schema.kind() {
+        Kind::Object(_) => {
+            let is_this = |id| std::ptr::eq(schema.arena.node(id), schema.resolve());
+            let name = schema.arena.definitions().find(|(_, id)| is_this(*id)).map_or("", |(name, _)| name);
+            // The package and the type: `v1.Pod`.
+            name.rmatch_indices('.').nth(1).map_or(name, |(dot, _)| &name[dot + 1..]).to_owned()
+        }
+        Kind::Map(inner) => format!("map[string]{}", go_type(schema.arena.view(*inner))),
+        Kind::Array(inner) => format!("[]{}", go_type(schema.arena.view(*inner))),
+        Kind::String if schema.format() == Format::Byte => "[]uint8".to_owned(),
+        Kind::String => "string".to_owned(),
+        Kind::Integer if schema.format() != Format::Int32 => "int64".to_owned(),
+        Kind::Integer | Kind::IntOrString => "int32".to_owned(),
+        Kind::Number => "float64".to_owned(),
+        Kind::Boolean => "bool".to_owned(),
+        Kind::Quantity => "resource.Quantity".to_owned(),
+        Kind::Any | Kind::Ref(_) => "interface {}".to_owned(),
+    }
+}
+
+/// The error for a document that is not an object, where Go decodes into `go_type`.
+pub fn not_an_object(value: &Value, go_type: &str) -> String {
+    let found = match value {
+        Value::Array(_) => "array",
+        Value::String(_) => "string",
+        Value::Number(_) => "number",
+        Value::Bool(_) => "bool",
+        Value::Null | Value::Object(_) => "null",
+    };
+    format!("json: cannot unmarshal {found} into Go value of type {go_type}")
+}
+
+/// The 400 for a JSON body whose kind cannot be read. `body` is `None` if it must not be quoted.
+pub fn unrecognized(kind: &str, body: Option<&[u8]>, error: DecodeError) -> ApiError {
+    let DecodeError::Malformed(why) = error else { return error.into() };
+    let why = why.strip_prefix("json parse error: ").unwrap_or(&why);
+    let quoted = body.map_or_else(
+        || "<redacted>".to_owned(),
+        |body| {
+            let head = &body[..body.len().min(MAX_QUOTED_BYTES)];
+            let text = match head {
+                [] => "<empty>".to_owned(),
+                [b'{', ..] => String::from_utf8_lossy(head).into_owned(),
+                _ => head.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat(),
+            };
+            if head.len() < body.len() { text + " ..." } else { text }
+        },
+    );
+    ApiError::bad_request(format!(
+        "the object provided is unrecognized (must be of type {kind}): couldn't get version/kind; json parse error: \
+         {why} ({quoted})"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::schema::{Arena, Field, Node};
+
+    #[test]
+    fn errors_name_go_types() {
+        let mut arena = Arena::new();
+        let field = |name: &str, node| Field { name: name.to_owned(), node, required: false };
+        let number = arena.add(Node { format: Format::Int32, ..Node::of(Kind::Integer) });
+        let bytes = arena.add(Node { format: Format::Byte, ..Node::of(Kind::String) });
+        let port = arena.add(Node::of(Kind::Object(vec![field("port", number)])));
+        let ports = arena.add(Node::of(Kind::Array(port)));
+        let root = arena.add(Node::of(Kind::Object(vec![field("ports", ports), field("data", bytes)])));
+        arena.define("io.k8s.api.core.v1.Port", port);
+        arena.define("io.k8s.api.core.v1.Thing", root);
+        let error = |value| first_error(&value, arena.view(root));
+        for (value, expected) in [
+            (json!({"ports": [{"port": "a"}]}), "string into Go struct field Port.ports.port of type int32"),
+            (
+                json!({"ports": [{"port": 1.5}]}),
+                "number 1.5 into Go struct field Port.ports.port of type int32",
+            ),
+            (json!({"ports": {}}), "object into Go struct field Thing.ports of type []v1.Port"),
+        ] {
+            assert_eq!(error(value), Some(format!("json: cannot unmarshal {expected}")));
+        }
+        assert_eq!(error(json!({"data": "!"})).as_deref(), Some("illegal base64 data at input byte 0"));
+        assert_eq!(error(json!({"ports": [{"port": 1}]})), None);
+    }
+}

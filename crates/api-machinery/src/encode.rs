@@ -162,7 +162,7 @@ fn parse_with_extra_levels(json: &[u8], levels: usize) -> serde_json::Result<Val
 /// Parses without `managedFields`, which are as large as the rest of most objects and rarely needed.
 pub fn parse_unowned(stored: &[u8], revision: u64) -> Result<Value, EncodeError> {
     let mut reader = serde_json::Deserializer::from_slice(stored);
-    let object = WithoutManagedFields::Object.deserialize(&mut reader);
+    let object = SkipManaged::Object.deserialize(&mut reader);
     let mut object = object.map_err(|error| EncodeError::NotJson(error.to_string()))?;
     crate::meta::set_resource_version(&mut object, revision);
     Ok(object)
@@ -170,12 +170,12 @@ pub fn parse_unowned(stored: &[u8], revision: u64) -> Result<Value, EncodeError>
 
 /// Deserializes an object or its metadata, skipping `managedFields`.
 #[derive(Clone, Copy, PartialEq)]
-enum WithoutManagedFields {
+enum SkipManaged {
     Object,
     Metadata,
 }
 
-impl<'de> DeserializeSeed<'de> for WithoutManagedFields {
+impl<'de> DeserializeSeed<'de> for SkipManaged {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, reader: D) -> Result<Value, D::Error> {
@@ -183,7 +183,7 @@ impl<'de> DeserializeSeed<'de> for WithoutManagedFields {
     }
 }
 
-impl<'de> Visitor<'de> for WithoutManagedFields {
+impl<'de> Visitor<'de> for SkipManaged {
     type Value = Value;
 
     fn expecting(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -194,11 +194,9 @@ impl<'de> Visitor<'de> for WithoutManagedFields {
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             match (self, key.as_str()) {
-                (WithoutManagedFields::Metadata, "managedFields") => {
-                    drop(entries.next_value::<IgnoredAny>()?)
-                }
-                (WithoutManagedFields::Object, "metadata") => {
-                    drop(fields.insert(key, entries.next_value_seed(WithoutManagedFields::Metadata)?));
+                (SkipManaged::Metadata, "managedFields") => drop(entries.next_value::<IgnoredAny>()?),
+                (SkipManaged::Object, "metadata") => {
+                    drop(fields.insert(key, entries.next_value_seed(SkipManaged::Metadata)?));
                 }
                 _ => drop(fields.insert(key, entries.next_value()?)),
             }

@@ -212,6 +212,7 @@ pub(crate) fn int(value: &Value<'_>) -> Result<i64, EvalError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::opaque::{CIDR, IP};
 
     #[test]
     fn every_signature_is_read() {

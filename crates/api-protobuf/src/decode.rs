@@ -16,13 +16,13 @@ use crate::tags::{self, Entry, MESSAGES};
 use crate::unions::{SCHEMA, Union};
 use crate::wire::{self, MAGIC, Malformed, Reader, Wire};
 
-/// The object in a body whose kind the path says.
+/// Decodes an object of a known resource.
 pub fn object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
     let envelope = Envelope::read(bytes)?;
     envelope.decode(&resource.definition, resource.schema.view())
 }
 
-/// The object in a body that says its kind itself, such as `DeleteOptions`.
+/// Decodes an object of the kind that its envelope names, such as `DeleteOptions`.
 pub fn any(bytes: &[u8]) -> Result<Value, ApiError> {
     let envelope = Envelope::read(bytes)?;
     let name = tags::kind_definition(envelope.api_version, envelope.kind);
@@ -38,7 +38,7 @@ pub fn api_version(bytes: &[u8]) -> Option<&str> {
     Some(Envelope::read(bytes).ok()?.api_version)
 }
 
-/// `runtime.Unknown`: what a body says about its object.
+/// `runtime.Unknown`: the envelope with the version and kind of an object.
 #[derive(Debug, Default)]
 struct Envelope<'a> {
     api_version: &'a str,
@@ -50,7 +50,7 @@ impl<'a> Envelope<'a> {
     fn read(bytes: &'a [u8]) -> Result<Envelope<'a>, ApiError> {
         let bytes = bytes
             .strip_prefix(MAGIC)
-            .ok_or_else(|| ApiError::bad_request("the body does not begin as Kubernetes protobuf does"))?;
+            .ok_or_else(|| ApiError::bad_request("the body does not have the Kubernetes protobuf prefix"))?;
         let mut envelope = Envelope::default();
         envelope.fill(bytes).map_err(bad)?;
         Ok(envelope)
@@ -85,25 +85,25 @@ impl<'a> Envelope<'a> {
             }
         }
         let held = RefCell::default();
-        message(schema, name, self.raw, &mut fields, At { depth: 0, held: &held }).map_err(bad)?;
+        message(schema, name, self.raw, &mut fields, DecodeState { depth: 0, held: &held }).map_err(bad)?;
         Ok(Value::Object(fields))
     }
 }
 
 fn bad(error: Malformed) -> ApiError {
-    ApiError::bad_request(format!("the body is not the protobuf of its kind: {error}"))
+    ApiError::bad_request(format!("invalid protobuf body: {error}"))
 }
 
-/// Where in a body, and what all that was read so far takes.
+/// The nesting depth, and the memory that the decoded value takes so far.
 #[derive(Clone, Copy)]
-struct At<'a> {
+struct DecodeState<'a> {
     depth: usize,
     held: &'a RefCell<Held>,
 }
 
-impl At<'_> {
+impl DecodeState<'_> {
     fn deeper(self) -> Self {
-        At { depth: self.depth + 1, ..self }
+        DecodeState { depth: self.depth + 1, ..self }
     }
 }
 
@@ -119,13 +119,13 @@ fn message(
     name: &str,
     bytes: &[u8],
     out: &mut Map<String, Value>,
-    at: At<'_>,
+    at: DecodeState<'_>,
 ) -> Result<(), Malformed> {
     if at.depth > MAX_DEPTH {
         return Err(DecodeError::TooDeep.into());
     }
     let numbers =
-        MESSAGES.get(name).ok_or_else(|| Malformed(format!("the fields of {name} have no numbers")))?;
+        MESSAGES.get(name).ok_or_else(|| Malformed(format!("{name} has no protobuf field numbers")))?;
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
         match numbers.get(&number) {
@@ -147,7 +147,7 @@ fn add(
     field: &str,
     wire: Wire<'_>,
     out: &mut Map<String, Value>,
-    at: At<'_>,
+    at: DecodeState<'_>,
 ) -> Result<(), Malformed> {
     if matches!(schema.kind(), Kind::Array(_) | Kind::Map(_)) && !out.contains_key(field) {
         at.held.borrow_mut().field(field, out.len())?;
@@ -168,7 +168,7 @@ fn add(
             }
         }
         _ => {
-            // Go sends what it holds by value even when nobody has set it.
+            // Go sends non-pointer fields even when they are unset.
             if wire.is_zero() && schema.presence() == Presence::OmitEmpty {
                 return Ok(());
             }
@@ -182,7 +182,7 @@ fn add(
 }
 
 /// One entry of a map: its key and value are fields 1 and 2.
-fn entry(values: View<'_>, bytes: &[u8], at: At<'_>) -> Result<(String, Value), Malformed> {
+fn entry(values: View<'_>, bytes: &[u8], at: DecodeState<'_>) -> Result<(String, Value), Malformed> {
     let (mut key, mut item) = (String::new(), None);
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
@@ -210,7 +210,7 @@ fn entry(values: View<'_>, bytes: &[u8], at: At<'_>) -> Result<(String, Value), 
 }
 
 /// A single value; `None` is a time that was not set.
-fn value(schema: View<'_>, wire: Wire<'_>, at: At<'_>) -> Result<Option<Value>, Malformed> {
+fn value(schema: View<'_>, wire: Wire<'_>, at: DecodeState<'_>) -> Result<Option<Value>, Malformed> {
     Ok(Some(match schema.kind() {
         Kind::String => match schema.format() {
             Format::Byte => STANDARD.encode(wire.bytes()?).into(),
@@ -239,13 +239,13 @@ fn value(schema: View<'_>, wire: Wire<'_>, at: At<'_>) -> Result<Option<Value>, 
         },
         Kind::Object(_) => {
             let name =
-                tags::definition(schema).ok_or_else(|| Malformed("a message without a name".to_owned()))?;
+                tags::definition(schema).ok_or_else(|| Malformed("unnamed message type".to_owned()))?;
             let mut fields = Map::new();
             message(schema, name, wire.bytes()?, &mut fields, at.deeper())?;
             Value::Object(fields)
         }
         Kind::Array(_) | Kind::Map(_) | Kind::Ref(_) => {
-            return Err(Malformed("a list inside a list".to_owned()));
+            return Err(Malformed("nested lists are not supported".to_owned()));
         }
     }))
 }
@@ -293,7 +293,7 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
 }
 
 /// Decodes the message of a union.
-fn read_union(union: Union, bytes: &[u8], at: At<'_>) -> Result<Value, Malformed> {
+fn read_union(union: Union, bytes: &[u8], at: DecodeState<'_>) -> Result<Value, Malformed> {
     let (mut schema, mut allows, mut list) = (None, false, Vec::new());
     let mut reader = Reader::new(bytes);
     while let Some((number, wire)) = reader.next()? {
@@ -316,9 +316,11 @@ fn read_union(union: Union, bytes: &[u8], at: At<'_>) -> Result<Value, Malformed
     Ok(schema.unwrap_or_else(|| if union == Union::Allowed { json!(allows) } else { list.into() }))
 }
 
-fn read_schema(bytes: &[u8], at: At<'_>) -> Result<Value, Malformed> {
+fn read_schema(bytes: &[u8], at: DecodeState<'_>) -> Result<Value, Malformed> {
     let arena = api_catalog::catalog().arena();
-    let id = arena.definition(SCHEMA).ok_or_else(|| Malformed("no schema of schemas".to_owned()))?;
+    let id = arena
+        .definition(SCHEMA)
+        .ok_or_else(|| Malformed("the definition of JSONSchemaProps is missing".to_owned()))?;
     let mut fields = Map::new();
     message(arena.view(id), SCHEMA, bytes, &mut fields, at.deeper())?;
     Ok(Value::Object(fields))

@@ -1,7 +1,7 @@
-//! Answers in protobuf, by the numbers that bodies are read with.
+//! Encodes responses as protobuf, for clients that accept nothing else.
 //!
-//! Objects are stored as JSON, so this is for clients that read nothing else. What no published number stands for is an
-//! error and not left out: a client that writes back what it read would delete it.
+//! A field without a published number is an error: if it were omitted, a client that writes the object back would
+//! delete it.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::tags::{self, Entry, MESSAGES};
 use crate::unions::{SCHEMA, Union};
 use crate::wire::{MAGIC, Writer};
 
-/// An object, a `Status` or the answer of a review.
+/// Encodes an object, a `Status` or a review.
 pub fn answer(object: &Value) -> Result<Bytes, ApiError> {
     let raw = known_kind(object)?;
     Ok(envelope(object, &raw.0))
@@ -51,7 +51,7 @@ impl List {
     }
 }
 
-/// The events of a watch, from lines of JSON: each behind its length in four bytes.
+/// Encodes watch events from JSON lines, each prefixed with its length in four bytes.
 pub fn events(lines: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(lines.len());
     for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
@@ -69,7 +69,7 @@ fn event(line: &[u8]) -> Result<Writer, ApiError> {
     wrapped(event["type"].as_str().unwrap_or_default(), &event["object"])
 }
 
-/// `WatchEvent`, whose object is a whole answer inside a `RawExtension`.
+/// A `WatchEvent`, whose object is a complete envelope inside a `RawExtension`.
 fn wrapped(kind: &str, object: &Value) -> Result<Writer, ApiError> {
     let (mut event, mut extension) = (Writer::default(), Writer::default());
     extension.bytes(1, &answer(object)?);
@@ -91,7 +91,7 @@ fn envelope(object: &Value, raw: &[u8]) -> Bytes {
     whole.0.into()
 }
 
-/// The message of an object that says what it is.
+/// The message of an object, chosen by its `apiVersion` and `kind`.
 fn known_kind(object: &Value) -> Result<Writer, ApiError> {
     let text = |field: &str| object[field].as_str().unwrap_or_default();
     let name = tags::kind_definition(text("apiVersion"), text("kind"));
@@ -100,12 +100,13 @@ fn known_kind(object: &Value) -> Result<Writer, ApiError> {
 
 fn view(name: &str) -> Result<View<'static>, ApiError> {
     let arena = api_catalog::catalog().arena();
-    let id = arena.definition(name).ok_or_else(|| unwritable(format!("{name} has no form in it")))?;
+    let id =
+        arena.definition(name).ok_or_else(|| unwritable(format!("{name} has no protobuf definition")))?;
     Ok(arena.view(id))
 }
 
 fn unwritable(why: String) -> ApiError {
-    ApiError::new(Reason::NotAcceptable, format!("the answer cannot be written in protobuf: {why}"))
+    ApiError::new(Reason::NotAcceptable, format!("the response cannot be encoded as protobuf: {why}"))
 }
 
 /// All fields of an object.
@@ -132,7 +133,7 @@ fn fields(
     written: &mut BTreeSet<&'static str>,
 ) -> Result<(), ApiError> {
     let numbers =
-        MESSAGES.get(name).ok_or_else(|| unwritable(format!("the fields of {name} have no numbers")))?;
+        MESSAGES.get(name).ok_or_else(|| unwritable(format!("{name} has no protobuf field numbers")))?;
     for (number, entry) in numbers {
         match entry {
             Entry::Inline(inner) => {
@@ -150,7 +151,7 @@ fn fields(
     Ok(())
 }
 
-/// A field with all that is in it: lists and maps are a field that comes again and again.
+/// Encodes a field. Lists and maps are repeated fields.
 fn add(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
     match (schema.kind(), value) {
         (_, Value::Null) => Ok(()),
@@ -179,7 +180,6 @@ fn add(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
     }
 }
 
-/// A single value.
 fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
     let text = value.as_str().unwrap_or_default();
     match schema.kind() {
@@ -219,11 +219,11 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
         }
         Kind::Object(_) => {
             let name =
-                tags::definition(schema).ok_or_else(|| unwritable("a message without a name".to_owned()))?;
+                tags::definition(schema).ok_or_else(|| unwritable("unnamed message type".to_owned()))?;
             out.bytes(number, &message(schema, name, value)?.0);
         }
         Kind::Array(_) | Kind::Map(_) | Kind::Ref(_) => {
-            return Err(unwritable("a list inside a list".to_owned()));
+            return Err(unwritable("nested lists are not supported".to_owned()));
         }
     }
     Ok(())
@@ -242,7 +242,6 @@ fn time(text: &str) -> Result<Writer, ApiError> {
     Ok(out)
 }
 
-/// Encodes a union.
 fn write_union(union: Union, value: &Value, out: &mut Writer) -> Result<(), ApiError> {
     match (union, value) {
         (Union::Schemas | Union::Names, Value::Object(_)) => out.bytes(1, &named(SCHEMA, value)?),

@@ -129,11 +129,11 @@ fn what_is_wrong_is_refused() {
         }
     }
     let message = |body: &[u8]| read("", "v1", "namespaces", body).expect_err("refused").message().to_owned();
-    assert!(message(b"{}").contains("does not begin"));
+    assert!(message(b"{}").contains("does not have the Kubernetes protobuf prefix"));
     let unknown = body("v1", "Namespace", &bytes(900, "set"));
     assert!(message(&unknown).contains("unknown field number 900 in io.k8s.api.core.v1.Namespace"));
     let wrong = body("v1", "Namespace", &number(1, 5));
-    assert!(message(&wrong).contains("a number where bytes belong"));
+    assert!(message(&wrong).contains("expected bytes, found a number"));
     assert_eq!(any(&body("v9", "Nothing", b"")).expect_err("no such kind").code(), 400);
 }
 
@@ -183,7 +183,7 @@ fn full<'a>(schema: View<'a>, within: &[&str]) -> Value {
 
 #[test]
 fn every_kind_comes_back_as_it_was_written() {
-    // Metrics are answered in JSON alone: they say how long something was as no other kind does.
+    // Metrics are served as JSON only: no other kind has their duration type.
     for resource in api_catalog::catalog().iter().filter(|resource| resource.group != "metrics.k8s.io") {
         let mut written = full(resource.schema.view(), &[]);
         written["apiVersion"] = resource.api_version().into();

@@ -1,5 +1,5 @@
-//! The three places in the schema of a custom resource that are one of two things in JSON, and a message with a field for
-//! each in protobuf.
+//! The three unions in a CRD schema, which are one of two types in JSON and a message with a field for each in
+//! protobuf.
 
 use api_machinery::schema::View;
 
@@ -9,7 +9,7 @@ const PACKAGE: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.
 /// The definition that a union holds.
 pub const SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
 
-/// A schema, or what else stands there.
+/// A schema, or the alternative to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Union {
     /// A list of schemas: `items`.

@@ -1,6 +1,6 @@
-//! The wire format of protobuf: numbered fields, each a number or a run of bytes. Read from outside, and written.
+//! The protobuf wire format: numbered fields that hold an integer or bytes.
 
-/// Bytes that are not what they should be.
+/// Invalid protobuf.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(pub String);
@@ -9,14 +9,12 @@ fn truncated() -> Malformed {
     Malformed("unexpected end".to_owned())
 }
 
-/// What a field holds.
+/// The value of a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wire<'a> {
     /// A number of variable length.
     Varint(u64),
-    /// Eight bytes.
     Fixed64(u64),
-    /// Four bytes.
     Fixed32(u32),
     /// A string, bytes or a message.
     Bytes(&'a [u8]),
@@ -27,7 +25,7 @@ impl<'a> Wire<'a> {
     pub fn bytes(self) -> Result<&'a [u8], Malformed> {
         match self {
             Wire::Bytes(bytes) => Ok(bytes),
-            _ => Err(Malformed("a number where bytes belong".to_owned())),
+            _ => Err(Malformed("expected bytes, found a number".to_owned())),
         }
     }
 
@@ -36,15 +34,14 @@ impl<'a> Wire<'a> {
         match self {
             Wire::Varint(number) | Wire::Fixed64(number) => Ok(number.cast_signed()),
             Wire::Fixed32(number) => Ok(number.into()),
-            Wire::Bytes(_) => Err(Malformed("bytes where a number belongs".to_owned())),
+            Wire::Bytes(_) => Err(Malformed("expected a number, found bytes".to_owned())),
         }
     }
 
-    /// A floating-point number.
     pub fn double(self) -> Result<f64, Malformed> {
         match self {
             Wire::Fixed64(bits) => Ok(f64::from_bits(bits)),
-            _ => Err(Malformed("something else where a floating-point number belongs".to_owned())),
+            _ => Err(Malformed("expected a floating-point number".to_owned())),
         }
     }
 
@@ -63,12 +60,11 @@ pub fn text(bytes: &[u8]) -> Result<&str, Malformed> {
     std::str::from_utf8(bytes).map_err(|error| Malformed(error.to_string()))
 }
 
-/// Goes through the fields of a message.
+/// Iterates over the fields of a message.
 #[derive(Clone, Debug)]
 pub struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// Over the bytes of a message.
     pub fn new(bytes: &'a [u8]) -> Reader<'a> {
         Reader(bytes)
     }
@@ -113,7 +109,7 @@ impl<'a> Reader<'a> {
                 return Ok(number);
             }
         }
-        Err(Malformed("a number is too long".to_owned()))
+        Err(Malformed("varint too long".to_owned()))
     }
 }
 
@@ -128,7 +124,6 @@ impl Writer {
         self.varint(value.cast_unsigned());
     }
 
-    /// A floating-point number.
     pub fn double(&mut self, field: u32, value: f64) {
         self.key(field, 1);
         self.0.extend_from_slice(&value.to_bits().to_le_bytes());

@@ -1,80 +1,82 @@
-//! What must exist before anybody is served: the first namespaces, the gate's roles and priority classes, and the
-//! Services by which pods find the API server and DNS.
+//! Bootstrap objects: the system namespaces, the default roles and priority classes, and the `kubernetes` and DNS
+//! Services.
 //!
-//! All of it is asked for through the same path as everybody else's requests, as the server itself. Without the first
-//! namespaces and the Services no node or pod gets on, so these are made again when somebody deletes them; roles and
-//! priority classes come back with the next start.
+//! They are written through the loopback client. Nodes and pods cannot work without the namespaces and Services, so
+//! those are recreated when deleted; roles and priority classes are restored at the next start.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use api_machinery::meta;
 use api_machinery::resource::Resource;
-use http::{Request, StatusCode};
+use http::StatusCode;
 use retry::Backoff;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
-use crate::aggregation;
-use crate::allocation;
-use crate::catalog;
-use crate::server::{ApiServer, StartError};
-use crate::servers::Member;
-use crate::types::UserInfo;
-use crate::watch::{ResourceCache, Selection};
+use crate::config::Config;
+use crate::error::StartError;
+use crate::loopback::{ControllerContext, send};
+use crate::types::Gate;
+use crate::watch::{Cache, ResourceCache, Selection};
+use crate::{aggregation, allocation, storage_keys};
 
-/// The pause after an object that is gone could not be made again.
-const RETRY: Backoff = Backoff::from_millis(500, 5_000);
-/// Where nodes elect who answers for a load balancer's address: Leases that the identity of nodes' networks may write, and
-/// nothing else.
-const LOAD_BALANCERS: &str = "skiff-load-balancers";
-/// Objects that are made at the same time, so that they share the store's commits.
-const AT_ONCE: usize = 32;
+pub use crate::loopback::identity; // COMPAT
 
-/// The identity of the server's own requests.
-pub fn identity() -> UserInfo {
-    UserInfo::new("system:apiserver", &["system:masters", "system:authenticated"])
+/// Backoff after a bootstrap object could not be written.
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
+/// The namespace of the Leases that elect the node which announces a load balancer address. The node network identity
+/// may write these Leases and nothing else.
+const LOAD_BALANCER_NAMESPACE: &str = "skiff-load-balancers";
+/// Objects that are created concurrently, so that they share the store's commits.
+const MAX_CONCURRENT_WRITES: usize = 32;
+
+/// Writes the objects that must exist.
+#[derive(Clone)]
+pub(crate) struct Bootstrap {
+    pub context: ControllerContext,
+    /// Supplies the bootstrap roles and priority classes.
+    pub gate: Arc<dyn Gate>,
 }
 
-/// Makes what is missing and brings up to date what the server owns; then sees to it that the essential stays.
-pub async fn run(server: &Arc<ApiServer>) -> Result<(), StartError> {
-    let client = server.client(identity());
-    let namespaces = ["default", "kube-system", "kube-public", "kube-node-lease", LOAD_BALANCERS];
+/// Creates or updates the bootstrap objects, then starts tasks that restore the essential ones.
+pub(crate) async fn run(bootstrap: &Bootstrap, config: &Config, range: Value) -> Result<(), StartError> {
+    let namespaces = ["default", "kube-system", "kube-public", "kube-node-lease", LOAD_BALANCER_NAMESPACE];
     let namespaces =
         namespaces.map(|name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}));
     // Without a range no Service has an address.
-    let range = allocation::range(server);
-    ensure_all(server, &client, namespaces.iter().chain([&range]).cloned().collect()).await?;
-    let mut kept = api_service(server);
+    ensure_all(bootstrap, namespaces.iter().chain([&range]).cloned().collect()).await?;
+    let mut kept = api_service(config);
     kept.push(range);
-    if let Some(address) = server.config().dns_address {
+    if let Some(address) = config.dns_address {
         kept.push(dns_service(address));
     }
-    let mut objects = server.gate().bootstrap_objects();
-    objects.extend(aggregation::local::built_in(&server.catalog()));
+    let mut objects = bootstrap.gate.bootstrap_objects();
+    objects.extend(aggregation::local::built_in(&bootstrap.context.cache.catalog()));
     objects.extend(kept.clone());
-    // With a namespace go the rights in it.
-    kept.extend(objects.iter().filter(|object| meta::namespace(object) == LOAD_BALANCERS).cloned());
-    ensure_all(server, &client, objects).await?;
+    // Deleting the namespace also deletes its roles and bindings.
+    kept.extend(objects.iter().filter(|object| meta::namespace(object) == LOAD_BALANCER_NAMESPACE).cloned());
+    ensure_all(bootstrap, objects).await?;
     for object in namespaces.into_iter().chain(kept) {
-        let (_, cache) = place(server, &object)?;
-        server.tasks().spawn(keep(server.clone(), client.clone(), cache, object));
-    }
-    if server.config().shared_store && reachable(server.config().advertise_address) {
-        server.tasks().spawn(Member::new(server.clone(), client)?.run());
+        let (_, cache) = resolve_kind(&bootstrap.context.cache, &object)?;
+        bootstrap.context.lifecycle.spawn_until_shutdown(restore_when_deleted(
+            bootstrap.clone(),
+            cache,
+            object,
+        ));
     }
     Ok(())
 }
 
 /// The resource of an object, and its cache.
-pub(crate) fn place(
-    server: &ApiServer,
+pub(crate) fn resolve_kind(
+    cache: &Cache,
     wanted: &Value,
 ) -> Result<(Arc<Resource>, Arc<ResourceCache>), StartError> {
-    let catalog = server.catalog();
+    let catalog = cache.catalog();
     let resource = catalog.of_kind(meta::api_version(wanted), meta::kind(wanted));
-    let found = resource.and_then(|resource| Some((resource.clone(), server.cache().resource(resource)?)));
-    found.ok_or_else(|| failed(wanted, "no such kind"))
+    let found = resource.and_then(|resource| Some((resource.clone(), cache.resource(resource)?)));
+    found.ok_or_else(|| failed(wanted, "the kind is not served"))
 }
 
 fn failed(wanted: &Value, error: impl ToString) -> StartError {
@@ -82,82 +84,65 @@ fn failed(wanted: &Value, error: impl ToString) -> StartError {
     StartError::Bootstrap { what, error: error.to_string() }
 }
 
-/// Makes an object again whenever it is gone, until the server stops.
-async fn keep(server: Arc<ApiServer>, client: kube::Client, cache: Arc<ResourceCache>, wanted: Value) {
-    let key = catalog::key(meta::namespace(&wanted), meta::name(&wanted));
+/// Recreates an object whenever it is deleted.
+async fn restore_when_deleted(bootstrap: Bootstrap, cache: Arc<ResourceCache>, wanted: Value) {
+    let key = storage_keys::key(meta::namespace(&wanted), meta::name(&wanted));
     let selection = Selection::one(meta::namespace(&wanted), meta::name(&wanted));
-    let keeping = async {
-        let mut backoff = RETRY;
-        loop {
-            // What happens from here on wakes the wait below.
-            let (_, mut changes) = cache.list_and_subscribe(&selection);
-            if cache.get(&key).is_some() {
-                changes.wait().await;
-            } else if let Err(error) = ensure(server.clone(), client.clone(), wanted.clone()).await {
-                tracing::warn!(%error, "what the cluster needs was deleted and could not be made again");
-                backoff.wait().await;
-            } else if let Err(error) = server.cache().catch_up().await {
-                tracing::warn!(%error, "what the cluster needs was made again, but is not seen yet");
-            }
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        // Any later change wakes the wait below.
+        let (_, mut changes) = cache.list_and_subscribe(&selection);
+        if cache.get(&key).is_some() {
+            changes.wait().await;
+        } else if let Err(error) = ensure(&bootstrap, &wanted).await {
+            tracing::warn!(%error, "failed to recreate a deleted bootstrap object; retrying");
+            backoff.wait().await;
+        } else if let Err(error) = bootstrap.context.cache.catch_up().await {
+            tracing::warn!(%error, "the watch cache did not catch up after a bootstrap object was recreated");
         }
-    };
-    server.shutdown().run_until_cancelled(keeping).await;
+    }
 }
 
-async fn ensure_all(
-    server: &Arc<ApiServer>,
-    client: &kube::Client,
-    objects: Vec<Value>,
-) -> Result<(), StartError> {
+async fn ensure_all(bootstrap: &Bootstrap, objects: Vec<Value>) -> Result<(), StartError> {
+    let panicked = |error: JoinError| StartError::Bootstrap {
+        what: "a bootstrap object".to_owned(),
+        error: error.to_string(),
+    };
     let mut running = JoinSet::new();
     for object in objects {
-        if running.len() >= AT_ONCE {
-            finished(running.join_next().await)?;
+        if running.len() >= MAX_CONCURRENT_WRITES
+            && let Some(result) = running.join_next().await
+        {
+            result.map_err(panicked)??;
         }
-        running.spawn(ensure_at_start(server.clone(), client.clone(), object));
+        running.spawn(ensure_at_start(bootstrap.clone(), object));
     }
     while let Some(result) = running.join_next().await {
-        finished(Some(result))?;
+        result.map_err(panicked)??;
     }
     Ok(())
-}
-
-fn finished(
-    result: Option<Result<Result<(), StartError>, tokio::task::JoinError>>,
-) -> Result<(), StartError> {
-    match result {
-        None => Ok(()),
-        Some(Ok(result)) => result,
-        Some(Err(error)) => Err(StartError::Bootstrap {
-            what: "an object that must exist".to_owned(),
-            error: error.to_string(),
-        }),
-    }
 }
 
 /// An unreadable object, a webhook or a policy can block a write, and removing it takes a running server. In that case the start
 /// goes on and the write is retried.
-async fn ensure_at_start(
-    server: Arc<ApiServer>,
-    client: kube::Client,
-    wanted: Value,
-) -> Result<(), StartError> {
-    let result = ensure(server.clone(), client.clone(), wanted.clone()).await;
-    if result.is_ok() || (server.cache().unreadable_count() == 0 && !has_dynamic_admission(&server)) {
+async fn ensure_at_start(bootstrap: Bootstrap, wanted: Value) -> Result<(), StartError> {
+    let result = ensure(&bootstrap, &wanted).await;
+    if result.is_ok()
+        || (bootstrap.context.cache.unreadable_count() == 0 && !has_dynamic_admission(&bootstrap))
+    {
         return result;
     }
-    let (tasks, shutdown) = (server.tasks().clone(), server.shutdown().clone());
-    tasks.spawn(shutdown.run_until_cancelled_owned(async move {
-        let mut backoff = RETRY;
-        while let Err(error) = ensure(server.clone(), client.clone(), wanted.clone()).await {
+    bootstrap.context.lifecycle.clone().spawn_until_shutdown(async move {
+        let mut backoff = RETRY_BACKOFF;
+        while let Err(error) = ensure(&bootstrap, &wanted).await {
             tracing::error!(%error, "failed to write a bootstrap object; retrying");
             backoff.wait().await;
         }
-    }));
+    });
     Ok(())
 }
 
-fn has_dynamic_admission(server: &ApiServer) -> bool {
+fn has_dynamic_admission(bootstrap: &Bootstrap) -> bool {
     let kinds = [
         "MutatingWebhookConfiguration",
         "ValidatingWebhookConfiguration",
@@ -165,48 +150,47 @@ fn has_dynamic_admission(server: &ApiServer) -> bool {
         "ValidatingAdmissionPolicy",
     ];
     kinds.iter().any(|kind| {
-        let found = place(server, &json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind}));
+        let found = resolve_kind(
+            &bootstrap.context.cache,
+            &json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind}),
+        );
         found.is_ok_and(|(_, cache)| !cache.list(&Selection::all("")).is_empty())
     })
 }
 
-/// Makes one object, or brings it up to date.
-pub(crate) async fn ensure(
-    server: Arc<ApiServer>,
-    client: kube::Client,
-    wanted: Value,
-) -> Result<(), StartError> {
-    write(&server, &client, &wanted).await?;
-    if meta::kind(&wanted) == "ServiceCIDR" {
-        allocation::declare_ready(&server, &client, &wanted).await?;
+/// Creates or updates one object.
+pub(crate) async fn ensure(bootstrap: &Bootstrap, wanted: &Value) -> Result<(), StartError> {
+    write(bootstrap, wanted).await?;
+    if meta::kind(wanted) == "ServiceCIDR" {
+        allocation::declare_ready(&bootstrap.context, wanted).await?;
     }
     Ok(())
 }
 
-async fn write(server: &ApiServer, client: &kube::Client, wanted: &Value) -> Result<(), StartError> {
-    let (resource, cache) = place(server, wanted)?;
+async fn write(bootstrap: &Bootstrap, wanted: &Value) -> Result<(), StartError> {
+    let (resource, cache) = resolve_kind(&bootstrap.context.cache, wanted)?;
     let collection = collection(&resource, meta::namespace(wanted));
     let path = format!("{collection}/{}", percent_encode(meta::name(wanted)));
-    let key = catalog::key(meta::namespace(wanted), meta::name(wanted));
+    let key = storage_keys::key(meta::namespace(wanted), meta::name(wanted));
     let existing = cache.get(&key).and_then(|found| found.content());
     let request = match existing {
         None => send("POST", &collection, wanted),
         Some(existing) => {
             let own = reconcile(wanted, &existing);
-            match own.or_else(|| server.gate().reconcile(wanted, &existing)) {
+            match own.or_else(|| bootstrap.gate.reconcile(wanted, &existing)) {
                 Some(updated) => send("PUT", &path, &updated),
                 None => return Ok(()),
             }
         }
     };
-    let error = match client.request::<Value>(request).await {
+    let error = match bootstrap.context.client.request::<Value>(request).await {
         Ok(_) => return Ok(()),
         Err(error) => error,
     };
-    // Another server was faster, and has the name or the address.
+    // Another server created it first.
     let taken = [StatusCode::CONFLICT, StatusCode::UNPROCESSABLE_ENTITY].map(|code| code.as_u16());
     if matches!(&error, kube::Error::Api(status) if taken.contains(&status.code))
-        && client.request::<Value>(send("GET", &path, &Value::Null)).await.is_ok()
+        && bootstrap.context.client.request::<Value>(send("GET", &path, &Value::Null)).await.is_ok()
     {
         return Ok(());
     }
@@ -217,16 +201,6 @@ fn percent_encode(name: &str) -> String {
     percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
 
-pub(crate) fn send(method: &str, path: &str, object: &Value) -> Request<Vec<u8>> {
-    Request::builder()
-        .method(method)
-        .uri(path)
-        .header(http::header::CONTENT_TYPE, "application/json")
-        .body(object.to_string().into_bytes())
-        .expect("the path is made of names that were checked")
-}
-
-/// The path of a collection.
 fn collection(resource: &Resource, namespace: &str) -> String {
     let root = if resource.group.is_empty() {
         format!("/api/{}", resource.version)
@@ -240,7 +214,7 @@ fn collection(resource: &Resource, namespace: &str) -> String {
     }
 }
 
-/// Where servers are is what changes here, and that Services may have addresses of both families.
+/// Updates the server addresses in endpoints, and adds a second family to the default ServiceCIDR.
 fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
     let field = match meta::kind(wanted) {
         "ServiceCIDR" => {
@@ -263,9 +237,8 @@ fn reconcile(wanted: &Value, existing: &Value) -> Option<Value> {
     (updated != *existing).then_some(updated)
 }
 
-/// The Service `kubernetes` and where it leads.
-fn api_service(server: &ApiServer) -> Vec<Value> {
-    let config = server.config();
+/// The `kubernetes` Service and, without a shared store, its endpoints.
+fn api_service(config: &Config) -> Vec<Value> {
     let labels = json!({"component": "apiserver", "provider": "kubernetes"});
     let mut objects = vec![json!({
         "apiVersion": "v1", "kind": "Service",
@@ -282,7 +255,7 @@ fn api_service(server: &ApiServer) -> Vec<Value> {
     objects
 }
 
-/// What says where the Service `kubernetes` leads. There is an address at least.
+/// The Endpoints and EndpointSlice of the `kubernetes` Service. `addresses` is not empty.
 pub(crate) fn servers_at(addresses: &[IpAddr], port: u16) -> [Value; 2] {
     let family = if addresses.iter().all(IpAddr::is_ipv4) { "IPv4" } else { "IPv6" };
     let ips: Vec<Value> = addresses.iter().map(|address| json!({"ip": address.to_string()})).collect();
@@ -310,11 +283,12 @@ pub(crate) fn servers_at(addresses: &[IpAddr], port: u16) -> [Value; 2] {
     [endpoints, slice]
 }
 
-fn reachable(address: IpAddr) -> bool {
+/// Whether pods can reach a server at this address.
+pub(crate) fn reachable(address: IpAddr) -> bool {
     !address.is_loopback() && !address.is_unspecified()
 }
 
-/// The Service of cluster DNS. Nothing is selected: the node's proxy answers at its address.
+/// The cluster DNS Service. It has no selector: the proxy of each node serves its address.
 fn dns_service(address: Ipv4Addr) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Service",

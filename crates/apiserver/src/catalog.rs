@@ -1,8 +1,6 @@
-//! The resources that this server serves, found by path and by key: the built-in ones, and what definitions in the cluster
-//! define.
+//! The resources that this server serves, built in or defined by CRDs, indexed by path.
 //!
-//! A catalogue is a value: the watch cache, which sees definitions first, holds the one in force. Says what exists, never
-//! what to do with it.
+//! A catalog is immutable. The watch cache, which sees CRD changes first, holds the current one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -10,13 +8,12 @@ use std::sync::{Arc, OnceLock};
 use api_catalog::custom;
 use api_machinery::resource::{Resource, Storage};
 
-use crate::custom::Custom;
-use crate::discovery::{Described, Whole};
+use crate::crd::Crd;
+use crate::discovery::{ApiGroup, GroupDiscovery, RootDiscovery};
 
-/// Where all objects are stored.
-pub const REGISTRY: &str = "/registry/";
+pub use crate::storage_keys::prefix; // COMPAT
 
-/// Group and plural name: what is stored once, whatever the version.
+/// Group and plural name: identifies a stored resource across its versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupResource {
     /// Empty for core.
@@ -32,77 +29,25 @@ impl GroupResource {
     }
 }
 
-/// Where objects of a resource are stored, with a slash at the end: where upstream stores them. Its own groups are left out
-/// there, and some names are older than the API.
-pub fn prefix_of(group: &str, plural: &str) -> String {
-    let (group, between, name) = match (group, plural) {
-        ("", "endpoints") => ("", "", "services/endpoints"),
-        ("", "nodes") => ("", "", "minions"),
-        ("", "replicationcontrollers") => ("", "", "controllers"),
-        ("", "services") => ("", "", "services/specs"),
-        ("networking.k8s.io", "ingresses") => ("", "", "ingress"),
-        (group, plural) if group.is_empty() || UPSTREAMS_GROUPS.contains(&group) => ("", "", plural),
-        (group, plural) => (group, "/", plural),
-    };
-    [REGISTRY, group, between, name, "/"].concat()
-}
-
-/// The prefixes that a key may have, each with what is below it.
-pub fn places(key: &str) -> impl Iterator<Item = (&str, &str)> {
-    let below = key.strip_prefix(REGISTRY).unwrap_or_default();
-    below.match_indices('/').take(2).map(|(slash, _)| key.split_at(REGISTRY.len() + slash + 1))
-}
-
-/// The groups that upstream leaves out of keys.
-const UPSTREAMS_GROUPS: &[&str] = &[
-    "admissionregistration.k8s.io",
-    "apps",
-    "autoscaling",
-    "batch",
-    "certificates.k8s.io",
-    "coordination.k8s.io",
-    "discovery.k8s.io",
-    "flowcontrol.apiserver.k8s.io",
-    "internal.apiserver.k8s.io",
-    "networking.k8s.io",
-    "node.k8s.io",
-    "policy",
-    "rbac.authorization.k8s.io",
-    "resource.k8s.io",
-    "scheduling.k8s.io",
-    "storage.k8s.io",
-    "storagemigration.k8s.io",
-];
-
-/// Where objects of `resource` are stored, with a slash at the end.
-pub fn prefix(resource: &Resource) -> String {
-    prefix_of(&resource.group, &resource.plural)
-}
-
-/// The key of an object below its resource's prefix.
-pub fn key(namespace: &str, name: &str) -> String {
-    if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
-}
-
-/// The resources of one group. Never changes: whoever adds something makes another.
+/// The resources of one API group. Immutable: a change creates a new group.
 #[derive(Debug, Default)]
 pub struct Group {
     /// Empty for core.
     name: Arc<str>,
-    /// Where the group comes in discovery: built-in ones in their own order, then all others by name.
+    /// The position in discovery: built-in groups in their own order, then all others by name.
     rank: usize,
     /// The preferred version first, plurals by name.
     resources: Vec<Arc<Resource>>,
-    /// The same by plural and version, as indices.
+    /// Indexes into `resources`, sorted by plural and version.
     index: Vec<usize>,
-    /// The definitions in force, by plural.
-    customs: BTreeMap<Arc<str>, Arc<Custom>>,
-    /// What is told of the group, once somebody asked.
-    described: OnceLock<Described>,
+    /// The established CRDs, by plural.
+    customs: BTreeMap<Arc<str>, Arc<Crd>>,
+    /// Built on first use.
+    described: OnceLock<GroupDiscovery>,
 }
 
 impl Group {
-    fn new(name: Arc<str>, rank: usize, built_in: Vec<Arc<Resource>>, customs: Customs) -> Group {
+    fn new(name: Arc<str>, rank: usize, built_in: Vec<Arc<Resource>>, customs: Crds) -> Group {
         let mut resources = built_in;
         let mut defined: Vec<Arc<Resource>> = customs
             .values()
@@ -127,7 +72,7 @@ impl Group {
     }
 
     /// The CRD of a resource, if it is a custom one.
-    pub fn custom(&self, plural: &str) -> Option<&Arc<Custom>> {
+    pub fn custom(&self, plural: &str) -> Option<&Arc<Crd>> {
         self.customs.get(plural)
     }
 
@@ -142,9 +87,19 @@ impl Group {
         versions
     }
 
-    /// What discovery and OpenAPI tell of it.
-    pub fn described(&self) -> &Described {
-        self.described.get_or_init(|| Described::of(self))
+    /// The group's discovery documents.
+    pub(crate) fn described(&self) -> &GroupDiscovery {
+        self.described.get_or_init(|| {
+            let crds = self.customs.iter();
+            let crd_storage =
+                crds.map(|(plural, crd)| (&**plural, &*crd.definition.storage().resource)).collect();
+            GroupDiscovery::of(&ApiGroup {
+                name: &self.name,
+                versions: self.versions(),
+                resources: &self.resources,
+                crd_storage,
+            })
+        })
     }
 
     fn find(&self, version: &str, plural: &str) -> Option<&Arc<Resource>> {
@@ -152,7 +107,7 @@ impl Group {
         at.ok().map(|at| &self.resources[self.index[at]])
     }
 
-    fn with(&self, plural: &str, custom: Option<Arc<Custom>>) -> Group {
+    fn with(&self, plural: &str, custom: Option<Arc<Crd>>) -> Group {
         let mut customs = self.customs.clone();
         match custom {
             Some(custom) => customs.insert(plural.into(), custom),
@@ -163,22 +118,21 @@ impl Group {
     }
 }
 
-type Customs = BTreeMap<Arc<str>, Arc<Custom>>;
+type Crds = BTreeMap<Arc<str>, Arc<Crd>>;
 
 fn path_of(resource: &Resource) -> (&str, &str) {
     (&resource.plural, &resource.version)
 }
 
-/// All resources: the built-in ones, and what the definitions in the cluster define. Never changes: what comes or goes makes
-/// another catalogue, which shares the groups that stay as they are.
+/// All resources, built-in and custom. Immutable: a change creates a new catalog that shares the unchanged groups.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     groups: BTreeMap<Arc<str>, Arc<Group>>,
-    whole: OnceLock<Arc<Whole>>,
+    whole: OnceLock<Arc<RootDiscovery>>,
 }
 
 impl Catalog {
-    /// A catalogue of these.
+    /// A catalog of these resources.
     pub fn new(resources: impl IntoIterator<Item = Arc<Resource>>) -> Catalog {
         let mut groups: Vec<(Arc<str>, Vec<Arc<Resource>>)> = Vec::new();
         for resource in resources {
@@ -188,13 +142,13 @@ impl Catalog {
             }
         }
         let group = |(rank, (name, resources)): (usize, (Arc<str>, Vec<Arc<Resource>>))| {
-            (name.clone(), Arc::new(Group::new(name, rank, resources, Customs::default())))
+            (name.clone(), Arc::new(Group::new(name, rank, resources, Crds::default())))
         };
         Catalog { groups: groups.into_iter().enumerate().map(group).collect(), whole: OnceLock::new() }
     }
 
-    /// The same catalogue with this definition in force, or without any of this name.
-    pub fn with(&self, group: &str, plural: &str, custom: Option<Arc<Custom>>) -> Catalog {
+    /// A copy with this CRD added, replaced or (for `None`) removed.
+    pub fn with(&self, group: &str, plural: &str, custom: Option<Arc<Crd>>) -> Catalog {
         let mut groups = self.groups.clone();
         let changed = match groups.get(group) {
             Some(group) => group.with(plural, custom),
@@ -224,18 +178,18 @@ impl Catalog {
         self.groups().into_iter().flat_map(|group| &group.resources)
     }
 
-    /// One resource by the three words in its path.
+    /// A resource by group, version and plural name.
     pub fn find(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Resource>> {
         self.groups.get(group)?.find(version, plural)
     }
 
-    /// The definition that is in force for a resource, if it is a custom one.
-    pub fn custom(&self, group: &str, plural: &str) -> Option<&Arc<Custom>> {
+    /// The established CRD of a resource, if it is a custom one.
+    pub fn custom(&self, group: &str, plural: &str) -> Option<&Arc<Crd>> {
         self.groups.get(group)?.customs.get(plural)
     }
 
-    /// All definitions that are in force.
-    pub fn customs(&self) -> impl Iterator<Item = &Arc<Custom>> {
+    /// All established CRDs.
+    pub fn customs(&self) -> impl Iterator<Item = &Arc<Crd>> {
         self.groups.values().flat_map(|group| group.customs.values())
     }
 
@@ -269,7 +223,7 @@ impl Catalog {
         self.every_version(group, plural).map(|resource| resource.api_version()).collect()
     }
 
-    /// What is kept in the store, once for each group and plural. What definitions define is not in it.
+    /// The stored built-in resources, one entry per group and plural.
     pub fn stored(&self) -> BTreeMap<GroupResource, Arc<Resource>> {
         let mut stored = BTreeMap::new();
         let kept =
@@ -282,9 +236,14 @@ impl Catalog {
         stored
     }
 
-    /// What discovery tells of everything.
-    pub fn whole(&self) -> &Arc<Whole> {
-        self.whole.get_or_init(|| Arc::new(Whole::of(self)))
+    /// The discovery documents that list all groups.
+    pub(crate) fn whole(&self) -> &Arc<RootDiscovery> {
+        self.whole.get_or_init(|| {
+            let served = self.groups().into_iter().filter(|group| !group.resources.is_empty());
+            let (core, named): (Vec<_>, Vec<_>) =
+                served.map(|group| group.described().clone()).partition(|group| group.group["name"] == "");
+            Arc::new(RootDiscovery::new(&core, &named))
+        })
     }
 
     /// The built-in resources.
@@ -304,6 +263,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::storage_keys::prefix_of;
 
     #[test]
     fn keys_are_upstreams() {

@@ -1,6 +1,4 @@
-//! What an API server is told at start.
-//!
-//! Defaults are those of a single node; where certificates and keys are is not said here.
+//! The configuration of an API server. The defaults suit a single node.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
@@ -17,65 +15,65 @@ use crate::egress::Mode;
 /// Settings of the API server.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where Services get their addresses; its family is the usual one. Users may add further ranges as ServiceCIDRs.
+    /// The primary range of cluster IPs. Users may add further ranges as ServiceCIDRs.
     pub service_cidr: Range,
-    /// The same for the other family, if Services may have both.
+    /// The range of the other family, for dual-stack Services.
     pub secondary_service_cidr: Option<Range>,
-    /// Where Services get their node ports.
+    /// The range of node ports.
     pub node_ports: RangeInclusive<u16>,
     /// The address that pods reach this server at.
     pub advertise_address: IpAddr,
     /// The port that it listens on.
     pub port: u16,
-    /// The cluster address of DNS; a Service without selector is made for it.
+    /// The cluster IP of DNS, for which a Service without selector is created.
     pub dns_address: Option<Ipv4Addr>,
-    /// The largest body that is read.
+    /// The limit on a request body, in bytes.
     pub max_body: usize,
-    /// How many connections are served at a time.
+    /// The limit on open connections.
     pub max_connections: usize,
-    /// How many long lists users are sent at a time.
+    /// The limit on long lists that are being sent to users.
     pub max_long_lists: usize,
     /// Whether the kubelet of a node may be at a loopback address, as on a machine that has no other.
     pub loopback_kubelets: bool,
-    /// Which of a node's addresses its kubelet is asked at, by their types in `status.addresses`: the first one that there is.
+    /// The types in `status.addresses` at which to reach a kubelet, in order of preference.
     pub kubelet_address_types: Vec<String>,
-    /// How long a request that is neither watch nor log may take.
+    /// The timeout of requests other than watches and streams.
     pub request_timeout: Duration,
-    /// What `/version` says.
+    /// The `gitVersion` of `/version`.
     pub git_version: String,
-    /// How often old revisions are forgotten: those superseded before the last time.
+    /// The compaction interval. Revisions that were superseded before the previous compaction are dropped.
     pub compact_every: Duration,
-    /// How long events stay after they were last written.
+    /// How long Events are kept after their last write.
     pub event_ttl: Duration,
-    /// Whether other servers may be at the same store: then each says by a Lease that it is there.
+    /// Whether other servers may share the store. Each then announces itself with a Lease.
     pub shared_store: bool,
     /// Whether scheduler and controllers run in this process, which ends when one of them does.
     pub runs_components: bool,
-    /// Whether reads that ask for the newest state get the last known one, with a warning, while the store has no quorum.
+    /// Whether consistent reads fall back to the last known state, with a warning, while the store has no quorum.
     pub stale_reads_without_quorum: bool,
-    /// What goes through the tunnels that nodes open.
+    /// Which traffic uses the tunnels that nodes open.
     pub egress: Mode,
-    /// As whom aggregated servers are told who asks; as nobody if there is none, and they will not believe it.
+    /// The front proxy client certificate. Without it, aggregated servers do not trust the forwarded user.
     pub proxy_client: Option<ProxyClient>,
-    /// How objects are explained; nobody is told why without it.
+    /// Serves `why.skiff.dev`, which returns 404 without it.
     pub explain: Option<Arc<dyn Explain>>,
-    /// What aggregated servers are told of how users prove who they are.
+    /// The authentication settings that are published for aggregated servers.
     pub authentication: Authentication,
 }
 
-/// How users prove who they are, as far as others who check that need to know.
+/// The client authentication settings that are published for aggregated API servers.
 #[derive(Clone, Debug, Default)]
 pub struct Authentication {
-    /// Who signs the certificates of clients, in PEM.
+    /// The client CA bundle, in PEM.
     pub client_ca: String,
-    /// Which front proxies are believed, and how they say who asks.
+    /// The trusted front proxies and their headers.
     pub request_header: Option<RequestHeader>,
 }
 
 impl Default for Config {
     fn default() -> Config {
         Config {
-            service_cidr: "10.43.0.0/16".parse().expect("this is a range"),
+            service_cidr: "10.43.0.0/16".parse().expect("a valid CIDR"),
             secondary_service_cidr: None,
             node_ports: 30000..=32767,
             advertise_address: IpAddr::V4(Ipv4Addr::LOCALHOST),

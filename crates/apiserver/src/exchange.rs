@@ -1,7 +1,6 @@
-//! One HTTP/1.1 request over a connection that somebody has made, and its answer as it comes; or, where both sides agree to
-//! it, what the connection becomes then.
+//! An HTTP/1.1 client for one request over an existing connection, with support for protocol upgrades.
 //!
-//! No connection is kept for another request, nothing is followed, and what an answer means is not known here.
+//! Connections are not reused and redirects are not followed.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -20,42 +19,42 @@ use rustls_pki_types::ServerName;
 use streaming::Stream;
 use tokio_rustls::TlsConnector;
 
+use crate::body::full;
 use crate::types::{Body, BoxError, RequestBody};
 
-/// How long TLS may take to be agreed on.
-const HANDSHAKE: Duration = Duration::from_secs(5);
-/// The largest head of an answer.
-const HEAD_BYTES: usize = 64 << 10;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit on the status line and headers of a response.
+const MAX_HEADER_BYTES: usize = 64 << 10;
 
-/// Why there is no answer.
+/// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum ExchangeError {
-    /// The other side speaks no TLS, or is not who it should be.
+    /// The TLS handshake failed.
     #[error("tls: {0}")]
     Tls(std::io::Error),
-    /// It did not agree on TLS in time.
+    /// The TLS handshake timed out.
     #[error("net/http: TLS handshake timeout")]
     TlsTimeout,
-    /// It does not speak HTTP as it should, or has gone.
+    /// A protocol error, or the connection closed.
     #[error(transparent)]
     Http(#[from] hyper::Error),
-    /// It does not answer.
+    /// The response headers did not arrive in time.
     #[error("net/http: timeout awaiting response headers")]
     Timeout,
-    /// It wants another protocol, for which nobody asked.
-    #[error("the backend switched protocols unasked")]
+    /// The backend switched protocols although no upgrade was requested.
+    #[error("the backend switched protocols without an upgrade request")]
     Unasked,
 }
 
-/// What came of a request.
+/// A response, and the connection if it was upgraded.
 pub struct Exchanged {
-    /// The answer; without a body if the connection was upgraded.
+    /// The response; without a body if the connection was upgraded.
     pub response: Response<Body>,
     /// The connection, if it is no longer HTTP.
     pub upgraded: Option<Stream>,
 }
 
-/// Speaks TLS as `config` says with whoever is to be `name`.
+/// Performs a TLS handshake with the server `name`.
 pub async fn secure(
     stream: Stream,
     config: Arc<ClientConfig>,
@@ -70,35 +69,34 @@ pub(crate) async fn handshake(
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> Result<tokio_rustls::client::TlsStream<Stream>, ExchangeError> {
-    match tokio::time::timeout(HANDSHAKE, TlsConnector::from(config).connect(name, stream)).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, TlsConnector::from(config).connect(name, stream)).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(ExchangeError::Tls(error)),
         Err(_) => Err(ExchangeError::TlsTimeout),
     }
 }
 
-/// Sends a request and waits for the head of the answer, as long as `patience` allows. Bodies stream both ways: the request's
-/// is sent while the answer's is read.
+/// Sends a request and waits up to `timeout` for the response headers. Both bodies stream concurrently.
 pub async fn exchange(
     stream: Stream,
     request: Request<RequestBody>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Exchanged, ExchangeError> {
     let asked = request.headers().contains_key(http::header::UPGRADE);
     let exchanging = async {
         let mut builder = hyper::client::conn::http1::Builder::new();
         let (mut sender, connection) =
-            builder.max_buf_size(HEAD_BYTES).handshake(TokioIo::new(stream)).await?;
+            builder.max_buf_size(MAX_HEADER_BYTES).handshake(TokioIo::new(stream)).await?;
         let mut connection: Driver = (Box::pin(connection.with_upgrades()) as BoxFuture<'static, _>).fuse();
         let mut answer = pin!(sender.send_request(request));
         let answer = tokio::select! {
             answer = answer.as_mut() => answer?,
-            // It has ended; the answer has come or says why not.
+            // The connection closed; the response future has the result or the cause.
             _ = &mut connection => answer.await?,
         };
         if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
             let (parts, incoming) = answer.into_parts();
-            let body = Streamed { incoming, connection };
+            let body = StreamedBody { incoming, connection };
             return Ok(Exchanged {
                 response: Response::from_parts(parts, body.boxed_unsync()),
                 upgraded: None,
@@ -107,7 +105,7 @@ pub async fn exchange(
         if !asked {
             return Err(ExchangeError::Unasked);
         }
-        let mut answer = answer.map(|_| crate::request::respond::full(Bytes::new()));
+        let mut answer = answer.map(|_| full(Bytes::new()));
         let mut upgrade = hyper::upgrade::on(&mut answer);
         let upgraded = tokio::select! {
             upgraded = &mut upgrade => upgraded?,
@@ -115,20 +113,19 @@ pub async fn exchange(
         };
         Ok(Exchanged { response: answer, upgraded: Some(Box::new(TokioIo::new(upgraded))) })
     };
-    tokio::time::timeout(patience, exchanging).await.map_err(|_| ExchangeError::Timeout)?
+    tokio::time::timeout(timeout, exchanging).await.map_err(|_| ExchangeError::Timeout)?
 }
 
 /// The future that moves the bytes of a connection.
 type Driver = Fuse<BoxFuture<'static, hyper::Result<()>>>;
 
-/// A body that keeps its connection going while it is read: no task to look after, and a reader that goes away takes the
-/// connection with it.
-struct Streamed {
+/// A body that drives its connection while it is read: no task is needed, and dropping the body closes the connection.
+struct StreamedBody {
     incoming: Incoming,
     connection: Driver,
 }
 
-impl hyper::body::Body for Streamed {
+impl hyper::body::Body for StreamedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -137,7 +134,7 @@ impl hyper::body::Body for Streamed {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if let Poll::Ready(Err(error)) = Pin::new(&mut self.connection).poll(context) {
-            tracing::debug!(%error, "a connection that was asked over ended badly");
+            tracing::debug!(%error, "backend connection closed with an error");
         }
         Pin::new(&mut self.incoming).poll_frame(context).map_err(BoxError::from)
     }

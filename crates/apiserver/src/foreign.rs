@@ -1,7 +1,7 @@
-//! An etcd that a stock API server has written to: its objects are where ours are, in protobuf, or in JSON whose fields have
-//! another order. They are read as if they were ours, and are ours once somebody changes them; the stock server reads both.
+//! Reads objects that a stock kube-apiserver wrote to etcd, in protobuf or in JSON with another field order.
 //!
-//! Deliberately absent: what it encrypts. That is for whoever has its keys.
+//! They are translated on read and stored in our format on their next write; the stock server reads both. Values that
+//! it encrypted at rest are not supported.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,22 +14,23 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::catalog::{Catalog, places, prefix_of};
-use crate::request::decode::{checked, default, must_be_object, pruned};
+use crate::catalog::Catalog;
+use crate::decode::{checked, default, must_be_object, pruned};
+use crate::storage_keys::{self, places, prefix_of};
 
-/// How values begin that a stock API server has encrypted.
+/// The prefix of values that a stock API server encrypted at rest.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 
-/// Reads what another API server wrote.
+/// Translates values written by a stock API server into our stored format.
 #[derive(Debug)]
 pub struct Foreign {
     catalog: Catalog,
-    /// What is stored in a form of its kind's, by the prefix of the keys.
+    /// The built-in resources, by key prefix.
     resources: BTreeMap<String, Arc<Resource>>,
 }
 
 impl Foreign {
-    /// Reads the kinds of a catalogue, and custom objects.
+    /// Translates the kinds of a catalog, and custom resources.
     pub fn new(catalog: Catalog) -> Self {
         let stored = catalog.stored().into_iter();
         let resources =
@@ -37,17 +38,17 @@ impl Foreign {
         Self { catalog, resources }
     }
 
-    /// A value in our stored form, which most have already. What is no object of a known kind stays as it is.
+    /// Returns a value in our stored format. Values of unknown kinds are returned unchanged.
     ///
     /// # Errors
-    /// It is encrypted, or none of what its key says.
+    /// The value is encrypted, or is not the object that its key names.
     pub fn read(&self, key: &str, value: Bytes) -> Result<Bytes, String> {
         if value.starts_with(encode::PREFIX.as_bytes()) {
             return identified(key, value);
         }
         if value.starts_with(ENCRYPTED) {
             let why =
-                "a stock API server has encrypted it; let that one store it anew without encryption first";
+                "it is encrypted at rest; rewrite it without encryption through the stock API server first";
             return Err(why.to_owned());
         }
         // Only the group of a custom resource puts a dot into an unknown prefix.
@@ -66,17 +67,17 @@ impl Foreign {
             None => json(bytes, None)?.value,
         };
         must_be_object(&object)?;
-        if object["apiVersion"] == DEFINITION_AS_STORED {
+        if object["apiVersion"] == CRD_STORAGE_VERSION {
             definition(&mut object["spec"]);
         }
         object["apiVersion"] = stored.api_version().into();
         let (mut object, _) = pruned(stored, object)?;
-        // The stock server does so whenever it reads one.
+        // The stock server also applies defaults on read.
         default(stored, &mut object);
         encode::stored(&checked(stored, object)?).map_err(ApiError::internal)
     }
 
-    /// An object by the fields of the version in which it was written, or of one that has the same.
+    /// Decodes protobuf with the schema of its version, or else of the stored one.
     fn message(&self, stored: &Resource, version: &str, bytes: &[u8]) -> Result<Value, ApiError> {
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let resource = self.catalog.find(group, version, &stored.plural);
@@ -105,17 +106,17 @@ fn identified(key: &str, value: Bytes) -> Result<Bytes, String> {
     // serde's own message may quote the value.
     let Object { metadata } = serde_json::from_str(text)
         .map_err(|error| format!("it is not a JSON object with a name (column {})", error.column()))?;
-    let prefix = key.strip_suffix(&crate::catalog::key(&metadata.namespace, &metadata.name));
+    let prefix = key.strip_suffix(&storage_keys::key(&metadata.namespace, &metadata.name));
     if prefix.is_some_and(|prefix| prefix.ends_with('/')) {
         return Ok(value);
     }
     Err("its name or namespace does not match its key".to_owned())
 }
 
-/// The version in which definitions are stored, though nobody can ask for it any more.
-const DEFINITION_AS_STORED: &str = "apiextensions.k8s.io/v1beta1";
+/// The version in which upstream stores CRDs, although it no longer serves it.
+const CRD_STORAGE_VERSION: &str = "apiextensions.k8s.io/v1beta1";
 
-/// Turns the specification of a definition into that of version 1, where what versions have in common is said for each of them.
+/// Converts a `v1beta1` CRD spec to `v1`, where the shared fields are repeated in each version.
 fn definition(spec: &mut Value) {
     let Some(fields) = spec.as_object_mut() else { return };
     let common = [
@@ -159,7 +160,7 @@ fn rename(fields: &mut Map<String, Value>, was: &str, is: &str) {
     }
 }
 
-/// An object of a kind that a definition defines.
+/// Re-encodes a custom resource.
 fn custom(bytes: &[u8]) -> Option<Bytes> {
     let object: Value = serde_json::from_slice(bytes).ok()?;
     encode::stored(&object).ok()
@@ -184,7 +185,7 @@ mod tests {
         let written = api_protobuf::answer(&claim).expect("protobuf");
         assert_eq!(read("/registry/persistentvolumeclaims/n/a", &written), Ok(claim.clone()));
         let why = read("/registry/pods/n/a", &written).expect_err("a claim is no pod");
-        assert!(why.contains("not the protobuf of its kind"), "{why}");
+        assert!(why.contains("invalid protobuf body"), "{why}");
         for strange in ["[1]", "7", "{", ""] {
             read("/registry/pods/n/a", strange.as_bytes()).expect_err(strange);
         }
@@ -194,13 +195,13 @@ mod tests {
             assert_eq!(foreign.read(key, written.clone()).as_deref(), Ok(&written[..]), "{key}");
         }
         let sealed = read("/registry/secrets/n/a", b"k8s:enc:aescbc:v1:key1:...").expect_err("sealed");
-        assert!(sealed.contains("has encrypted it"), "{sealed}");
+        assert!(sealed.contains("encrypted at rest"), "{sealed}");
     }
 
     #[test]
     fn definitions_say_of_each_version_what_was_said_of_all() {
         let version = |name: &str, served: bool| json!({"name": name, "served": served, "storage": served});
-        let written = json!({"apiVersion": DEFINITION_AS_STORED, "kind": "CustomResourceDefinition",
+        let written = json!({"apiVersion": CRD_STORAGE_VERSION, "kind": "CustomResourceDefinition",
         "metadata": {"name": "boats.example.com"}, "spec": {
             "group": "example.com", "names": {"plural": "boats", "kind": "Boat"}, "scope": "Cluster", "version": "v2",
             "preserveUnknownFields": false, "validation": {"openAPIV3Schema": {"type": "object"}},

@@ -1,5 +1,4 @@
-//! The gate in front of the registry, put together: authentication, flow control, authorization, admission, reviews and
-//! tokens, each in a module of its own. Nothing is decided here.
+//! Combines authentication, flow control, authorization, admission plugins, reviews and token requests into a [`Gate`].
 
 use std::sync::Arc;
 
@@ -12,28 +11,27 @@ use serde_json::{Value, json};
 
 use crate::admission::{Admission, certificates};
 pub use crate::authn::Methods;
-use crate::authn::held_token::Used;
+use crate::authn::legacy_token::UsedSecrets;
 use crate::authn::{AUTHENTICATED, Authenticator, account_user};
-use crate::authz::{Authorizer, escalation};
+use crate::authz::{Authorizer, bootstrap_policy, escalation};
 use crate::limits::{FlowControl, Limits};
-use crate::policy;
 use crate::reviews;
 use crate::tokens::Tokens;
 use crate::types::{AdmissionRequest, Decision, Gate, Lookup, Permit, RequestInfo, UserInfo};
 
-/// What a gate is made of.
+/// The dependencies of a [`ClusterGate`].
 pub struct GateConfig {
     /// The time.
     pub clock: Clock,
-    /// Names of volumes.
+    /// For the names of token volumes.
     pub entropy: Entropy,
     /// Signs and checks tokens of service accounts.
     pub tokens: Arc<Tokens>,
-    /// How many requests are served at a time.
+    /// The limits on requests in flight.
     pub limits: Limits,
 }
 
-/// The gate of a real cluster.
+/// The production [`Gate`].
 pub struct ClusterGate {
     authenticator: Authenticator,
     authorizer: Arc<Authorizer>,
@@ -50,7 +48,7 @@ impl ClusterGate {
             tokens,
             clock: clock.clone(),
             methods,
-            used: Used::default(),
+            used: UsedSecrets::default(),
         };
         let authorizer = Arc::new(Authorizer::new(lookup.clone()));
         ClusterGate {
@@ -62,12 +60,12 @@ impl ClusterGate {
     }
 }
 
-/// What `ApiServer::start` asks for.
+/// A gate constructor for `ApiServer::start`, with all authentication methods enabled.
 pub fn cluster_gate(config: GateConfig) -> impl FnOnce(Arc<dyn Lookup>) -> Arc<dyn Gate> {
     gate(config, Methods::default())
 }
 
-/// The same, where one may be known by less.
+/// Like [`cluster_gate`], with a choice of authentication methods.
 pub fn gate(config: GateConfig, methods: Methods) -> impl FnOnce(Arc<dyn Lookup>) -> Arc<dyn Gate> {
     move |lookup| Arc::new(ClusterGate::new(config, lookup, methods))
 }
@@ -79,7 +77,7 @@ pub fn scheduler() -> UserInfo {
 
 /// All controllers under one name, as clients in this process.
 pub fn controller_manager() -> UserInfo {
-    UserInfo::new(policy::CONTROLLER_MANAGER, &[AUTHENTICATED])
+    UserInfo::new(bootstrap_policy::CONTROLLER_MANAGER, &[AUTHENTICATED])
 }
 
 /// The controllers of a cloud under one name, as clients in this process.
@@ -93,7 +91,7 @@ pub fn controller(name: &str) -> UserInfo {
     account_user("kube-system", name, "")
 }
 
-/// Since when uses of tokens are noted that Secrets hold. Upstream's controllers read it to tell which nobody needs.
+/// The ConfigMap that records since when legacy token use is tracked. Upstream's cleaner reads it.
 fn token_tracking(clock: &Clock) -> Value {
     let name = "kube-apiserver-legacy-service-account-token-tracking";
     let since = clock.now().strftime("%Y-%m-%d").to_string();
@@ -145,13 +143,13 @@ impl Gate for ClusterGate {
     }
 
     fn bootstrap_objects(&self) -> Vec<Value> {
-        let mut objects = policy::objects();
+        let mut objects = bootstrap_policy::objects();
         objects.push(token_tracking(&self.authenticator.clock));
         objects
     }
 
     fn reconcile(&self, wanted: &Value, existing: &Value) -> Option<Value> {
-        policy::reconcile(wanted, existing)
+        bootstrap_policy::reconcile(wanted, existing)
     }
 
     fn jwks(&self) -> Value {

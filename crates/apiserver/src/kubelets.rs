@@ -1,10 +1,8 @@
-//! The way to kubelets: HTTP/1.1 over TLS with the API server's client certificate, one connection a request. And how TLS is
-//! spoken with pods.
+//! The transport to kubelets: HTTP/1.1 over TLS with the API server's client certificate, one connection per request.
 //!
-//! The address was checked by `proxy` and nothing is resolved here; `egress` finds the way to it. A kubelet must prove to be the node that it is asked as:
-//! nodes write their own addresses, and one that names another's would be handed that one's logs. Only where kubelets have
-//! certificates that nobody signed, as kubeadm leaves them, is whoever answers at the address believed. Redirects are not
-//! followed; what to make of an answer is `proxy`'s to say.
+//! `proxy` has checked the address and `egress` dials it. The kubelet must present a certificate for the requested
+//! node: nodes write their own addresses, so one could otherwise name another's and obtain its logs. Verification is
+//! off only where no kubelet CA is configured, as with kubeadm's self-signed certificates. Redirects are not followed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +17,13 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::egress::{Destination, Egress};
 use crate::exchange::{Exchanged, exchange, handshake};
 use crate::proxy::{KubeletAddress, KubeletError, Kubelets};
-use crate::serve::TlsError;
+use crate::tls::TlsError;
 use crate::types::RequestBody;
 
-/// How long the head of an answer may take. A body may take as long as it likes.
-const ANSWER: Duration = Duration::from_secs(30);
+/// Applies to the response headers; the body has no deadline.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Kubelets on the network.
+/// Reaches kubelets over TLS.
 pub struct TlsKubelets {
     tls: Arc<ClientConfig>,
     pods: Arc<ClientConfig>,
@@ -33,8 +31,9 @@ pub struct TlsKubelets {
 }
 
 impl TlsKubelets {
-    /// Kubelets whose certificates one of `authorities` signed, asked as the owner of a client certificate; and `pods`, for TLS
-    /// with those, which must show nobody's certificate. Without `authorities` kubelets are believed as pods are.
+    /// Verifies kubelets against `authorities` and authenticates with `chain` and `key`. `pods` is the TLS
+    /// configuration for pods and must have no client certificate. Without `authorities`, kubelets are trusted as pods
+    /// are.
     pub fn new(
         authorities: Option<&[CertificateDer<'static>]>,
         chain: Vec<CertificateDer<'static>>,
@@ -100,7 +99,7 @@ impl Kubelets for TlsKubelets {
         if let Some(other) = subject.filter(|subject| self.verifies && *subject != kubelet.node) {
             return Err(KubeletError(format!("the serving certificate was issued to node {other:?}")));
         }
-        exchange(Box::new(stream), request, ANSWER).await.map_err(|error| failed(&error))
+        exchange(Box::new(stream), request, RESPONSE_TIMEOUT).await.map_err(|error| failed(&error))
     }
 
     fn tls_with_pods(&self) -> Option<Arc<ClientConfig>> {

@@ -1,55 +1,77 @@
-//! The API server: the one request path, from bytes in to bytes out, for every resource. Sole user of the store.
+//! The API server: one request path for every resource, and the only user of the store. It names no kind where the catalog
+//! can describe it.
 //!
-//! It does not know any kind by name where the catalogue can say it, and no component reaches the store but
-//! through it.
+//! The modules form layers. Imports point from later layers to earlier ones, and a stage receives only the parts that it uses.
+//!
+//! 1. Shared types and formats: `types`, `body`, `references`, `endpoint`, `discovery`, `lifecycle`, `metrics`, `error`, and the
+//!    crates `api-protobuf`, `streaming` and `pki`.
+//! 2. Storage: `storage_keys`, `storage`, `crd`, `catalog`, the watch cache in `watch`; then the parsed request in `call`, `decode`,
+//!    `foreign`, and `loopback`.
+//! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `reviews` and the plugins in
+//!    `admission`, combined in `gate`; `exchange`, `egress`, `conversion`, `webhooks`, `admission_chain`.
+//! 4. The registry: `allocation`, `registry`.
+//! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `aggregation`, `non_resource`, called in order by `request`.
+//! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
 mod admission;
+mod admission_chain;
 mod aggregation;
-pub mod allocation;
+mod allocation;
 mod authn;
 mod authz;
+mod body;
 pub mod bootstrap;
+mod call;
 pub mod catalog;
 mod computed;
 pub mod config;
-mod custom;
+mod controllers;
+mod conversion;
+mod crd;
+mod decode;
 mod discovery;
 pub mod egress;
-mod events;
+mod endpoint;
+mod error;
 pub mod exchange;
 mod foreign;
 pub mod gate;
 pub mod kubelets;
+mod lifecycle;
 pub mod limits;
-pub mod metrics;
+pub mod loopback;
+mod metrics;
+mod non_resource;
 pub mod options;
-mod policy;
 pub mod proxy;
 mod references;
 mod registry;
 mod request;
+mod response;
 mod reviews;
 pub mod serve;
 mod server;
-mod servers;
-mod table;
+mod storage;
+pub mod storage_keys;
+pub mod tls;
 pub mod tokens;
 pub mod types;
 pub mod watch;
 mod webhooks;
-mod yaml;
 
 pub use admission::PLUGINS as ADMISSION_PLUGINS;
 pub use aggregation::ProxyClient;
 pub use authn::front_proxy::RequestHeader;
+pub use authn::{ClientCertificate, PeerCertificate};
 pub use computed::Explain;
 pub use config::Config;
+pub use error::StartError;
 pub use foreign::Foreign;
 pub use pki; // COMPAT
-pub use server::{ApiServer, Dependencies, StartError};
+pub use server::{ApiServer, Dependencies};
 
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.
 pub fn default_pod(pod: &mut serde_json::Value) {
     let pods = api_catalog::catalog().get("", "v1", "pods").expect("pods are built in");
-    request::decode::default(pods, pod);
+    decode::default(pods, pod);
 }

@@ -1,7 +1,7 @@
-//! Flow control: how many requests are served at a time. Some more wait for a place, for a while and in the order in which they
-//! came, with nothing read of them but their head; what is over that is refused with 429 and comes again.
+//! Flow control: limits on requests in flight. Excess requests queue in FIFO order, with only their headers read, for a
+//! limited time; the rest get 429.
 //!
-//! Nodes and the cluster's own components have places of their own: no number of users keeps a lease from being renewed.
+//! Nodes and control plane components have limits of their own, so user load cannot keep a Lease from being renewed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use tokio::time::timeout;
 use crate::authz::node::{LEASES, NODES};
 use crate::types::{Permit, RequestInfo, UserInfo};
 
-/// Seconds after which a refused client should come again.
-const RETRY_AFTER: u32 = 1;
-/// The longest that a request waits for a place: a quarter of what it may take, as upstream.
-const PATIENCE: Duration = Duration::from_secs(15);
-/// Requests that wait for each that is served: a thousand nodes may come at once when a server has started.
-const WAITING: usize = 8;
+/// The `Retry-After` of a 429.
+const RETRY_AFTER_SECONDS: u32 = 1;
+/// The longest wait in the queue: a quarter of the request timeout, as upstream.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Queued requests per request in flight: a thousand nodes may connect at once after a server starts.
+const QUEUE_LENGTH_PER_SLOT: usize = 8;
 
-/// How many at a time.
+/// The maximum number of requests in flight, by class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Reads by users.
@@ -41,17 +41,17 @@ impl Default for Limits {
     }
 }
 
-/// Places of one kind.
-struct Places {
+/// The limit and the queue of one class of requests.
+struct InflightLimiter {
     free: Arc<Semaphore>,
-    /// Places to wait for one.
+    /// The queue.
     waiting: Semaphore,
 }
 
-impl Places {
-    fn new(places: usize, waiting: usize) -> Places {
+impl InflightLimiter {
+    fn new(limiter: usize, waiting: usize) -> InflightLimiter {
         let new = |count: usize| Semaphore::new(count.min(Semaphore::MAX_PERMITS));
-        Places { free: Arc::new(new(places)), waiting: new(waiting) }
+        InflightLimiter { free: Arc::new(new(limiter)), waiting: new(waiting) }
     }
 
     async fn enter(&self) -> Option<OwnedSemaphorePermit> {
@@ -59,39 +59,39 @@ impl Places {
             return Some(place);
         }
         let _waiting = self.waiting.try_acquire().ok()?;
-        timeout(PATIENCE, self.free.clone().acquire_owned()).await.ok()?.ok()
+        timeout(QUEUE_TIMEOUT, self.free.clone().acquire_owned()).await.ok()?.ok()
     }
 }
 
-/// The places of all kinds.
+/// The limiters of all classes.
 pub struct FlowControl {
-    readonly: Places,
-    mutating: Places,
-    system: Places,
-    leases: Places,
-    streams: Places,
+    readonly: InflightLimiter,
+    mutating: InflightLimiter,
+    system: InflightLimiter,
+    leases: InflightLimiter,
+    streams: InflightLimiter,
 }
 
 impl FlowControl {
-    /// All places free.
+    /// Creates empty limiters.
     pub fn new(limits: Limits) -> FlowControl {
-        let places = |count| Places::new(count, count * WAITING);
+        let limiter = |count| InflightLimiter::new(count, count * QUEUE_LENGTH_PER_SLOT);
         FlowControl {
-            readonly: places(limits.readonly),
-            mutating: places(limits.mutating),
-            system: places(limits.system),
-            leases: places(limits.leases),
-            // They end when their clients like it, so waiting would be in vain.
-            streams: Places::new(limits.streams, 0),
+            readonly: limiter(limits.readonly),
+            mutating: limiter(limits.mutating),
+            system: limiter(limits.system),
+            leases: limiter(limits.leases),
+            // Streams last as long as their clients like, so queueing is pointless.
+            streams: InflightLimiter::new(limits.streams, 0),
         }
     }
 
-    /// A place, or 429.
+    /// Waits for a permit, or fails with 429.
     pub async fn enter(&self, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError> {
-        self.places(user, info).enter().await.map(Permit::holding).ok_or_else(too_many_requests)
+        self.limiter(user, info).enter().await.map(Permit::holding).ok_or_else(too_many_requests)
     }
 
-    fn places(&self, user: &UserInfo, info: &RequestInfo) -> &Places {
+    fn limiter(&self, user: &UserInfo, info: &RequestInfo) -> &InflightLimiter {
         if is_stream(info) {
             return &self.streams;
         }
@@ -109,9 +109,9 @@ impl FlowControl {
     }
 }
 
-/// 429: all places are taken.
+/// The 429 of an exhausted limit.
 pub fn too_many_requests() -> ApiError {
-    ApiError::too_many_requests("Too many requests, please try again later.", RETRY_AFTER)
+    ApiError::too_many_requests("Too many requests, please try again later.", RETRY_AFTER_SECONDS)
 }
 
 /// Nodes and the cluster's own components.
@@ -126,7 +126,7 @@ fn is_component(user: &UserInfo) -> bool {
         || user.name.starts_with("system:serviceaccount:kube-system:")
 }
 
-/// What goes on for as long as the client likes. A watch is none of them until it streams.
+/// Whether a request lasts as long as the client likes. A watch counts as an ordinary read until it streams.
 fn is_stream(info: &RequestInfo) -> bool {
     matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")
 }
@@ -174,16 +174,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn as_many_wait_as_are_served() {
-        let places = Places::new(1, 1);
-        let first = places.enter().await.expect("free");
-        let (second, third) = tokio::join!(places.enter(), async {
-            let refused = places.enter().await;
+        let limiter = InflightLimiter::new(1, 1);
+        let first = limiter.enter().await.expect("free");
+        let (second, third) = tokio::join!(limiter.enter(), async {
+            let refused = limiter.enter().await;
             drop(first);
             refused
         });
         assert!(second.is_some(), "it got the place of the first");
         assert!(third.is_none(), "somebody waited already");
-        let streams = Places::new(0, 0);
+        let streams = InflightLimiter::new(0, 0);
         let asked = tokio::time::Instant::now();
         assert!(streams.enter().await.is_none());
         assert_eq!(asked.elapsed(), Duration::ZERO);

@@ -1,10 +1,10 @@
-//! What a pod refers to: secrets, config maps and claims. Both the Node authorizer (a node may read what its pods refer
-//! to) and admission ask this, so that neither forgets a way in.
+//! The Secrets, ConfigMaps and PVCs that a pod references. The Node authorizer and admission share this, so that they
+//! agree.
 
 use api_machinery::meta;
 use serde_json::Value;
 
-/// Where a pod spec has containers.
+/// The fields of a pod spec that hold containers.
 pub const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// The items of a list, none if it is absent.
@@ -17,7 +17,6 @@ pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     meta::at(value, pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The pod's spec.
 pub fn spec(pod: &Value) -> &Value {
     pod.get("spec").unwrap_or(&Value::Null)
 }
@@ -65,13 +64,12 @@ pub fn secrets(pod: &Value) -> Vec<&str> {
     found
 }
 
-/// The config maps that a pod refers to.
 pub fn config_maps(pod: &Value) -> Vec<&str> {
     let environment = ["/valueFrom/configMapKeyRef/name", "/configMapRef/name"];
     names(pod, environment, &["/configMap/name"], "/configMap/name")
 }
 
-/// The claims that a pod uses, those made for its ephemeral volumes included.
+/// The PVCs that a pod uses, including those of its ephemeral volumes.
 pub fn claims(pod: &Value) -> Vec<String> {
     let mut found = Vec::new();
     for volume in items(spec(pod), "volumes") {
@@ -86,7 +84,7 @@ pub fn claims(pod: &Value) -> Vec<String> {
     found
 }
 
-/// The claims of devices that a pod uses, those made for it included.
+/// The ResourceClaims that a pod uses, including generated ones.
 pub fn device_claims(pod: &Value) -> Vec<&str> {
     let status = &pod["status"];
     let named = items(spec(pod), "resourceClaims").chain(items(status, "resourceClaimStatuses"));

@@ -1,96 +1,67 @@
-//! The server as a whole: what it is made of, how it starts and stops, and how clients in the same process reach it.
+//! The server assembly: builds every layer from the configuration, starts the controllers, and stops them.
 //!
-//! No socket is opened here; `serve` does that with `handle`.
+//! No socket is opened here; `serve` does that and calls [`ApiServer::handle`].
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use api_machinery::status::ApiError;
 use futures::future::BoxFuture;
 use http::{Request, Response};
-use http_body_util::BodyExt;
-use store::{Store, StoreError};
-use tokio::sync::Semaphore;
+use store::Store;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::aggregation::{self, Aggregation};
-use crate::allocation;
-use crate::authn::held_token;
-use crate::bootstrap;
+use crate::admission_chain::AdmissionChain;
+use crate::aggregation::{self, ApiServiceIndex, BackendClient};
+use crate::allocation::{self, ServiceAllocator};
+use crate::bootstrap::{self, Bootstrap};
 use crate::catalog::Catalog;
-use crate::computed::Summaries;
+use crate::computed::{ComponentStatuses, ComputedResources, ResourceMetrics};
 use crate::config::Config;
-use crate::custom;
-use crate::discovery::Specs;
+use crate::controllers::endpoint_reconciler::EndpointReconciler;
+use crate::controllers::{cluster_authentication, crd, event_ttl, legacy_token_tracking};
+use crate::conversion::Converter;
 use crate::egress::Routes;
-use crate::events;
+use crate::egress::connect::TunnelAcceptor;
+use crate::error::StartError;
+use crate::lifecycle::Lifecycle;
+use crate::loopback::{self, ControllerContext};
 use crate::metrics::Metrics;
-use crate::proxy::Kubelets;
-use crate::registry::Turns;
-use crate::request;
-use crate::types::{Body, Gate, InProcessUser, Lookup, RequestBody, UserInfo};
+use crate::non_resource::{HealthChecks, NonResourceHandler, OpenApi};
+use crate::proxy::{KubeletClient, Kubelets, Proxy};
+use crate::registry::Registry;
+use crate::request::RequestHandler;
+use crate::response::{LongListLimiter, Responder};
+use crate::storage::StorageBackend;
+use crate::types::{Body, Gate, Lookup, RequestBody, UserInfo};
 use crate::watch::Cache;
-use crate::webhooks;
+use crate::webhooks::DynamicAdmission;
 
-/// Why a server did not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The store could not be read.
-    #[error("the store could not be read: {0}")]
-    Store(#[from] StoreError),
-    /// An object that must exist could not be made.
-    #[error("{what} could not be made: {error}")]
-    Bootstrap {
-        /// Which object.
-        what: String,
-        /// Why.
-        error: String,
-    },
-}
-
-/// What a server needs from outside.
+/// The external dependencies of a server.
 pub struct Dependencies {
-    /// Where objects are kept.
+    /// The datastore.
     pub store: Arc<dyn Store>,
-    /// What exists.
+    /// The built-in resources.
     pub catalog: Catalog,
     /// The time.
     pub clock: Clock,
     /// Randomness.
     pub entropy: Entropy,
-    /// How kubelets are reached.
+    /// The transport to kubelets.
     pub kubelets: Arc<dyn Kubelets>,
 }
 
 /// A running API server.
 pub struct ApiServer {
     config: Config,
-    store: Arc<dyn Store>,
-    clock: Clock,
-    entropy: Entropy,
-    kubelets: Arc<dyn Kubelets>,
-    routes: Routes,
-    cache: Arc<Cache>,
-    webhooks: webhooks::All,
-    aggregation: Aggregation,
-    gate: Arc<dyn Gate>,
-    quota_turns: Turns,
-    conversions: custom::Answers,
-    summaries: Summaries,
-    specs: Specs,
-    metrics: Metrics,
-    long_lists: Arc<Semaphore>,
-    tasks: TaskTracker,
-    shutdown: CancellationToken,
-    ready: AtomicBool,
-    storing: AtomicBool,
+    handler: Arc<RequestHandler>,
 }
 
 impl ApiServer {
-    /// Loads the store, makes what must exist, and is ready. `gate` gets the means to look up objects.
+    /// Loads the store, creates the bootstrap objects and starts the controllers. `gate` receives the watch cache.
     pub async fn start(
         config: Config,
         dependencies: Dependencies,
@@ -98,222 +69,261 @@ impl ApiServer {
     ) -> Result<Arc<ApiServer>, StartError> {
         let Dependencies { store, catalog, clock, entropy, kubelets } = dependencies;
         let cache = Cache::load(store.clone(), catalog, config.stale_reads_without_quorum).await?;
+        let routes = Arc::new(Routes::new(config.egress, Some(config.service_cidr), cache.clone()));
+        let kubelets = KubeletClient {
+            transport: kubelets,
+            routes: routes.clone(),
+            cache: cache.clone(),
+            address_types: config.kubelet_address_types.clone(),
+            // A server that pods reach at a loopback address only has its node there too.
+            allow_loopback: config.loopback_kubelets || config.advertise_address.is_loopback(),
+        };
         let gate = gate(cache.clone());
-        let server = Arc::new(ApiServer {
-            specs: Specs::default(),
-            webhooks: webhooks::All::new(&cache.catalog(), &cache),
-            aggregation: Aggregation::new(&cache.catalog(), &cache),
-            routes: Routes::new(config.egress, Some(config.service_cidr), cache.clone()),
-            metrics: Metrics::default(),
-            quota_turns: Turns::default(),
-            conversions: custom::Answers::default(),
-            summaries: Summaries::default(),
-            long_lists: Arc::new(Semaphore::new(config.max_long_lists.min(Semaphore::MAX_PERMITS))),
-            tasks: TaskTracker::new(),
-            shutdown: CancellationToken::new(),
-            ready: AtomicBool::new(false),
-            storing: AtomicBool::new(true),
-            config,
-            store,
-            clock,
-            entropy,
-            kubelets,
-            cache,
-            gate,
-        });
-        server.tasks.spawn(server.cache.clone().follow(server.shutdown.clone()));
-        bootstrap::run(&server).await?;
-        server.tasks.spawn(compact(server.clone()));
-        server.tasks.spawn(events::expire(server.clone()));
-        server.tasks.spawn(allocation::keep(server.clone()));
-        server.tasks.spawn(custom::keep(server.clone()));
-        server.tasks.spawn(aggregation::keep(server.clone()));
-        server.tasks.spawn(aggregation::trust::keep(server.clone()));
-        server.tasks.spawn(held_token::keep(server.clone()));
-        server.ready.store(true, Ordering::Release);
+        let registry = registry(&config, store, cache, gate, routes, clock, entropy);
+        let handler = Arc::new(handler(&config, Arc::new(registry), Arc::new(kubelets)));
+        let server = Arc::new(ApiServer { config, handler });
+        server.start_controllers().await?;
+        server.handler.lifecycle.set_ready(true);
         Ok(server)
     }
 
-    /// Answers one request of any transport.
-    pub fn handle(self: &Arc<Self>, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
-        let server = self.clone();
-        Box::pin(async move { request::handle(&server, request).await })
+    async fn start_controllers(&self) -> Result<(), StartError> {
+        let (config, RequestHandler { registry, lifecycle, aggregation, backends, gate, .. }) =
+            (&self.config, &*self.handler);
+        let Registry { backend, cache, clock, allocator, .. } = &**registry;
+        lifecycle.tasks.spawn(cache.clone().follow(lifecycle.shutdown.clone()));
+        let client = self.client(loopback::identity());
+        let context = ControllerContext {
+            client,
+            cache: cache.clone(),
+            clock: clock.clone(),
+            lifecycle: lifecycle.clone(),
+        };
+        let bootstrap = Bootstrap { context: context.clone(), gate: gate.clone() };
+        bootstrap::run(&bootstrap, config, allocation::range(allocator)).await?;
+        if config.shared_store && bootstrap::reachable(config.advertise_address) {
+            lifecycle
+                .tasks
+                .spawn(EndpointReconciler::new(bootstrap, config.advertise_address, config.port)?.run());
+        }
+        lifecycle.tasks.spawn(compact(
+            backend.store.clone(),
+            config.compact_every,
+            lifecycle.shutdown.clone(),
+        ));
+        lifecycle.tasks.spawn(event_ttl::run(context.clone(), backend.clone(), config.event_ttl));
+        lifecycle.spawn_until_shutdown(allocation::run_repair(allocator.clone(), context.client.clone()));
+        lifecycle.spawn_until_shutdown(crd::run(context.clone(), registry.clone(), config.request_timeout));
+        lifecycle.spawn_until_shutdown(aggregation::run_controller(
+            context.clone(),
+            aggregation.clone(),
+            backends.clone(),
+        ));
+        lifecycle.spawn_until_shutdown(cluster_authentication::run(
+            context.clone(),
+            config.authentication.clone(),
+        ));
+        lifecycle.spawn_until_shutdown(legacy_token_tracking::run(context, gate.clone()));
+        Ok(())
     }
 
-    /// A client in this process that acts as `user`. It takes the same path as every other: flow control, authorization and
-    /// admission apply.
-    pub fn client(self: &Arc<Self>, user: UserInfo) -> kube::Client {
-        let server = self.clone();
-        let service = tower::service_fn(move |request| {
-            let (server, user) = (server.clone(), user.clone());
-            async move { Ok::<_, std::convert::Infallible>(server.call(user, request).await) }
-        });
-        kube::Client::new(service, "default")
+    /// Serves one request from any transport.
+    pub fn handle(&self, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
+        self.handler.handle(request)
     }
 
-    /// Answers one request of a client in this process that acts as `user`.
-    pub async fn call(
-        self: &Arc<Self>,
-        user: UserInfo,
-        request: Request<kube::client::Body>,
-    ) -> Response<Body> {
-        let (mut parts, body) = request.into_parts();
-        parts.extensions.insert(InProcessUser(user));
-        let body = body.map_err(Into::into).boxed_unsync();
-        self.handle(Request::from_parts(parts, body)).await
+    /// An in-process client that acts as `user`. Flow control, authorization and admission apply to it.
+    pub fn client(&self, user: UserInfo) -> kube::Client {
+        self.handler.client(user)
     }
 
-    /// Is ready no longer and ends all watches, so that clients look for another server. Other requests go on.
+    /// Serves one request of an in-process client that acts as `user`.
+    pub async fn call(&self, user: UserInfo, request: Request<kube::client::Body>) -> Response<Body> {
+        self.handler.call(user, request).await
+    }
+
+    /// Stops being ready and closes all watches, so that clients move to another server. Other requests continue.
     pub fn end_watches(&self) {
-        self.ready.store(false, Ordering::Release);
-        self.shutdown.cancel();
+        self.handler.lifecycle.set_ready(false);
+        self.shutdown().cancel();
     }
 
-    /// Ends watches, waits for what is being written, and leaves the store to its owner.
+    /// Closes all watches and waits for writes in progress. The store stays open.
     pub async fn stop(&self) {
         self.end_watches();
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.tasks().close();
+        self.tasks().wait().await;
     }
 
     /// Whether the server has started and is not stopping.
     pub fn is_ready(&self) -> bool {
-        self.ready.load(Ordering::Acquire)
+        self.handler.lifecycle.is_ready()
     }
 
-    /// Whether the store takes writes, as far as the last one told.
-    pub fn is_storing(&self) -> bool {
-        self.storing.load(Ordering::Acquire)
-    }
-
-    /// Remembers how a write went.
-    pub(crate) fn note_store(&self, error: Option<&StoreError>) {
-        match error {
-            None => self.storing.store(true, Ordering::Release),
-            Some(StoreError::Stopped(_)) => self.storing.store(false, Ordering::Release),
-            Some(_) => {}
-        }
-    }
-
-    /// Runs work in a task that the server owns: it goes on when the caller is dropped.
-    pub(crate) fn run<T: Send + 'static>(
-        &self,
-        work: BoxFuture<'static, Result<T, ApiError>>,
-    ) -> BoxFuture<'static, Result<T, ApiError>> {
-        let running = tokio::time::timeout(self.config.request_timeout, self.tasks.spawn(work));
-        Box::pin(async move {
-            match running.await {
-                Ok(Ok(result)) => result,
-                Ok(Err(error)) => {
-                    tracing::error!(%error, "a request failed unexpectedly");
-                    Err(ApiError::internal("the request failed unexpectedly"))
-                }
-                Err(_) => Err(ApiError::timeout("request did not complete within the allotted time", 1)),
-            }
-        })
-    }
-
-    /// The settings.
+    /// The configuration.
     pub fn config(&self) -> &Config {
         &self.config
     }
 
-    /// What exists just now.
+    /// The resources that are currently served.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.cache.catalog()
+        self.handler.registry.cache.catalog()
     }
 
-    /// Reads stored objects.
+    /// Reads objects from the watch cache.
     pub fn lookup(&self) -> Arc<dyn Lookup> {
-        self.cache.clone()
+        self.handler.registry.cache.clone()
     }
 
-    /// The time.
+    /// The server's clock.
     pub fn clock(&self) -> &Clock {
-        &self.clock
+        &self.handler.registry.clock
     }
 
-    pub(crate) fn store(&self) -> &dyn Store {
-        &*self.store
-    }
-
-    pub(crate) fn entropy(&self) -> &Entropy {
-        &self.entropy
-    }
-
-    pub(crate) fn kubelets(&self) -> &dyn Kubelets {
-        &*self.kubelets
-    }
-
-    /// The ways into the cluster: to kubelets and pods.
+    /// The egress routes to kubelets, pods and Services.
     pub fn routes(&self) -> &Routes {
-        &self.routes
-    }
-
-    pub(crate) fn cache(&self) -> &Arc<Cache> {
-        &self.cache
-    }
-
-    pub(crate) fn webhooks(&self) -> &webhooks::All {
-        &self.webhooks
-    }
-
-    pub(crate) fn aggregation(&self) -> &Aggregation {
-        &self.aggregation
-    }
-
-    pub(crate) fn gate(&self) -> &dyn Gate {
-        &*self.gate
-    }
-
-    pub(crate) fn quota_turns(&self) -> &Turns {
-        &self.quota_turns
-    }
-
-    pub(crate) fn conversions(&self) -> &custom::Answers {
-        &self.conversions
-    }
-
-    pub(crate) fn summaries(&self) -> &Summaries {
-        &self.summaries
-    }
-
-    pub(crate) fn specs(&self) -> &Specs {
-        &self.specs
-    }
-
-    pub(crate) fn metrics(&self) -> &Metrics {
-        &self.metrics
-    }
-
-    /// Places for long lists that users are sent.
-    pub(crate) fn long_lists(&self) -> &Arc<Semaphore> {
-        &self.long_lists
+        &self.handler.tunnels.routes
     }
 
     /// Cancelled when the server stops.
     pub fn shutdown(&self) -> &CancellationToken {
-        &self.shutdown
+        &self.handler.lifecycle.shutdown
     }
 
     /// The tasks that the server waits for when it stops.
     pub fn tasks(&self) -> &TaskTracker {
-        &self.tasks
+        &self.handler.lifecycle.tasks
     }
 }
 
-/// Forgets what was superseded more than one interval ago, as upstream does: a continue token or a watch from that
-/// long ago has to start over.
-async fn compact(server: Arc<ApiServer>) {
-    let mut horizon = server.store.current_revision();
+/// Builds the registry and the layers below it.
+fn registry(
+    config: &Config,
+    store: Arc<dyn Store>,
+    cache: Arc<Cache>,
+    gate: Arc<dyn Gate>,
+    routes: Arc<Routes>,
+    clock: Clock,
+    entropy: Entropy,
+) -> Registry {
+    let backend = Arc::new(StorageBackend::new(store));
+    let converter = Arc::new(Converter::new(routes.clone(), entropy.clone()));
+    let dynamic =
+        DynamicAdmission::new(cache.clone(), converter.clone(), gate.clone(), routes, entropy.clone());
+    let admission = Arc::new(AdmissionChain { plugins: gate.clone(), dynamic });
+    let allocator = Arc::new(ServiceAllocator {
+        service_cidr: config.service_cidr,
+        secondary_service_cidr: config.secondary_service_cidr,
+        dns_address: config.dns_address,
+        node_ports: config.node_ports.clone(),
+        backend: backend.clone(),
+        cache: cache.clone(),
+        clock: clock.clone(),
+        entropy: entropy.clone(),
+    });
+    Registry {
+        backend,
+        cache,
+        converter,
+        admission,
+        allocator,
+        gate,
+        quota_locks: Default::default(),
+        clock,
+        entropy,
+    }
+}
+
+/// Builds the request pipeline on top of the registry.
+fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient>) -> RequestHandler {
+    let Registry { backend, cache, converter, admission, gate, clock, .. } = &*registry;
+    let (routes, lifecycle) = (kubelets.routes.clone(), Arc::new(Lifecycle::default()));
+    let aggregation = Arc::new(ApiServiceIndex::new(cache));
+    let backends = Arc::new(BackendClient {
+        routes: routes.clone(),
+        insecure_tls: kubelets.transport.tls_with_pods(),
+        proxy_client: config.proxy_client.clone(),
+        request_timeout: config.request_timeout,
+        lifecycle: lifecycle.clone(),
+    });
+    let non_resource = NonResourceHandler {
+        cache: cache.clone(),
+        aggregation: aggregation.clone(),
+        gate: gate.clone(),
+        health: HealthChecks { backend: backend.clone(), cache: cache.clone(), lifecycle: lifecycle.clone() },
+        openapi: OpenApi {
+            cache: cache.clone(),
+            aggregation: aggregation.clone(),
+            backends: backends.clone(),
+            git_version: config.git_version.clone(),
+            last: Default::default(),
+        },
+        metrics: Metrics::default(),
+        advertised: SocketAddr::new(config.advertise_address, config.port),
+    };
+    RequestHandler {
+        gate: gate.clone(),
+        tunnels: TunnelAcceptor {
+            routes,
+            cache: cache.clone(),
+            clock: clock.clone(),
+            lifecycle: lifecycle.clone(),
+        },
+        computed: computed_resources(config, &registry, kubelets.clone()),
+        proxy: Proxy {
+            kubelets,
+            cache: cache.clone(),
+            gate: gate.clone(),
+            admission: admission.clone(),
+            lifecycle: lifecycle.clone(),
+        },
+        responder: Responder {
+            converter: converter.clone(),
+            cache: cache.clone(),
+            long_lists: LongListLimiter::new(config.max_long_lists, lifecycle.clone()),
+            clock: clock.clone(),
+            lifecycle: lifecycle.clone(),
+        },
+        max_body: config.max_body,
+        request_timeout: config.request_timeout,
+        aggregation,
+        backends,
+        non_resource,
+        registry,
+        lifecycle,
+    }
+}
+
+fn computed_resources(
+    config: &Config,
+    registry: &Registry,
+    kubelets: Arc<KubeletClient>,
+) -> ComputedResources {
+    let (backend, cache, clock) = (registry.backend.clone(), registry.cache.clone(), registry.clock.clone());
+    ComputedResources {
+        metrics: ResourceMetrics {
+            cache: cache.clone(),
+            kubelets,
+            summaries: Default::default(),
+            clock: clock.clone(),
+        },
+        components: ComponentStatuses { backend, cache, clock, runs_components: config.runs_components },
+        explain: config.explain.clone(),
+    }
+}
+
+/// Compacts revisions that were superseded more than one interval ago, as upstream does. Older continue tokens and
+/// watches expire.
+async fn compact(store: Arc<dyn Store>, interval: Duration, shutdown: CancellationToken) {
+    let mut horizon = store.current_revision();
     loop {
         tokio::select! {
-            () = server.shutdown.cancelled() => return,
-            () = tokio::time::sleep(server.config.compact_every) => {}
+            () = shutdown.cancelled() => return,
+            () = tokio::time::sleep(interval) => {}
         }
-        if let Err(error) = server.store.compact(horizon).await {
-            tracing::warn!(%error, revision = horizon, "the store could not be compacted");
+        if let Err(error) = store.compact(horizon).await {
+            tracing::warn!(%error, revision = horizon, "failed to compact the store");
         }
-        horizon = server.store.current_revision();
+        horizon = store.current_revision();
     }
 }

@@ -1,8 +1,8 @@
-//! The words that the stages of a request share: who asks, what for, and what admission may see.
+//! Types that all stages of a request share, and the two traits that separate the layers.
 //!
-//! Only data and two seams live here. `Lookup` is how authorizers and admission read stored objects,
-//! `Gate` is everything that stands before the registry. Neither says how it is done; the watch cache
-//! implements the first, `authn`, `authz` and `admission` together the second, and tests bring their own.
+//! The watch cache implements [`Lookup`], through which authorizers and admission read objects. `gate` implements
+//! [`Gate`], through which the registry and the pipeline reach authentication, authorization and admission. Tests
+//! substitute both.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +13,6 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use serde_json::Value;
 
-pub use crate::authn::ClientCertificate;
-
 /// Any error that a body can end with.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -24,7 +22,7 @@ pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 /// The body of every request, whichever transport carried it.
 pub type RequestBody = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 
-/// Who asks, as authentication found out.
+/// An authenticated user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserInfo {
     /// The user name, such as `system:node:a`.
@@ -53,7 +51,7 @@ impl UserInfo {
     }
 }
 
-/// What is asked for, as the path, the method and the query say it.
+/// The attributes of a request, parsed from its method, path and query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestInfo {
     /// The API verb (`get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`), or for
@@ -71,24 +69,35 @@ pub struct RequestInfo {
     pub namespace: String,
     /// Empty for collections; also set from `fieldSelector=metadata.name=x` of list, watch and deletecollection.
     pub name: String,
-    /// The path as it was asked for, without the query.
+    /// The request path, without the query.
     pub path: String,
     /// Whether the path names a resource.
     pub is_resource: bool,
-    /// The label selector of a list, watch or deletecollection, as asked for.
+    /// The label selector of a list, watch or deletecollection, unparsed.
     pub label_selector: String,
-    /// The field selector of a list, watch or deletecollection, as asked for.
+    /// The field selector of a list, watch or deletecollection, unparsed.
     pub field_selector: String,
 }
 
-/// What is about to happen to an object.
+impl RequestInfo {
+    /// The node whose tunnel this request opens, if it is such a request.
+    pub(crate) fn tunnel_node(&self) -> Option<&str> {
+        if self.is_resource {
+            None
+        } else {
+            self.path.strip_prefix(api_machinery::tunnel::PATH)?.strip_prefix('/')
+        }
+    }
+}
+
+/// The operation that admission evaluates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
     /// A new object, or a subresource that is posted (`binding`, `token`, `eviction`).
     Create,
     /// PUT and PATCH.
     Update,
-    /// An object is about to go, gracefully or not.
+    /// A deletion, graceful or not.
     Delete,
     /// A connection to a pod, node or service.
     Connect,
@@ -106,15 +115,15 @@ impl Operation {
     }
 }
 
-/// What admission sees of one write.
+/// A write as admission plugins see it.
 pub struct AdmissionRequest<'a> {
-    /// What is about to happen.
+    /// The operation.
     pub operation: Operation,
-    /// What was asked for. `info.name` may be empty on create; the object then has its final name already.
+    /// The request. `info.name` may be empty on create; the object then has its final name already.
     pub info: &'a RequestInfo,
-    /// Who asks.
+    /// The requesting user.
     pub user: &'a UserInfo,
-    /// The catalogue entry of `info.resource`, for subresources that of the parent.
+    /// The catalog entry of `info.resource`, for subresources that of the parent.
     pub resource: &'a Resource,
     /// The object as it would be stored (for a posted subresource: the posted body); `None` for deletions.
     pub object: Option<&'a mut Value>,
@@ -173,18 +182,13 @@ pub trait Lookup: Send + Sync {
         Ok(node.and_then(|node| api_machinery::meta::label(&node, label).map(str::to_owned)))
     }
 
-    /// The revision of the newest change to this resource that the cache holds. Cheap and never waits: who keeps
-    /// something compiled from `list` compares it to know whether that is still good.
+    /// The revision of the latest cached change to this resource. It never waits, so callers use it to invalidate what
+    /// they compiled from `list`.
     fn changed_at(&self, group: &str, plural: &str) -> u64;
 
     /// Waits until the cache holds everything that was committed before the call.
     async fn fresh(&self) -> Result<(), ApiError>;
 }
-
-/// The certificate that a TLS client proved possession of and that chains to the client CA. Set by the listener only, as
-/// an extension of the request.
-#[derive(Clone, Debug)]
-pub struct PeerCertificate(pub Arc<ClientCertificate>);
 
 /// The address that a connection comes from. Set by the listener only, as an extension of the request.
 #[derive(Clone, Copy, Debug)]
@@ -199,7 +203,7 @@ pub struct LocalConnection;
 #[derive(Clone, Copy, Debug)]
 pub struct UntrustedCertificate;
 
-/// The name of whoever shows no credentials.
+/// The user name of a request without credentials.
 pub const ANONYMOUS: &str = "system:anonymous";
 
 /// The identity of an in-process client. No socket can set it: the type has no constructor outside this crate, and
@@ -208,26 +212,26 @@ pub const ANONYMOUS: &str = "system:anonymous";
 pub struct InProcessUser(pub(crate) UserInfo);
 
 impl InProcessUser {
-    /// Whom the client acts as.
+    /// The user that the client acts as.
     pub fn user(&self) -> &UserInfo {
         &self.0
     }
 }
 
-/// The answer of the authorizers.
+/// The decision of the authorizers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Go on.
+    /// The request is allowed.
     Allow,
     /// No authorizer allows it; the text is upstream's explanation, or empty.
     Deny(String),
 }
 
-/// A place among the requests that are being served; dropping it gives the place back.
+/// Counts a request against its in-flight limit until dropped.
 pub struct Permit(#[expect(dead_code, reason = "held for its Drop")] Option<Box<dyn Send + Sync>>);
 
 impl Permit {
-    /// A permit that gives back `held` when it is dropped.
+    /// A permit that releases `held` when it is dropped.
     pub fn holding(held: impl Send + Sync + 'static) -> Permit {
         Permit(Some(Box::new(held)))
     }
@@ -238,15 +242,14 @@ impl Permit {
     }
 }
 
-/// What stands before the registry: authentication, flow control, authorization, admission and the answers that are
-/// computed rather than stored.
+/// The checks in front of the registry (authentication, flow control, authorization, admission), and the reviews and
+/// tokens that use the same state.
 #[async_trait]
 pub trait Gate: Send + Sync {
-    /// Who asks. An in-process identity is handled by the caller and never gets here. No credentials at all is
-    /// `system:anonymous` in `system:unauthenticated`; bad ones are a 401.
+    /// Identifies the user of a network request. No credentials mean `system:anonymous`; invalid ones are a 401.
     async fn authenticate(&self, request: &http::request::Parts) -> Result<UserInfo, ApiError>;
 
-    /// Waits for a place, or refuses with 429 and Retry-After. Watches give theirs back once they stream.
+    /// Waits for a permit, or fails with 429 and Retry-After. Watches release theirs once they stream.
     async fn enter(&self, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError>;
 
     /// Whether `user` may do this.
@@ -270,13 +273,13 @@ pub trait Gate: Send + Sync {
     /// Answers `serviceaccounts/NAME/token`: fills in the status of a `TokenRequest` for a stored service account.
     async fn token(&self, user: &UserInfo, account: &Value, request: &mut Value) -> Result<(), ApiError>;
 
-    /// Waits for a Secret that is to say that its token is used now; namespace and name.
+    /// Waits for the namespace and name of a Secret whose legacy token was just used.
     async fn used_secret(&self) -> (String, String) {
         std::future::pending().await
     }
 
-    /// Objects that must exist before the first request is served: bootstrap roles and bindings, priority classes.
-    /// Missing ones are created at each start; whether existing ones are brought up to date is `reconcile`'s to say.
+    /// The bootstrap roles, bindings and priority classes. Missing ones are created at each start; [`Gate::reconcile`]
+    /// updates existing ones.
     fn bootstrap_objects(&self) -> Vec<Value>;
 
     /// What an existing bootstrap object should become, or `None` to leave it as it is.

@@ -1,9 +1,8 @@
-//! The cluster's certificates and keys: one CA, a certificate for each part that must prove who it is, and the key that
-//! tokens of service accounts are signed with.
+//! The cluster's CAs, a certificate for each component, and the service account signing key.
 //!
-//! All of it is made at the first start and kept in `DIR/server/tls`. A certificate is issued anew when it ends soon or its
-//! names have changed; the CA and the signing key never are. A damaged CA or key is an error that names it: making another
-//! would lock out whoever trusts the old one. Loading and saving are separate steps, so that a refused start writes nothing.
+//! All are created at the first start and kept in `DIR/server/tls`. A leaf certificate is reissued when it expires soon
+//! or its names change; the CAs and the signing key never are. A damaged CA or key is an error, since a new one would
+//! lock out every client of the old one. Loading and saving are separate, so that a refused start writes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,12 +17,14 @@ use rustls_pki_types::CertificateDer;
 
 use crate::error::PkiError;
 use crate::files::{self, write_if_changed};
-use crate::issue::{self, Authority, Credential, DEFAULT_LIFETIME, Maker, UnsavedFiles, Usage, Wanted};
+use crate::issue::{
+    self, Authority, CertificateIssuer, CertificateSpec, Credential, DEFAULT_LIFETIME, UnsavedFiles, Usage,
+};
 use crate::kubeconfig;
 
-/// The name under which the API server is a client of kubelets. It is in no group: towards the API it may do nothing.
+/// The API server's user name towards kubelets. It is in no group and has no permissions on the API.
 pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
-/// The name under which the API server says to aggregated ones who asks.
+/// The common name of the API server's front proxy client certificate.
 pub const FRONT_PROXY: &str = "front-proxy-client";
 const SIGNING_KEY: &str = "service-account.key";
 /// File names of the leaf certificates that are not a [`Client`]'s.
@@ -50,7 +51,7 @@ pub struct Names {
     pub extra: Vec<String>,
 }
 
-/// Whose client certificate it is.
+/// A component that gets a client certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Client {
     /// `kubernetes-admin` in `system:masters`.
@@ -59,7 +60,7 @@ pub enum Client {
     Scheduler,
     /// `system:kube-controller-manager`.
     ControllerManager,
-    /// `system:cloud-controller-manager`, for whoever runs one beside the server.
+    /// `system:cloud-controller-manager`, for an external cloud controller manager.
     CloudControllerManager,
     /// `system:kube-proxy`.
     KubeProxy,
@@ -68,7 +69,7 @@ pub enum Client {
 }
 
 impl Client {
-    /// All of them.
+    /// All clients.
     pub const ALL: [Client; 6] = [
         Client::Admin,
         Client::Scheduler,
@@ -90,7 +91,7 @@ impl Client {
         }
     }
 
-    fn wanted(self, node: &str) -> Wanted {
+    fn wanted(self, node: &str) -> CertificateSpec {
         let (name, group) = match self {
             Client::Admin => ("kubernetes-admin".to_owned(), Some("system:masters")),
             Client::Scheduler => ("system:kube-scheduler".to_owned(), None),
@@ -100,12 +101,12 @@ impl Client {
             Client::Node => (format!("system:node:{node}"), Some("system:nodes")),
         };
         let groups = group.into_iter().map(str::to_owned).collect();
-        Wanted { name, groups, usage: Usage::Client, alternatives: BTreeSet::new() }
+        CertificateSpec { name, groups, usage: Usage::Client, alternatives: BTreeSet::new() }
     }
 }
 
 impl Names {
-    /// What the API server is called.
+    /// The names and addresses of the API server.
     pub fn of_server(&self) -> BTreeSet<String> {
         let domain = &self.cluster_domain;
         let mut names: BTreeSet<String> =
@@ -121,7 +122,7 @@ impl Names {
         names
     }
 
-    /// What the machine is called.
+    /// The names and addresses of the machine.
     fn of_machine(&self) -> BTreeSet<String> {
         let names = [&self.hostname, &self.node_name]
             .into_iter()
@@ -129,21 +130,25 @@ impl Names {
         names.cloned().chain(self.addresses.iter().map(IpAddr::to_string)).collect()
     }
 
-    /// What the kubelet is called. It answers to its node's name, whatever that looks like.
+    /// The names and addresses of the kubelet. The node name is included even if it is not a DNS name.
     fn of_kubelet(&self) -> BTreeSet<String> {
         let own = [self.node_name.clone()];
         self.of_machine().into_iter().chain(own).filter(|name| !name.is_empty()).collect()
     }
 
     /// Every leaf certificate with its file name.
-    fn leaves(&self) -> Vec<(&'static str, Wanted)> {
-        let client = |name: &str| Wanted {
+    fn leaves(&self) -> Vec<(&'static str, CertificateSpec)> {
+        let client = |name: &str| CertificateSpec {
             name: name.to_owned(),
             groups: Vec::new(),
             usage: Usage::Client,
             alternatives: BTreeSet::new(),
         };
-        let server = |subject: Wanted, alternatives| Wanted { usage: Usage::Server, alternatives, ..subject };
+        let server = |subject: CertificateSpec, alternatives| CertificateSpec {
+            usage: Usage::Server,
+            alternatives,
+            ..subject
+        };
         let mut leaves = vec![
             (SERVER_FILE, server(client("kube-apiserver"), self.of_server())),
             (KUBELET_SERVING_FILE, server(Client::Node.wanted(&self.node_name), self.of_kubelet())),
@@ -157,12 +162,12 @@ impl Names {
 
 /// All certificates and keys.
 pub struct Pki {
-    folder: PathBuf,
+    directory: PathBuf,
     authority: Authority,
-    /// Signs front proxies and nothing else: whoever has such a certificate may be anybody.
+    /// Signs front proxy certificates only, whose holders may act as any user.
     front_authority: Authority,
     /// By file name.
-    leaves: BTreeMap<&'static str, (Wanted, Credential)>,
+    leaves: BTreeMap<&'static str, (CertificateSpec, Credential)>,
     signing: Vec<u8>,
     lifetime: Duration,
     unsaved: UnsavedFiles,
@@ -170,12 +175,12 @@ pub struct Pki {
 
 impl std::fmt::Debug for Pki {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("Pki").field("folder", &self.folder).finish_non_exhaustive()
+        out.debug_struct("Pki").field("folder", &self.directory).finish_non_exhaustive()
     }
 }
 
 impl Pki {
-    /// Reads what is in `DIR/server/tls` and makes what is missing.
+    /// Reads `DIR/server/tls` and creates what is missing.
     pub fn load_or_create(
         dir: &Path,
         names: &Names,
@@ -195,45 +200,51 @@ impl Pki {
         clock: &Clock,
         entropy: &Entropy,
     ) -> Result<Pki, PkiError> {
-        let folder = dir.join("server");
-        let tls = folder.join("tls");
+        let directory = dir.join("server");
+        let tls = directory.join("tls");
         let mut unsaved = UnsavedFiles::default();
         let signing = signing_key(&tls, &mut unsaved)?;
-        let mut maker = Maker { folder: &tls, now: clock.now(), entropy, lifetime, unsaved: &mut unsaved };
-        let authority = maker.authority("ca", "skiff-ca")?;
-        let front_authority = maker.authority("front-proxy-ca", "skiff-front-proxy-ca")?;
+        let mut certificates =
+            CertificateIssuer { directory: &tls, now: clock.now(), entropy, lifetime, unsaved: &mut unsaved };
+        let authority = certificates.authority("ca", "skiff-ca")?;
+        let front_authority = certificates.authority("front-proxy-ca", "skiff-front-proxy-ca")?;
         let mut leaves = BTreeMap::new();
         for (file, wanted) in names.leaves() {
             let issuer = if file == FRONT_PROXY_FILE { &front_authority } else { &authority };
-            let credential = maker.credential(file, &wanted, issuer)?;
+            let credential = certificates.credential(file, &wanted, issuer)?;
             leaves.insert(file, (wanted, credential));
         }
-        Ok(Pki { folder, authority, front_authority, leaves, signing, lifetime, unsaved })
+        Ok(Pki { directory, authority, front_authority, leaves, signing, lifetime, unsaved })
     }
 
     /// Writes the CA and the service account key if they are new. They must be durable before any data is stored.
     pub fn save_cluster_keys(&mut self) -> Result<(), PkiError> {
-        let tls = self.folder.join("tls");
+        let tls = self.directory.join("tls");
         ["ca.pem", SIGNING_KEY].iter().try_for_each(|file| self.unsaved.save(&tls.join(file)))
     }
 
     /// Writes everything that is new or renewed, each CA before what it signed.
     pub fn save(&mut self) -> Result<(), PkiError> {
         self.save_cluster_keys()?;
-        self.unsaved.save(&self.folder.join("tls/front-proxy-ca.pem"))?;
+        self.unsaved.save(&self.directory.join("tls/front-proxy-ca.pem"))?;
         self.unsaved.save_all()
     }
 
     /// Renews in memory the certificates that are due, and returns whether there were any.
     pub fn renew(&mut self, clock: &Clock, entropy: &Entropy) -> Result<bool, PkiError> {
-        let (tls, lifetime) = (self.folder.join("tls"), self.lifetime);
-        let mut maker =
-            Maker { folder: &tls, now: clock.now(), entropy, lifetime, unsaved: &mut self.unsaved };
+        let (tls, lifetime) = (self.directory.join("tls"), self.lifetime);
+        let mut certificates = CertificateIssuer {
+            directory: &tls,
+            now: clock.now(),
+            entropy,
+            lifetime,
+            unsaved: &mut self.unsaved,
+        };
         let mut renewed = false;
         for (file, (wanted, credential)) in &mut self.leaves {
-            if maker.is_due(credential) {
+            if certificates.is_due(credential) {
                 let issuer = if *file == FRONT_PROXY_FILE { &self.front_authority } else { &self.authority };
-                *credential = maker.issue(file, wanted, issuer)?;
+                *credential = certificates.issue(file, wanted, issuer)?;
                 renewed = true;
             }
         }
@@ -260,7 +271,7 @@ impl Pki {
         self.authority.certificate_pem()
     }
 
-    /// The CA's key as PEM, for the controller that signs what nodes ask for.
+    /// The CA's key as PEM, for the CSR signing controller.
     pub fn ca_key(&self) -> String {
         self.authority.key_pem()
     }
@@ -300,9 +311,9 @@ impl Pki {
         kubeconfig::text(CLUSTER, server, self.ca_certificate(), self.client(client))
     }
 
-    /// Where a client's kubeconfig is written.
+    /// The path of a client's kubeconfig.
     pub fn kubeconfig_path(&self, client: Client) -> PathBuf {
-        self.folder.join("cred").join(format!("{}.kubeconfig", client.file()))
+        self.directory.join("cred").join(format!("{}.kubeconfig", client.file()))
     }
 
     /// Writes all kubeconfigs to `DIR/server/cred`.
@@ -314,7 +325,7 @@ impl Pki {
     }
 }
 
-/// The signing key in PKCS #8, made if there is none.
+/// The signing key in PKCS #8, generated if there is none.
 fn signing_key(tls: &Path, unsaved: &mut UnsavedFiles) -> Result<Vec<u8>, PkiError> {
     let path = tls.join(SIGNING_KEY);
     let key = match files::read(&path)? {

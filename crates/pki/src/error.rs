@@ -2,18 +2,18 @@
 
 use std::path::PathBuf;
 
-/// Why there are no certificates.
+/// A failure to load, issue or save certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file cannot be read or written.
-    #[error("{path}: {source}")]
+    #[error("{path}: {error}")]
     File {
         /// The file.
         path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
+        /// The cause.
+        error: std::io::Error,
     },
-    /// A file holds something else than it should.
+    /// A file has invalid content.
     #[error("{path} is damaged: {why}; restore it from a backup or from another server of the cluster")]
     Damaged {
         /// The file.
@@ -29,7 +29,7 @@ pub enum PkiError {
         /// Which end of its validity is exceeded.
         why: &'static str,
     },
-    /// A certificate cannot be made.
-    #[error("a certificate cannot be made: {0}")]
+    /// A certificate cannot be issued.
+    #[error("failed to issue a certificate")]
     Make(#[from] rcgen::Error),
 }

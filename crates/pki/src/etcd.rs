@@ -1,5 +1,5 @@
-//! Certificates of an etcd's members and of the servers that use it, under a CA of their own: with the cluster's CA every
-//! node and user that it ever signed for could read and write the store.
+//! Certificates for etcd members and their clients. They have a CA of their own: with the cluster CA, every node and
+//! user could access the store.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,29 +9,27 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 
 use crate::error::PkiError;
-use crate::issue::{Authority, DEFAULT_LIFETIME, Maker, UnsavedFiles, Usage, Wanted};
+use crate::issue::{Authority, CertificateIssuer, CertificateSpec, DEFAULT_LIFETIME, UnsavedFiles, Usage};
 
-/// An etcd's CA.
+/// The CA of an etcd cluster.
 #[derive(Debug)]
 pub struct EtcdPki {
-    folder: PathBuf,
+    directory: PathBuf,
     authority: Authority,
     clock: Clock,
     entropy: Entropy,
 }
 
 impl EtcdPki {
-    /// Reads the CA of a folder, or makes it.
-    ///
-    /// # Errors
-    /// A file is damaged, or cannot be read or written.
-    pub fn load_or_create(folder: &Path, clock: &Clock, entropy: &Entropy) -> Result<EtcdPki, PkiError> {
+    /// Reads the CA in a directory, or creates it.
+    pub fn load_or_create(directory: &Path, clock: &Clock, entropy: &Entropy) -> Result<EtcdPki, PkiError> {
         let unsaved = &mut UnsavedFiles::default();
-        let mut maker = Maker { folder, now: clock.now(), entropy, lifetime: DEFAULT_LIFETIME, unsaved };
-        let authority = maker.authority("ca", "skiff-ca")?;
-        maker.unsaved.save_all()?;
+        let mut certificates =
+            CertificateIssuer { directory, now: clock.now(), entropy, lifetime: DEFAULT_LIFETIME, unsaved };
+        let authority = certificates.authority("ca", "skiff-ca")?;
+        certificates.unsaved.save_all()?;
         let (clock, entropy) = (clock.clone(), entropy.clone());
-        Ok(EtcdPki { folder: folder.to_owned(), authority, clock, entropy })
+        Ok(EtcdPki { directory: directory.to_owned(), authority, clock, entropy })
     }
 
     /// The CA's certificate as PEM.
@@ -39,34 +37,28 @@ impl EtcdPki {
         self.authority.certificate_pem()
     }
 
-    /// Certificate and key of a member, as one PEM text: with it a member answers, and asks other members.
-    ///
-    /// # Errors
-    /// It cannot be made or written.
+    /// The certificate and key of a member as one PEM text, for both serving and peer connections.
     pub fn member(&self, name: &str, address: IpAddr) -> Result<String, PkiError> {
         let names = [name.to_owned(), "localhost".to_owned(), "127.0.0.1".to_owned(), address.to_string()];
         self.issue(name, Usage::Both, names.into())
     }
 
-    /// Certificate and key with which a server asks, as one PEM text.
-    ///
-    /// # Errors
-    /// It cannot be made or written.
+    /// The client certificate and key of an API server, as one PEM text.
     pub fn client(&self) -> Result<String, PkiError> {
         self.issue("kube-apiserver-etcd-client", Usage::Client, BTreeSet::new())
     }
 
     fn issue(&self, name: &str, usage: Usage, alternatives: BTreeSet<String>) -> Result<String, PkiError> {
-        let mut maker = Maker {
-            folder: &self.folder,
+        let mut certificates = CertificateIssuer {
+            directory: &self.directory,
             now: self.clock.now(),
             entropy: &self.entropy,
             lifetime: DEFAULT_LIFETIME,
             unsaved: &mut UnsavedFiles::default(),
         };
-        let wanted = Wanted { name: name.to_owned(), groups: Vec::new(), usage, alternatives };
-        let credential = maker.credential(name, &wanted, &self.authority)?;
-        maker.unsaved.save_all()?;
+        let wanted = CertificateSpec { name: name.to_owned(), groups: Vec::new(), usage, alternatives };
+        let credential = certificates.credential(name, &wanted, &self.authority)?;
+        certificates.unsaved.save_all()?;
         Ok(credential.to_file())
     }
 }

@@ -1,4 +1,4 @@
-//! Files that nobody else may read and that are whole or not there: written beside their place, synced, and renamed.
+//! Private files (mode 0600) that are replaced atomically: written to a temporary file, synced and renamed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,21 +15,21 @@ pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             Err(PkiError::Damaged { path: path.to_owned(), why: "it is not text".to_owned() })
         }
-        Err(source) => Err(PkiError::File { path: path.to_owned(), source }),
+        Err(error) => Err(PkiError::File { path: path.to_owned(), error }),
     }
 }
 
-/// Writes a file with mode 0600, making its folder with mode 0700 if that is missing. A crash leaves either what was
-/// there before or all of the new.
+/// Atomically writes a file with mode 0600, creating its directory with mode 0700 if needed.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
-    replace(path, bytes).map_err(|source| PkiError::File { path: path.to_owned(), source })
+    replace(path, bytes).map_err(|error| PkiError::File { path: path.to_owned(), error })
 }
 
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let directory =
+        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let temporary = temporary(path);
-    // Left over from a crash, if it is there; made anew so that mode and owner are ours.
+    // Remove a leftover from a crash, so that the mode and owner are ours.
     match fs::remove_file(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -39,7 +39,7 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()?;
     drop(file);
     fs::rename(&temporary, path)?;
-    File::open(folder)?.sync_all()
+    File::open(directory)?.sync_all()
 }
 
 fn temporary(path: &Path) -> PathBuf {
@@ -48,7 +48,7 @@ fn temporary(path: &Path) -> PathBuf {
     path.with_file_name(name)
 }
 
-/// Writes a file that is not what it should be already.
+/// Writes a private file unless it already has this content.
 pub fn write_if_changed(path: &Path, text: &str) -> Result<(), PkiError> {
     if read(path).ok().flatten().as_deref() == Some(text) {
         return Ok(());

@@ -1,5 +1,4 @@
-//! Certificates: what is wanted, whether a file holds it, and issuing it anew. One file holds certificate and key, so that a
-//! crash cannot leave one without the other.
+//! Loads, checks and issues certificates. One file holds both certificate and key, so a crash cannot separate them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,34 +21,31 @@ use crate::error::PkiError;
 use crate::files;
 
 const DAY: i64 = 24 * 3600;
-/// How long the CA is good.
+/// The lifetime of a CA.
 const CA_DAYS: i64 = 3650;
 /// The default lifetime of leaf certificates.
 pub const DEFAULT_LIFETIME: Duration = Duration::from_hours(365 * 24);
 /// A certificate is renewed this many days before it expires, or after half of its lifetime if that is later.
 const RENEW_DAYS: i64 = 90;
-/// Clocks of nodes are not all the same.
-const BACKDATE: i64 = 3600;
+/// Tolerates clock skew between nodes.
+const BACKDATE_SECONDS: i64 = 3600;
 
-/// What a certificate is for.
+/// The extended key usage of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// To be a user.
     Client,
-    /// To be a server.
     Server,
-    /// To be a server that is also a client of its likes.
+    /// Both, for a peer of a cluster.
     Both,
 }
 
-/// A certificate that is wanted.
+/// The subject, usage and alternative names of a certificate.
 #[derive(Clone, Debug)]
-pub struct Wanted {
+pub struct CertificateSpec {
     /// The common name: the user's name.
     pub name: String,
     /// The organizations: the user's groups.
     pub groups: Vec<String>,
-    /// What it is for.
     pub usage: Usage,
     /// Names and addresses of a server.
     pub alternatives: BTreeSet<String>,
@@ -108,7 +104,7 @@ impl Credential {
         let (_, parsed) =
             X509Certificate::from_der(&certificate).map_err(|error| damaged(error.to_string()))?;
         if parsed.public_key().subject_public_key.data.as_ref() != key.der_bytes() {
-            return Err(damaged("certificate and key do not belong together".to_owned()));
+            return Err(damaged("the certificate does not match its key".to_owned()));
         }
         let certificate_pem = pem::encode_config(
             &pem::Pem::new("CERTIFICATE", certificate.to_vec()),
@@ -124,7 +120,7 @@ pub fn key_of(text: &str) -> Result<KeyPair, String> {
     KeyPair::try_from(&key).map_err(|error| error.to_string())
 }
 
-/// The CA: signs everything.
+/// A certificate authority.
 pub struct Authority {
     credential: Credential,
 }
@@ -135,13 +131,10 @@ impl std::fmt::Debug for Authority {
     }
 }
 
-/// What all certificates are made with.
-pub struct Maker<'a> {
-    /// Where the files are.
-    pub folder: &'a Path,
-    /// When this is.
+/// Loads or issues the certificates in one directory.
+pub struct CertificateIssuer<'a> {
+    pub directory: &'a Path,
     pub now: Timestamp,
-    /// Serial numbers.
     pub entropy: &'a Entropy,
     /// How long new leaf certificates are valid.
     pub lifetime: Duration,
@@ -160,7 +153,6 @@ impl std::fmt::Debug for UnsavedFiles {
 }
 
 impl UnsavedFiles {
-    /// Records a file to write.
     pub fn insert(&mut self, path: PathBuf, text: String) {
         self.0.insert(path, text);
     }
@@ -181,10 +173,10 @@ impl UnsavedFiles {
     }
 }
 
-impl Maker<'_> {
-    /// Where a credential is.
+impl CertificateIssuer<'_> {
+    /// The path of a credential's file.
     pub fn path(&self, file: &str) -> PathBuf {
-        self.folder.join(format!("{file}.pem"))
+        self.directory.join(format!("{file}.pem"))
     }
 
     fn params(&self, seconds: i64) -> CertificateParams {
@@ -193,7 +185,7 @@ impl Maker<'_> {
         let now = self.now.as_second();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
-        params.not_before = at(now - BACKDATE);
+        params.not_before = at(now - BACKDATE_SECONDS);
         params.not_after = at(now + seconds);
         let mut serial = [0; 16];
         self.entropy.fill(&mut serial);
@@ -203,14 +195,15 @@ impl Maker<'_> {
         params
     }
 
-    /// A CA, made if there is none. One that has ended or is damaged is an error: everything hangs on it.
+    /// Loads a CA, or creates it if there is none. An expired or damaged one is an error, since all trust depends on
+    /// it.
     pub fn authority(&mut self, file: &str, name: &str) -> Result<Authority, PkiError> {
         let path = self.path(file);
         if let Some(credential) = Credential::read(&path)? {
             let why = match seconds_left(&credential.certificate, self.now) {
                 Some(left) if left > 0 => return Ok(Authority { credential }),
                 Some(_) => "the CA certificate has expired",
-                None => "the CA certificate is from the future, or the clock is wrong",
+                None => "the CA certificate is not valid yet; check the system clock",
             };
             return Err(PkiError::Validity { path, why });
         }
@@ -230,7 +223,7 @@ impl Maker<'_> {
     pub fn credential(
         &mut self,
         file: &str,
-        wanted: &Wanted,
+        wanted: &CertificateSpec,
         authority: &Authority,
     ) -> Result<Credential, PkiError> {
         match Credential::read(&self.path(file)) {
@@ -251,7 +244,7 @@ impl Maker<'_> {
         let lifetime = self.lifetime_seconds();
         let margin = (lifetime / 2).min(RENEW_DAYS * DAY);
         seconds_left(&credential.certificate, self.now)
-            .is_none_or(|left| left <= margin || left > lifetime + BACKDATE)
+            .is_none_or(|left| left <= margin || left > lifetime + BACKDATE_SECONDS)
     }
 
     fn lifetime_seconds(&self) -> i64 {
@@ -262,7 +255,7 @@ impl Maker<'_> {
     pub fn issue(
         &mut self,
         file: &str,
-        wanted: &Wanted,
+        wanted: &CertificateSpec,
         authority: &Authority,
     ) -> Result<Credential, PkiError> {
         let mut params = self.params(self.lifetime_seconds());
@@ -304,23 +297,20 @@ impl Authority {
         seconds_left(self.certificate(), now).map(|seconds| seconds / DAY)
     }
 
-    /// The CA's key as PEM.
     pub fn key_pem(&self) -> String {
         self.credential.key_pem()
     }
 
-    /// The CA's certificate as PEM.
     pub fn certificate_pem(&self) -> &str {
         &self.credential.certificate_pem
     }
 
-    /// The CA's certificate.
     pub fn certificate(&self) -> &CertificateDer<'static> {
         &self.credential.certificate
     }
 }
 
-impl Wanted {
+impl CertificateSpec {
     /// Whether a certificate is the wanted one and the CA's.
     fn is(&self, certificate: &CertificateDer<'_>, authority: &Authority) -> bool {
         let (Ok((_, found)), Ok((_, ca))) =
@@ -380,7 +370,7 @@ fn address(bytes: &[u8]) -> Option<IpAddr> {
     }
 }
 
-/// How long a certificate is good from now on.
+/// The remaining validity; `None` if the certificate is not valid yet.
 fn seconds_left(certificate: &CertificateDer<'_>, now: Timestamp) -> Option<i64> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let validity = parsed.validity();

@@ -1,4 +1,4 @@
-//! Kubeconfig files with everything inside, so that they can be copied.
+//! Self-contained kubeconfig files.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

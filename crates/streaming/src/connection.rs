@@ -10,13 +10,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 /// A connection over any transport.
 pub type Stream = Box<dyn Connection>;
 
-/// Why frames cannot be read.
+/// A failure to read frames.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
     /// The connection broke.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// The other side does not keep to the protocol.
+    /// The peer violated the protocol.
     #[error("{0}")]
     Broken(&'static str),
 }

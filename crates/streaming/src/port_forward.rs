@@ -1,5 +1,5 @@
-//! `portforward`: the bytes of a SPDY connection between the client and the runtime, in the messages of a WebSocket. How long
-//! each is means nothing.
+//! `portforward`: tunnels the SPDY connection between client and runtime through WebSocket messages. Message boundaries
+//! have no meaning.
 
 use std::io;
 
@@ -9,12 +9,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use crate::connection::{FrameError, Stream};
 use crate::websocket;
 
-/// What clients put before the name of the protocol that is spoken inside.
+/// The prefix of the WebSocket subprotocol, followed by the name of the tunneled protocol.
 pub const PREFIX: &str = "SPDY/3.1+";
-/// How much is sent at once.
-const PIECE: usize = 32 << 10;
+const CHUNK_BYTES: usize = 32 << 10;
 
-/// Carries bytes both ways until one side ends.
+/// Relays bytes until one side closes.
 pub async fn carry(client: Stream, backend: Stream) {
     let (mut from_client, mut to_client) = websocket::split(client);
     let (from_backend, to_backend) = tokio::io::split(backend);
@@ -32,8 +31,8 @@ async fn there(from: &mut websocket::Receiver, mut to: WriteHalf<Stream>) -> Res
             to.flush().await
         };
         if let Err(error) = sent.await {
-            tracing::debug!(%error, "the end of a tunnel takes no more");
-            // What it has said is still on its way, and its end behind that.
+            tracing::debug!(%error, "failed to write to the port-forward backend");
+            // Its remaining output and its close are still to be relayed.
             return std::future::pending().await;
         }
     }
@@ -41,7 +40,7 @@ async fn there(from: &mut websocket::Receiver, mut to: WriteHalf<Stream>) -> Res
 }
 
 async fn back(mut from: ReadHalf<Stream>, to: &mut websocket::Sender) -> io::Result<()> {
-    let mut piece = BytesMut::with_capacity(PIECE);
+    let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
     loop {
         tokio::select! {
             read = from.read_buf(&mut piece) => {

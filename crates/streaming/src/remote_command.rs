@@ -1,7 +1,7 @@
-//! `exec` and `attach`: each channel of a client's WebSocket (`v5.channel.k8s.io`) is a stream of a SPDY connection to the
-//! kubelet (`v4.channel.k8s.io`).
+//! `exec` and `attach`: maps each channel of a client's WebSocket (`v5.channel.k8s.io`) to a stream of a SPDY
+//! connection to the kubelet (`v4.channel.k8s.io`).
 //!
-//! What the command's end was, the runtime says on a stream of its own, and in the words that clients know.
+//! The runtime reports the exit status on the error stream, in the format that clients expect.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,10 +18,8 @@ use crate::connection::{FrameError, Stream};
 use crate::spdy::{self, Frame, Frames};
 use crate::websocket;
 
-/// The protocol that clients offer.
-pub const OFFERED: &str = "v5.channel.k8s.io";
-/// The protocol that kubelets are asked for.
-pub const ASKED: &str = "v4.channel.k8s.io";
+pub const CLIENT_PROTOCOL: &str = "v5.channel.k8s.io";
+pub const KUBELET_PROTOCOL: &str = "v4.channel.k8s.io";
 
 /// The first byte of a message names its channel.
 const STDIN: u8 = 0;
@@ -29,14 +27,14 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const STATUS: u8 = 3;
 const RESIZE: u8 = 4;
-/// What the streams of all channels are called.
+/// The SPDY stream type of each channel.
 const NAMES: [&str; 5] = ["stdin", "stdout", "stderr", "error", "resize"];
-/// On this channel a client says which other one it has finished.
+/// A message on this channel closes another one.
 const CLOSE: u8 = 255;
-/// How long a kubelet may take to take all streams.
-const BEGIN: Duration = Duration::from_secs(30);
+/// How long a kubelet may take to accept all streams.
+const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Which streams a client asks for.
+/// The streams that a client requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Streams {
     stdin: bool,
@@ -53,13 +51,12 @@ impl Streams {
         Streams { stdin, stdout, stderr: stderr && !tty, tty }
     }
 
-    /// Those of some channels that are asked for.
+    /// The requested ones among `channels`.
     fn among(self, channels: impl IntoIterator<Item = u8>) -> BTreeSet<u8> {
         let asked = [self.stdin, self.stdout, self.stderr, true, self.tty];
         channels.into_iter().filter(|channel| asked[usize::from(*channel)]).collect()
     }
 
-    /// Opens them all.
     fn open(self, into: &mut BytesMut) {
         let named = |channel| (stream_of(channel), ["streamtype", NAMES[usize::from(channel)]]);
         spdy::put_streams(self.among(0..=RESIZE).into_iter().map(named), into);
@@ -71,16 +68,16 @@ fn stream_of(channel: u8) -> u32 {
     u32::from(channel) * 2 + 1
 }
 
-/// What a client's messages come to.
+/// Converts a client's messages to SPDY frames.
 struct Input {
-    /// What the client may still write to.
+    /// The channels that the client may still write to.
     open: BTreeSet<u8>,
-    /// Where the message goes whose bytes are coming.
+    /// The channel of the message in progress.
     channel: u8,
 }
 
 impl Input {
-    /// Bytes of a message: the channel whose stream they are for, and whether that ends. None if nobody asked for them.
+    /// Takes a part of a message. Returns its channel and whether that closes; `None` if the channel was not requested.
     fn take(&mut self, first: bool, bytes: &mut BytesMut) -> Result<Option<(u8, bool)>, FrameError> {
         if first {
             self.channel = bytes.get_u8();
@@ -90,10 +87,10 @@ impl Input {
             _ if !closes => self.channel,
             [] => return Ok(None),
             [named] => named,
-            _ => return Err(FrameError::Broken("one channel is closed at a time")),
+            _ => return Err(FrameError::Broken("a close message must name exactly one channel")),
         };
         if usize::from(channel) >= NAMES.len() {
-            return Err(FrameError::Broken("there is no such channel"));
+            return Err(FrameError::Broken("unknown channel"));
         }
         if closes {
             bytes.clear();
@@ -103,20 +100,19 @@ impl Input {
     }
 }
 
-/// What who reads from the kubelet tells who writes to it.
+/// The state that the kubelet reader shares with the kubelet writer.
 #[derive(Default)]
-struct Heard {
-    /// It has taken all streams.
+struct KubeletState {
+    /// The kubelet has accepted all streams.
     begun: bool,
-    /// The last ping.
     ping: Option<u32>,
 }
 
-/// Carries a command's streams until it ends, or the client does.
+/// Relays a command's streams until it exits or the client disconnects.
 pub async fn carry(client: Stream, kubelet: Stream, streams: Streams) {
     let (mut from_client, mut to_client) = websocket::split(client);
     let (from_kubelet, to_kubelet) = tokio::io::split(kubelet);
-    let (tell, heard) = watch::channel(Heard::default());
+    let (tell, heard) = watch::channel(KubeletState::default());
     let ended = tokio::select! {
         ended = inputs(&mut from_client, to_kubelet, heard, streams) => ended,
         ended = outputs(from_kubelet, &mut to_client, tell, streams) => ended.map_err(FrameError::Io),
@@ -124,11 +120,11 @@ pub async fn carry(client: Stream, kubelet: Stream, streams: Streams) {
     websocket::close(from_client, to_client, ended).await;
 }
 
-/// Carries what the client says, until it has ended.
+/// Relays the client's input until it closes.
 async fn inputs(
     from: &mut websocket::Receiver,
     mut to: WriteHalf<Stream>,
-    mut heard: watch::Receiver<Heard>,
+    mut heard: watch::Receiver<KubeletState>,
     streams: Streams,
 ) -> Result<(), FrameError> {
     let mut unsent = BytesMut::new();
@@ -141,12 +137,12 @@ async fn inputs(
             to.flush().await
         };
         if let Err(error) = sent.await {
-            // The command may have ended before its input has. What it has said is still on its way.
-            tracing::debug!(%error, "a kubelet takes no more input");
+            // The command may exit before its input ends. Its output is still to be relayed.
+            tracing::debug!(%error, "failed to write to the kubelet");
             unsent.clear();
             input.open.clear();
         }
-        // What is sent before the kubelet has taken a stream is lost.
+        // Data sent before the kubelet has accepted a stream would be lost.
         let begun = heard.borrow().begun;
         tokio::select! {
             part = from.next(), if begun => {
@@ -166,22 +162,22 @@ async fn inputs(
     }
 }
 
-/// Carries what the command says, until nothing more will come, and then how it ended.
+/// Relays the command's output, and then its exit status.
 async fn outputs(
     from: ReadHalf<Stream>,
     to: &mut websocket::Sender,
-    tell: watch::Sender<Heard>,
+    tell: watch::Sender<KubeletState>,
     streams: Streams,
 ) -> io::Result<()> {
     let mut from = FramedRead::new(from, Frames::default());
     let mut untaken: BTreeSet<u32> = streams.among(0..=RESIZE).into_iter().map(stream_of).collect();
     let mut open = streams.among([STDOUT, STDERR, STATUS]);
-    let begin = tokio::time::sleep(BEGIN);
+    let begin = tokio::time::sleep(STREAM_CREATION_TIMEOUT);
     tokio::pin!(begin);
-    // Clients wait for a first message, which says nothing.
+    // Clients wait for an initial empty message.
     to.send(&[&[open.first().copied().unwrap_or(STATUS)]]).await?;
     let (mut told, mut why) =
-        (false, "the connection to the kubelet ended before the command did".to_owned());
+        (false, "the connection to the kubelet closed before the command exited".to_owned());
     while !open.is_empty() {
         let frame = tokio::select! {
             frame = from.next() => frame,
@@ -190,7 +186,7 @@ async fn outputs(
                 continue;
             }
             () = &mut begin, if !untaken.is_empty() => {
-                why = "the kubelet did not take the streams in time".to_owned();
+                why = "timed out waiting for the kubelet to accept the streams".to_owned();
                 break;
             }
         };
@@ -341,7 +337,7 @@ mod tests {
     async fn conversations() {
         let success = r#"{"status":"Success"}"#;
         let lost =
-            ApiError::internal("the connection to the kubelet ended before the command did").to_value();
+            ApiError::internal("the connection to the kubelet closed before the command exited").to_value();
         let table = [
             Case {
                 streams: ALL,
@@ -379,10 +375,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn clients_that_do_not_keep_to_the_protocol_are_told() {
         let table = [
-            (message(9, b"?"), "1002 there is no such channel"),
-            (message(CLOSE, &[9]), "1002 there is no such channel"),
-            (message(CLOSE, &[0, 1]), "1002 one channel is closed at a time"),
-            (vec![0x82, 1, 0], "1002 a client's frame is not masked"),
+            (message(9, b"?"), "1002 unknown channel"),
+            (message(CLOSE, &[9]), "1002 unknown channel"),
+            (message(CLOSE, &[0, 1]), "1002 a close message must name exactly one channel"),
+            (vec![0x82, 1, 0], "1002 client frame is not masked"),
             (vec![0x88, 0x80, 0, 0, 0, 0], "1000"),
         ];
         for (sent, wanted) in table {
@@ -413,6 +409,6 @@ mod tests {
             (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));
         let carrying = carry(Box::new(of_client), Box::new(of_kubelet), ALL);
         let ((), told) = tokio::join!(carrying, async { told(&all(client).await) });
-        assert!(told.contains("the kubelet did not take the streams in time"), "{told}");
+        assert!(told.contains("timed out waiting for the kubelet to accept the streams"), "{told}");
     }
 }

@@ -1,8 +1,7 @@
-//! SPDY/3.1 as its client writes and reads it, as far as `exec` and `attach` need it: streams that this side opens, and the
-//! bytes in them.
+//! The client side of SPDY/3.1, as far as `exec` and `attach` need it: opening streams and exchanging data.
 //!
-//! Header blocks are only written, never read: nothing in a kubelet's replies is wanted, so nothing of them is inflated.
-//! Neither are there windows: what Kubernetes speaks SPDY with knows none, and TCP holds back whoever is too fast.
+//! Header blocks are written but never read, so nothing is inflated. There is no flow control: Kubernetes' SPDY library
+//! has none, and TCP provides backpressure.
 
 use bytes::{Buf, BufMut, BytesMut};
 use tokio_util::codec::Decoder;
@@ -17,24 +16,24 @@ const PING: u16 = 6;
 /// The flag of the last frame of a stream's direction.
 const FIN: u8 = 1;
 const HEAD: usize = 8;
-/// The largest frame that says something of a stream; those with its bytes may be as long as they like.
-const CONTROL_BYTES: usize = 64 << 10;
+/// The limit on control frames. Data frames are streamed and have none.
+const MAX_CONTROL_BYTES: usize = 64 << 10;
 
-/// What a server sends.
+/// A frame from the server.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// It has taken a stream, which may be written to from now on.
+    /// The server accepted a stream, which may now be written to.
     Reply(u32),
     /// Bytes of a stream, as many as are there.
     Data {
         /// The stream.
         stream: u32,
-        /// The bytes; none if all that is said is that it ends.
+        /// The payload; empty if the frame only closes the stream.
         bytes: BytesMut,
         /// Whether no more will come.
         last: bool,
     },
-    /// It has let go of a stream.
+    /// The server reset a stream.
     Reset(u32),
     /// To be sent back.
     Ping(u32),
@@ -46,7 +45,7 @@ pub struct Frames {
     data: Option<Data>,
 }
 
-/// A frame whose bytes are handed on now.
+/// A data frame whose payload is being streamed.
 #[derive(Debug)]
 struct Data {
     stream: u32,
@@ -55,7 +54,7 @@ struct Data {
 }
 
 impl Frames {
-    /// What is there of the frame that has begun.
+    /// The available payload of the current frame.
     fn part(&mut self, source: &mut BytesMut) -> Option<Frame> {
         let Data { stream, rest, last } = self.data.take()?;
         let bytes = source.split_to(rest.min(source.len()));
@@ -70,7 +69,7 @@ impl Frames {
 
 /// The first number of a frame's body.
 fn number(body: &[u8]) -> Result<u32, FrameError> {
-    let bytes = body.first_chunk().ok_or(FrameError::Broken("a frame is too short"))?;
+    let bytes = body.first_chunk().ok_or(FrameError::Broken("truncated frame"))?;
     Ok(u32::from_be_bytes(*bytes) & 0x7fff_ffff)
 }
 
@@ -97,10 +96,10 @@ impl Decoder for Frames {
                 continue;
             }
             if u16::from_be_bytes([a, b]) != VERSION {
-                return Err(FrameError::Broken("a frame is not of version 3"));
+                return Err(FrameError::Broken("unsupported SPDY version"));
             }
-            if length > CONTROL_BYTES {
-                return Err(FrameError::Broken("a control frame is too long"));
+            if length > MAX_CONTROL_BYTES {
+                return Err(FrameError::Broken("control frame too long"));
             }
             if source.len() < HEAD + length {
                 return Ok(None);
@@ -108,11 +107,11 @@ impl Decoder for Frames {
             source.advance(HEAD);
             let body = source.split_to(length);
             match u16::from_be_bytes([c, d]) {
-                SYN_STREAM => return Err(FrameError::Broken("only clients open streams")),
+                SYN_STREAM => return Err(FrameError::Broken("the server tried to open a stream")),
                 SYN_REPLY => return number(&body).map(|stream| Some(Frame::Reply(stream))),
                 RST_STREAM => return number(&body).map(|stream| Some(Frame::Reset(stream))),
                 PING => return number(&body).map(|id| Some(Frame::Ping(id))),
-                // Settings, windows, more headers, and that it will take no further streams.
+                // SETTINGS, WINDOW_UPDATE, HEADERS and GOAWAY are ignored.
                 _ => {}
             }
         }
@@ -134,8 +133,8 @@ pub fn put_streams<'a>(streams: impl Iterator<Item = (u32, [&'a str; 2])>, into:
             block.put_u32(word.len() as u32);
             block.put_slice(word.as_bytes());
         }
-        // All blocks of a connection are one zlib stream. What it holds may as well be stored as it is, each block with an
-        // empty one behind it, which makes a reader hand out what it has.
+        // All header blocks of a connection form one zlib stream. Each is stored uncompressed and followed by an empty
+        // block, which makes the reader flush.
         let begin: &[u8] = if at == 0 { &[0x78, 0x01] } else { &[] };
         let length = block.len() as u16;
         put_head(SYN_STREAM, 0, 10 + begin.len() + 5 + block.len() + 5, into);
@@ -152,7 +151,7 @@ pub fn put_streams<'a>(streams: impl Iterator<Item = (u32, [&'a str; 2])>, into:
 
 /// Bytes of a stream, and whether they are the last.
 pub fn put_data(stream: u32, bytes: &[u8], last: bool, into: &mut BytesMut) {
-    debug_assert!(bytes.len() < 1 << 24, "a frame is shorter");
+    debug_assert!(bytes.len() < 1 << 24, "frames are shorter than the length limit");
     into.put_u32(stream);
     into.put_u32(u32::from(last) << 24 | bytes.len() as u32);
     into.put_slice(bytes);
@@ -219,10 +218,10 @@ mod tests {
             ([control(4, &[]), control(9, &[0; 8]), control(7, &[0; 8])].concat(), ""),
             ([control(6, &[0, 0, 0, 2]), data(1, false, b"a")].concat(), "|Ping(2)|1:a"),
             (data(3, false, b"out")[..7].to_vec(), ""),
-            (control(1, &[0; 10]), "<only clients open streams>"),
-            (control(3, &[0, 0]), "<a frame is too short>"),
-            (vec![0x80, 2, 0, 6, 0, 0, 0, 4, 0, 0, 0, 2], "<a frame is not of version 3>"),
-            (vec![0x80, 3, 0, 2, 0, 1, 0, 1], "<a control frame is too long>"),
+            (control(1, &[0; 10]), "<the server tried to open a stream>"),
+            (control(3, &[0, 0]), "<truncated frame>"),
+            (vec![0x80, 2, 0, 6, 0, 0, 0, 4, 0, 0, 0, 2], "<unsupported SPDY version>"),
+            (vec![0x80, 3, 0, 2, 0, 1, 0, 1], "<control frame too long>"),
         ];
         for (bytes, wanted) in table {
             assert_eq!(read(&bytes), wanted, "{bytes:x?}");

@@ -1,7 +1,7 @@
-//! Clients that speak WebSocket, and kubelets that speak SPDY: what kubectl says to the first, in the words of the second.
+//! Translates between a WebSocket client and a SPDY kubelet.
 //!
-//! Only what no runtime understands is translated: the fifth version of the protocol of `exec` and `attach`, and SPDY inside
-//! a WebSocket for `portforward`. Older versions, and SPDY itself, are between the client and the runtime.
+//! Only what no runtime supports is translated: version 5 of the `exec` and `attach` protocol, and SPDY over WebSocket
+//! for `portforward`. Older versions and plain SPDY pass through.
 
 use api_machinery::status::ApiError;
 use http::header::{
@@ -16,52 +16,52 @@ use crate::remote_command::{self, Streams};
 use crate::{port_forward, upgrade, websocket};
 
 const SPDY: HeaderValue = HeaderValue::from_static("SPDY/3.1");
-/// Which protocols a client of SPDY offers, and which one the server takes.
+/// The header in which SPDY peers negotiate the protocol.
 const SPDY_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
-/// A WebSocket that is translated.
+/// A WebSocket handshake that needs translation.
 pub struct Translation {
     /// The server's part of the handshake.
     accept: HeaderValue,
-    what: What,
+    what: Protocol,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum What {
+enum Protocol {
     Commands(Streams),
     Tunnel,
 }
 
 impl Translation {
-    /// What a request for a stream needs; `None` if the runtime understands the client as it is.
+    /// The translation that a stream request needs; `None` if the runtime supports the client's protocol.
     ///
     /// # Errors
-    /// It needs it, but is no handshake.
+    /// The request needs translation but is not a valid WebSocket handshake.
     pub fn of(subresource: &str, streams: Streams, parts: &Parts) -> Result<Option<Translation>, ApiError> {
         let websocket = |protocol: &HeaderValue| protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
         if !upgrade::requested(&parts.headers).is_some_and(websocket) {
             return Ok(None);
         }
         let what = match subresource {
-            "portforward" if tunneled(&parts.headers).next().is_some() => What::Tunnel,
+            "portforward" if tunneled(&parts.headers).next().is_some() => Protocol::Tunnel,
             "exec" | "attach"
                 if upgrade::websocket_protocols(&parts.headers)
-                    .any(|offered| offered == remote_command::OFFERED) =>
+                    .any(|offered| offered == remote_command::CLIENT_PROTOCOL) =>
             {
-                What::Commands(streams)
+                Protocol::Commands(streams)
             }
             _ => return Ok(None),
         };
         Ok(Some(Translation { accept: websocket::accept(&parts.method, &parts.headers)?, what }))
     }
 
-    /// Makes the request to a kubelet one for SPDY.
+    /// Turns the request to the kubelet into a SPDY upgrade.
     pub fn request<B>(&self, request: &mut Request<B>) {
         *request.method_mut() = Method::POST;
         let headers = request.headers_mut();
         let protocols: Vec<HeaderValue> = match self.what {
-            What::Commands(_) => vec![HeaderValue::from_static(remote_command::ASKED)],
-            What::Tunnel => tunneled(headers).filter_map(|protocol| protocol.parse().ok()).collect(),
+            Protocol::Commands(_) => vec![HeaderValue::from_static(remote_command::KUBELET_PROTOCOL)],
+            Protocol::Tunnel => tunneled(headers).filter_map(|protocol| protocol.parse().ok()).collect(),
         };
         for name in
             [SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION]
@@ -75,18 +75,18 @@ impl Translation {
         }
     }
 
-    /// Makes the headers of a kubelet that has agreed those that the client waits for.
+    /// Turns the kubelet's upgrade response into the WebSocket handshake that the client expects.
     ///
     /// # Errors
-    /// The kubelet has agreed to something else.
+    /// The kubelet upgraded to another protocol.
     pub fn answer(&self, headers: &mut HeaderMap) -> Result<(), ApiError> {
         if headers.get(UPGRADE).is_none_or(|protocol| protocol != SPDY) {
             return Err(ApiError::internal("unable to upgrade: missing upgrade headers in response"));
         }
         let taken = headers.remove(SPDY_PROTOCOL);
         let protocol = match self.what {
-            What::Commands(_) => Some(HeaderValue::from_static(remote_command::OFFERED)),
-            What::Tunnel => taken.and_then(|taken| {
+            Protocol::Commands(_) => Some(HeaderValue::from_static(remote_command::CLIENT_PROTOCOL)),
+            Protocol::Tunnel => taken.and_then(|taken| {
                 HeaderValue::from_bytes(&[port_forward::PREFIX.as_bytes(), taken.as_bytes()].concat()).ok()
             }),
         };
@@ -98,11 +98,11 @@ impl Translation {
         Ok(())
     }
 
-    /// Carries what is said both ways until one side ends.
+    /// Relays both directions until one side closes.
     pub async fn carry(self, client: Stream, kubelet: Stream) {
         match self.what {
-            What::Commands(streams) => remote_command::carry(client, kubelet, streams).await,
-            What::Tunnel => port_forward::carry(client, kubelet).await,
+            Protocol::Commands(streams) => remote_command::carry(client, kubelet, streams).await,
+            Protocol::Tunnel => port_forward::carry(client, kubelet).await,
         }
     }
 }

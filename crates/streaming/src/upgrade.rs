@@ -2,7 +2,10 @@
 
 use http::header::{CONNECTION, HeaderMap, HeaderValue, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
 
-/// The protocol that the connection is to be upgraded to, if that is asked for.
+/// The prefix of the subprotocol in which browsers send a bearer token.
+pub const WEBSOCKET_TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
+
+/// The protocol that a request wants to upgrade to, if any.
 pub fn requested(headers: &HeaderMap) -> Option<&HeaderValue> {
     headers
         .get(UPGRADE)

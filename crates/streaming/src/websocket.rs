@@ -1,7 +1,7 @@
-//! WebSocket as a server speaks it (RFC 6455): the handshake, and frames in both directions.
+//! The server side of WebSocket (RFC 6455): the handshake, and frames in both directions.
 //!
-//! Messages are not put together: what has come of one is handed on, so none is too long. Text is taken for bytes, and no
-//! extension is ever agreed on.
+//! Messages are streamed instead of reassembled, so they need no size limit. Text is treated as bytes, and no extension
+//! is negotiated.
 
 use std::io;
 use std::time::Duration;
@@ -20,10 +20,10 @@ use tokio_util::codec::{Decoder, FramedRead};
 
 use crate::connection::{FrameError, Stream};
 
-/// What a server adds to a client's key, to show that it knows the protocol.
-const SALT: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// How long a client may take to hang up when all is said.
-const LINGER: Duration = Duration::from_secs(10);
+/// The GUID that RFC 6455 appends to the client's key.
+const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// How long a client may take to disconnect after the close frame.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const CONTINUATION: u8 = 0;
 const TEXT: u8 = 1;
@@ -31,20 +31,20 @@ const BINARY: u8 = 2;
 const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
-/// The most that a frame of the last three carries.
-const CONTROL_BYTES: u64 = 125;
+/// The payload limit of control frames.
+const MAX_CONTROL_BYTES: u64 = 125;
 
-/// Why a conversation is over.
+/// Close codes.
 const NORMAL: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
 
-/// The answer to a client's key.
+/// The `Sec-WebSocket-Accept` value for a request.
 ///
 /// # Errors
-/// The request is no handshake.
+/// The request is not a valid handshake.
 pub fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiError> {
     if method != Method::GET {
-        return Err(ApiError::bad_request("a WebSocket begins with GET"));
+        return Err(ApiError::bad_request("a WebSocket handshake must use GET"));
     }
     if headers.get(SEC_WEBSOCKET_VERSION).is_none_or(|version| version != "13") {
         return Err(ApiError::bad_request("Sec-WebSocket-Version must be 13"));
@@ -53,12 +53,12 @@ pub fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiEr
     if STANDARD.decode(key).map_or(0, |key| key.len()) != 16 {
         return Err(ApiError::bad_request("Sec-WebSocket-Key must be 16 bytes in base64"));
     }
-    // The protocol has it so; nothing is kept safe by it.
-    let digest = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &[key, SALT].concat());
+    // RFC 6455 requires SHA-1; it has no security role here.
+    let digest = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &[key, ACCEPT_GUID].concat());
     HeaderValue::from_str(&STANDARD.encode(digest)).map_err(ApiError::internal)
 }
 
-/// What a client sends.
+/// A frame, or a part of one, from the client.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Received {
     /// Bytes of a message, as many as are there; never none.
@@ -70,14 +70,14 @@ pub enum Received {
     },
     /// To be sent back.
     Ping(Bytes),
-    /// The client has nothing more to say.
+    /// The client sent a close frame.
     Close,
 }
 
 /// Reads the frames of a client.
 #[derive(Debug, Default)]
 pub struct Frames {
-    /// How much is to come of the frame whose bytes are handed on now, and what they are masked with.
+    /// The remaining length and the mask of the current frame.
     rest: u64,
     mask: [u8; 4],
     /// Whether nothing of the message has been handed on.
@@ -86,13 +86,13 @@ pub struct Frames {
     unfinished: bool,
 }
 
-/// The beginning of a frame.
+/// A frame header.
 struct Head {
     last: bool,
     code: u8,
     length: u64,
     mask: [u8; 4],
-    /// Its own length.
+    /// The length of the header.
     bytes: usize,
 }
 
@@ -102,10 +102,10 @@ impl Head {
         let [first, second, rest @ ..] = source else { return Ok(None) };
         let (last, code) = (first & 0x80 != 0, first & 0x0f);
         if first & 0x70 != 0 {
-            return Err(FrameError::Broken("a frame makes use of an extension that was not agreed on"));
+            return Err(FrameError::Broken("frame uses an extension that was not negotiated"));
         }
         if second & 0x80 == 0 {
-            return Err(FrameError::Broken("a client's frame is not masked"));
+            return Err(FrameError::Broken("client frame is not masked"));
         }
         let lengths = match second & 0x7f {
             126 => rest.split_first_chunk().map(|(bytes, rest)| (u16::from_be_bytes(*bytes).into(), rest)),
@@ -114,10 +114,10 @@ impl Head {
         };
         let Some((length, rest)) = lengths else { return Ok(None) };
         if length > i64::MAX as u64 {
-            return Err(FrameError::Broken("a frame is longer than any may be"));
+            return Err(FrameError::Broken("invalid frame length"));
         }
-        if code >= CLOSE && (!last || length > CONTROL_BYTES) {
-            return Err(FrameError::Broken("a control frame is too long or in pieces"));
+        if code >= CLOSE && (!last || length > MAX_CONTROL_BYTES) {
+            return Err(FrameError::Broken("control frame is too long or fragmented"));
         }
         let Some((mask, rest)) = rest.split_first_chunk() else { return Ok(None) };
         Ok(Some(Head { last, code, length, mask: *mask, bytes: source.len() - rest.len() }))
@@ -131,7 +131,7 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
 }
 
 impl Frames {
-    /// What is there of the frame that has begun.
+    /// The available payload of the current frame.
     fn part(&mut self, source: &mut BytesMut) -> Option<Received> {
         if source.is_empty() {
             return None;
@@ -150,9 +150,9 @@ impl Frames {
             (CONTINUATION, true) => {}
             (TEXT | BINARY, false) => self.first = true,
             (CONTINUATION | TEXT | BINARY, _) => {
-                return Err(FrameError::Broken("a message begins within another, or goes on without one"));
+                return Err(FrameError::Broken("invalid sequence of message fragments"));
             }
-            _ => return Err(FrameError::Broken("a frame is of an unknown kind")),
+            _ => return Err(FrameError::Broken("unknown opcode")),
         }
         (self.rest, self.mask, self.unfinished) = (head.length, head.mask, !head.last);
         Ok(())
@@ -211,13 +211,13 @@ fn put(code: u8, payload: &[&[u8]], into: &mut BytesMut) {
     }
 }
 
-/// What comes from a client.
+/// The receiving half of a WebSocket.
 pub struct Receiver {
     frames: FramedRead<ReadHalf<Stream>, Frames>,
     pings: watch::Sender<Bytes>,
 }
 
-/// What goes to a client. Whoever goes away while something is sent does no harm: the rest is sent before anything else.
+/// The sending half of a WebSocket. Cancel safe: the rest of an interrupted frame is sent before the next one.
 pub struct Sender {
     to: WriteHalf<Stream>,
     unsent: BytesMut,
@@ -233,12 +233,12 @@ pub fn split(client: Stream) -> (Receiver, Sender) {
 }
 
 impl Receiver {
-    /// The next bytes of a message, and whether it begins with them; `None` when the client has ended.
+    /// The next bytes of a message, and whether they are its first; `None` once the client has closed.
     pub async fn next(&mut self) -> Result<Option<(bool, BytesMut)>, FrameError> {
         loop {
             match self.frames.next().await.transpose()? {
                 Some(Received::Part { first, bytes }) => return Ok(Some((first, bytes))),
-                // Only who writes can answer. Of several pings the last one counts.
+                // Only the sender can reply. Of several pings the last one counts.
                 Some(Received::Ping(ping)) => drop(self.pings.send_replace(ping)),
                 Some(Received::Close) | None => return Ok(None),
             }
@@ -277,9 +277,9 @@ impl Sender {
     }
 }
 
-/// Ends a conversation: says why, and leaves the client the time to read it.
+/// Sends a close frame with the reason, and gives the client time to read it.
 pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>) {
-    tracing::debug!(?ended, "a WebSocket has ended");
+    tracing::debug!(?ended, "WebSocket closed");
     let (code, why) = match ended {
         Ok(()) => (NORMAL, ""),
         Err(FrameError::Broken(why)) => (PROTOCOL_ERROR, why),
@@ -291,8 +291,8 @@ pub async fn close(from: Receiver, mut to: Sender, ended: Result<(), FrameError>
         // With bytes unread the connection would be reset, and the client might lose what it has not read itself.
         tokio::io::copy(&mut from.frames.into_inner(), &mut tokio::io::sink()).await
     };
-    let closed = tokio::time::timeout(LINGER, closing).await;
-    tracing::trace!(?closed, "the client has hung up, or was");
+    let closed = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+    tracing::trace!(?closed, "client disconnected or timed out");
 }
 
 #[cfg(test)]
@@ -335,8 +335,8 @@ mod tests {
     #[test]
     fn frames_of_clients() {
         let long = [&[0x82, 0xfe, 0, 126, 0, 0, 0, 0][..], &[b'x'; 126]].concat();
-        let within = "a message begins within another, or goes on without one";
-        let control = "a control frame is too long or in pieces";
+        let within = "invalid sequence of message fragments";
+        let control = "control frame is too long or fragmented";
         let table: [(Vec<u8>, String); 17] = [
             (frame(0x82, b"hello"), "|hello".into()),
             (frame(0x81, b"text"), "|text".into()),
@@ -351,13 +351,13 @@ mod tests {
             (vec![0x82, 0xff, 0, 0], String::new()),
             (frame(0x80, b"?"), format!("<{within}>")),
             ([frame(0x02, b"a"), frame(0x82, b"b")].concat(), format!("|a<{within}>")),
-            (vec![0x82, 0x01, b'a'], "<a client's frame is not masked>".into()),
-            (frame(0xc2, b"a"), "<a frame makes use of an extension that was not agreed on>".into()),
-            (frame(0x83, b"a"), "<a frame is of an unknown kind>".into()),
-            (frame(0x8b, b"a"), "<a frame is of an unknown kind>".into()),
+            (vec![0x82, 0x01, b'a'], "<client frame is not masked>".into()),
+            (frame(0xc2, b"a"), "<frame uses an extension that was not negotiated>".into()),
+            (frame(0x83, b"a"), "<unknown opcode>".into()),
+            (frame(0x8b, b"a"), "<unknown opcode>".into()),
             (frame(0x09, b"a"), format!("<{control}>")),
             (vec![0x89, 0xfe, 0, 126], format!("<{control}>")),
-            (vec![0x82, 0xff, 0x80, 0, 0, 0, 0, 0, 0, 0], "<a frame is longer than any may be>".into()),
+            (vec![0x82, 0xff, 0x80, 0, 0, 0, 0, 0, 0, 0], "<invalid frame length>".into()),
         ];
         for (bytes, wanted) in table {
             assert_eq!(read(&bytes), wanted, "{bytes:x?}");
@@ -380,7 +380,7 @@ mod tests {
     fn handshakes() {
         let table = [
             (Method::GET, "13", "dGhlIHNhbXBsZSBub25jZQ==", "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
-            (Method::POST, "13", "dGhlIHNhbXBsZSBub25jZQ==", "a WebSocket begins with GET"),
+            (Method::POST, "13", "dGhlIHNhbXBsZSBub25jZQ==", "a WebSocket handshake must use GET"),
             (Method::GET, "8", "dGhlIHNhbXBsZSBub25jZQ==", "Sec-WebSocket-Version must be 13"),
             (Method::GET, "13", "c2hvcnQ=", "Sec-WebSocket-Key must be 16 bytes in base64"),
             (Method::GET, "13", "?", "Sec-WebSocket-Key must be 16 bytes in base64"),

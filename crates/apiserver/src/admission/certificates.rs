@@ -1,6 +1,6 @@
-//! Admission of CertificateSigningRequests: who asks is written into the request, and approving and signing need a right
-//! for the signer (CertificateApproval, CertificateSigning), as has a bundle of certificates to trust for one
-//! (ClusterTrustBundleAttest). Nobody asks for `system:masters` (CertificateSubjectRestriction).
+//! Admission of CertificateSigningRequests. The requesting user is recorded in the spec. Approving, signing and
+//! attesting need a permission on the signer (CertificateApproval, CertificateSigning, ClusterTrustBundleAttest).
+//! Requests for `system:masters` are rejected (CertificateSubjectRestriction).
 
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
@@ -22,7 +22,7 @@ fn is_request(request: &AdmissionRequest<'_>) -> bool {
     request.resource.group == GROUP && request.resource.plural == "certificatesigningrequests"
 }
 
-/// Writes down who asks, and when a condition was added.
+/// Records the requesting user, and timestamps new conditions.
 pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     if !is_request(request) {
         return;
@@ -64,13 +64,13 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     }
 }
 
-/// Whether the user may ask for, approve, sign or attest this.
+/// Checks that the user may request, approve, sign or attest this.
 pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.resource.group == GROUP && request.resource.plural == "clustertrustbundles" {
         return attest(authorizer, request).await;
     }
     if request.resource.group == GROUP && request.resource.plural == "podcertificaterequests" {
-        // Whatever a signer says of one is an answer.
+        // Any status change by a signer counts as signing.
         let answers = request.operation == Operation::Update && request.info.subresource == "status";
         return if answers { may(authorizer, request, "sign").await } else { Ok(()) };
     }
@@ -83,7 +83,7 @@ pub async fn check(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> R
     }
 }
 
-/// Whether a change of the status is a signer's: the certificate, or that there will be none.
+/// Whether a status change is a signer's: a certificate, or a `Failed` condition.
 fn signs(new: &Value, old: Option<&Value>) -> bool {
     let of = |object: &Value| {
         let failed = object.pointer("/status/conditions").and_then(Value::as_array).map(|list| {
@@ -94,7 +94,7 @@ fn signs(new: &Value, old: Option<&Value>) -> bool {
     old.is_none_or(|old| of(new) != of(old))
 }
 
-/// A bundle for a signer is written by who speaks for it; what changes nothing in it is nobody's word.
+/// Writing a bundle for a signer needs the `attest` permission, unless nothing in it changes.
 async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     let signer = text(object, "/spec/signerName");
@@ -113,7 +113,7 @@ async fn attest(authorizer: &Authorizer, request: &AdmissionRequest<'_>) -> Resu
 }
 
 async fn may(authorizer: &Authorizer, request: &AdmissionRequest<'_>, verb: &str) -> Result<(), ApiError> {
-    // The stored one: nobody picks the signer that he has a right for.
+    // The stored signer counts, so that a user cannot substitute one they have permission for.
     let object = request.old.or(request.object.as_deref());
     let signer = object.map(|object| text(object, "/spec/signerName")).unwrap_or_default();
     if allowed(authorizer, request, verb, signer).await? {
@@ -122,7 +122,7 @@ async fn may(authorizer: &Authorizer, request: &AdmissionRequest<'_>, verb: &str
     Err(forbidden(request, format_args!("user not permitted to {verb} requests with signerName {signer:?}")))
 }
 
-/// Whether the user has a right for a signer, or for all of its domain.
+/// Whether the user has a permission on a signer, or on its whole domain.
 async fn allowed(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,

@@ -1,4 +1,4 @@
-//! PersistentVolumeClaimResize: a claim grows when it is bound and its class lets it.
+//! PersistentVolumeClaimResize: a PVC may grow only if it is bound and its StorageClass allows expansion.
 
 use api_machinery::quantity::Quantity;
 use api_machinery::status::ApiError;
@@ -8,7 +8,7 @@ use super::{forbidden, is};
 use crate::references::text;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
-/// Refuses growth that nobody could carry out.
+/// Rejects an expansion that the volume does not support.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.operation != Operation::Update || !is(request, "persistentvolumeclaims", "") {
         return Ok(());

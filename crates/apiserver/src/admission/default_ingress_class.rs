@@ -8,11 +8,10 @@ use super::newest_default;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const GROUP: &str = "networking.k8s.io";
-const DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// How classes were named before there were any.
-const OLD: &str = "kubernetes.io/ingress.class";
+const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+/// The annotation that predates IngressClass.
+const LEGACY_CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-/// Names the class.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let resource = request.resource;
     let ingress = resource.group == GROUP && resource.plural == "ingresses";
@@ -21,11 +20,11 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     }
     let Some(ingress) = request.object.as_deref_mut() else { return Ok(()) };
     let named = ingress.pointer("/spec/ingressClassName").is_some_and(|class| !class.is_null());
-    if named || meta::annotation(ingress, OLD).is_some() {
+    if named || meta::annotation(ingress, LEGACY_CLASS_ANNOTATION).is_some() {
         return Ok(());
     }
     let classes = lookup.list_readable(GROUP, "ingressclasses", None).await?;
-    if let Some(class) = newest_default(classes, &[DEFAULT]) {
+    if let Some(class) = newest_default(classes, &[DEFAULT_CLASS_ANNOTATION]) {
         if !ingress["spec"].is_object() {
             ingress["spec"] = json!({});
         }
@@ -44,8 +43,7 @@ mod tests {
     async fn the_newest_default() {
         let class = |name: &str, day: &str, default: &str| {
             let created = format!("2026-01-{day}T00:00:00Z");
-            let metadata =
-                json!({"name": name, "creationTimestamp": created, "annotations": {DEFAULT: default}});
+            let metadata = json!({"name": name, "creationTimestamp": created, "annotations": {DEFAULT_CLASS_ANNOTATION: default}});
             (GROUP, "ingressclasses", json!({"metadata": metadata}))
         };
         let lookup = Objects::of(&[
@@ -58,7 +56,10 @@ mod tests {
             (json!({"spec": {}}), json!("a")),
             (json!({}), json!("a")),
             (json!({"spec": {"ingressClassName": "mine"}}), json!("mine")),
-            (json!({"metadata": {"annotations": {OLD: "nginx"}}, "spec": {}}), Value::Null),
+            (
+                json!({"metadata": {"annotations": {LEGACY_CLASS_ANNOTATION: "nginx"}}, "spec": {}}),
+                Value::Null,
+            ),
         ];
         for (ingress, want) in table {
             let kind = resource(GROUP, "Ingress", "ingresses", Scope::Namespaced);

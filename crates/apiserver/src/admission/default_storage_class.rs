@@ -1,4 +1,4 @@
-//! DefaultStorageClass: a claim that names no class gets the default one, the newest if there are several.
+//! DefaultStorageClass: a PVC that names no class gets the default one, the newest if there are several.
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
@@ -7,10 +7,9 @@ use serde_json::Value;
 use super::{created, newest_default};
 use crate::types::{AdmissionRequest, Lookup};
 
-const DEFAULT: [&str; 2] =
+const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
-/// Names the class.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(claim) = created(request, "persistentvolumeclaims") else { return Ok(()) };
     let named = claim.pointer("/spec/storageClassName").is_some_and(|class| !class.is_null());
@@ -19,7 +18,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
         return Ok(());
     }
     let classes = lookup.list_readable("storage.k8s.io", "storageclasses", None).await?;
-    if let Some(class) = newest_default(classes, &DEFAULT) {
+    if let Some(class) = newest_default(classes, &DEFAULT_CLASS_ANNOTATIONS) {
         claim["spec"]["storageClassName"] = Value::from(meta::name(&class));
     }
     Ok(())
@@ -37,8 +36,7 @@ mod tests {
     async fn the_newest_default() {
         let class = |name: &str, day: &str, default: &str| {
             let created = format!("2026-01-{day}T00:00:00Z");
-            let metadata =
-                json!({"name": name, "creationTimestamp": created, "annotations": {DEFAULT[0]: default}});
+            let metadata = json!({"name": name, "creationTimestamp": created, "annotations": {DEFAULT_CLASS_ANNOTATIONS[0]: default}});
             ("storage.k8s.io", "storageclasses", json!({"metadata": metadata}))
         };
         let lookup = Objects::of(&[

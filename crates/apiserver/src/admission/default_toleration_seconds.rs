@@ -1,5 +1,4 @@
-//! DefaultTolerationSeconds: a pod stays five minutes on a node that is not ready or cannot be reached, unless it says
-//! otherwise.
+//! DefaultTolerationSeconds: by default a pod tolerates a not-ready or unreachable node for five minutes.
 
 use serde_json::{Value, json};
 
@@ -9,7 +8,6 @@ use crate::types::{AdmissionRequest, Operation};
 const KEYS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 const SECONDS: i64 = 300;
 
-/// Adds what is missing.
 pub fn admit(request: &mut AdmissionRequest<'_>) {
     if !is(request, "pods", "") || !matches!(request.operation, Operation::Create | Operation::Update) {
         return;

@@ -1,5 +1,5 @@
-//! Devices: when a taint was added, and claims of devices that others use (administrative access), which only namespaces
-//! with a label may have. What devices are given to whom is the scheduler's to say.
+//! Admission for Dynamic Resource Allocation: sets `timeAdded` of device taints, and restricts admin access to labeled
+//! namespaces.
 
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::field::{Errors, Path};
@@ -14,7 +14,7 @@ use crate::types::{AdmissionRequest, Lookup, Operation};
 const GROUP: &str = "resource.k8s.io";
 const LABEL: &str = "resource.kubernetes.io/admin-access";
 
-/// Writes down when a taint was added, or what a rule's does became another.
+/// Sets `timeAdded` on a new taint, and on a rule whose taint changed.
 pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     if request.resource.group != GROUP || !request.info.subresource.is_empty() {
         return;
@@ -64,7 +64,7 @@ pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Resul
     Err(ApiError::invalid(GROUP, &request.resource.kind, name(request), errors))
 }
 
-/// Where administrative access is asked for, or allocated for the first time.
+/// The fields that request admin access, or allocate it for the first time.
 fn asked_for(request: &AdmissionRequest<'_>, object: &Value) -> Option<String> {
     let exactly = |request: &Value| request["exactly"]["adminAccess"] == true;
     let allocated = |result: &Value| result["adminAccess"] == true;

@@ -1,4 +1,4 @@
-//! LimitRanger: what containers get that do not say what they need, and how much and how little is allowed in a namespace.
+//! LimitRanger: applies the default requests and limits of a namespace's LimitRanges and enforces their bounds.
 
 use api_machinery::meta;
 use api_machinery::quantity::Quantity;
@@ -11,9 +11,9 @@ use crate::references::{items, spec, text};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
-/// Containers by what messages call them. Ephemeral ones have no resources of their own.
+/// The container fields, with their names in messages. Ephemeral containers have no resources of their own.
 const CONTAINERS: [(&str, &str); 2] = [("containers", "container"), ("initContainers", "init container")];
-/// From here on thousandths do not fit.
+/// Larger values overflow when expressed in thousandths.
 const MAX_MILLI: i64 = i64::MAX / 1000;
 
 /// Gives new pods the defaults of their namespace.
@@ -53,7 +53,7 @@ fn complete(pod: &mut Value, range: &Value) {
     }
 }
 
-/// Sets what a container leaves open; says what that was.
+/// Applies defaults to a container and returns what was set.
 fn fill(container: &mut Value, side: &str, defaults: &Amounts) -> Vec<String> {
     if !container["resources"].is_object() {
         container["resources"] = json!({});
@@ -175,7 +175,7 @@ fn too_much(kind: &str, name: &str, most: Quantity, request: Found, limit: Found
     }
 }
 
-/// The limit must not be more than so many times the request.
+/// Checks `maxLimitRequestRatio`.
 fn too_far(kind: &str, name: &str, most: Quantity, request: Found, limit: Found) -> Option<String> {
     let usage = format!("{name} max limit to request ratio per {kind} is {most}");
     let some = |amount: Found| amount.copied().filter(|amount| !amount.is_zero());

@@ -1,6 +1,6 @@
-//! Admission: what the cluster has to say about a write that was authorized. One file a plugin, in upstream's order.
+//! The built-in admission plugins, one file each, in upstream's order.
 //!
-//! Plugins read other objects through `Lookup` and change nothing but the object in front of them.
+//! Plugins read other objects through `Lookup` and modify only the object being admitted.
 
 pub mod certificates;
 mod claim_resize;
@@ -32,7 +32,7 @@ use serde_json::Value;
 use crate::authz::Authorizer;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
-/// What runs on every write, here or elsewhere on its path, by upstream's names.
+/// Upstream's names of the plugins that run on every write, here or in another stage.
 pub const PLUGINS: [&str; 23] = [
     "CertificateApproval",
     "CertificateSigning",
@@ -61,13 +61,11 @@ pub const PLUGINS: [&str; 23] = [
 
 /// All plugins.
 pub struct Admission {
-    /// Reads other objects.
     pub lookup: Arc<dyn Lookup>,
-    /// Knows what else a node has been granted.
+    /// For the explicit grants of nodes.
     pub authorizer: Arc<Authorizer>,
-    /// Names of volumes.
+    /// For the names of token volumes.
     pub entropy: Entropy,
-    /// The time.
     pub clock: Clock,
 }
 
@@ -92,7 +90,6 @@ impl Admission {
         Ok(Vec::new())
     }
 
-    /// Validating admission.
     pub async fn check(&self, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
         let lookup = &*self.lookup;
         limit_ranger::check(lookup, request).await?;
@@ -142,8 +139,7 @@ fn created<'a>(request: &'a mut AdmissionRequest<'_>, plural: &str) -> Option<&'
     request.object.as_deref_mut()
 }
 
-/// Of the classes that say by one of these annotations that they are the default, the newest; of equally old ones the first
-/// by name.
+/// The newest class that one of these annotations marks as default; ties go to the first by name.
 fn newest_default(classes: Vec<Arc<Value>>, annotations: &[&str]) -> Option<Arc<Value>> {
     let says = |class: &Value| annotations.iter().any(|key| meta::annotation(class, key) == Some("true"));
     classes.into_iter().filter(|class| says(class)).max_by(|a, b| {
@@ -152,7 +148,7 @@ fn newest_default(classes: Vec<Arc<Value>>, annotations: &[&str]) -> Option<Arc<
     })
 }
 
-/// The list at a field, made when missing; `None` if something else is there.
+/// The list at a field, created if missing; `None` if the field has another type.
 fn list_mut<'a>(object: &'a mut Value, field: &str) -> Option<&'a mut Vec<Value>> {
     let list = object.as_object_mut()?.entry(field).or_insert_with(|| Value::Array(Vec::new()));
     if list.is_null() {
@@ -176,7 +172,7 @@ mod tests {
         }})
     }
 
-    /// What is said of the pod that everybody has something against, when these objects are there.
+    /// The error for a pod that every plugin rejects, given these objects.
     async fn said(objects: &[(&str, &str, Value)], validating: bool) -> String {
         let lookup = Objects::of(objects);
         let authorizer = Arc::new(Authorizer::new(lookup.clone()));
@@ -215,7 +211,7 @@ mod tests {
         assert_eq!(said(&there, false).await, "");
         let range =
             json!({"metadata": named("r"), "spec": {"limits": [{"type": "Container", "max": {"cpu": "1"}}]}});
-        // What each has against the pod, first to speak first; the last of the list speaks when all before it are silent.
+        // The rejection of each plugin, in order; each is reached only when the earlier ones pass.
         let validating = [
             ("maximum cpu usage", ("", "limitranges", range)),
             ("service account x does not reference", ("", "serviceaccounts", json!({"metadata": held}))),
@@ -292,7 +288,7 @@ pub(crate) mod testing {
         }
     }
 
-    /// A catalogue entry with a name and nothing else.
+    /// A catalog entry with a name and nothing else.
     pub fn resource(group: &'static str, kind: &'static str, plural: &'static str, scope: Scope) -> Resource {
         Resource {
             group: group.into(),

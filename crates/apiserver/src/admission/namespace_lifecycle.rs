@@ -1,5 +1,4 @@
-//! NamespaceLifecycle: nothing is made in a namespace that does not exist or is going away, and the namespaces that the
-//! cluster itself needs are not deleted.
+//! NamespaceLifecycle: rejects creation in a missing or terminating namespace, and deletion of the system namespaces.
 
 use api_machinery::status::{ApiError, Cause};
 
@@ -7,12 +6,11 @@ use super::{forbidden, name};
 use crate::references::text;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
-const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
+const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// Passes or refuses.
 pub async fn admit(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.resource.group.is_empty() && request.resource.plural == "namespaces" {
-        let doomed = request.operation == Operation::Delete && IMMORTAL.contains(&name(request));
+        let doomed = request.operation == Operation::Delete && IMMORTAL_NAMESPACES.contains(&name(request));
         let why = "this namespace may not be deleted";
         return if doomed { Err(forbidden(request, why)) } else { Ok(()) };
     }

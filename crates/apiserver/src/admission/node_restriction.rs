@@ -1,5 +1,5 @@
-//! NodeRestriction: a node writes its own objects only, and of its own Node neither taints, nor owners, nor labels by
-//! which others steer work.
+//! NodeRestriction: a kubelet may write only its own objects, and may not change the taints, owners or protected labels
+//! of its Node.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -17,7 +17,7 @@ use crate::authz::node::{LEASES, identity};
 use crate::references::{self, items, text};
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
-/// Labels of Kubernetes' own that a kubelet sets.
+/// The labels in Kubernetes' domains that a kubelet may set.
 const LABELS: [&str; 10] = [
     "kubernetes.io/hostname",
     "kubernetes.io/arch",
@@ -30,12 +30,11 @@ const LABELS: [&str; 10] = [
     "failure-domain.beta.kubernetes.io/zone",
     "failure-domain.beta.kubernetes.io/region",
 ];
-/// Prefixes of labels that are the kubelet's.
+/// The label prefixes that a kubelet may use.
 const PREFIXES: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 /// The prefix of labels that no kubelet may set.
 const RESTRICTED: &str = "node-restriction.kubernetes.io";
 
-/// Passes or refuses.
 pub async fn admit(
     lookup: &dyn Lookup,
     authorizer: &Authorizer,
@@ -311,8 +310,7 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiErr
     Ok(())
 }
 
-/// Whether the node has been granted more than its pods want: `verb` for something that stands in the place of a resource, and
-/// for a service account.
+/// Whether the node is explicitly granted `verb` on a synthetic resource, for a service account.
 async fn is_granted(
     authorizer: &Authorizer,
     request: &AdmissionRequest<'_>,
@@ -365,7 +363,7 @@ async fn token(
     audience(lookup, authorizer, &pod, request).await
 }
 
-/// Tokens are for whom the pod wants them, or for whom the node has been granted some, as for registries of images.
+/// An audience must be one that the pod needs or that the node is granted, as for image registries.
 async fn audience(
     lookup: &dyn Lookup,
     authorizer: &Authorizer,
@@ -396,7 +394,7 @@ fn lease(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     named(node, request, "can only access node lease with the same name as the requesting node")
 }
 
-/// Which slice is meant by an update, the authorizer has seen; what is made, and what goes with others, only admission.
+/// The authorizer has checked the slice of an update; creates and collection deletes can only be checked here.
 fn slice(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let (slice, word) = match request.operation {
         Operation::Create => (request.object.as_deref(), "create"),
@@ -412,7 +410,7 @@ fn slice(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     )
 }
 
-/// A node asks for certificates of its own pods, and of signers that these want some of or that it has been granted.
+/// A node may request certificates for its own pods, from signers that these pods mount or that it is granted.
 async fn certificate(
     lookup: &dyn Lookup,
     authorizer: &Authorizer,

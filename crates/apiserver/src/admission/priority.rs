@@ -1,4 +1,5 @@
-//! Priority: the number behind a pod's priority class, one default class at most, and the system's classes for ever.
+//! Priority: resolves a pod's PriorityClass, allows at most one default class, and protects the system classes from
+//! deletion.
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
@@ -11,7 +12,7 @@ use crate::types::{AdmissionRequest, Lookup, Operation};
 const GROUP: &str = "scheduling.k8s.io";
 const CLASSES: &str = "priorityclasses";
 const PREEMPT: &str = "PreemptLowerPriority";
-/// What the cluster's own pods rely on.
+/// The system PriorityClasses.
 const SYSTEM: [&str; 2] = ["system-node-critical", "system-cluster-critical"];
 
 /// Resolves the class of a new pod; an update that leaves priority out keeps it.
@@ -104,7 +105,7 @@ async fn resolve(lookup: &dyn Lookup, asked: &str) -> Result<Option<Resolved>, A
     }))
 }
 
-/// The default class; of several, which only a race can make, the one of least value.
+/// The default class. If a race created several, the one with the lowest value.
 async fn default_class(lookup: &dyn Lookup) -> Result<Option<std::sync::Arc<Value>>, ApiError> {
     let classes = lookup.list_readable(GROUP, CLASSES, None).await?;
     let defaults = classes.into_iter().filter(|class| class.get("globalDefault") == Some(&Value::Bool(true)));

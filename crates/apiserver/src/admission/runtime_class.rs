@@ -1,4 +1,4 @@
-//! RuntimeClass: what a pod's runtime needs for itself, and the nodes that have it.
+//! RuntimeClass: applies the overhead and the scheduling constraints of a pod's RuntimeClass.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ fn same(a: &Value, b: &Value) -> bool {
     amounts::read(Some(a)) == amounts::read(Some(b))
 }
 
-/// Adds what the class asks for.
+/// Applies the pod's RuntimeClass.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(class) = class_of(lookup, request).await? else { return Ok(()) };
     let Some(spec) = created(request, "pods").and_then(|pod| pod.get_mut("spec")) else { return Ok(()) };
@@ -51,7 +51,7 @@ pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> R
     refusal.map_or(Ok(()), |why| Err(forbidden(request, why)))
 }
 
-/// Merges the class's nodes and tolerations into the pod's; says what contradicts.
+/// Merges the class's node selector and tolerations into the pod's, and reports conflicts.
 fn schedule(spec: &mut Value, scheduling: &Value) -> Option<String> {
     let wanted = scheduling.get("nodeSelector").and_then(Value::as_object);
     if wanted.is_some_and(|wanted| !wanted.is_empty()) && !spec["nodeSelector"].is_object() {
@@ -79,7 +79,7 @@ fn schedule(spec: &mut Value, scheduling: &Value) -> Option<String> {
     None
 }
 
-/// Overhead is the class's to say.
+/// The overhead must match the RuntimeClass.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     if request.operation != Operation::Create || !is(request, "pods", "") {
         return Ok(());

@@ -1,4 +1,4 @@
-//! ServiceAccount: every pod runs as one, is given its token, and may be held to the secrets that it lists.
+//! ServiceAccount: defaults a pod's service account, mounts its token, and enforces mountable secrets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use crate::types::{AdmissionRequest, Lookup, Operation};
 const DEFAULT: &str = "default";
 const MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME: &str = "kube-api-access-";
-/// One hour, and seven seconds by which upstream tells such tokens from others.
-const SECONDS: i64 = 3607;
+/// One hour, plus the seven seconds by which upstream recognizes such tokens.
+const TOKEN_EXPIRATION_SECONDS: i64 = 3607;
 const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
-/// The default account of a new namespace is made by a controller; a pod may be faster.
-const ATTEMPTS: usize = 10;
-const PAUSE: Duration = Duration::from_millis(100);
+/// A controller creates the default service account of a new namespace, so a pod may arrive before it.
+const MAX_ATTEMPTS: usize = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Gives a new pod its account and what comes with it.
+/// Sets a new pod's service account, token volume and image pull secrets.
 pub async fn admit(
     lookup: &dyn Lookup,
     entropy: &Entropy,
@@ -64,11 +64,11 @@ pub async fn admit(
 async fn find(lookup: &dyn Lookup, namespace: &str, name: &str) -> Result<Option<Arc<Value>>, ApiError> {
     for attempt in 0.. {
         let found = lookup.get("", "serviceaccounts", namespace, name).await?;
-        if found.is_some() || name != DEFAULT || attempt == ATTEMPTS {
+        if found.is_some() || name != DEFAULT || attempt == MAX_ATTEMPTS {
             return Ok(found);
         }
-        // Bounded, and only for the account that is surely on its way.
-        tokio::time::sleep(PAUSE).await;
+        // Bounded, and only for the default account, which a controller is about to create.
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     Ok(None)
 }
@@ -115,13 +115,13 @@ fn volume(name: &str) -> Value {
     let namespace =
         json!({"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}});
     json!({"name": name, "projected": {"defaultMode": 420, "sources": [
-        {"serviceAccountToken": {"expirationSeconds": SECONDS, "path": "token"}},
+        {"serviceAccountToken": {"expirationSeconds": TOKEN_EXPIRATION_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [namespace]}},
     ]}})
 }
 
-/// Holds pods to the secrets of their account where that is asked for, and mirror pods to none at all.
+/// Enforces mountable secrets where the account requests it. Mirror pods may reference none.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let creates = request.operation == Operation::Create && is(request, "pods", "");
     let late = request.operation == Operation::Update && is(request, "pods", "ephemeralcontainers");

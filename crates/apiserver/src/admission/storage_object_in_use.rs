@@ -1,6 +1,5 @@
-//! StorageObjectInUseProtection: volumes, claims and classes of attributes are made with a finalizer, so that they stay while
-//! they are in use.
-//! Who takes it away is a controller.
+//! StorageObjectInUseProtection: adds a finalizer to new PersistentVolumes, PVCs and VolumeAttributesClasses. A
+//! controller removes it once the object is unused.
 
 use serde_json::{Value, json};
 
@@ -8,19 +7,18 @@ use super::list_mut;
 use crate::types::{AdmissionRequest, Operation};
 
 /// The protected resources, with their groups, and their finalizers.
-const HELD: [(&str, &str); 3] = [
+const PROTECTED: [(&str, &str); 3] = [
     ("persistentvolumes", "kubernetes.io/pv-protection"),
     ("persistentvolumeclaims", "kubernetes.io/pvc-protection"),
     ("volumeattributesclasses.storage.k8s.io", "kubernetes.io/vac-protection"),
 ];
 
-/// Adds the finalizer.
 pub fn admit(request: &mut AdmissionRequest<'_>) {
     if request.operation != Operation::Create || !request.info.subresource.is_empty() {
         return;
     }
     let resource = request.resource.qualified_plural();
-    for (_, finalizer) in HELD.into_iter().filter(|(held, _)| *held == resource) {
+    for (_, finalizer) in PROTECTED.into_iter().filter(|(held, _)| *held == resource) {
         let Some(object) = request.object.as_deref_mut() else { continue };
         if !object["metadata"].is_object() {
             object["metadata"] = json!({});
@@ -41,7 +39,7 @@ mod tests {
 
     #[test]
     fn volumes_and_claims_are_made_with_a_finalizer() {
-        let (volume, claim) = (HELD[0].1, HELD[1].1);
+        let (volume, claim) = (PROTECTED[0].1, PROTECTED[1].1);
         let table = [
             (Operation::Create, "persistentvolumes", json!({}), json!([volume])),
             (Operation::Create, "persistentvolumeclaims", json!({"metadata": {}}), json!([claim])),
@@ -57,7 +55,7 @@ mod tests {
                 json!({"metadata": {"finalizers": [volume, "a/b"]}}),
                 json!([volume, "a/b"]),
             ),
-            (Operation::Create, "volumeattributesclasses", json!({}), json!([HELD[2].1])),
+            (Operation::Create, "volumeattributesclasses", json!({}), json!([PROTECTED[2].1])),
             (Operation::Update, "persistentvolumes", json!({"metadata": {}}), Value::Null),
             (Operation::Create, "configmaps", json!({"metadata": {}}), Value::Null),
         ];

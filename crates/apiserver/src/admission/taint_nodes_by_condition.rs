@@ -1,4 +1,4 @@
-//! TaintNodesByCondition: a new node takes no pods until it has said that it is ready.
+//! TaintNodesByCondition: a new node is tainted as not ready.
 
 use serde_json::json;
 
@@ -8,7 +8,6 @@ use crate::types::AdmissionRequest;
 const KEY: &str = "node.kubernetes.io/not-ready";
 const EFFECT: &str = "NoSchedule";
 
-/// Adds the taint.
 pub fn admit(request: &mut AdmissionRequest<'_>) {
     let Some(node) = created(request, "nodes") else { return };
     if !node["spec"].is_object() {

@@ -1,4 +1,4 @@
-//! For whom a pod wants tokens: its own volumes say it, or the drivers of those that are mounted by others.
+//! The token audiences that a pod needs, according to its projected volumes and the CSI drivers of its volumes.
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::references::{self, items, text};
 use crate::types::Lookup;
 
-/// Volumes that Kubernetes once mounted itself, by the field that they are under, and the drivers that do it now.
+/// In-tree volume sources by field name, and the CSI drivers that they were migrated to.
 const MIGRATED: [(&str, &str); 7] = [
     ("awsElasticBlockStore", "ebs.csi.aws.com"),
     ("azureDisk", "disk.csi.azure.com"),
@@ -24,7 +24,7 @@ fn driver(source: &Value) -> &str {
     migrated.map_or_else(|| text(source, "/csi/driver"), |(_, driver)| driver)
 }
 
-/// Whether a pod wants a token for this audience; an empty one is the API server. What does not exist wants nothing.
+/// Whether a pod needs a token for this audience; an empty one is the API server. Missing objects need none.
 pub async fn is_wanted(lookup: &dyn Lookup, pod: &Value, audience: &str) -> Result<bool, ApiError> {
     let volumes = || items(references::spec(pod), "volumes");
     let sources = volumes().filter_map(|volume| volume.get("projected"));

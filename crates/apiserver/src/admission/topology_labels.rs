@@ -1,5 +1,5 @@
-//! PodTopologyLabels (KEP-4742): a pod gets the labels that say in which zone and region its node is, so that its containers
-//! can read them through the downward API.
+//! PodTopologyLabels (KEP-4742): copies the zone and region labels of a node to its pods, for use through the downward
+//! API.
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
@@ -11,7 +11,7 @@ use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
-/// Gives them to a binding, which hands them on, and to a new pod that has its node already. What either says itself stays.
+/// Adds the labels to a Binding, or to a new pod that already has a node. Existing labels are kept.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let place = match request.operation {
         Operation::Create if is(request, "pods", "") => "/spec/nodeName",

@@ -1,41 +1,40 @@
-//! Whether another server can be reached, as far as its Service and that one's endpoints tell, and how that is said in an
-//! APIService. Pure: whether it answers, somebody has to ask.
+//! The `Available` condition of an APIService, computed from its Service, its endpoints and the result of a probe.
+//! Pure.
 
 use serde_json::{Value, json};
 
 use crate::references::{items, text};
 
-/// What is known of a server.
+/// Whether an APIService is available, with reason and message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
-    /// Whether it answers.
+pub struct Availability {
     pub available: bool,
-    /// One word.
     pub reason: &'static str,
-    /// A sentence.
     pub message: String,
 }
 
-impl Verdict {
-    fn no(reason: &'static str, message: String) -> Verdict {
-        Verdict { available: false, reason, message }
+impl Availability {
+    fn no(reason: &'static str, message: String) -> Availability {
+        Availability { available: false, reason, message }
     }
 
-    /// It was asked, and this came of it.
-    pub fn asked(answer: Result<(), String>) -> Verdict {
+    /// The result of a probe.
+    pub fn asked(answer: Result<(), String>) -> Availability {
         match answer {
-            Ok(()) => Verdict { available: true, reason: "Passed", message: "all checks passed".to_owned() },
-            Err(why) => Verdict::no("FailedDiscoveryCheck", why),
+            Ok(()) => {
+                Availability { available: true, reason: "Passed", message: "all checks passed".to_owned() }
+            }
+            Err(why) => Availability::no("FailedDiscoveryCheck", why),
         }
     }
 
-    /// This server answers itself.
-    pub fn local() -> Verdict {
+    /// The status of a local APIService.
+    pub fn local() -> Availability {
         let message = "Local APIServices are always available".to_owned();
-        Verdict { available: true, reason: "Local", message }
+        Availability { available: true, reason: "Local", message }
     }
 
-    /// The conditions of an APIService with this verdict; `None` if they have it already.
+    /// The conditions of an APIService with this availability; `None` if they are unchanged.
     pub fn conditions(&self, registration: &Value, now: &str) -> Option<Value> {
         let status = if self.available { "True" } else { "False" };
         let mut conditions: Vec<Value> =
@@ -62,7 +61,7 @@ impl Verdict {
     }
 }
 
-fn fill(condition: &mut Value, status: &str, verdict: &Verdict, now: &str) {
+fn fill(condition: &mut Value, status: &str, verdict: &Availability, now: &str) {
     if condition["status"] != status {
         condition["lastTransitionTime"] = now.into();
     }
@@ -71,17 +70,17 @@ fn fill(condition: &mut Value, status: &str, verdict: &Verdict, now: &str) {
     condition["message"] = verdict.message.as_str().into();
 }
 
-/// What is wrong with a Service that an APIService names, as far as objects tell. `slices` are those of the Service.
+/// Why an APIService's Service cannot be available, judging by the Service and its EndpointSlices.
 pub fn of_service<'a>(
     spec: &Value,
     service: Option<&Value>,
     slices: impl Iterator<Item = &'a Value>,
-) -> Option<Verdict> {
+) -> Option<Availability> {
     let (namespace, name) = (text(spec, "/service/namespace"), text(spec, "/service/name"));
     let port = spec["service"]["port"].as_u64().unwrap_or(443);
     let Some(service) = service else {
         let message = format!("service/{name} in {namespace:?} is not present");
-        return Some(Verdict::no("ServiceNotFound", message));
+        return Some(Availability::no("ServiceNotFound", message));
     };
     if !matches!(text(service, "/spec/type"), "ClusterIP" | "") {
         return None;
@@ -89,12 +88,12 @@ pub fn of_service<'a>(
     let mut ports = service.get("spec").into_iter().flat_map(|spec| items(spec, "ports"));
     let Some(port_name) = ports.find(|one| one["port"] == port).map(|one| text(one, "/name")) else {
         let message = format!("service/{name} in {namespace:?} is not listening on port {port}");
-        return Some(Verdict::no("ServicePortError", message));
+        return Some(Availability::no("ServicePortError", message));
     };
     let mut slices = slices.peekable();
     if slices.peek().is_none() {
         let message = format!("cannot find endpointslices for service/{name} in {namespace:?}");
-        return Some(Verdict::no("EndpointsNotFound", message));
+        return Some(Availability::no("EndpointsNotFound", message));
     }
     let serves = |slice: &Value| {
         let ready = |one: &Value| one["conditions"]["ready"] != false;
@@ -107,7 +106,7 @@ pub fn of_service<'a>(
     let message = format!(
         "endpointslices for service/{name} in {namespace:?} have no addresses with port name {port_name:?}"
     );
-    Some(Verdict::no("MissingEndpoints", message))
+    Some(Availability::no("MissingEndpoints", message))
 }
 
 #[cfg(test)]
@@ -155,7 +154,7 @@ mod tests {
     #[test]
     fn conditions_are_written_when_they_change() {
         let mut registration = json!({"status": {"conditions": [{"type": "Other", "status": "True"}]}});
-        let failed = |why: &str| Verdict::asked(Err(why.to_owned()));
+        let failed = |why: &str| Availability::asked(Err(why.to_owned()));
         let first = failed("no").conditions(&registration, "1").expect("new");
         assert_eq!(first[1]["lastTransitionTime"], "1");
         registration["status"]["conditions"] = first;
@@ -165,7 +164,7 @@ mod tests {
             (&second[1]["lastTransitionTime"], &second[1]["message"]),
             (&json!("1"), &json!("still no"))
         );
-        let third = Verdict::asked(Ok(())).conditions(&registration, "3").expect("better");
+        let third = Availability::asked(Ok(())).conditions(&registration, "3").expect("better");
         let passed = json!({"type": "Available", "status": "True", "lastTransitionTime": "3", "reason": "Passed",
             "message": "all checks passed"});
         assert_eq!(third, json!([{"type": "Other", "status": "True"}, passed]));

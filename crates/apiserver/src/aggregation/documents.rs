@@ -1,22 +1,22 @@
-//! What other servers tell of themselves, in the forms in which this one tells it on: discovery and OpenAPI. Pure but for
-//! the questions at the end.
+//! Converts and merges the discovery and OpenAPI documents of aggregated API servers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures::future::join_all;
 use serde_json::{Map, Value, json};
 
-use super::Remote;
+use super::client::BackendClient;
+use super::remote::RemoteApiService;
 use crate::references::{items, text};
-use crate::server::ApiServer;
 
-/// The most resources of a version that are told on.
-const MOST_RESOURCES: usize = 5000;
+/// The limit on resources that are republished for one version.
+const MAX_RESOURCES: usize = 5000;
 
 /// An `APIResourceList` as aggregated discovery has it.
-pub fn resources(remote: &Remote, list: &Value) -> Value {
+pub fn resources(remote: &RemoteApiService, list: &Value) -> Value {
     let mut all: Vec<Value> = Vec::new();
-    for entry in items(list, "resources").take(MOST_RESOURCES) {
+    for entry in items(list, "resources").take(MAX_RESOURCES) {
         let or = |word: &str, other: &str| match text(entry, word) {
             "" => other.to_owned(),
             own => own.to_owned(),
@@ -54,14 +54,14 @@ pub fn resources(remote: &Remote, list: &Value) -> Value {
     all.into()
 }
 
-/// Where a server keeps the OpenAPI document of this version, of the index of its documents.
-pub fn openapi(remote: &Remote, index: &Value) -> Option<String> {
+/// The URL of this version's OpenAPI v3 document, from the backend's index.
+pub fn openapi(remote: &RemoteApiService, index: &Value) -> Option<String> {
     let entry = &index["paths"][remote.path().trim_start_matches('/')];
     entry["serverRelativeURL"].as_str().filter(|url| url.starts_with('/')).map(str::to_owned)
 }
 
-/// The parts of a v2 document that are about one version: its paths, and the definitions that they speak of.
-fn part(remote: &Remote, document: &Value) -> (Map<String, Value>, Map<String, Value>) {
+/// The paths of one version in a v2 document, and the definitions that they reference.
+fn part(remote: &RemoteApiService, document: &Value) -> (Map<String, Value>, Map<String, Value>) {
     let (own, below) = (remote.path(), format!("{}/", remote.path()));
     let paths = document["paths"].as_object().into_iter().flatten();
     let paths = paths.filter(|(path, _)| **path == own || path.starts_with(&below));
@@ -90,8 +90,7 @@ fn part(remote: &Remote, document: &Value) -> (Map<String, Value>, Map<String, V
 
 const DEFINITIONS: &str = "#/definitions/";
 
-/// Adds what one server has to what others have. Definitions of the same name that differ stay apart: those that come later
-/// get another name.
+/// Merges one backend's part. A definition whose name is taken by a different one is renamed.
 fn add(whole: &mut Value, (mut paths, definitions): (Map<String, Value>, Map<String, Value>)) {
     let renamed: BTreeSet<String> = definitions
         .iter()
@@ -118,7 +117,7 @@ fn add(whole: &mut Value, (mut paths, definitions): (Map<String, Value>, Map<Str
     }
 }
 
-/// Gives definitions the names that they have here.
+/// Rewrites references to renamed definitions.
 fn refer(value: &mut Value, name_of: &dyn Fn(&str) -> String) {
     match value {
         Value::Array(values) => values.iter_mut().for_each(|value| refer(value, name_of)),
@@ -140,24 +139,31 @@ fn is_own(name: &str) -> bool {
     below.is_some_and(|package| packages.contains(&package))
 }
 
-/// What one server has to add, if it tells.
-async fn own_part(server: &ApiServer, remote: &Remote) -> Option<(Map<String, Value>, Map<String, Value>)> {
+/// One backend's part of the v2 document, if it can be fetched.
+async fn own_part(
+    client: &BackendClient,
+    remote: &RemoteApiService,
+) -> Option<(Map<String, Value>, Map<String, Value>)> {
     let read = |bytes: bytes::Bytes| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
-    match remote.get(server, "/openapi/v2").await.and_then(read) {
+    match remote.get(client, "/openapi/v2").await.and_then(read) {
         Ok(document) => Some(part(remote, &document)),
         Err(why) => {
-            tracing::debug!(name = &*remote.name, why, "a server does not tell what its API looks like");
+            tracing::debug!(
+                name = &*remote.name,
+                why,
+                "failed to fetch the OpenAPI v2 document of an aggregated API server"
+            );
             None
         }
     }
 }
 
-/// What the servers that answer have to add to this one's v2 document: paths and definitions.
-pub async fn foreign(server: &ApiServer) -> Value {
+/// The paths and definitions that the available backends add to the v2 document.
+pub async fn foreign(client: &BackendClient, all: &[Arc<RemoteApiService>]) -> Value {
     let mut whole = json!({"paths": {}, "definitions": {}});
-    let all = server.aggregation().all();
+
     let asked = all.iter().filter(|remote| remote.unavailable.is_none());
-    let asked: Vec<_> = asked.map(|remote| own_part(server, remote)).collect();
+    let asked: Vec<_> = asked.map(|remote| own_part(client, remote)).collect();
     for part in join_all(asked).await.into_iter().flatten() {
         add(&mut whole, part);
     }
@@ -168,9 +174,10 @@ pub async fn foreign(server: &ApiServer) -> Value {
 mod tests {
     use super::*;
 
-    fn remote() -> Remote {
+    fn remote() -> RemoteApiService {
         let spec = json!({"group": "x.io", "version": "v1", "service": {"namespace": "n", "name": "s"}});
-        Remote::read(&json!({"metadata": {"name": "v1.x.io"}, "spec": spec}), None).expect("another server")
+        RemoteApiService::read(&json!({"metadata": {"name": "v1.x.io"}, "spec": spec}), None)
+            .expect("another server")
     }
 
     #[test]

@@ -1,18 +1,21 @@
-//! APIServices for what this server answers itself: its own versions of groups, and those of definitions. Pure.
+//! Local APIServices: the built-in group versions and those of CRDs. Pure.
 //!
-//! They say nothing that discovery does not; tools list them, and one that somebody makes in their place leads elsewhere.
+//! They add nothing to discovery, but tools list them, and a user can replace one to route its version to another
+//! server.
 
 use std::collections::BTreeMap;
 
 use api_machinery::resource::Storage;
 use serde_json::{Value, json};
 
-use super::GROUP;
 use crate::catalog::{Catalog, Group};
 
-/// The label by which they are known.
+pub const GROUP: &str = "apiregistration.k8s.io";
+pub const PLURAL: &str = "apiservices";
+
+/// The label that marks APIServices which the server manages.
 pub const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
-/// For those that are seen to for as long as the server runs.
+/// The label value for APIServices that are reconciled continuously.
 pub const ALWAYS: &str = "true";
 /// Upstream's priorities, by group.
 const PRIORITIES: [(&str, i64); 24] = [
@@ -41,22 +44,23 @@ const PRIORITIES: [(&str, i64); 24] = [
     ("metrics.k8s.io", 100),
     ("why.skiff.dev", 50),
 ];
-/// What definitions' groups and versions have; so have this server's own versions beside those of others.
-pub const CUSTOM: (i64, i64) = (1000, 100);
+/// The group and version priority of CRDs. Local versions have the latter in a group that is shared with aggregated
+/// servers.
+pub const CRD_PRIORITY: (i64, i64) = (1000, 100);
 
-/// How early a group of this server's comes in discovery.
+/// The discovery priority of a local group.
 pub fn priority(group: &str) -> i64 {
     let known = PRIORITIES.iter().find(|(known, _)| *known == group);
     match known {
         Some((_, priority)) => *priority,
-        // Nothing comes before it, and no APIService can say how early it comes.
+        // It is listed first, and has no APIService of its own.
         None if group == GROUP => 20_000,
-        None => CUSTOM.0,
+        None => CRD_PRIORITY.0,
     }
 }
 
-/// Those of this server's own versions, which are made when it starts. Versions of which everything is computed have none:
-/// their name is left to whoever installs a server that answers in this one's place.
+/// The APIServices of built-in versions, created at start. Purely computed versions have none, so that a user can
+/// install an aggregated server for them.
 pub fn built_in(catalog: &Catalog) -> Vec<Value> {
     let mut all = Vec::new();
     for group in catalog.groups().into_iter().filter(|group| group.name() != GROUP) {
@@ -77,7 +81,7 @@ pub fn built_in(catalog: &Catalog) -> Vec<Value> {
     all
 }
 
-/// The groups and versions of the definitions in force, by the name of the APIService that each is to have.
+/// The group versions of established CRDs, by APIService name.
 pub fn custom(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
     let mut all = BTreeMap::new();
     for group in catalog.groups() {
@@ -89,9 +93,9 @@ pub fn custom(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
     all
 }
 
-/// The APIService of a version that definitions define.
+/// The APIService of a CRD's group version.
 pub fn of_definition(group: &str, version: &str) -> Value {
-    registration(group, version, CUSTOM.1, ALWAYS)
+    registration(group, version, CRD_PRIORITY.1, ALWAYS)
 }
 
 fn is_built_in(group: &Group, version: &str) -> bool {
@@ -114,7 +118,7 @@ mod tests {
     #[test]
     fn every_group_of_its_own_has_its_place() {
         let catalog = Catalog::built_in();
-        let unknown = |group: &&str| priority(group) == CUSTOM.0;
+        let unknown = |group: &&str| priority(group) == CRD_PRIORITY.0;
         let groups: Vec<&str> = catalog.groups().iter().map(|group| group.name()).filter(unknown).collect();
         assert!(groups.is_empty(), "{groups:?}");
         let all = built_in(&catalog);

@@ -1,4 +1,4 @@
-//! A version of a group for which another server answers: where that is, how it is asked, and what it has told of itself.
+//! One APIService of an aggregated API server: its backend, requests to it, and its last discovery response.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -7,76 +7,71 @@ use api_machinery::meta;
 use bytes::Bytes;
 use http::Request;
 use http::header::{ACCEPT, HOST, HeaderMap, HeaderValue};
-use rustls::ClientConfig;
 use serde_json::Value;
 
+use super::client::BackendClient;
 use crate::authn::front_proxy;
+use crate::body::full;
+use crate::egress::webhook;
+use crate::endpoint::Endpoint;
 use crate::exchange::{ExchangeError, Exchanged, exchange};
 use crate::references::text;
-use crate::request::respond::full;
-use crate::server::ApiServer;
 use crate::types::{RequestBody, UserInfo};
-use crate::webhooks::call;
-use crate::webhooks::endpoint::Endpoint;
 
-/// How long a question of this server's own may take.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The largest answer to one.
-const ANSWER_BYTES: usize = 16 << 20;
+/// The timeout of this server's own requests for discovery and OpenAPI documents.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The size limit of their responses.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// A version of a group for which another server answers.
+/// An APIService that an aggregated API server serves.
 #[derive(Debug)]
-pub struct Remote {
-    /// The name of its APIService.
+pub struct RemoteApiService {
     pub name: Arc<str>,
-    /// Which one of that name it is.
     pub uid: Box<str>,
     /// Empty for core.
     pub group: Arc<str>,
-    /// Such as `v1beta1`.
     pub version: Arc<str>,
-    /// The higher, the earlier the group comes in discovery.
+    /// Groups with a higher priority are listed first in discovery.
     pub group_priority: i64,
-    /// The higher, the earlier the version comes in its group.
+    /// Versions with a higher priority are listed first in their group.
     pub version_priority: i64,
-    /// Why it is known not to answer.
+    /// Why it is unavailable, if it is.
     pub unavailable: Option<String>,
-    /// What is said of where it is.
     pub spec: Value,
-    place: Result<Arc<Place>, String>,
+    backend: Result<Arc<Backend>, String>,
 }
 
-/// Where a server is, and what it has told; the same for as long as it is the same place.
+/// A backend and its discovery state, kept while the APIService's spec is unchanged.
 #[derive(Debug)]
-struct Place {
+struct Backend {
     endpoint: Endpoint,
-    anybody: bool,
-    told: Mutex<Told>,
+    insecure_skip_verify: bool,
+    discovery_state: Mutex<BackendDiscovery>,
 }
 
-/// What a server has told of itself.
+/// What a backend last published about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Told {
-    /// Its resources as aggregated discovery lists them; nothing before it has answered once.
+pub struct BackendDiscovery {
+    /// Its resources in the form of aggregated discovery; `None` until it has responded once.
     pub resources: Option<Value>,
-    /// Whether the last answer is older than the last question.
+    /// Whether the last probe failed.
     pub stale: bool,
-    /// Where it keeps the OpenAPI document of this version, with its hash.
+    /// The URL of this version's OpenAPI document, including its hash.
     pub openapi: Option<String>,
 }
 
-impl Remote {
-    /// Reads an APIService; `None` if it is about this server. `before` is what it was read as before.
-    pub fn read(registration: &Value, before: Option<&Remote>) -> Option<Remote> {
+impl RemoteApiService {
+    /// Parses an APIService; `None` if it is local. `before` is its previous state.
+    pub fn read(registration: &Value, before: Option<&RemoteApiService>) -> Option<RemoteApiService> {
         let spec = registration.get("spec").filter(|spec| spec["service"].is_object())?;
-        let place = match before.filter(|before| before.spec == *spec) {
-            Some(before) => before.place.clone(),
+        let backend = match before.filter(|before| before.spec == *spec) {
+            Some(before) => before.backend.clone(),
             None => Endpoint::of(spec, "").map(|endpoint| {
-                let anybody = spec["insecureSkipTLSVerify"] == true;
-                Arc::new(Place { endpoint, anybody, told: Mutex::default() })
+                let insecure_skip_verify = spec["insecureSkipTLSVerify"] == true;
+                Arc::new(Backend { endpoint, insecure_skip_verify, discovery_state: Mutex::default() })
             }),
         };
-        Some(Remote {
+        Some(RemoteApiService {
             name: meta::name(registration).into(),
             uid: meta::uid(registration).into(),
             group: text(spec, "/group").into(),
@@ -85,22 +80,24 @@ impl Remote {
             version_priority: spec["versionPriority"].as_i64().unwrap_or_default(),
             unavailable: unavailable(registration),
             spec: spec.clone(),
-            place,
+            backend,
         })
     }
 
-    /// What it has told of itself.
-    pub fn told(&self) -> Told {
-        let told = |place: &Arc<Place>| place.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.place.as_ref().map(told).unwrap_or_default()
+    /// What the backend last published.
+    pub fn discovery_state(&self) -> BackendDiscovery {
+        let discovery_state = |backend: &Arc<Backend>| {
+            backend.discovery_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        };
+        self.backend.as_ref().map(discovery_state).unwrap_or_default()
     }
 
-    /// Notes what it tells now; says whether that is new.
-    pub fn tells(&self, now: Told) -> bool {
-        let Ok(place) = &self.place else { return false };
-        let mut told = place.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = *told != now;
-        *told = now;
+    /// Records what the backend published. Returns whether that changed.
+    pub fn set_discovery_state(&self, now: BackendDiscovery) -> bool {
+        let Ok(backend) = &self.backend else { return false };
+        let mut discovery_state = backend.discovery_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_new = *discovery_state != now;
+        *discovery_state = now;
         is_new
     }
 
@@ -112,33 +109,28 @@ impl Remote {
         }
     }
 
-    /// Sends a request as it is, with who asks and the host added.
-    ///
-    /// # Errors
-    /// It cannot be reached, or does not answer as it should.
+    /// Sends a request unchanged, except for the user and host headers.
     pub async fn send(
         &self,
-        server: &ApiServer,
+        client: &BackendClient,
         user: UserInfo,
         mut request: Request<RequestBody>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Exchanged, String> {
-        let place = self.place.as_ref().map_err(Clone::clone)?;
+        let backend = self.backend.as_ref().map_err(Clone::clone)?;
         let headers = request.headers_mut();
         front_proxy::vouch(&user, headers).map_err(|error| error.message().to_owned())?;
-        let host = HeaderValue::from_str(&place.endpoint.server_name()).map_err(|error| error.to_string())?;
+        let host =
+            HeaderValue::from_str(&backend.endpoint.server_name()).map_err(|error| error.to_string())?;
         headers.insert(HOST, host);
-        place.endpoint.tls.get_or_init(|| tls(server, place));
-        let stream = call::connect(server, &place.endpoint).await?;
-        exchange(stream, request, patience).await.map_err(|error: ExchangeError| error.to_string())
+        backend.endpoint.tls.get_or_init(|| client.tls(&backend.endpoint, backend.insecure_skip_verify));
+        let stream = webhook::connect(&client.routes, &backend.endpoint).await?;
+        exchange(stream, request, timeout).await.map_err(|error: ExchangeError| error.to_string())
     }
 
-    /// Asks for a document, as this server itself.
-    ///
-    /// # Errors
-    /// There is no answer, or another one than was asked for, in the words of upstream's controller.
-    pub async fn get(&self, server: &ApiServer, path: &str) -> Result<Bytes, String> {
-        let url = self.place.as_ref().map(|place| place.endpoint.url.trim_end_matches('/'));
+    /// Fetches a document as the aggregator. Errors are worded as upstream's controller does.
+    pub async fn get(&self, client: &BackendClient, path: &str) -> Result<Bytes, String> {
+        let url = self.backend.as_ref().map(|backend| backend.endpoint.url.trim_end_matches('/'));
         let url = format!("{}{path}", url.unwrap_or("https://"));
         let failed = |why: &str| format!("failing or missing response from {url}: {why}");
         let asking = async {
@@ -148,42 +140,27 @@ impl Remote {
             *request.uri_mut() = path.parse().map_err(|error| failed(&format!("{error}")))?;
             *request.headers_mut() = headers;
             let user = UserInfo::new("system:kube-aggregator", &["system:masters"]);
-            let sent = self.send(server, user, request, PATIENCE).await;
+            let sent = self.send(client, user, request, DISCOVERY_TIMEOUT).await;
             let answer = sent.map_err(|why| failed(&format!("Get \"{url}\": {why}")))?.response;
             let status = answer.status();
             if !status.is_success() {
                 return Err(failed(&format!("bad status from {url}: {}", status.as_u16())));
             }
-            call::whole(answer.into_body(), ANSWER_BYTES).await.map_err(|error| failed(&error.to_string()))
+            webhook::whole(answer.into_body(), MAX_RESPONSE_BYTES)
+                .await
+                .map_err(|error| failed(&error.to_string()))
         };
-        let asked = tokio::time::timeout(PATIENCE, asking).await;
+        let asked = tokio::time::timeout(DISCOVERY_TIMEOUT, asking).await;
         asked.unwrap_or_else(|_| Err(format!("timed out waiting for {url}")))
     }
 }
 
-/// How TLS is spoken with a server: as the front proxy, if this server is one.
-fn tls(server: &ApiServer, place: &Place) -> Result<Arc<ClientConfig>, String> {
-    let mut config = if place.anybody {
-        let config = server.kubelets().tls_with_pods().ok_or("no TLS is spoken with pods here")?;
-        ClientConfig::clone(&config)
-    } else {
-        call::trusting(&place.endpoint.authorities)?
-    };
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    if let Some(client) = &server.config().proxy_client {
-        config.client_auth_cert_resolver = client.0.clone();
-        // A resumed session would keep the old certificate after a renewal.
-        config.resumption = rustls::client::Resumption::disabled();
-    }
-    Ok(Arc::new(config))
-}
-
-/// Why a server is known not to answer. One that nobody has looked for yet is not known to.
+/// Why an APIService is unavailable. One that was never probed counts as unavailable.
 fn unavailable(registration: &Value) -> Option<String> {
     let mut conditions = registration["status"]["conditions"].as_array().into_iter().flatten();
     match conditions.find(|one| one["type"] == "Available") {
         Some(one) if one["status"] == "True" => None,
         Some(one) => Some(format!("{}: {}", text(one, "/reason"), text(one, "/message"))),
-        None => Some("nobody has looked yet whether its Service answers".to_owned()),
+        None => Some("its availability has not been checked yet".to_owned()),
     }
 }

@@ -1,7 +1,7 @@
-//! Which addresses Services can have: those of ServiceCIDRs that are ready, as long as no IPAddress object says whose they are.
+//! Cluster IP allocation: an address is free if it is in a ready ServiceCIDR and has no IPAddress object.
 //!
-//! Such an object is written in the transaction of its Service. That fails if the ServiceCIDR has changed meanwhile, so that
-//! none which is being deleted gives out anything.
+//! The IPAddress is written in the transaction of its Service. That fails if the ServiceCIDR changed meanwhile, so a
+//! terminating ServiceCIDR never hands out an address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,114 +15,112 @@ use api_machinery::status::ApiError;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::{pick_upper, refused};
-use crate::catalog;
+use super::allocator::{ServiceAllocator, pick_upper, refused};
 use crate::references::{items, text};
-use crate::request::commit;
-use crate::server::ApiServer;
-use crate::watch::{ResourceCache, Selection};
+use crate::watch::{Cache, ResourceCache, Selection};
+use crate::{storage, storage_keys};
 
 pub(super) const GROUP: &str = "networking.k8s.io";
 const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
-/// Longer ranges of IPv6 are not given out, as upstream has it.
-const SHORTEST_PREFIX: u8 = 64;
+/// As upstream, nothing is allocated from larger IPv6 ranges.
+const MIN_IPV6_PREFIX: u8 = 64;
 
-/// Where the object of an address is stored.
+/// The store key of an IPAddress.
 pub(super) fn key(address: IpAddr) -> String {
-    format!("{}{address}", catalog::prefix_of(GROUP, "ipaddresses"))
+    format!("{}{address}", storage_keys::prefix_of(GROUP, "ipaddresses"))
 }
 
-/// The object of an address that a Service holds.
-pub(super) fn object(server: &ApiServer, address: IpAddr, service: &Value) -> Result<Bytes, ApiError> {
+/// The IPAddress object for a Service's address.
+pub(super) fn object(
+    allocator: &ServiceAllocator,
+    address: IpAddr,
+    service: &Value,
+) -> Result<Bytes, ApiError> {
     let parent = json!({
         "group": "", "resource": "services",
         "namespace": meta::namespace(service), "name": meta::name(service),
     });
-    commit::encode(&json!({
+    storage::encode(&json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",
         "metadata": {
-            "name": address.to_string(), "uid": server.entropy().uuid(),
-            "creationTimestamp": server.clock().now_rfc3339(),
+            "name": address.to_string(), "uid": allocator.entropy.uuid(),
+            "creationTimestamp": allocator.clock.now_rfc3339(),
             "labels": {FAMILY: range::family(address), MANAGED_BY: ALLOCATOR},
         },
         "spec": {"parentRef": parent},
     }))
 }
 
-/// Whether an object was made for a Service.
+/// Whether the allocator created this IPAddress.
 pub(super) fn is_ours(object: &Value) -> bool {
     meta::label(object, MANAGED_BY) == Some(ALLOCATOR)
 }
 
-/// The Service that an object names, as claims do.
+/// The key of the Service in an IPAddress's `parentRef`.
 pub(super) fn parent(object: &Value) -> Option<String> {
     let parent = object.pointer("/spec/parentRef")?;
     let is_service = text(parent, "/group").is_empty() && text(parent, "/resource") == "services";
-    is_service.then(|| catalog::key(text(parent, "/namespace"), text(parent, "/name")))
+    is_service.then(|| storage_keys::key(text(parent, "/namespace"), text(parent, "/name")))
 }
 
 /// The cache of a resource that is always served.
-pub(super) fn cache(server: &ApiServer, group: &str, plural: &str) -> Result<Arc<ResourceCache>, ApiError> {
-    let catalog = server.catalog();
-    let resource = catalog.find(group, "v1", plural);
-    let found = resource.and_then(|resource| server.cache().resource(resource));
-    found.ok_or_else(|| ApiError::internal(format!("{plural} are not served")))
+pub(super) fn cache(all: &Cache, group: &str, plural: &str) -> Result<Arc<ResourceCache>, ApiError> {
+    all.by_name(group, plural).ok_or_else(|| ApiError::internal(format!("{plural} are not served")))
 }
 
-/// The ranges of a ServiceCIDR.
 pub(super) fn ranges(object: &Value) -> impl Iterator<Item = Range> + '_ {
     let texts =
         object.get("spec").into_iter().flat_map(|spec| items(spec, "cidrs")).filter_map(Value::as_str);
     texts.filter_map(|range| range.parse().ok())
 }
 
-/// The places of the addresses that can be given out: neither the network's own, nor the broadcast address of IPv4.
-fn places(range: &Range) -> std::ops::Range<u128> {
+/// The offsets that can be allocated: all but the network address and IPv4's broadcast address.
+fn offsets(range: &Range) -> std::ops::Range<u128> {
     1..range.size() - u128::from(range.is_v4())
 }
 
-/// Whether an address of a range can be given out.
+/// Whether an address can be allocated from a range.
 pub(super) fn offers(range: &Range, address: IpAddr) -> bool {
-    let places = places(range);
+    let offsets = offsets(range);
     range.contains(address)
         && range.nth(0) != Some(address)
-        && (!range.is_v4() || range.nth(places.end) != Some(address))
+        && (!range.is_v4() || range.nth(offsets.end) != Some(address))
 }
 
-/// How many addresses at the beginning are for those who choose (KEP-3070).
+/// The size of the lower band that is kept for static assignment (KEP-3070).
 fn reserved(range: &Range) -> u128 {
     if range.size() <= 16 { 0 } else { (range.size() / 16).clamp(16, 256) }
 }
 
-/// A range that gives out addresses, and the state of the ServiceCIDR that says so.
+/// A range to allocate from, with the key and revision of its ServiceCIDR.
 struct Source {
     range: Range,
     key: String,
     revision: u64,
 }
 
-/// All addresses, as of some moment.
+/// A snapshot of the ServiceCIDRs and IPAddresses.
 pub(super) struct Addresses {
     taken: Arc<ResourceCache>,
     sources: Vec<Source>,
-    /// Those of the server's own Services, which nobody else gets by chance while they are made anew.
+    /// The addresses of the server's own Services, never assigned dynamically even while those are being recreated.
     own: [Option<IpAddr>; 2],
     entropy: Entropy,
 }
 
 impl Addresses {
-    /// As of now, whichever server gave them out.
-    pub async fn now(server: &ApiServer) -> Result<Addresses, ApiError> {
-        server.cache().catch_up().await?;
-        let objects = cache(server, GROUP, "servicecidrs")?;
-        let prefix = catalog::prefix(objects.resource());
+    /// Takes a snapshot that includes the allocations of all servers.
+    pub async fn now(allocator: &ServiceAllocator) -> Result<Addresses, ApiError> {
+        allocator.cache.catch_up().await?;
+        let objects = cache(&allocator.cache, GROUP, "servicecidrs")?;
+        let prefix = storage_keys::prefix(objects.resource());
         let mut sources = Vec::new();
         for object in objects.list(&Selection::all("")) {
             let value = object.content().filter(|value| is_ready(value)).unwrap_or_default();
             sources.extend(
-                ranges(&value).filter(|range| range.is_v4() || range.prefix() >= SHORTEST_PREFIX).map(
+                ranges(&value).filter(|range| range.is_v4() || range.prefix() >= MIN_IPV6_PREFIX).map(
                     |range| Source {
                         range,
                         key: format!("{prefix}{}", object.key),
@@ -131,18 +129,18 @@ impl Addresses {
                 ),
             );
         }
-        let config = server.config();
+
         Ok(Addresses {
-            taken: cache(server, GROUP, "ipaddresses")?,
+            taken: cache(&allocator.cache, GROUP, "ipaddresses")?,
             sources,
-            own: [config.service_cidr.nth(1), config.dns_address.map(IpAddr::V4)],
-            entropy: server.entropy().clone(),
+            own: [allocator.service_cidr.nth(1), allocator.dns_address.map(IpAddr::V4)],
+            entropy: allocator.entropy.clone(),
         })
     }
 
-    /// Fills in the addresses that a Service has none for yet, and checks those that it asks for; `held` are its own. Notes
-    /// what the ranges depend on.
-    pub fn give(
+    /// Allocates a Service's missing addresses and checks the requested ones; `held` are those it already has.
+    /// `based_on` receives the revisions of the ServiceCIDRs used.
+    pub fn allocate(
         &self,
         held: &BTreeSet<IpAddr>,
         service: &mut Value,
@@ -193,11 +191,11 @@ impl Addresses {
                 let free = !self.own.contains(&Some(address)) && !self.is_taken(address);
                 free.then_some((address, source))
             };
-            pick_upper(&self.entropy, places(range), reserved(range), free)
+            pick_upper(&self.entropy, offsets(range), reserved(range), free)
         })
     }
 
-    /// The range from which somebody may have an address.
+    /// The range of a requested address, if the address is free.
     fn check(&self, address: IpAddr) -> Result<&Source, &'static str> {
         let source = self.sources.iter().find(|source| offers(&source.range, address));
         let source = source.ok_or("the provided network does not match the current range")?;
@@ -208,7 +206,7 @@ impl Addresses {
         self.taken.get(&address.to_string()).is_some()
     }
 
-    /// The revision of an address's object, if that says that a Service holds it.
+    /// The revision of an IPAddress, if its parent is `service`.
     pub fn object_of(&self, address: IpAddr, service: &str) -> Option<u64> {
         let object = self.taken.get(&address.to_string())?;
         let held = object.content().is_some_and(|value| parent(&value).as_deref() == Some(service));
@@ -239,15 +237,15 @@ mod tests {
         ];
         for (text, size, chosen, inside, outside) in table {
             let range: Range = text.parse().expect("a range");
-            let places = places(&range);
-            assert_eq!((places.end - places.start, reserved(&range)), (size, chosen), "{text}");
+            let offsets = offsets(&range);
+            assert_eq!((offsets.end - offsets.start, reserved(&range)), (size, chosen), "{text}");
             let is_offered = |address: &str| offers(&range, address.parse().expect("an address"));
             assert!(is_offered(inside) && !is_offered(outside), "{text}");
         }
         for nothing in ["10.43.0.0/32", "10.43.0.0/31", "fd00::/128"] {
             let range: Range = nothing.parse().expect("a range");
             assert!(
-                places(&range).is_empty() && !offers(&range, range.nth(0).expect("the first")),
+                offsets(&range).is_empty() && !offers(&range, range.nth(0).expect("the first")),
                 "{nothing}"
             );
         }

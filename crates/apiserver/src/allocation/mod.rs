@@ -1,26 +1,20 @@
-//! Addresses and node ports of Services, given out in the transaction that stores the Service.
+//! Allocates the cluster IPs and node ports of a Service in the transaction that stores it.
 //!
-//! Each is a key of its own that must not exist yet, so two servers, or two requests, can never give out the same one, and a
-//! crash leaves neither a Service without its address nor an address without its Service. The key of an address is that of
-//! its IPAddress object, which users see and may make themselves to keep an address. There is no in-memory bitmap.
-//!
-//! - [`addresses`]: which addresses there are, by the ServiceCIDRs, and which are free.
-//! - [`ports`]: the same for node ports.
-//! - [`default_range`]: the ServiceCIDR that the server makes of its flags.
-//! - [`repair`]: what others than this server have broken.
+//! Each is a key that must not exist yet, so concurrent requests or servers never allocate the same one, and a crash
+//! cannot separate a Service from its allocations. The key of an address is that of its IPAddress object, which users
+//! may also create to reserve one. There is no in-memory bitmap.
 
 mod addresses;
+mod allocator;
 mod default_range;
 mod ports;
 mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Range;
 use std::sync::Arc;
 
-use api_machinery::entropy::Entropy;
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
@@ -29,24 +23,24 @@ use serde_json::Value;
 use store::{Compare, Txn};
 
 use self::addresses::Addresses;
+pub use self::allocator::ServiceAllocator;
 pub use self::default_range::{declare_ready, range};
-pub use self::repair::keep;
-use crate::catalog;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+pub use self::repair::run as run_repair;
+use crate::call::ResourceCall;
+use crate::storage_keys;
 
-/// What must be claimed and released together with a write.
+/// The allocations and releases that are committed together with a write.
 #[derive(Debug, Default)]
-pub struct Claims {
-    /// Keys that must not exist, with what is to be there.
+pub struct Allocations {
+    /// Keys that must not exist, with their new values.
     claim: Vec<(String, Bytes)>,
     release: Vec<String>,
-    /// What was looked at: keys that must still be at their revisions.
+    /// Keys that must still be at these revisions.
     unchanged: BTreeMap<String, u64>,
 }
 
-impl Claims {
-    /// The transaction with the claims in it.
+impl Allocations {
+    /// Adds the allocations to a transaction.
     pub fn join(self, mut txn: Txn) -> Txn {
         for (key, revision) in self.unchanged {
             txn = txn.when(key, Compare::ModRevision(revision));
@@ -59,22 +53,22 @@ impl Claims {
     }
 }
 
-/// What a Service holds.
+/// The addresses and node ports of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Held {
+struct Assigned {
     addresses: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,
 }
 
-impl Held {
-    fn of(service: &Value) -> Held {
+impl Assigned {
+    fn of(service: &Value) -> Assigned {
         let addresses = service.pointer("/spec/clusterIPs").and_then(Value::as_array).into_iter().flatten();
         let addresses = addresses.chain(service.pointer("/spec/clusterIP")).filter_map(Value::as_str);
         let ports = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
         let ports =
             ports.filter_map(|port| port.get("nodePort")).chain(service.pointer("/spec/healthCheckNodePort"));
-        Held {
-            // `None` is no address.
+        Assigned {
+            // This skips `None`, the cluster IP of a headless Service.
             addresses: addresses.filter_map(|address| address.parse().ok()).collect(),
             ports: ports
                 .filter_map(Value::as_u64)
@@ -85,14 +79,14 @@ impl Held {
     }
 }
 
-/// Whether objects of a resource hold anything that others could want.
+/// Whether objects of a resource have allocations.
 pub fn holds(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "services"
 }
 
-/// Decides on a Service's address families, which validation looks at. Other kinds pass through.
+/// Sets a Service's address families before validation. Other kinds pass through.
 pub fn settle(
-    server: &ApiServer,
+    allocator: &ServiceAllocator,
     call: &ResourceCall,
     old: Option<&Value>,
     new: &mut Value,
@@ -100,9 +94,7 @@ pub fn settle(
     if !holds(&call.stored) || !call.info.subresource.is_empty() {
         return Ok(());
     }
-    let config = server.config();
-    let ranges = [Some(config.service_cidr), config.secondary_service_cidr];
-    let configured: Vec<&str> = ranges.iter().flatten().map(|range| range.family()).collect();
+    let configured: Vec<&str> = allocator.ranges().map(|range| range.family()).collect();
     let mut errors = Errors::new();
     api_catalog::settle_families(new, old, &configured, &mut errors);
     if errors.is_empty() {
@@ -111,35 +103,35 @@ pub fn settle(
     Err(ApiError::invalid("", "Service", meta::name(new), errors))
 }
 
-/// Completes `new` with what it needs and says what the write has to claim and release. Kinds that hold nothing pass through,
-/// and so does what changes a status only.
+/// Fills in the addresses and ports of `new`, and returns what the write allocates and releases. Other kinds and status
+/// updates pass through.
 pub async fn plan(
-    server: &ApiServer,
+    allocator: &ServiceAllocator,
     call: &ResourceCall,
     old: Option<&Value>,
     new: Option<&mut Value>,
-) -> Result<Claims, ApiError> {
-    let mut claims = Claims::default();
-    let before = old.map(Held::of).unwrap_or_default();
+) -> Result<Allocations, ApiError> {
+    let mut claims = Allocations::default();
+    let before = old.map(Assigned::of).unwrap_or_default();
     let nothing = match &new {
         Some(_) => !call.info.subresource.is_empty(),
-        None => before == Held::default(),
+        None => before == Assigned::default(),
     };
     if !holds(&call.stored) || nothing {
         return Ok(claims);
     }
-    let addresses = Addresses::now(server).await?;
+    let addresses = Addresses::now(allocator).await?;
     let Some(service) = new else {
-        release(&before, &Held::default(), old.unwrap_or(&Value::Null), &addresses, &mut claims);
+        release(&before, &Assigned::default(), old.unwrap_or(&Value::Null), &addresses, &mut claims);
         return Ok(claims);
     };
     if service.pointer("/spec/type").and_then(Value::as_str) != Some("ExternalName") {
-        addresses.give(&before.addresses, service, &mut claims.unchanged)?;
-        ports::give(server, &before.ports, service).await?;
+        addresses.allocate(&before.addresses, service, &mut claims.unchanged)?;
+        ports::allocate(allocator, &before.ports, service).await?;
     }
-    let after = Held::of(service);
+    let after = Assigned::of(service);
     for address in after.addresses.difference(&before.addresses) {
-        claims.claim.push((addresses::key(*address), addresses::object(server, *address, service)?));
+        claims.claim.push((addresses::key(*address), addresses::object(allocator, *address, service)?));
     }
     for port in after.ports.difference(&before.ports) {
         claims.claim.push((ports::key(*port), owner(service).into()));
@@ -148,8 +140,14 @@ pub async fn plan(
     Ok(claims)
 }
 
-/// What a Service held and does not hold any more. An address whose object says that it is somebody else's stays.
-fn release(before: &Held, after: &Held, service: &Value, addresses: &Addresses, claims: &mut Claims) {
+/// Releases what a Service no longer uses. An IPAddress with another parent is left alone.
+fn release(
+    before: &Assigned,
+    after: &Assigned,
+    service: &Value,
+    addresses: &Addresses,
+    claims: &mut Allocations,
+) {
     let owner = owner(service);
     for address in before.addresses.difference(&after.addresses) {
         if let Some(revision) = addresses.object_of(*address, &owner) {
@@ -160,32 +158,7 @@ fn release(before: &Held, after: &Held, service: &Value, addresses: &Addresses, 
     claims.release.extend(before.ports.difference(&after.ports).map(|port| ports::key(*port)));
 }
 
-/// How claims name a Service.
+/// The name of a Service in its allocations.
 fn owner(service: &Value) -> String {
-    catalog::key(meta::namespace(service), meta::name(service))
-}
-
-/// A field asks for what it cannot have.
-fn refused(service: &Value, path: &Path<'_>, value: impl Into<Value>, why: String) -> ApiError {
-    let mut errors = Errors::new();
-    errors.invalid(path, value, why);
-    ApiError::invalid("", "Service", meta::name(service), errors)
-}
-
-/// What `attempt` finds at one of these places, from anywhere on, so that what is freed is not given again at once.
-fn pick<T>(entropy: &Entropy, places: Range<u128>, attempt: impl Fn(u128) -> Option<T>) -> Option<T> {
-    let size = places.end.checked_sub(places.start).filter(|size| *size > 0)?;
-    let start = u128::from(entropy.below(u64::try_from(size).unwrap_or(u64::MAX)));
-    (0..size).map(|step| places.start + (start + step) % size).find_map(attempt)
-}
-
-/// The same, the places from `reserved` on first: those before are for people who choose, as long as there are others.
-fn pick_upper<T>(
-    entropy: &Entropy,
-    places: Range<u128>,
-    reserved: u128,
-    attempt: impl Fn(u128) -> Option<T>,
-) -> Option<T> {
-    let middle = places.start.saturating_add(reserved).min(places.end);
-    pick(entropy, middle..places.end, &attempt).or_else(|| pick(entropy, places.start..middle, &attempt))
+    storage_keys::key(meta::namespace(service), meta::name(service))
 }

@@ -1,4 +1,4 @@
-//! Node ports of Services: a key each, whose value is the Service.
+//! Node port allocation: one key per port, whose value names the Service.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,32 +8,31 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 use store::{Item, ListOptions};
 
-use super::{pick_upper, refused};
+use super::allocator::{ServiceAllocator, pick_upper, refused};
 use crate::references::text;
-use crate::request::commit::store_error;
-use crate::server::ApiServer;
+use crate::storage::store_error;
 
 const PREFIX: &str = "/skiff/allocations/node-ports/";
-/// Claims that are read from the store at a time.
-const PAGE: usize = 1000;
+/// Allocations that are read from the store at a time.
+const PAGE_SIZE: usize = 1000;
 
-/// Where it is stored whose a port is.
+/// The store key of a port's allocation.
 pub(super) fn key(port: u16) -> String {
     format!("{PREFIX}{port}")
 }
 
-/// The port of a claim.
+/// The port of an allocation.
 pub(super) fn number(claim: &Item) -> Option<u16> {
     claim.key.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// All claims.
-pub(super) async fn claims(server: &ApiServer) -> Result<Vec<Item>, ApiError> {
+/// All node port allocations.
+pub(super) async fn claims(allocator: &ServiceAllocator) -> Result<Vec<Item>, ApiError> {
     let mut claims: Vec<Item> = Vec::new();
     loop {
         let after: Option<Arc<str>> = claims.last().map(|claim| claim.key.clone());
-        let options = ListOptions { at: None, limit: PAGE, after: after.as_deref() };
-        let page = server.store().list(PREFIX, options).await.map_err(store_error)?;
+        let options = ListOptions { at: None, limit: PAGE_SIZE, after: after.as_deref() };
+        let page = allocator.backend.store.list(PREFIX, options).await.map_err(store_error)?;
         claims.extend(page.items);
         if !page.more {
             return Ok(claims);
@@ -41,9 +40,9 @@ pub(super) async fn claims(server: &ApiServer) -> Result<Vec<Item>, ApiError> {
     }
 }
 
-/// Fills in the ports that a Service has none for yet, and checks those that it asks for; `held` are its own.
-pub(super) async fn give(
-    server: &ApiServer,
+/// Allocates a Service's missing node ports and checks the requested ones; `held` are those it already has.
+pub(super) async fn allocate(
+    allocator: &ServiceAllocator,
     held: &BTreeSet<u16>,
     service: &mut Value,
 ) -> Result<(), ApiError> {
@@ -57,14 +56,14 @@ pub(super) async fn give(
         let Some(wanted) = port.get("nodePort").and_then(Value::as_u64).filter(|port| *port != 0) else {
             continue;
         };
-        if let Err(why) = claim(server, wanted, &mut mine).await? {
+        if let Err(why) = claim(allocator, wanted, &mut mine).await? {
             let spec = Path::new("spec");
             return Err(refused(service, &spec.child("ports").index(index).child("nodePort"), wanted, why));
         }
     }
     let health = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_u64).unwrap_or(0);
     if health != 0
-        && let Err(why) = claim(server, health, &mut mine).await?
+        && let Err(why) = claim(allocator, health, &mut mine).await?
     {
         let why = format!("failed to allocate requested HealthCheck NodePort {health}: {why}");
         return Err(ApiError::internal(why));
@@ -73,13 +72,13 @@ pub(super) async fn give(
     if !missing && (!checked || health != 0) {
         return Ok(());
     }
-    let mut taken: BTreeSet<u16> = claims(server).await?.iter().filter_map(number).collect();
+    let mut taken: BTreeSet<u16> = claims(allocator).await?.iter().filter_map(number).collect();
     taken.extend(&mine);
     if missing {
-        fill(server, service, &mut taken)?;
+        fill(allocator, service, &mut taken)?;
     }
     if checked && health == 0 {
-        let port = free(server, &taken);
+        let port = free(allocator, &taken);
         let full = || ApiError::internal("failed to allocate a HealthCheck NodePort 0: range is full");
         service["spec"]["healthCheckNodePort"] = port.ok_or_else(full)?.into();
     }
@@ -90,15 +89,19 @@ fn node_port(port: &Value) -> u64 {
     port.get("nodePort").and_then(Value::as_u64).unwrap_or(0)
 }
 
-/// Gives a port to each that has none: the same for the same port over several protocols, as upstream does for DNS and its like.
-fn fill(server: &ApiServer, service: &mut Value, taken: &mut BTreeSet<u16>) -> Result<(), ApiError> {
+/// Allocates the missing node ports. As upstream, one port number with several protocols shares a node port.
+fn fill(
+    allocator: &ServiceAllocator,
+    service: &mut Value,
+    taken: &mut BTreeSet<u16>,
+) -> Result<(), ApiError> {
     let mut given: Vec<(u64, String, u16)> = Vec::new();
     let ports = service.pointer_mut("/spec/ports").and_then(Value::as_array_mut).into_iter().flatten();
     for port in ports.filter(|port| node_port(port) == 0) {
         let number = port.get("port").and_then(Value::as_u64).unwrap_or(0);
         let protocol = port.get("protocol").and_then(Value::as_str).unwrap_or("TCP").to_owned();
         let shared = given.iter().find(|(other, with, _)| *other == number && *with != protocol);
-        let chosen = shared.map(|(_, _, node)| *node).or_else(|| free(server, taken));
+        let chosen = shared.map(|(_, _, node)| *node).or_else(|| free(allocator, taken));
         let chosen =
             chosen.ok_or_else(|| ApiError::internal("failed to allocate a nodePort: range is full"))?;
         taken.insert(chosen);
@@ -108,13 +111,13 @@ fn fill(server: &ApiServer, service: &mut Value, taken: &mut BTreeSet<u16>) -> R
     Ok(())
 }
 
-/// Adds a port that a Service asks for to its own, or says why it cannot have it.
+/// Adds a requested port to `mine`, or returns why it is unavailable.
 async fn claim(
-    server: &ApiServer,
+    allocator: &ServiceAllocator,
     port: u64,
     mine: &mut BTreeSet<u16>,
 ) -> Result<Result<(), String>, ApiError> {
-    let range = &server.config().node_ports;
+    let range = &allocator.node_ports;
     let Some(port) = u16::try_from(port).ok().filter(|port| range.contains(port) || mine.contains(port))
     else {
         return Ok(Err(format!(
@@ -123,19 +126,20 @@ async fn claim(
             range.end()
         )));
     };
-    if !mine.contains(&port) && server.store().get(&key(port)).await.map_err(store_error)?.is_some() {
+    if !mine.contains(&port) && allocator.backend.store.get(&key(port)).await.map_err(store_error)?.is_some()
+    {
         return Ok(Err("provided port is already allocated".to_owned()));
     }
     mine.insert(port);
     Ok(Ok(()))
 }
 
-/// Any port that nobody has, the lower ones last: they are for those who choose.
-fn free(server: &ApiServer, taken: &BTreeSet<u16>) -> Option<u16> {
-    let range = &server.config().node_ports;
+/// A free port. The lower band, which is for static assignment, is used last.
+fn free(allocator: &ServiceAllocator, taken: &BTreeSet<u16>) -> Option<u16> {
+    let range = &allocator.node_ports;
     let (first, size) = (u128::from(*range.start()), range.len() as u128);
     let reserved = if size <= 16 { 0 } else { (size / 32).clamp(16, 128) };
-    pick_upper(server.entropy(), first..first + size, reserved, |port| {
+    pick_upper(&allocator.entropy, first..first + size, reserved, |port| {
         u16::try_from(port).ok().filter(|port| !taken.contains(port))
     })
 }

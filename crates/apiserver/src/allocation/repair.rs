@@ -1,8 +1,8 @@
-//! What others have broken is mended: users may delete the object of an address or put an address into a Service with other
-//! tools, and other servers on the same store claim in several steps, between which they may crash.
+//! Repairs IPAddresses and node port allocations. Users can delete an IPAddress, other tools can write Services
+//! directly, and stock API servers on the same store allocate in several steps and may crash between them.
 //!
-//! Services are what counts, and objects and claims follow them. An address that two Services have cannot be mended here: it
-//! stays with the one that its object names, and the other is told.
+//! Services are the source of truth. An address that two Services share stays with the one that its IPAddress names,
+//! and the other gets an Event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,44 +18,41 @@ use store::{Compare, Txn};
 use tokio::time::{Instant, sleep_until};
 
 use super::addresses::{self, GROUP, cache, is_ours, offers, parent};
-use super::{Held, ports};
-use crate::bootstrap::{identity, send};
-use crate::catalog::prefix_of;
-use crate::request::commit;
-use crate::server::ApiServer;
+use super::allocator::ServiceAllocator;
+use super::{Assigned, ports};
+use crate::loopback::send;
+use crate::storage;
+use crate::storage_keys::prefix_of;
 use crate::watch::{Cached, Event, Next, ResourceCache, Selection};
 
-/// Between two comparisons of everything, as upstream has it.
-const EVERY: Duration = Duration::from_secs(180);
-/// Deletions that are looked at together.
+/// The interval between full comparisons, as upstream.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(180);
+/// The count and bytes of deletion events that are processed together.
 const BATCH: (usize, usize) = (256, 1 << 20);
-/// As upstream calls it.
+/// Upstream's name of the reporting controller.
 const REPORTER: &str = "ipallocator-repair-controller";
 
-/// Compares everything now and from time to time, and looks at each object of an address that goes, until the server stops.
-pub async fn keep(server: Arc<ApiServer>) {
-    let repair = Repair { client: server.client(identity()), server: server.clone() };
-    let keeping = async {
-        let mut compared = None;
-        loop {
-            let due = Instant::now() + EVERY;
-            match repair.once(compared, due).await {
-                Ok(at) => compared = Some(at),
-                Err(error) => {
-                    tracing::warn!(%error, "addresses and ports of Services could not be compared with their claims");
-                    sleep_until(due).await;
-                }
+/// Compares all allocations periodically, and checks every deleted IPAddress.
+pub async fn run(allocator: Arc<ServiceAllocator>, client: kube::Client) {
+    let repair = Repair { allocator, client };
+    let mut compared = None;
+    loop {
+        let due = Instant::now() + REPAIR_INTERVAL;
+        match repair.once(compared, due).await {
+            Ok(at) => compared = Some(at),
+            Err(error) => {
+                tracing::warn!(%error, "failed to repair cluster IP and node port allocations");
+                sleep_until(due).await;
             }
         }
-    };
-    server.shutdown().run_until_cancelled(keeping).await;
+    }
 }
 
-/// The newest changes of what is compared.
-type Known = [u64; 3];
+/// The latest revisions of the compared resources.
+type Revisions = [u64; 3];
 
 struct Repair {
-    server: Arc<ApiServer>,
+    allocator: Arc<ServiceAllocator>,
     client: kube::Client,
 }
 
@@ -67,14 +64,14 @@ struct Holder {
 
 impl Repair {
     /// Compares, unless nothing has changed since `compared`, and watches until `due`.
-    async fn once(&self, compared: Option<Known>, due: Instant) -> Result<Known, ApiError> {
-        let server = &*self.server;
-        let objects = cache(server, GROUP, "ipaddresses")?;
-        let services = cache(server, "", "services")?;
-        let sources = cache(server, GROUP, "servicecidrs")?;
-        // What happens from here on is seen below.
+    async fn once(&self, compared: Option<Revisions>, due: Instant) -> Result<Revisions, ApiError> {
+        let allocator = &*self.allocator;
+        let objects = cache(&allocator.cache, GROUP, "ipaddresses")?;
+        let services = cache(&allocator.cache, "", "services")?;
+        let sources = cache(&allocator.cache, GROUP, "servicecidrs")?;
+        // Later deletions are handled below.
         let gone = objects.subscribe(&Selection::all(""), None);
-        let mut gone = gone.map_err(|_| ApiError::internal("the present cannot be watched"))?;
+        let mut gone = gone.map_err(|_| ApiError::internal("failed to watch IPAddresses"))?;
         let known = [&objects, &services, &sources].map(|cache| cache.changed_at());
         if compared != Some(known) {
             self.compare_ports(&services).await?;
@@ -88,51 +85,50 @@ impl Repair {
             match gone.take(BATCH.0, BATCH.1) {
                 Next::Events(events) => {
                     for event in events.iter().filter(|event| event.deleted) {
-                        self.look_after(event, &services).await?;
+                        self.handle_deletion(event, &services).await?;
                     }
                 }
-                // Too much at once to look at each: everything is compared again.
-                Next::Lost(_) | Next::Ended => return Ok(Known::default()),
+                // Too many events to handle singly: compare everything again.
+                Next::Lost(_) | Next::Ended => return Ok(Revisions::default()),
             }
         }
     }
 
-    /// The object of an address is gone; is the Service, too?
-    async fn look_after(&self, event: &Event, services: &ResourceCache) -> Result<(), ApiError> {
+    /// Restores a deleted IPAddress if its Service still uses the address.
+    async fn handle_deletion(&self, event: &Event, services: &ResourceCache) -> Result<(), ApiError> {
         let Some(object) = event.object.content().filter(|object| is_ours(object)) else { return Ok(()) };
         let service = parent(&object).and_then(|service| services.get(&service));
         let Some((service, address)) = service.zip(event.object.name().parse().ok()) else { return Ok(()) };
         let value = service.content().unwrap_or_default();
-        if Held::of(&value).addresses.contains(&address) {
+        if Assigned::of(&value).addresses.contains(&address) {
             self.restore(address, &Holder { service, value }).await?;
         }
         Ok(())
     }
 
-    /// Makes the object of an address, if its Service is still as it was seen and nobody else was faster.
+    /// Creates an IPAddress, unless it exists or its Service has changed.
     async fn restore(&self, address: IpAddr, holder: &Holder) -> Result<(), ApiError> {
         let key = addresses::key(address);
-        let bytes = addresses::object(&self.server, address, &holder.value)?;
+        let bytes = addresses::object(&self.allocator, address, &holder.value)?;
         let txn = unchanged(&holder.service).when(key.as_str(), Compare::Absent).put(key.as_str(), bytes);
-        if let commit::Committed::Done(_) = commit::commit(&self.server, txn).await? {
+        if let storage::Committed::Done(_) = self.allocator.backend.commit(txn).await? {
             let note = format!("Cluster IP [{}]: {address} is not allocated; repairing", family(address));
-            self.tell(&holder.value, address, "ClusterIPNotAllocated", note).await;
+            self.emit_event(&holder.value, address, "ClusterIPNotAllocated", note).await;
         }
         Ok(())
     }
 
-    /// Objects of addresses that no Service has, Services whose address has no object or one that names somebody else, and
-    /// addresses that several have.
+    /// Repairs leaked, missing and misattributed IPAddresses, and reports duplicate addresses.
     async fn compare_addresses(
         &self,
         objects: &ResourceCache,
         services: &ResourceCache,
         sources: &ResourceCache,
     ) -> Result<(), ApiError> {
-        let (server, everything) = (&*self.server, Selection::all(""));
+        let (allocator, everything) = (&*self.allocator, Selection::all(""));
         // In this order: an address that is seen here was stored together with its Service, which is then seen, too.
-        let objects = server.cache().snapshot(objects, &everything, usize::MAX).await?.objects;
-        let services = server.cache().snapshot(services, &everything, usize::MAX).await?.objects;
+        let objects = allocator.cache.snapshot(objects, &everything, usize::MAX).await?.objects;
+        let services = allocator.cache.snapshot(services, &everything, usize::MAX).await?.objects;
         let sources = sources.list(&everything);
         let sources: Vec<_> = sources.iter().filter_map(|source| source.content()).collect();
         let ranges: Vec<Range> = sources.iter().flat_map(|source| addresses::ranges(source)).collect();
@@ -157,13 +153,19 @@ impl Repair {
                 }
                 self.restore(*address, &several[0]).await?;
             }
-            self.complain(*address, several, rightful.unwrap_or(0), &ranges).await;
+            self.report_unrepairable(*address, several, rightful.unwrap_or(0), &ranges).await;
         }
         Ok(())
     }
 
-    /// Says what only users can mend.
-    async fn complain(&self, address: IpAddr, several: &[Holder], rightful: usize, ranges: &[Range]) {
+    /// Emits Events for problems that only the user can fix.
+    async fn report_unrepairable(
+        &self,
+        address: IpAddr,
+        several: &[Holder],
+        rightful: usize,
+        ranges: &[Range],
+    ) {
         let family = family(address);
         let outside = !ranges.iter().any(|range| offers(range, address));
         for (index, holder) in several.iter().enumerate() {
@@ -171,24 +173,24 @@ impl Repair {
                 let note = format!(
                     "Cluster IP [{family}]: {address} is not within any configured Service CIDR; please recreate service"
                 );
-                self.tell(&holder.value, address, "ClusterIPOutOfRange", note).await;
+                self.emit_event(&holder.value, address, "ClusterIPOutOfRange", note).await;
             }
             if index != rightful {
                 let note = format!(
                     "Cluster IP [{family}]:{address} was assigned to multiple services; please recreate service"
                 );
-                self.tell(&holder.value, address, "ClusterIPAlreadyAllocated", note).await;
+                self.emit_event(&holder.value, address, "ClusterIPAlreadyAllocated", note).await;
             }
         }
     }
 
-    /// The same for node ports, whose claims nobody sees.
+    /// Repairs leaked and missing node port allocations.
     async fn compare_ports(&self, services: &ResourceCache) -> Result<(), ApiError> {
-        let server = &*self.server;
-        let claims = ports::claims(server).await?;
-        // Whatever was claimed by then is known now.
-        server.cache().catch_up().await?;
-        let services = server.cache().snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
+        let allocator = &*self.allocator;
+        let claims = ports::claims(allocator).await?;
+        // The Services of all these allocations are then in the cache.
+        allocator.cache.catch_up().await?;
+        let services = allocator.cache.snapshot(services, &Selection::all(""), usize::MAX).await?.objects;
         let mut holders = holders(&services, |held| held.ports);
         for claim in claims {
             let Some(port) = ports::number(&claim) else { continue };
@@ -208,20 +210,20 @@ impl Repair {
             let txn = unchanged(service)
                 .when(key.as_str(), Compare::Absent)
                 .put(key.as_str(), service.key.to_string());
-            commit::commit(server, txn).await?;
+            allocator.backend.commit(txn).await?;
         }
         Ok(())
     }
 
-    /// Removes what is still as it was seen.
+    /// Deletes a key if it is still at `revision`.
     async fn remove(&self, key: &str, revision: u64) -> Result<(), ApiError> {
-        commit::commit(&self.server, commit::removal(key, revision)).await.map(drop)
+        self.allocator.backend.commit(storage::removal(key, revision)).await.map(drop)
     }
 
-    /// Tells the owner of a Service, once an hour.
-    async fn tell(&self, service: &Value, address: IpAddr, reason: &str, note: String) {
+    /// Emits an Event for a Service. Its fixed name limits it to one per Event TTL.
+    async fn emit_event(&self, service: &Value, address: IpAddr, reason: &str, note: String) {
         let (namespace, name) = (meta::namespace(service), meta::name(service));
-        tracing::warn!(namespace, name, note, "the address of a Service is not in order");
+        tracing::warn!(namespace, name, note, "inconsistent cluster IP allocation");
         let bits = match address {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits(),
@@ -229,7 +231,7 @@ impl Repair {
         let event = json!({
             "apiVersion": "events.k8s.io/v1", "kind": "Event",
             "metadata": {"name": format!("{name}.{bits:x}.{}", reason.to_lowercase()), "namespace": namespace},
-            "eventTime": rfc3339_micro(self.server.clock().now()),
+            "eventTime": rfc3339_micro(self.allocator.clock.now()),
             "reportingController": REPORTER, "reportingInstance": REPORTER, "type": "Warning",
             "action": "ClusterIPAllocation", "reason": reason, "note": note,
             "regarding": {
@@ -239,9 +241,9 @@ impl Repair {
         let path = format!("/apis/events.k8s.io/v1/namespaces/{namespace}/events");
         match self.client.request::<Value>(send("POST", &path, &event)).await {
             Ok(_) => {}
-            // It was said not long ago.
+            // The Event exists already.
             Err(kube::Error::Api(status)) if status.code == 409 => {}
-            Err(error) => tracing::warn!(%error, "the owner of a Service could not be told"),
+            Err(error) => tracing::warn!(%error, "failed to create an Event for a Service"),
         }
     }
 }
@@ -252,19 +254,19 @@ fn is_unreadable(services: &[Arc<Cached>], key: &[u8]) -> bool {
     found.is_ok_and(|index| services[index].content().is_none())
 }
 
-/// Who has what, as far as Services tell; `of` picks addresses or ports.
-fn holders<T: Ord>(services: &[Arc<Cached>], of: fn(Held) -> BTreeSet<T>) -> BTreeMap<T, Vec<Holder>> {
+/// The Services that use each value; `of` selects addresses or ports.
+fn holders<T: Ord>(services: &[Arc<Cached>], of: fn(Assigned) -> BTreeSet<T>) -> BTreeMap<T, Vec<Holder>> {
     let mut holders: BTreeMap<T, Vec<Holder>> = BTreeMap::new();
     for service in services {
         let value = service.content().unwrap_or_default();
-        for one in of(Held::of(&value)) {
+        for one in of(Assigned::of(&value)) {
             holders.entry(one).or_default().push(Holder { service: service.clone(), value: value.clone() });
         }
     }
     holders
 }
 
-/// A transaction for as long as a Service is as it was seen.
+/// A transaction that requires a Service to be unchanged.
 fn unchanged(service: &Cached) -> Txn {
     let prefix = prefix_of("", "services");
     Txn::new().when(format!("{prefix}{}", service.key), Compare::ModRevision(service.revision))

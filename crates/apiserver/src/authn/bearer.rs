@@ -1,5 +1,5 @@
-//! Tokens of service accounts: signature and time are checked by `tokens`, and here whether the account and what the
-//! token is bound to are still there. That is looked up for every request, so a token ends with its pod.
+//! Authenticates service account tokens. `tokens` verifies signature and validity; this module checks on every request
+//! that the service account and the bound object still exist, so a token expires with its pod.
 
 use std::sync::Arc;
 
@@ -9,13 +9,13 @@ use http::HeaderValue;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::{AUTHENTICATED, Authenticator, CREDENTIAL, held_token};
+use super::{AUTHENTICATED, Authenticator, CREDENTIAL, legacy_token};
 use crate::tokens::{Claims, LEEWAY, Reference};
 use crate::types::UserInfo;
 
 /// The token in an `Authorization` header, if it has one.
 pub fn token(header: Option<&HeaderValue>) -> Option<&str> {
-    // Bytes that are no text are no token, but they are credentials: an empty token fails.
+    // A header that is not text still counts as credentials: it becomes an empty token, which fails.
     let text = header?.to_str().unwrap_or("Bearer ?");
     let (scheme, token) = text.trim().split_once(' ')?;
     let token = token.trim();
@@ -34,12 +34,12 @@ pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
     }
 }
 
-/// Who a token is. Why one is refused is logged and not told.
+/// The user of a token. The reason for a rejection is logged, not returned.
 pub async fn user(authenticator: &Authenticator, token: &str) -> Result<UserInfo, ApiError> {
     match check(authenticator, token, authenticator.tokens.audiences()).await? {
         Ok((user, _)) => Ok(user),
         Err(reason) => {
-            tracing::debug!(reason, "a bearer token was refused");
+            tracing::debug!(reason, "rejected a bearer token");
             Err(ApiError::unauthorized())
         }
     }
@@ -78,7 +78,7 @@ pub fn user_value(user: &UserInfo) -> Value {
     value
 }
 
-/// The user and the claims of a token, or why it is refused. The outer error is the server's own trouble.
+/// The user and claims of a token, or why it is rejected. The outer error is an internal failure.
 async fn check(
     authenticator: &Authenticator,
     token: &str,
@@ -93,13 +93,13 @@ async fn check(
     let mut wanted = vec![("serviceaccounts", bound.namespace.as_str(), &bound.serviceaccount)];
     wanted.extend(bound.pod.as_ref().map(|pod| ("pods", bound.namespace.as_str(), pod)));
     if let Some(name) = claims.held_by() {
-        if let Err(reason) = held_token::check(authenticator, &bound.namespace, name, token).await? {
+        if let Err(reason) = legacy_token::check(authenticator, &bound.namespace, name, token).await? {
             return Ok(Err(reason));
         }
     } else {
         wanted.extend(bound.secret.as_ref().map(|secret| ("secrets", bound.namespace.as_str(), secret)));
     }
-    // The node of a pod's token is information, that of a node's token is a bond.
+    // The node in a pod's token is informational; a token without a pod is bound to its node.
     if bound.pod.is_none() {
         wanted.extend(bound.node.as_ref().map(|node| ("nodes", "", node)));
     }
@@ -124,7 +124,7 @@ fn lives(
     let name = &reference.name;
     let Some(found) = found else { return Err(format!("{plural} {name} is gone")) };
     if meta::uid(&found) != reference.uid {
-        return Err(format!("{plural} {name} is another one now"));
+        return Err(format!("{plural} {name} has a different UID"));
     }
     let horizon = now.checked_sub(SignedDuration::from_secs(LEEWAY)).unwrap_or(now);
     match meta::deletion_timestamp(&found) {

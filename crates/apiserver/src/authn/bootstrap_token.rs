@@ -1,5 +1,5 @@
-//! Bootstrap tokens (`ID.SECRET`): what a node shows that has no certificate yet. Each is a Secret in `kube-system` that
-//! says what the token is good for, for whom and until when; nothing about it is kept here.
+//! Authenticates bootstrap tokens (`ID.SECRET`), which joining nodes use until they have a certificate. Each is defined
+//! by a Secret in `kube-system` with its usages, groups and expiry.
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{AUTHENTICATED, Authenticator, same};
 use crate::types::UserInfo;
 
-/// The group of everybody who shows a bootstrap token.
+/// The group of all bootstrap token users.
 const BOOTSTRAPPERS: &str = "system:bootstrappers";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 
@@ -23,7 +23,7 @@ pub fn parse(token: &str) -> Option<(&str, &str)> {
         .filter(|(id, secret)| id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret))
 }
 
-/// Who a token is. Why one is refused is logged and not told.
+/// The user of a token. The reason for a rejection is logged, not returned.
 pub async fn user(authenticator: &Authenticator, id: &str, secret: &str) -> Result<UserInfo, ApiError> {
     let name = format!("bootstrap-token-{id}");
     let found = authenticator.lookup.get("", "secrets", "kube-system", &name).await?;
@@ -32,7 +32,7 @@ pub async fn user(authenticator: &Authenticator, id: &str, secret: &str) -> Resu
         None => Err("there is no such token".to_owned()),
     };
     checked.map_err(|reason| {
-        tracing::info!(token = id, reason, "a bootstrap token was refused");
+        tracing::info!(token = id, reason, "rejected a bootstrap token");
         ApiError::unauthorized()
     })
 }
@@ -42,7 +42,7 @@ fn check(found: &Value, id: &str, secret: &str, now: Timestamp) -> Result<UserIn
         return Err("the token is being deleted".to_owned());
     }
     if found["type"] != TYPE {
-        return Err("the Secret is of another type".to_owned());
+        return Err("the Secret is not a bootstrap token".to_owned());
     }
     let entry = |key: &str| -> String {
         let encoded = found.pointer(&format!("/data/{key}")).and_then(Value::as_str).unwrap_or_default();
@@ -50,14 +50,14 @@ fn check(found: &Value, id: &str, secret: &str, now: Timestamp) -> Result<UserIn
         String::from_utf8(bytes).unwrap_or_default()
     };
     if !same(entry("token-secret").as_bytes(), secret.as_bytes()) || entry("token-id") != id {
-        return Err("the secret part is another".to_owned());
+        return Err("the token secret does not match".to_owned());
     }
     let expiration = entry("expiration");
     if !expiration.is_empty() && expiration.parse::<Timestamp>().map_or(true, |end| end <= now) {
         return Err("the token has expired".to_owned());
     }
     if entry("usage-bootstrap-authentication") != "true" {
-        return Err("the token is not for authentication".to_owned());
+        return Err("the token is not enabled for authentication".to_owned());
     }
     let mut groups = vec![BOOTSTRAPPERS.to_owned()];
     let extra = entry("auth-extra-groups");

@@ -1,7 +1,9 @@
-//! A client certificate is a user: its common name is the name, its organizations are the groups.
+//! Authenticates client certificates: the common name is the user name, the organizations are the groups.
 //!
-//! That it chains to the client CA and that the client holds the key was proven in the TLS handshake. What it says is read
-//! once for a connection; its dates are looked at for every request, since connections outlive certificates.
+//! The TLS handshake has verified the chain and the key. A certificate is parsed once per connection, but its validity
+//! period is checked on every request, since connections outlive certificates.
+
+use std::sync::Arc;
 
 use api_machinery::status::ApiError;
 use jiff::Timestamp;
@@ -11,10 +13,10 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::{AUTHENTICATED, CREDENTIAL};
 use crate::types::UserInfo;
 
-/// What the certificate of a client says.
+/// The user and the validity period of a client certificate.
 #[derive(Clone, Debug)]
 pub struct ClientCertificate {
-    /// Without a name if it names nobody.
+    /// The name is empty if the certificate has no common name.
     user: UserInfo,
     begins: Timestamp,
     ends: Timestamp,
@@ -46,27 +48,32 @@ impl ClientCertificate {
         })
     }
 
-    /// Who it is; without a name if it names nobody.
+    /// The user, whose name may be empty.
     ///
     /// # Errors
-    /// 401 before it begins and after it has ended.
+    /// 401 outside the validity period.
     pub fn user(&self, now: Timestamp) -> Result<&UserInfo, ApiError> {
-        // Its dates are whole seconds, of which the last counts.
+        // Validity has a resolution of seconds, and includes the last one.
         let good = self.begins <= now && now.as_second() <= self.ends.as_second();
         if good { Ok(&self.user) } else { Err(ApiError::unauthorized()) }
     }
 
-    /// Until when it is good.
+    /// The end of the validity period.
     pub fn ends(&self) -> Timestamp {
         self.ends
     }
 }
 
-/// Until when a certificate is good; `None` if it is none.
+/// The end of a certificate's validity period; `None` if it cannot be parsed.
 pub fn ends(der: &CertificateDer<'_>) -> Option<Timestamp> {
     let (_, certificate) = X509Certificate::from_der(der).ok()?;
     Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
 }
+
+/// The certificate that a TLS client proved possession of and that chains to the client CA. Set by the listener only, as
+/// an extension of the request.
+#[derive(Clone, Debug)]
+pub struct PeerCertificate(pub Arc<ClientCertificate>);
 
 #[cfg(test)]
 pub(super) mod tests {

@@ -1,6 +1,7 @@
-//! Users that a front proxy vouches for: it shows a certificate of its own authority and says in headers who asks.
+//! Request header authentication: a front proxy presents a certificate of the front proxy CA and names the user in
+//! headers.
 //!
-//! That the certificate chains to that authority was proven in the TLS handshake. Without it the headers are nothing.
+//! The TLS handshake has verified the certificate. Without one the headers are ignored.
 
 use std::sync::Arc;
 
@@ -12,12 +13,12 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_enco
 use super::{AUTHENTICATED, ClientCertificate, UNAUTHENTICATED};
 use crate::types::{ANONYMOUS, UserInfo};
 
-/// The headers by which this server says to aggregated ones who asks.
+/// The headers with which this server names the user to aggregated API servers.
 const USER: &str = "x-remote-user";
 const UID: &str = "x-remote-uid";
 const GROUP: &str = "x-remote-group";
 const EXTRA: &str = "x-remote-extra-";
-/// What may not be in the name of a header, and the percent sign.
+/// The characters that are percent-encoded in a header name.
 const KEY: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
@@ -39,12 +40,12 @@ const KEY: &AsciiSet = &CONTROLS
     .add(b'{')
     .add(b'}');
 
-/// Which front proxies are believed, and how they say who asks.
+/// The settings of the `--requestheader-*` flags: the trusted front proxies and their headers.
 #[derive(Clone, Debug)]
 pub struct RequestHeader {
-    /// Who signs their certificates, in PEM.
+    /// The front proxy CA bundle, in PEM.
     pub authorities: String,
-    /// The common names that they may have; any if there is none.
+    /// The allowed common names; any if this is empty.
     pub allowed_names: Vec<String>,
     /// Headers with the user's name, the first one that is there counts.
     pub username_headers: Vec<String>,
@@ -52,7 +53,7 @@ pub struct RequestHeader {
     pub uid_headers: Vec<String>,
     /// Headers with the groups.
     pub group_headers: Vec<String>,
-    /// What the names of headers with further attributes begin with.
+    /// The prefixes of headers with extra attributes.
     pub extra_prefixes: Vec<String>,
 }
 
@@ -62,7 +63,7 @@ impl RequestHeader {
         RequestHeader::usual(pki.front_proxy_ca_certificate(), &[pki::FRONT_PROXY])
     }
 
-    /// Those whom these authorities have signed, with the usual headers.
+    /// Trusts certificates of these CAs, with the conventional headers.
     pub fn usual(authorities: &str, allowed_names: &[&str]) -> RequestHeader {
         let one = |name: &str| vec![name.to_owned()];
         RequestHeader {
@@ -76,17 +77,14 @@ impl RequestHeader {
     }
 }
 
-/// The client proved to be a front proxy whom this authority has signed. Set by the listener only, as an extension of the
-/// request.
+/// The client presented a certificate of the front proxy CA. Set by the listener only, as an extension of the request.
 #[derive(Clone, Debug)]
 pub struct FrontProxy {
-    /// Its certificate.
     pub certificate: Arc<ClientCertificate>,
-    /// What it may say, and how.
     pub rules: Arc<RequestHeader>,
 }
 
-/// The user that a front proxy vouches for; `None` if it names nobody, an error if it is not one of those that may.
+/// The user that a front proxy asserts; `None` if it names none, an error if the proxy's name is not allowed.
 pub fn user(proxy: &FrontProxy, headers: &HeaderMap, now: Timestamp) -> Result<Option<UserInfo>, ApiError> {
     let FrontProxy { certificate, rules } = proxy;
     let names = |names: &[String]| names.iter().filter_map(|name| name.parse::<HeaderName>().ok()).collect();
@@ -102,7 +100,7 @@ pub fn user(proxy: &FrontProxy, headers: &HeaderMap, now: Timestamp) -> Result<O
     }
     let own = &certificate.user(now)?.name;
     if !rules.allowed_names.is_empty() && !rules.allowed_names.contains(own) {
-        tracing::debug!(name = %own, "a front proxy is not among those that are allowed");
+        tracing::debug!(name = %own, "the front proxy's name is not in --requestheader-allowed-names");
         return Err(ApiError::unauthorized());
     }
     let mut user = UserInfo { name, uid: first(&uids), ..UserInfo::default() };
@@ -124,13 +122,10 @@ pub fn user(proxy: &FrontProxy, headers: &HeaderMap, now: Timestamp) -> Result<O
     Ok(Some(user))
 }
 
-/// Says in headers who asks.
-///
-/// # Errors
-/// The user has a name that no header can hold.
+/// Writes the user into front proxy headers. Fails if a value is not valid in a header.
 pub fn vouch(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), ApiError> {
     let mut put = |name: &str, value: &str| {
-        let bad = || ApiError::internal(format_args!("{name}: no header can say {value:?}"));
+        let bad = || ApiError::internal(format_args!("{name}: {value:?} is not a valid header value"));
         let name: HeaderName = name.parse().map_err(|_| bad())?;
         headers.append(name, value.parse().map_err(|_| bad())?);
         Ok::<(), ApiError>(())

@@ -1,5 +1,4 @@
-//! Impersonation: `Impersonate-User` and its like make a request another's, if the right to do so was granted for every
-//! part of the other identity.
+//! Impersonation through the `Impersonate-*` headers. Every part of the target identity must be authorized.
 
 use std::collections::BTreeMap;
 
@@ -8,26 +7,25 @@ use http::HeaderMap;
 use percent_encoding::percent_decode_str;
 
 use super::{AUTHENTICATED, UNAUTHENTICATED, account_user};
-use crate::authz::Authorizer;
-use crate::request::authorize::forbidden;
+use crate::authz::{Authorizer, forbidden};
 use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
 
 const EXTRA: &str = "impersonate-extra-";
-/// More parts than any identity has; each is authorized by itself.
+/// The limit on the parts of an identity, each of which is authorized separately.
 const MAX_PARTS: usize = 256;
 
-/// What the headers ask for.
+/// The identity that the headers request.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Asked {
+struct Impersonation {
     user: String,
     uid: String,
     groups: Vec<String>,
     extra: BTreeMap<String, Vec<String>>,
 }
 
-impl Asked {
-    fn of(headers: &HeaderMap) -> Result<Option<Asked>, ApiError> {
-        let mut asked = Asked::default();
+impl Impersonation {
+    fn of(headers: &HeaderMap) -> Result<Option<Impersonation>, ApiError> {
+        let mut asked = Impersonation::default();
         let mut parts = 0;
         for (name, value) in headers {
             let Some(part) = name.as_str().strip_prefix("impersonate-") else { continue };
@@ -48,7 +46,7 @@ impl Asked {
         if parts > MAX_PARTS {
             return Err(ApiError::bad_request("too many impersonation headers"));
         }
-        if asked == Asked::default() {
+        if asked == Impersonation::default() {
             return Ok(None);
         }
         if asked.user.is_empty() {
@@ -62,7 +60,7 @@ impl Asked {
         self.user.strip_prefix("system:serviceaccount:")?.split_once(':')
     }
 
-    /// The rights that are needed.
+    /// The permissions that the impersonation needs.
     fn rights(&self) -> Vec<RequestInfo> {
         let right = |group: &str, resource: &str, name: &str| RequestInfo {
             verb: "impersonate".to_owned(),
@@ -105,16 +103,16 @@ impl Asked {
     }
 }
 
-/// The user that the request is to count as.
+/// The user that the request acts as.
 pub async fn apply(
     user: UserInfo,
     headers: &HeaderMap,
     authorizer: &Authorizer,
 ) -> Result<UserInfo, ApiError> {
-    let Some(asked) = Asked::of(headers)? else { return Ok(user) };
+    let Some(asked) = Impersonation::of(headers)? else { return Ok(user) };
     for right in asked.rights() {
         if let Decision::Deny(reason) = authorizer.decide(&user, &right).await? {
-            tracing::warn!(user = user.name, impersonated = asked.user, "impersonation was refused");
+            tracing::warn!(user = user.name, impersonated = asked.user, "rejected impersonation");
             return Err(forbidden(&user, &right, &reason));
         }
     }
@@ -128,12 +126,12 @@ mod tests {
     use http::HeaderValue;
     use http::header::HeaderName;
 
-    fn asked(pairs: &[(&'static str, &'static str)]) -> Result<Option<Asked>, ApiError> {
+    fn asked(pairs: &[(&'static str, &'static str)]) -> Result<Option<Impersonation>, ApiError> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
             headers.append(HeaderName::from_static(name), HeaderValue::from_static(value));
         }
-        Asked::of(&headers)
+        Impersonation::of(&headers)
     }
 
     #[test]

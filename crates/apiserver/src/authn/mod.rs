@@ -1,12 +1,12 @@
-//! Authentication: whom a front proxy vouches for, client certificates, then bootstrap tokens and tokens of service accounts;
-//! whoever shows neither is anonymous, and only where anonymous requests make sense.
+//! Authentication, in order: front proxy headers, client certificates, bootstrap tokens, service account tokens. A
+//! request without credentials is anonymous, and is accepted on a few paths only.
 
 mod bearer;
 mod bootstrap_token;
 mod certificate;
 pub mod front_proxy;
-pub mod held_token;
 mod impersonate;
+pub mod legacy_token;
 
 use std::sync::Arc;
 
@@ -17,26 +17,26 @@ use http::header::AUTHORIZATION;
 use http::request::Parts;
 
 pub use self::bearer::{account_user, review, user_value};
-pub use self::certificate::{ClientCertificate, ends as certificate_ends};
+pub use self::certificate::{ClientCertificate, PeerCertificate, ends as certificate_ends};
 use self::front_proxy::FrontProxy;
-use self::held_token::Used;
+use self::legacy_token::UsedSecrets;
 use crate::authz::Authorizer;
 use crate::tokens::Tokens;
-use crate::types::{ANONYMOUS, LocalConnection, Lookup, PeerCertificate, UserInfo};
+use crate::types::{ANONYMOUS, LocalConnection, Lookup, UserInfo};
 
-/// Everybody who is somebody.
+/// The group of all authenticated users.
 pub const AUTHENTICATED: &str = "system:authenticated";
-/// Everybody who is nobody.
+/// The group of anonymous requests.
 pub const UNAUTHENTICATED: &str = "system:unauthenticated";
-/// Where one may be nobody; what is allowed there is still for the authorizers to say.
+/// The paths that accept anonymous requests. Authorization still applies.
 const ANONYMOUS_PATHS: [&str; 6] = ["/healthz", "/livez", "/readyz", "/version", "/version/", CLUSTER_INFO];
-/// By which a node that wants to join learns which cluster it is.
+/// A joining node reads this ConfigMap to discover the cluster.
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
 
-/// What one may be known by besides certificates and tokens of service accounts.
+/// The optional authentication methods. Certificates and service account tokens are always enabled.
 #[derive(Clone, Copy, Debug)]
 pub struct Methods {
-    /// One may be nobody where that makes sense.
+    /// Whether anonymous requests are accepted on the public paths.
     pub anonymous: bool,
     /// Nodes that join may show a bootstrap token.
     pub bootstrap_tokens: bool,
@@ -48,22 +48,17 @@ impl Default for Methods {
     }
 }
 
-/// What authentication works with.
+/// Authenticates requests.
 pub struct Authenticator {
-    /// Reads accounts, pods, secrets and nodes.
     pub lookup: Arc<dyn Lookup>,
-    /// Checks signatures.
     pub tokens: Arc<Tokens>,
-    /// The time.
     pub clock: Clock,
-    /// What else one may be known by.
     pub methods: Methods,
-    /// Secrets whose tokens were used.
-    pub used: Used,
+    pub used: UsedSecrets,
 }
 
 impl Authenticator {
-    /// Who asks.
+    /// Identifies the user, and applies impersonation.
     pub async fn authenticate(&self, request: &Parts, authorizer: &Authorizer) -> Result<UserInfo, ApiError> {
         let user = self.identify(request).await?;
         impersonate::apply(user, &request.headers, authorizer).await
@@ -101,10 +96,10 @@ impl Authenticator {
     }
 }
 
-/// `extra` of every credential, by which a log can tell which one was used.
+/// The `extra` key that identifies the credential that was used.
 const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
 
-/// Whether two secrets are the same, in a time that does not tell where they differ.
+/// Compares two secrets in constant time.
 fn same(a: &[u8], b: &[u8]) -> bool {
     let differences = a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b));
     a.len() == b.len() && differences == 0

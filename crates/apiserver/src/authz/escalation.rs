@@ -1,5 +1,5 @@
-//! Nobody grants more than he holds: a role may only be written by who holds all of its rules, and bound by who holds
-//! them or may `bind` it. The verbs `escalate` and `bind` and the group `system:masters` lift that.
+//! Prevents RBAC privilege escalation: writing a role or binding it requires holding all of its rules. The verbs
+//! `escalate` and `bind`, and membership of `system:masters`, lift this.
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;

@@ -1,5 +1,8 @@
-//! Authorization: `system:masters`, then the Node authorizer, then RBAC. One that allows is enough; none forbids.
+//! Authorization: `system:masters`, then the Node authorizer, then RBAC. The first that allows decides; none denies
+//! explicitly.
 
+pub mod bootstrap_policy;
+mod enforce;
 pub mod escalation;
 pub mod node;
 pub mod rbac;
@@ -9,19 +12,20 @@ use std::sync::Arc;
 
 use api_machinery::status::ApiError;
 
+pub use self::enforce::{forbidden, require};
 use self::node::NodeAuthorizer;
 use self::rbac::Rbac;
 use crate::types::{Decision, Lookup, RequestInfo, UserInfo};
 
-/// Members may do anything: what makes roles is needed before there are any.
+/// Members may do anything, which lets the server create roles before any exist.
 pub const MASTERS: &str = "system:masters";
 
-/// What one authorizer thinks.
+/// The opinion of one authorizer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Yes, and why.
+    /// Allowed, with the reason.
     Allow(String),
-    /// Not by this one, and why; mostly nothing.
+    /// Not allowed by this authorizer, with an optional reason.
     NoOpinion(String),
 }
 
@@ -30,19 +34,17 @@ fn combine<T: std::fmt::Display>(errors: &[T]) -> String {
     api_machinery::field::aggregate(errors)
 }
 
-/// All authorizers together.
+/// The chain of all authorizers.
 pub struct Authorizer {
     node: NodeAuthorizer,
     rbac: Rbac,
 }
 
 impl Authorizer {
-    /// Reads roles, bindings and what nodes run through `lookup`.
     pub fn new(lookup: Arc<dyn Lookup>) -> Authorizer {
         Authorizer { node: NodeAuthorizer::new(lookup.clone()), rbac: Rbac::new(lookup) }
     }
 
-    /// Roles and bindings.
     pub fn rbac(&self) -> &Rbac {
         &self.rbac
     }

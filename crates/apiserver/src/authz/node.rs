@@ -1,8 +1,8 @@
-//! The Node authorizer: a kubelet reads what the pods on its node refer to and writes what is its own.
+//! The Node authorizer: a kubelet may read what the pods on its node reference, and write its own objects.
 //!
-//! What is related to a node is found by looking at its pods in the object's namespace, at the moment of asking: there
-//! is no second copy of the cluster to keep. Secrets of persistent volumes are not followed, since no volume plugin here
-//! has any. Whether a write is about the node's own objects, where only the body tells, is admission's to say.
+//! There is no graph: the node's pods in the object's namespace are examined on each request. Secrets of
+//! PersistentVolumes are not followed, since no volume plugin here has any. NodeRestriction admission checks writes
+//! whose owner only the body reveals.
 
 use std::sync::Arc;
 
@@ -10,26 +10,24 @@ use api_machinery::selector::FieldSelector;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
-use super::Verdict;
 use super::rules::Rule;
-use crate::egress;
-use crate::policy;
+use super::{Verdict, bootstrap_policy};
 use crate::references;
 use crate::types::{Lookup, RequestInfo, UserInfo};
 
 /// The group of all nodes.
 pub const NODES: &str = "system:nodes";
 const PREFIX: &str = "system:node:";
-/// Where nodes renew their leases.
+/// The namespace of node Leases.
 pub const LEASES: &str = "kube-node-lease";
 
-/// The node that a user is: `None` if he is none, empty if it cannot be told which.
+/// The node name of a user: `None` if it is not a node, empty if the name is missing.
 pub fn identity(user: &UserInfo) -> Option<&str> {
     let name = user.name.strip_prefix(PREFIX)?;
     user.in_group(NODES).then_some(name)
 }
 
-/// The authorizer.
+/// Authorizes the requests of kubelets.
 pub struct NodeAuthorizer {
     lookup: Arc<dyn Lookup>,
     rules: Vec<Rule>,
@@ -44,9 +42,8 @@ fn yes() -> Result<Verdict, ApiError> {
 }
 
 impl NodeAuthorizer {
-    /// Reads pods and claims through `lookup`.
     pub fn new(lookup: Arc<dyn Lookup>) -> NodeAuthorizer {
-        NodeAuthorizer { lookup, rules: policy::node_rules() }
+        NodeAuthorizer { lookup, rules: bootstrap_policy::node_rules() }
     }
 
     /// Whether the user is a node that may do this.
@@ -78,7 +75,7 @@ impl NodeAuthorizer {
                 _ => {}
             }
         }
-        if let Some(other) = egress::connect::asked_for(info) {
+        if let Some(other) = info.tunnel_node() {
             return if other == node {
                 yes()
             } else {
@@ -144,7 +141,7 @@ impl NodeAuthorizer {
                 }
                 no("can only list/watch pods with spec.nodeName field selector")
             }
-            // Admission sees to it that they are the node's own.
+            // Admission checks that they are the node's own.
             ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => yes(),
             _ => no(""),
         }
@@ -155,7 +152,7 @@ impl NodeAuthorizer {
             return no("cannot authorize ResourceSlice subresources");
         }
         match info.verb.as_str() {
-            // Admission sees to it that it is the node's own.
+            // Admission checks that it is the node's own.
             "create" => yes(),
             "get" | "update" | "patch" | "delete" => self.related(node, info).await,
             "list" | "watch" | "deletecollection" => {
@@ -173,7 +170,7 @@ impl NodeAuthorizer {
 
     async fn certificate_requests(&self, node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
         match (info.subresource.as_str(), info.verb.as_str()) {
-            // Admission sees to it that it is for a pod of the node's.
+            // Admission checks that it is for one of the node's pods.
             ("", "create") => yes(),
             ("", "get") => self.related(node, info).await,
             ("", "list" | "watch") => {
@@ -253,7 +250,7 @@ impl NodeAuthorizer {
 
 fn own_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiError> {
     match (info.subresource.as_str(), info.verb.as_str()) {
-        // Admission sees to it that it is the node's own.
+        // Admission checks that it is the node's own.
         ("", "create" | "update" | "patch") | ("status", "update" | "patch") => yes(),
         ("", "get" | "list" | "watch") => match info.name.as_str() {
             own if own == node => yes(),

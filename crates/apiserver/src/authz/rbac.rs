@@ -1,7 +1,7 @@
-//! Role-based access control: roles and bindings compiled into a table that is looked up by subject.
+//! Role-based access control (RBAC): roles and bindings compiled into a table that is indexed by subject.
 //!
-//! The table is compiled again only when a role or a binding has changed. A request that it would refuse waits until
-//! the cache has caught up and is looked at once more, so that nobody is refused what was granted to him just now.
+//! The table is recompiled only when a role or binding changes. Before a request is denied, the cache catches up and
+//! the request is evaluated again, so a permission takes effect as soon as it is granted.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -28,7 +28,7 @@ struct Bound {
     rules: Result<Arc<[Rule]>, String>,
 }
 
-/// Where a binding counts, and for whom. The namespace is empty for all; users come as `u:NAME`, groups as `g:NAME`.
+/// The namespace (empty for all) and the subject of a binding. Users are `u:NAME`, groups `g:NAME`.
 type Key = (String, String);
 
 /// All bindings by subject.
@@ -142,7 +142,7 @@ fn subject_key(subject: &Value, namespace: &str) -> Option<(String, String)> {
     }
 }
 
-/// The authorizer.
+/// The RBAC authorizer.
 pub struct Rbac {
     lookup: Arc<dyn Lookup>,
     compiled: RwLock<Option<Compiled>>,
@@ -156,7 +156,6 @@ struct Compiled {
 }
 
 impl Rbac {
-    /// Reads roles and bindings through `lookup`.
     pub fn new(lookup: Arc<dyn Lookup>) -> Rbac {
         Rbac { lookup, compiled: RwLock::new(None) }
     }
@@ -166,7 +165,7 @@ impl Rbac {
     }
 
     async fn compiled(&self) -> Result<Compiled, ApiError> {
-        // Read before the lists are: what changes meanwhile is compiled again the next time.
+        // Read before the lists, so that a concurrent change causes another compilation.
         let at = self.changed_at();
         let held = self.compiled.read().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(held) = held.filter(|held| held.at == at) {

@@ -1,5 +1,4 @@
-//! One rule of a role: reading it, whether it allows a request, whether rules cover others, and how a rule is written
-//! in an error. Pure; who is bound to which role is `rbac`'s to know.
+//! RBAC policy rules: parsing, matching against requests, coverage of other rules, and their form in errors. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,15 +7,13 @@ use serde_json::{Map, Value};
 
 use crate::types::RequestInfo;
 
-/// Everything, in any of a rule's lists.
+/// The wildcard in any list of a rule.
 const ALL: &str = "*";
 
 /// A `PolicyRule`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
-    /// What may be done.
     pub verbs: Vec<String>,
-    /// To resources of these groups.
     pub groups: Vec<String>,
     /// Plural names, `pods/log` or `*/scale`.
     pub resources: Vec<String>,
@@ -27,7 +24,6 @@ pub struct Rule {
 }
 
 impl Rule {
-    /// Reads a rule off a role.
     pub fn from_value(rule: &Value) -> Rule {
         let list = |field: &str| -> Vec<String> {
             let list = rule.get(field).and_then(Value::as_array);
@@ -42,7 +38,6 @@ impl Rule {
         }
     }
 
-    /// All rules of a role.
     pub fn of_role(role: &Value) -> Vec<Rule> {
         let rules = role.get("rules").and_then(Value::as_array);
         rules.into_iter().flatten().map(Rule::from_value).collect()
@@ -103,7 +98,7 @@ impl Rule {
         format!("{{{}}}", parts.join(", "))
     }
 
-    /// The rule as rules of one verb for one thing each.
+    /// Splits the rule into rules of one verb and one target each.
     fn split(&self) -> Vec<Rule> {
         let mut split = Vec::new();
         let one = |text: &String| vec![text.clone()];

@@ -1,31 +1,37 @@
-//! `componentstatuses`: how the store, the scheduler and the controllers are, for those who still ask for it.
+//! `componentstatuses`: the health of the store, the scheduler and the controller manager.
 //!
-//! Scheduler and controllers may run anywhere. They live as long as one of them renews the Lease of its kind; where they are
-//! parts of this process, they live because it does.
+//! The latter two are healthy while their leader election Lease is renewed, or if they run in this process.
 
 use std::sync::Arc;
 
-use api_machinery::clock;
+use api_machinery::clock::{self, Clock};
 use api_machinery::status::ApiError;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::server::ApiServer;
+use crate::storage::StorageBackend;
 use crate::types::Lookup;
+use crate::watch::Cache;
 
-/// The names that people know, and whose Lease says how it is.
-const ELECTED: [(&str, &str); 2] =
+/// Component names and their leader election Leases.
+const ELECTED_COMPONENTS: [(&str, &str); 2] =
     [("controller-manager", "kube-controller-manager"), ("scheduler", "kube-scheduler")];
 
-pub(super) async fn statuses(server: &Arc<ApiServer>) -> Result<Vec<Value>, ApiError> {
-    let store = server.store().check().await.map_err(|error| error.to_string());
+/// Serves `componentstatuses`.
+pub(crate) struct ComponentStatuses {
+    pub backend: Arc<StorageBackend>,
+    pub cache: Arc<Cache>,
+    pub clock: Clock,
+    /// Whether the scheduler and the controllers run in this process.
+    pub runs_components: bool,
+}
+
+pub(super) async fn statuses(components: &ComponentStatuses) -> Result<Vec<Value>, ApiError> {
+    let store = components.backend.store.check().await.map_err(|error| error.to_string());
     let mut all = vec![status("etcd-0", store)];
-    for (name, leader) in ELECTED {
-        let lease = server.cache().get("coordination.k8s.io", "leases", "kube-system", leader).await?;
-        all.push(status(
-            name,
-            health(lease.as_deref(), server.config().runs_components, server.clock().now()),
-        ));
+    for (name, leader) in ELECTED_COMPONENTS {
+        let lease = components.cache.get("coordination.k8s.io", "leases", "kube-system", leader).await?;
+        all.push(status(name, health(lease.as_deref(), components.runs_components, components.clock.now())));
     }
     Ok(all)
 }
@@ -43,19 +49,23 @@ fn status(name: &str, health: Result<(), String>) -> Value {
 
 fn health(lease: Option<&Value>, runs_here: bool, now: Timestamp) -> Result<(), String> {
     let Some(lease) = lease else {
-        return if runs_here { Ok(()) } else { Err("no instance has ever led".to_owned()) };
+        return if runs_here { Ok(()) } else { Err("no leader election Lease exists".to_owned()) };
     };
     let text = |field: &str| lease["spec"][field].as_str().unwrap_or_default();
     let seconds = lease["spec"]["leaseDurationSeconds"].as_i64().unwrap_or(0);
     let renewed = clock::parse(text("renewTime"));
     let until = renewed.and_then(|at| at.checked_add(SignedDuration::from_secs(seconds)).ok());
     if text("holderIdentity").is_empty() {
-        return if runs_here { Ok(()) } else { Err("no instance leads".to_owned()) };
+        return if runs_here {
+            Ok(())
+        } else {
+            Err("no instance holds the leader election Lease".to_owned())
+        };
     }
     match until {
         Some(until) if until > now => Ok(()),
         _ if runs_here => Ok(()),
-        _ => Err(format!("{} has not been heard of since {}", text("holderIdentity"), text("renewTime"))),
+        _ => Err(format!("{} has not renewed its Lease since {}", text("holderIdentity"), text("renewTime"))),
     }
 }
 

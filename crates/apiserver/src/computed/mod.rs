@@ -1,8 +1,7 @@
-//! Resources whose objects are worked out when somebody asks for them, and stored nowhere. To clients they are like all
-//! others: listed by namespace and selector, shown as tables, guarded by the same rights.
+//! Resources that are computed on request and never stored. They support namespaces, selectors, tables and RBAC like
+//! all others.
 //!
-//! The catalogue says which there are, and this table where their objects come from. Deliberately absent: watches, since
-//! nothing says when a computation would come out differently, and work in the background: when nobody asks, nothing runs.
+//! They cannot be watched, since nothing signals a change, and nothing is computed in the background.
 
 mod components;
 mod explanations;
@@ -16,52 +15,67 @@ use api_machinery::status::ApiError;
 use futures::future::{BoxFuture, FutureExt};
 use serde_json::Value;
 
+pub(crate) use self::components::ComponentStatuses;
 pub use self::explanations::Explain;
-pub(crate) use self::summaries::Summaries;
-use crate::catalog;
-use crate::registry::{self, Page};
-use crate::request::commit::encode;
-use crate::request::query::ListOptions;
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+pub(crate) use self::usage::ResourceMetrics;
+use crate::call::ResourceCall;
+use crate::call::query::ListOptions;
+use crate::registry::{Answer, Page};
+use crate::storage::encode;
+use crate::storage_keys;
 use crate::watch::{Cached, Selection};
 
-/// Works out the objects of one resource. Those that are not selected may be left out.
-type Computation = for<'a> fn(&'a Asked<'a>) -> BoxFuture<'a, Result<Vec<Value>, ApiError>>;
+/// The sources of all computed resources.
+pub(crate) struct ComputedResources {
+    pub components: ComponentStatuses,
+    pub metrics: ResourceMetrics,
+    pub explain: Option<Arc<dyn Explain>>,
+}
 
-/// What is asked for.
-struct Asked<'a> {
-    server: &'a Arc<ApiServer>,
+/// Computes the objects of one resource. It may omit those that are not selected.
+type Computation = for<'a> fn(&'a ComputeRequest<'a>) -> BoxFuture<'a, Result<Vec<Value>, ApiError>>;
+
+struct ComputeRequest<'a> {
+    sources: &'a ComputedResources,
+    client: &'a (dyn Fn() -> kube::Client + Sync),
     call: &'a ResourceCall,
     selection: &'a Selection,
 }
 
-/// Group, plural name, and where the objects come from.
+/// Group, plural name and computation of each resource.
 const COMPUTATIONS: [(&str, &str, Computation); 4] = [
-    ("", "componentstatuses", |asked| components::statuses(asked.server).boxed()),
-    ("metrics.k8s.io", "nodes", |asked| usage::of_nodes(asked.server, asked.selection).boxed()),
-    ("metrics.k8s.io", "pods", |asked| usage::of_pods(asked.server, asked.selection).boxed()),
-    ("why.skiff.dev", "explanations", |asked| explanations::of(asked.server, asked.call).boxed()),
+    ("", "componentstatuses", |asked| components::statuses(&asked.sources.components).boxed()),
+    ("metrics.k8s.io", "nodes", |asked| usage::of_nodes(&asked.sources.metrics, asked.selection).boxed()),
+    ("metrics.k8s.io", "pods", |asked| usage::of_pods(&asked.sources.metrics, asked.selection).boxed()),
+    ("why.skiff.dev", "explanations", |asked| explanations(asked).boxed()),
 ];
+
+async fn explanations(asked: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiError> {
+    let explain = asked.sources.explain.as_ref().ok_or_else(ApiError::no_such_path)?;
+    explain.explain((asked.client)(), &asked.call.namespace, &asked.call.info.name).await
+}
 
 fn computation(group: &str, plural: &str) -> Option<Computation> {
     let found = COMPUTATIONS.iter().find(|(of, name, _)| (*of, *name) == (group, plural));
     found.map(|(_, _, computation)| *computation)
 }
 
-/// Answers a get or a list.
-pub async fn read(server: &Arc<ApiServer>, call: &ResourceCall) -> Result<Answer, ApiError> {
+/// Serves a get or a list. `client` returns a loopback client that acts as the requesting user.
+pub(crate) async fn read(
+    sources: &ComputedResources,
+    call: &ResourceCall,
+    client: &(dyn Fn() -> kube::Client + Sync),
+) -> Result<Answer, ApiError> {
     let (group, plural) = call.names();
     let computation = computation(group, plural).ok_or_else(ApiError::no_such_path)?;
-    let selection = registry::selection(call)?;
+    let selection = call.selection()?;
     let lists = call.info.verb == "list";
     if lists {
         ListOptions::parse(&call.query, false)?;
     }
     let mut objects = Vec::new();
-    for value in computation(&Asked { server, call, selection: &selection }).await? {
-        let key = catalog::key(meta::namespace(&value), meta::name(&value));
+    for value in computation(&ComputeRequest { sources, client, call, selection: &selection }).await? {
+        let key = storage_keys::key(meta::namespace(&value), meta::name(&value));
         let object = Cached::new(&key, encode(&value)?, 0);
         if selection.matches(&call.stored, &object) {
             objects.push(Arc::new(object));
@@ -71,11 +85,12 @@ pub async fn read(server: &Arc<ApiServer>, call: &ResourceCall) -> Result<Answer
     if lists {
         return Ok(Answer::list(Page::whole(objects, 0)));
     }
-    objects.pop().map(Answer::object).ok_or_else(|| registry::not_found(call))
+    objects.pop().map(Answer::object).ok_or_else(|| call.not_found())
 }
 
 #[cfg(test)]
 mod tests {
+    use crate::catalog;
     use api_machinery::resource::Storage;
 
     use super::*;

@@ -1,7 +1,6 @@
-//! What kubelets say of the use of their nodes (`/stats/summary`): asked when somebody wants to know, many at a time, and kept
-//! for a few seconds for whoever asks next.
+//! Fetches `/stats/summary` from kubelets on demand, concurrently, and caches the results for a few seconds.
 //!
-//! A node that does not answer is left out, and that is kept, too: nobody waits for it again and again.
+//! A node that does not respond is omitted. That is cached too, so that requests do not keep waiting for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,137 +15,125 @@ use serde::Deserialize;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::proxy;
-use crate::request::respond::full;
-use crate::server::ApiServer;
-use crate::webhooks::call;
+use crate::body::full;
+use crate::egress::webhook;
+use crate::proxy::KubeletClient;
 
-/// How long an answer is good.
-const FRESH: Duration = Duration::from_secs(5);
-/// How long a kubelet may take for its whole answer.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Kubelets that are asked at a time for one request.
-const AT_ONCE: usize = 64;
-/// The largest answer that is read: that of a node with thousands of containers.
-const LARGEST: usize = 32 << 20;
+const CACHE_TTL: Duration = Duration::from_secs(5);
+/// The timeout for a kubelet's whole response.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Kubelets that are queried concurrently for one request.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
+/// Large enough for a node with thousands of containers.
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 const PATH: &str = "/stats/summary?only_cpu_and_memory=true";
 
-/// The use of a node, as far as anybody here wants to know it.
+/// The parts of a kubelet's summary that the metrics API needs.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(super) struct Summary {
-    /// Of the node as a whole.
-    pub node: Use,
-    /// Of its pods.
+    pub node: ResourceStats,
     #[serde(default)]
-    pub pods: Vec<PodUse>,
+    pub pods: Vec<PodStats>,
 }
 
-/// The use of a pod.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct PodUse {
+pub(super) struct PodStats {
     pub pod_ref: PodReference,
     #[serde(default)]
-    pub containers: Vec<ContainerUse>,
+    pub containers: Vec<ContainerStats>,
 }
 
-/// Which pod.
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct PodReference {
     pub uid: String,
 }
 
-/// The use of a container.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct ContainerUse {
+pub(super) struct ContainerStats {
     pub name: String,
     #[serde(flatten)]
-    pub usage: Use,
+    pub usage: ResourceStats,
 }
 
-/// CPU and memory that something uses.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(super) struct Use {
+pub(super) struct ResourceStats {
     pub cpu: Option<Cpu>,
     pub memory: Option<Memory>,
 }
 
-/// Use of the CPU.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Cpu {
-    /// When it was measured.
     pub time: String,
     /// Billionths of a CPU, over the time before that.
     pub usage_nano_cores: Option<u64>,
 }
 
-/// Use of memory.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Memory {
-    /// What cannot be taken back at once.
     pub working_set_bytes: Option<u64>,
 }
 
-/// An answer, or that there is none; asked for once, whoever waits for it.
-type Answer = Arc<OnceCell<Option<Arc<Summary>>>>;
+/// A summary or a failure. It is fetched once, however many requests wait for it.
+type CachedSummary = Arc<OnceCell<Option<Arc<Summary>>>>;
 
-/// The answers of the last seconds, by node.
+/// The recent summaries, by node.
 #[derive(Default)]
-pub(crate) struct Summaries(Mutex<BTreeMap<String, (Instant, Answer)>>);
+pub(crate) struct SummaryCache(Mutex<BTreeMap<String, (Instant, CachedSummary)>>);
 
-impl Summaries {
-    fn answer(&self, node: &str) -> Answer {
+impl SummaryCache {
+    fn entry_of(&self, node: &str) -> CachedSummary {
         let now = Instant::now();
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, (asked, _)| now.duration_since(*asked) < FRESH);
-        known.entry(node.to_owned()).or_insert_with(|| (now, Answer::default())).1.clone()
+        known.retain(|_, (asked, _)| now.duration_since(*asked) < CACHE_TTL);
+        known.entry(node.to_owned()).or_insert_with(|| (now, CachedSummary::default())).1.clone()
     }
 
-    /// What these nodes say; those that say nothing are not in it.
+    /// The summaries of these nodes, omitting those that do not respond.
     pub(super) async fn of(
         &self,
-        server: &ApiServer,
+        kubelets: &KubeletClient,
         nodes: BTreeSet<String>,
     ) -> BTreeMap<String, Arc<Summary>> {
-        // Boxed: the compiler cannot see otherwise that a task may do this.
+        // Boxed, or the compiler cannot prove that the future is `Send`.
         let asking: Vec<BoxFuture<'_, _>> =
-            nodes.into_iter().map(|node| self.of_node(server, node).boxed()).collect();
-        let answers: Vec<_> = stream::iter(asking).buffer_unordered(AT_ONCE).collect().await;
+            nodes.into_iter().map(|node| self.of_node(kubelets, node).boxed()).collect();
+        let answers: Vec<_> = stream::iter(asking).buffer_unordered(MAX_CONCURRENT_REQUESTS).collect().await;
         answers.into_iter().flatten().collect()
     }
 
-    async fn of_node(&self, server: &ApiServer, node: String) -> Option<(String, Arc<Summary>)> {
-        let summary = self.answer(&node).get_or_init(|| ask(server, &node)).await.clone()?;
+    async fn of_node(&self, kubelets: &KubeletClient, node: String) -> Option<(String, Arc<Summary>)> {
+        let summary = self.entry_of(&node).get_or_init(|| fetch_or_log(kubelets, &node)).await.clone()?;
         Some((node, summary))
     }
 }
 
-async fn ask(server: &ApiServer, node: &str) -> Option<Arc<Summary>> {
-    match tokio::time::timeout(PATIENCE, fetch(server, node)).await {
+async fn fetch_or_log(kubelets: &KubeletClient, node: &str) -> Option<Arc<Summary>> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, fetch(kubelets, node)).await {
         Ok(Ok(summary)) => Some(Arc::new(summary)),
         Ok(Err(error)) => {
-            tracing::info!(node, error, "a kubelet does not say what its node uses");
+            tracing::warn!(node, error, "failed to fetch the stats summary of a kubelet");
             None
         }
         Err(_) => {
-            tracing::info!(node, "a kubelet does not say in time what its node uses");
+            tracing::warn!(node, "timed out fetching the stats summary of a kubelet");
             None
         }
     }
 }
 
-async fn fetch(server: &ApiServer, node: &str) -> Result<Summary, String> {
-    let kubelet = proxy::of_node(server, node).await.map_err(|error| error.message().to_owned())?;
+async fn fetch(kubelets: &KubeletClient, node: &str) -> Result<Summary, String> {
+    let kubelet = kubelets.of_node(node).await.map_err(|error| error.message().to_owned())?;
     let request = Request::get(PATH).header(HOST, &kubelet.node).header(ACCEPT, "application/json");
     let request = request.body(full(Bytes::new())).map_err(|error| error.to_string())?;
-    let sent = server.kubelets().send(server.routes(), &kubelet, request).await;
+    let sent = kubelets.send(&kubelet, request).await;
     let (parts, body) = sent.map_err(|error| error.to_string())?.response.into_parts();
     if !parts.status.is_success() {
         return Err(format!("it answered {}", parts.status));
     }
-    let body = call::whole(body, LARGEST).await.map_err(|error| error.to_string())?;
+    let body = webhook::whole(body, MAX_RESPONSE_BYTES).await.map_err(|error| error.to_string())?;
     serde_json::from_slice(&body).map_err(|error| error.to_string())
 }
 

@@ -1,61 +1,69 @@
-//! `metrics.k8s.io`: what nodes and pods use, from the summaries of their kubelets. Who is there and has which labels, the API
-//! knows better than they.
+//! `metrics.k8s.io`: the resource usage of nodes and pods. Usage comes from kubelet summaries, existence and labels
+//! from the API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use api_machinery::clock::{parse, rfc3339};
+use api_machinery::clock::{Clock, parse, rfc3339};
 use api_machinery::meta;
 use api_machinery::quantity::{Notation, Quantity};
 use api_machinery::status::ApiError;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::summaries::{PodUse, Summary, Use};
+use super::summaries::{PodStats, ResourceStats, Summary, SummaryCache};
+use crate::proxy::KubeletClient;
 use crate::references::node_name;
-use crate::server::ApiServer;
-use crate::watch::Selection;
+use crate::watch::{Cache, Selection};
 
 const API_VERSION: &str = "metrics.k8s.io/v1beta1";
-/// Over which time kubelets measure the use of the CPU.
+/// The window over which kubelets measure CPU usage.
 const WINDOW: &str = "10s";
 
+/// Serves the resource metrics API.
+pub(crate) struct ResourceMetrics {
+    pub cache: Arc<Cache>,
+    pub kubelets: Arc<KubeletClient>,
+    pub summaries: SummaryCache,
+    pub clock: Clock,
+}
+
 /// The selected objects of a core resource, which these metrics are of.
-async fn selected(
-    server: &ApiServer,
-    plural: &str,
-    selection: &Selection,
-) -> Result<Vec<Arc<Value>>, ApiError> {
-    server.cache().catch_up().await?;
-    let catalog = server.catalog();
-    let resource = catalog.find("", "v1", plural).and_then(|resource| server.cache().resource(resource));
-    let resource = resource.ok_or_else(ApiError::no_such_path)?;
+async fn selected(cache: &Cache, plural: &str, selection: &Selection) -> Result<Vec<Arc<Value>>, ApiError> {
+    cache.catch_up().await?;
+    let resource = cache.by_name("", plural).ok_or_else(ApiError::no_such_path)?;
     Ok(resource.list(selection).iter().filter_map(|object| object.content()).collect())
 }
 
-pub(super) async fn of_nodes(server: &Arc<ApiServer>, selection: &Selection) -> Result<Vec<Value>, ApiError> {
-    let nodes = selected(server, "nodes", selection).await?;
+pub(super) async fn of_nodes(
+    metrics: &ResourceMetrics,
+    selection: &Selection,
+) -> Result<Vec<Value>, ApiError> {
+    let nodes = selected(&metrics.cache, "nodes", selection).await?;
     let names = nodes.iter().map(|node| meta::name(node).to_owned()).collect();
-    let summaries = server.summaries().of(server, names).await;
-    let now = server.clock().now();
+    let summaries = metrics.summaries.of(&metrics.kubelets, names).await;
+    let now = metrics.clock.now();
     let measured = nodes.iter().filter_map(|node| of_node(node, summaries.get(meta::name(node))?, now));
     Ok(measured.collect())
 }
 
-pub(super) async fn of_pods(server: &Arc<ApiServer>, selection: &Selection) -> Result<Vec<Value>, ApiError> {
-    let pods = selected(server, "pods", selection).await?;
+pub(super) async fn of_pods(
+    metrics: &ResourceMetrics,
+    selection: &Selection,
+) -> Result<Vec<Value>, ApiError> {
+    let pods = selected(&metrics.cache, "pods", selection).await?;
     let running = |pod: &&Arc<Value>| pod.pointer("/status/phase").is_some_and(|phase| phase == "Running");
     let nodes: BTreeSet<String> = pods.iter().filter(running).map(|pod| node_name(pod).to_owned()).collect();
-    let summaries = server.summaries().of(server, nodes).await;
+    let summaries = metrics.summaries.of(&metrics.kubelets, nodes).await;
     let uses = summaries.values().flat_map(|summary| &summary.pods);
-    let uses: BTreeMap<&str, &PodUse> = uses.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect();
-    let now = server.clock().now();
+    let uses: BTreeMap<&str, &PodStats> = uses.map(|pod| (pod.pod_ref.uid.as_str(), pod)).collect();
+    let now = metrics.clock.now();
     let measured = pods.iter().filter(running).filter_map(|pod| of_pod(pod, uses.get(meta::uid(pod))?, now));
     Ok(measured.collect())
 }
 
 /// Amounts as metrics have them, and when they were measured; `None` if something is missing.
-fn usage(of: &Use) -> Option<(Value, Timestamp)> {
+fn usage(of: &ResourceStats) -> Option<(Value, Timestamp)> {
     let (cpu, memory) = (of.cpu.as_ref()?, of.memory.as_ref()?.working_set_bytes?);
     let used = Quantity::parse(&format!("{}n", cpu.usage_nano_cores?)).ok()?;
     let memory = Quantity::from_units(i64::try_from(memory).ok()?, Notation::BinarySi);
@@ -81,8 +89,8 @@ fn of_node(node: &Value, summary: &Summary, now: Timestamp) -> Option<Value> {
     }))
 }
 
-/// A pod of which a container says nothing is not known yet: its sum would be wrong.
-fn of_pod(pod: &Value, measured: &PodUse, now: Timestamp) -> Option<Value> {
+/// A pod with an unmeasured container is omitted, since its sum would be wrong.
+fn of_pod(pod: &Value, measured: &PodStats, now: Timestamp) -> Option<Value> {
     let mut containers = Vec::new();
     let mut since = None::<Timestamp>;
     for container in &measured.containers {
@@ -100,7 +108,7 @@ fn of_pod(pod: &Value, measured: &PodUse, now: Timestamp) -> Option<Value> {
 mod tests {
     use super::*;
 
-    fn measured(containers: Value) -> PodUse {
+    fn measured(containers: Value) -> PodStats {
         serde_json::from_value(json!({"podRef": {"uid": "u"}, "containers": containers}))
             .expect("a pod's use")
     }

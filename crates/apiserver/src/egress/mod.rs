@@ -1,12 +1,12 @@
-//! How the server reaches what is inside the cluster, kubelets, pods and Services: through the tunnel that the destination's
-//! node has opened, and directly where there is none.
+//! Egress: connections from the server to kubelets, pods and Services, through the tunnel of the destination's node if
+//! it has one, and directly otherwise.
 //!
-//! No name is resolved here: a destination is an address that was looked up in objects and checked, once. What is spoken over
-//! a connection is not known here either.
+//! No name is resolved here: a destination is an address that was read from API objects and checked once.
 
-pub mod connect;
+pub(crate) mod connect;
 pub mod service;
 mod tunnel;
+pub(crate) mod webhook;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -27,28 +27,27 @@ use self::tunnel::{DialError, Tunnel};
 use crate::references::{items, text};
 use crate::types::Lookup;
 
-/// How long a connection may take to be made.
-const DIAL: Duration = Duration::from_secs(5);
-/// Tunnels of one node that are kept: it may reach this server in more ways than one. The oldest makes room.
-const PER_NODE: usize = 4;
-/// Endpoints of a Service that are tried before there is none.
-const ATTEMPTS: usize = 3;
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node may reach this server by several routes. Beyond this limit its oldest tunnel is closed.
+const MAX_TUNNELS_PER_NODE: usize = 4;
+/// Endpoints of a Service that are tried before giving up.
+const MAX_ENDPOINT_ATTEMPTS: usize = 3;
 
-/// What goes through tunnels.
+/// Which traffic uses tunnels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mode {
-    /// Nothing; no node may open one.
+    /// None; nodes cannot open tunnels.
     Disabled,
-    /// What is for kubelets.
+    /// Traffic to kubelets.
     Agent,
-    /// What is for kubelets and pods.
+    /// Traffic to kubelets and pods.
     #[default]
     Pod,
-    /// What is for kubelets, pods and Services.
+    /// Traffic to kubelets, pods and Services.
     Cluster,
 }
 
-/// Where a connection goes.
+/// The destination of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Destination {
     /// The kubelet of a node.
@@ -58,14 +57,14 @@ pub enum Destination {
         /// The kubelet's address.
         address: SocketAddr,
     },
-    /// A pod, or what else is on a node that is known.
+    /// A pod, or another port on a known node.
     Pod {
         /// The node's name.
         node: String,
         /// The pod's address.
         address: SocketAddr,
     },
-    /// Anything that has an address: its node, if it has one, is found by that.
+    /// Any address; its node, if it has one, is looked up.
     Address(SocketAddr),
 }
 
@@ -80,35 +79,35 @@ impl Destination {
     }
 }
 
-/// Why there is no connection.
+/// A failure to connect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("dial tcp {address}: {why}")]
 pub struct EgressError {
-    /// Where it would have gone.
+    /// The destination.
     pub address: SocketAddr,
-    /// Why, in upstream's words where it has some.
+    /// The cause, in upstream's wording where there is one.
     pub why: String,
 }
 
-/// Why there is no connection to a Service.
+/// A failure to connect to a Service.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
-    /// There is none, or nobody who serves it.
+    /// The Service does not exist or has no ready endpoints.
     #[error("{}", .0.message())]
     Unresolved(ApiError),
-    /// None of those who serve it can be reached.
+    /// None of the tried endpoints is reachable.
     #[error(transparent)]
     Unreachable(#[from] EgressError),
 }
 
-/// Makes connections into the cluster.
+/// Opens connections into the cluster.
 #[async_trait]
 pub trait Egress: Send + Sync {
     /// A connection to `to`. Takes a few seconds at most.
     async fn dial(&self, to: &Destination) -> Result<Stream, EgressError>;
 }
 
-/// The ways that there are: tunnels, and the network.
+/// Dials through the nodes' tunnels or directly.
 pub struct Routes {
     mode: Mode,
     services: Option<Range>,
@@ -123,8 +122,8 @@ impl Routes {
         Routes { mode, services, tunnels: Tunnels::default(), lookup, turn: AtomicUsize::default() }
     }
 
-    /// A connection to one of those who serve a port of a Service, each in turn; the next ones if it cannot be reached. And
-    /// which address it is to.
+    /// Connects to an endpoint of a Service port, round robin, trying further ones on failure. Also returns its
+    /// address.
     pub async fn connect_service(
         &self,
         namespace: &str,
@@ -136,8 +135,8 @@ impl Routes {
         let several = found.map_err(ServiceError::Unresolved)?;
         let turn = self.turn.fetch_add(1, Ordering::Relaxed);
         let mut attempts =
-            several.iter().cycle().skip(turn % several.len()).take(ATTEMPTS.min(several.len()));
-        let mut to = attempts.next().expect("a Service is never served nowhere");
+            several.iter().cycle().skip(turn % several.len()).take(MAX_ENDPOINT_ATTEMPTS.min(several.len()));
+        let mut to = attempts.next().expect("a resolved Service has at least one endpoint");
         loop {
             match self.dial(to).await {
                 Ok(stream) => return Ok((stream, to.address())),
@@ -163,11 +162,11 @@ impl Routes {
             Destination::Address(address) if self.mode >= Mode::Pod && !self.tunnels.is_empty() => {
                 let address = address.ip();
                 if self.mode >= Mode::Cluster && self.services.is_some_and(|range| range.contains(address)) {
-                    // Every node takes part in every Service.
+                    // Every node can route to every Service.
                     return self.tunnels.any();
                 }
                 let nodes = self.lookup.list_readable("", "nodes", None).await.unwrap_or_else(|error| {
-                    tracing::warn!(message = error.message(), "nodes cannot be read; dialing directly");
+                    tracing::warn!(message = error.message(), "failed to list nodes; dialing directly");
                     Vec::new()
                 });
                 let node = nodes.iter().find(|node| is_on(node, address));
@@ -187,7 +186,7 @@ impl Routes {
             match tunnel.dial(address).await {
                 Ok(stream) => return Ok(stream),
                 Err(DialError::Gone(what)) => why = what,
-                // The node tried: another tunnel to it makes no difference.
+                // The node tried and failed; another tunnel to it would too.
                 Err(DialError::Refused(why)) => return Err(EgressError { address, why }),
             }
         }
@@ -202,7 +201,7 @@ impl Egress for Routes {
         let timeout = |_| EgressError { address, why: TIMEOUT.to_owned() };
         let tunnels = self.tunnels_to(to).await;
         if !tunnels.is_empty() {
-            return tokio::time::timeout(DIAL, self.dial_tunnels(&tunnels, address))
+            return tokio::time::timeout(DIAL_TIMEOUT, self.dial_tunnels(&tunnels, address))
                 .await
                 .map_err(timeout)?;
         }
@@ -211,7 +210,8 @@ impl Egress for Routes {
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Stream)
         };
-        let made: std::io::Result<Stream> = tokio::time::timeout(DIAL, direct).await.map_err(timeout)?;
+        let made: std::io::Result<Stream> =
+            tokio::time::timeout(DIAL_TIMEOUT, direct).await.map_err(timeout)?;
         made.map_err(|error| EgressError { address, why: dial_error(&error) })
     }
 }
@@ -223,14 +223,13 @@ fn is_on(node: &Value, address: IpAddr) -> bool {
     pod_ranges(node).any(|range| range.contains(address)) || own.any(|own: IpAddr| own == address)
 }
 
-/// The ranges of a node's pods.
 fn pod_ranges(node: &Value) -> impl Iterator<Item = Range> + '_ {
     let several = node.pointer("/spec/podCIDRs").and_then(Value::as_array).into_iter().flatten();
     let one = node.pointer("/spec/podCIDR").into_iter();
     several.chain(one).filter_map(Value::as_str).filter_map(|range| range.parse().ok())
 }
 
-/// The tunnels that are open, by node.
+/// The open tunnels, by node.
 #[derive(Default)]
 struct Tunnels(Mutex<BTreeMap<String, Vec<Arc<Tunnel>>>>);
 
@@ -239,12 +238,12 @@ impl Tunnels {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds one; the node's oldest ends if there are too many.
+    /// Adds a tunnel, and closes the node's oldest if there are too many.
     fn add(&self, node: &str, tunnel: Arc<Tunnel>) {
         let mut all = self.lock();
         let own = all.entry(node.to_owned()).or_default();
         own.push(tunnel);
-        if own.len() > PER_NODE {
+        if own.len() > MAX_TUNNELS_PER_NODE {
             own.remove(0).end.cancel();
         }
     }
@@ -262,13 +261,13 @@ impl Tunnels {
         self.lock().is_empty()
     }
 
-    /// Those of a node, newest first.
+    /// The tunnels of a node, newest first.
     fn of(&self, node: &str) -> Vec<Arc<Tunnel>> {
         self.lock().get(node).map(|own| own.iter().rev().cloned().collect()).unwrap_or_default()
     }
 
     /// The newest ones of a few nodes.
     fn any(&self) -> Vec<Arc<Tunnel>> {
-        self.lock().values().filter_map(|own| own.last()).take(PER_NODE).cloned().collect()
+        self.lock().values().filter_map(|own| own.last()).take(MAX_TUNNELS_PER_NODE).cloned().collect()
     }
 }

@@ -1,7 +1,6 @@
-//! Where a Service is reached: at its ready endpoints, as its EndpointSlices name them.
+//! Resolves a Service to the ready endpoints in its EndpointSlices.
 //!
-//! The cluster address is not used: nobody translates it where a control plane without a node runs. What is spoken with an
-//! endpoint is not known here.
+//! The cluster IP is not used, since a control plane without a node has no kube-proxy to translate it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +13,7 @@ use super::Destination;
 use crate::references::{items, node_name, text};
 use crate::types::Lookup;
 
-/// By which label a slice says whose it is.
+/// The label that links an EndpointSlice to its Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// One of a Service's ports.
@@ -26,17 +25,17 @@ pub enum ServicePort<'a> {
     Name(&'a str),
 }
 
-/// Whose endpoints count.
+/// Which endpoints may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// Those of pods of the Service's namespace, at the address that the pod has: who writes slices does not lead the server
-    /// elsewhere.
+    /// Only pods of the Service's namespace, at their own addresses, so that a crafted EndpointSlice cannot redirect
+    /// the server.
     Pods,
-    /// All of them: whoever names the Service answers for it.
+    /// All endpoints: the administrator who configured the Service vouches for it.
     All,
 }
 
-/// Where a port of a Service is served, in the order of its slices; never nowhere.
+/// The endpoints of a Service port, in slice order. Never empty.
 pub(super) async fn endpoints(
     lookup: &dyn Lookup,
     namespace: &str,
@@ -57,7 +56,7 @@ pub(super) async fn endpoints(
     };
     let mut found = serving(lookup, namespace, name, port_name, trust).await?;
     if found.is_empty() {
-        // What is known may be older than what whoever asks has just written.
+        // The cache may lag behind what the caller just wrote.
         lookup.fresh().await?;
         found = serving(lookup, namespace, name, port_name, trust).await?;
     }
@@ -68,7 +67,7 @@ pub(super) async fn endpoints(
     Ok(found)
 }
 
-/// Where the port of this name is served.
+/// The endpoints of the port with this name.
 async fn serving(
     lookup: &dyn Lookup,
     namespace: &str,
@@ -104,7 +103,7 @@ fn served_at(slice: &Value, name: &str) -> Option<u16> {
     port["port"].as_u64().and_then(|port| u16::try_from(port).ok())
 }
 
-/// Nothing said means yes.
+/// A missing condition means ready.
 fn is_ready(endpoint: &Value) -> bool {
     endpoint.pointer("/conditions/ready").and_then(Value::as_bool) != Some(false)
 }
@@ -125,7 +124,7 @@ async fn destination(
         Some(of) => lookup.get("", "pods", namespace, text(of, "/name")).await?,
         None => None,
     };
-    // Which node it is on, the pod knows for certain.
+    // The pod is authoritative about its node.
     let pod = pod.filter(|pod| addresses(pod).any(|own| own == address));
     Ok(match (pod.as_deref().map(node_name), trust) {
         (Some(""), _) | (None, Trust::Pods) => None,

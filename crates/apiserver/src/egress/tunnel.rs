@@ -1,6 +1,7 @@
-//! One tunnel: an HTTP/2 connection on which the server is the client and the node the server. Each stream is a CONNECT.
+//! One tunnel: an HTTP/2 connection on which the API server is the client and the node the server. Each stream is a
+//! CONNECT.
 //!
-//! Everything that moves its bytes ends with `end`: what was dialed through a tunnel does not outlive it.
+//! All of its tasks stop when `end` is cancelled, so no stream outlives the tunnel.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,47 +19,46 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// How often a tunnel is pinged, in use or not, and how long the answer may take: one that is dead is noticed within the
-/// sum.
-const PING: Duration = Duration::from_secs(10);
-const PONG: Duration = Duration::from_secs(10);
-/// The longest explanation of a node that is passed on.
-const EXPLANATION: usize = 1 << 10;
+/// Tunnels are pinged whether in use or not. A dead one is detected within the sum of interval and timeout.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit on a node's error message.
+const MAX_ERROR_BYTES: usize = 1 << 10;
 
-/// Why there is no stream.
+/// A failure to open a stream.
 #[derive(Debug)]
 pub enum DialError {
-    /// The tunnel is no longer one.
+    /// The tunnel has closed.
     Gone(String),
-    /// The node could not, or would not.
+    /// The node failed or refused to connect.
     Refused(String),
 }
 
-/// A tunnel.
+/// An open tunnel to a node.
 pub struct Tunnel {
     sender: SendRequest<Empty<Bytes>>,
     places: Arc<Semaphore>,
-    /// Ends it.
+    /// Closes the tunnel.
     pub end: CancellationToken,
-    /// When the certificate expires that the node opened it with.
+    /// The expiry of the certificate that opened it.
     pub expires: jiff::Timestamp,
 }
 
 impl Tunnel {
-    /// Begins one on a connection that a node made. The future moves its bytes, and ends when it does.
+    /// Starts a tunnel on a node's connection. The returned future drives it until it closes.
     pub async fn begin(
         upgraded: Upgraded,
         tasks: &TaskTracker,
         end: CancellationToken,
         expires: jiff::Timestamp,
     ) -> hyper::Result<(Tunnel, impl Future<Output = hyper::Result<()>>)> {
-        let (sender, connection) = Builder::new(Until { tasks: tasks.clone(), end: end.clone() })
+        let (sender, connection) = Builder::new(TunnelExecutor { tasks: tasks.clone(), end: end.clone() })
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_BYTES)
             .initial_connection_window_size(CONNECTION_BYTES)
             .max_send_buf_size(STREAM_BYTES as usize)
-            .keep_alive_interval(PING)
-            .keep_alive_timeout(PONG)
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .handshake(upgraded)
             .await?;
@@ -75,7 +75,7 @@ impl Tunnel {
     pub async fn dial(&self, address: SocketAddr) -> Result<Stream, DialError> {
         let gone = |error: hyper::Error| DialError::Gone(format!("the node's tunnel: {error}"));
         let place = self.places.clone().try_acquire_owned().map_err(|_| {
-            DialError::Refused(format!("there are {STREAMS} connections through the node's tunnel already"))
+            DialError::Refused(format!("the node's tunnel is at its limit of {STREAMS} connections"))
         })?;
         let mut sender = self.sender.clone();
         sender.ready().await.map_err(gone)?;
@@ -84,24 +84,28 @@ impl Tunnel {
         let response = sender.send_request(request).await.map_err(gone)?;
         if response.status() == StatusCode::OK {
             let upgraded = hyper::upgrade::on(response).await.map_err(gone)?;
-            return Ok(Box::new(Placed { stream: TokioIo::new(upgraded), _place: place }));
+            return Ok(Box::new(CountedStream { stream: TokioIo::new(upgraded), _place: place }));
         }
         let code = response.status();
-        let text = Limited::new(response.into_body(), EXPLANATION).collect().await;
+        let text = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
         let text = text.map(|body| body.to_bytes()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text).trim().to_owned();
-        Err(DialError::Refused(if text.is_empty() { format!("the node answered {code}") } else { text }))
+        Err(DialError::Refused(if text.is_empty() {
+            format!("the node responded with {code}")
+        } else {
+            text
+        }))
     }
 }
 
-/// Runs what HTTP/2 spawns as the server's tasks, until the tunnel ends.
+/// Runs the tasks of HTTP/2 as tasks of the server, until the tunnel closes.
 #[derive(Clone)]
-struct Until {
+struct TunnelExecutor {
     tasks: TaskTracker,
     end: CancellationToken,
 }
 
-impl<F> hyper::rt::Executor<F> for Until
+impl<F> hyper::rt::Executor<F> for TunnelExecutor
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -110,13 +114,13 @@ where
     }
 }
 
-/// A stream that has one of the tunnel's places.
-struct Placed {
+/// A stream that counts against the tunnel's limit.
+struct CountedStream {
     stream: TokioIo<Upgraded>,
     _place: OwnedSemaphorePermit,
 }
 
-impl tokio::io::AsyncRead for Placed {
+impl tokio::io::AsyncRead for CountedStream {
     fn poll_read(
         mut self: std::pin::Pin<&mut Self>,
         context: &mut std::task::Context<'_>,
@@ -126,7 +130,7 @@ impl tokio::io::AsyncRead for Placed {
     }
 }
 
-impl tokio::io::AsyncWrite for Placed {
+impl tokio::io::AsyncWrite for CountedStream {
     fn poll_write(
         mut self: std::pin::Pin<&mut Self>,
         context: &mut std::task::Context<'_>,

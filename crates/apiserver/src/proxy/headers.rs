@@ -1,6 +1,6 @@
-//! Headers of requests and answers that are passed on: which ones are, which never, and which are added. Pure.
+//! Filters and adds the headers of proxied requests and responses. Pure.
 //!
-//! What proves who the caller is stays here: a pod is told what is asked of it, not by whom.
+//! Credentials and identity headers are never forwarded: a pod does not learn who the caller is.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,6 @@ use http::header::{
 use http::{HeaderMap, StatusCode};
 use streaming::upgrade;
 
-/// What is between two neighbours only.
 const HOP_BY_HOP: [HeaderName; 9] = [
     CONNECTION,
     HeaderName::from_static("keep-alive"),
@@ -25,24 +24,22 @@ const HOP_BY_HOP: [HeaderName; 9] = [
     TRANSFER_ENCODING,
     UPGRADE,
 ];
-/// What lets scripts of other sites read an answer: that is not for a pod to say, whose site this is not.
+/// A pod may not grant cross-origin access to the API server's origin.
 const CORS: [HeaderName; 4] = [
     ACCESS_CONTROL_ALLOW_CREDENTIALS,
     ACCESS_CONTROL_ALLOW_HEADERS,
     ACCESS_CONTROL_ALLOW_METHODS,
     ACCESS_CONTROL_ALLOW_ORIGIN,
 ];
-/// By which a front proxy or a caller with two identities says who somebody is.
+/// The prefixes of headers that assert an identity.
 const IDENTITY: [&str; 2] = ["impersonate-", "x-remote-"];
-/// How browsers send a token along with a WebSocket.
-pub const WEBSOCKET_TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
 /// Takes out what is for this server only.
 fn drop_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(TRANSFER_ENCODING) {
-        // It says how long the body is, whatever else does.
+        // Transfer-Encoding overrides Content-Length.
         headers.remove(CONTENT_LENGTH);
     }
     let named: Vec<HeaderName> =
@@ -52,7 +49,7 @@ fn drop_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Says again what the connection is upgraded to.
+/// Restores the upgrade headers.
 fn put_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
     if let Some(protocol) = protocol {
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -99,12 +96,12 @@ fn put(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     }
 }
 
-/// Takes a token out of them.
+/// Removes a bearer token from the WebSocket subprotocols.
 fn drop_token(headers: &mut HeaderMap) {
     let offered: Vec<&str> = upgrade::websocket_protocols(headers).collect();
-    if offered.iter().any(|protocol| protocol.starts_with(WEBSOCKET_TOKEN)) {
+    if offered.iter().any(|protocol| protocol.starts_with(upgrade::WEBSOCKET_TOKEN)) {
         let others: Vec<&str> =
-            offered.into_iter().filter(|protocol| !protocol.starts_with(WEBSOCKET_TOKEN)).collect();
+            offered.into_iter().filter(|protocol| !protocol.starts_with(upgrade::WEBSOCKET_TOKEN)).collect();
         let others = others.join(", ");
         headers.remove(SEC_WEBSOCKET_PROTOCOL);
         if !others.is_empty() {
@@ -113,7 +110,7 @@ fn drop_token(headers: &mut HeaderMap) {
     }
 }
 
-/// The headers of an answer, as they are passed on.
+/// The headers of a response, as they are forwarded.
 pub fn of_answer(mut headers: HeaderMap, status: StatusCode) -> HeaderMap {
     let protocol = headers.get(UPGRADE).cloned().filter(|_| status == StatusCode::SWITCHING_PROTOCOLS);
     drop_hop_by_hop(&mut headers);
@@ -124,18 +121,18 @@ pub fn of_answer(mut headers: HeaderMap, status: StatusCode) -> HeaderMap {
     headers
 }
 
-/// Where a redirect leads that stays with who gave it: below `prefix`, which is where the client reaches him.
+/// Rewrites a backend's redirects to itself so that they stay below the proxy path.
 pub struct Redirects<'a> {
-    /// Address and port of who was asked.
+    /// The address and port of the backend.
     pub backend: &'a str,
-    /// The host that the client asked.
+    /// The host that the client requested.
     pub host: &'a str,
-    /// The path below which his paths are.
+    /// The path below which the backend is proxied.
     pub prefix: &'a str,
 }
 
 impl Redirects<'_> {
-    /// Makes a `Location` one that the client can follow. One that leads to somebody else, or is relative, is as it was.
+    /// Rewrites `Location`. Relative URLs and those of other hosts are unchanged.
     pub fn rewrite(&self, headers: &mut HeaderMap) {
         let Some(location) = headers.get(LOCATION).and_then(|location| location.to_str().ok()) else {
             return;

@@ -1,6 +1,5 @@
-//! Kubelets as the server sees them: where a node's is, and the way of asking one.
-//!
-//! Which address a node has is looked at before anything is sent to it. How bytes travel is behind `Kubelets`.
+//! The kubelet client: finds and checks the address of a node's kubelet, and sends requests through a [`Kubelets`]
+//! transport.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -13,15 +12,15 @@ use http::{Request, StatusCode};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use crate::egress::Egress;
+use crate::egress::{Egress, Routes};
 use crate::exchange::Exchanged;
-use crate::server::ApiServer;
 use crate::types::{Lookup, RequestBody};
+use crate::watch::Cache;
 
-/// Where a kubelet listens unless its node says otherwise.
+/// The default port of a kubelet.
 const KUBELET_PORT: u64 = 10250;
 
-/// Where a kubelet is.
+/// The address of a kubelet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KubeletAddress {
     /// The node's name, which its certificate is for as well.
@@ -38,19 +37,19 @@ impl KubeletAddress {
         SocketAddr::new(self.address, self.port)
     }
 
-    /// 502 for one that sends the server elsewhere.
+    /// The 502 for a kubelet that redirects.
     pub fn redirected(&self, status: StatusCode) -> ApiError {
-        let text = format!("the kubelet of node {} answered {}", self.node, status.as_u16());
+        let text = format!("the kubelet of node {} responded with {}", self.node, status.as_u16());
         ApiError::new(Reason::InternalError, text).with_code(StatusCode::BAD_GATEWAY.as_u16())
     }
 }
 
-/// Why a kubelet did not answer.
+/// A failed request to a kubelet.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct KubeletError(pub String);
 
-/// How kubelets are reached: TLS with the server's client certificate, or a fake.
+/// The transport to kubelets: TLS with the server's client certificate, or a fake.
 #[async_trait]
 pub trait Kubelets: Send + Sync {
     /// Sends a request over a connection that `egress` makes. Bodies stream.
@@ -61,7 +60,7 @@ pub trait Kubelets: Send + Sync {
         request: Request<RequestBody>,
     ) -> Result<Exchanged, KubeletError>;
 
-    /// How TLS is spoken with pods, whose certificates are for no address; `None` if it is not.
+    /// The TLS configuration for pods, whose certificates cannot be verified; `None` if TLS to pods is unsupported.
     fn tls_with_pods(&self) -> Option<Arc<ClientConfig>> {
         None
     }
@@ -79,52 +78,69 @@ impl Kubelets for NoKubelets {
         kubelet: &KubeletAddress,
         _: Request<RequestBody>,
     ) -> Result<Exchanged, KubeletError> {
-        Err(KubeletError(format!("no way to the kubelet of node {}", kubelet.node)))
+        Err(KubeletError(format!("no transport to the kubelet of node {}", kubelet.node)))
     }
 }
 
-/// The kubelet of a node.
-pub async fn of_node(server: &ApiServer, name: &str) -> Result<KubeletAddress, ApiError> {
-    let node = server.cache().get("", "nodes", "", name).await?;
-    address(server, &*node.ok_or_else(|| ApiError::not_found("", "nodes", name))?)
+/// Finds a node's kubelet and sends requests to it.
+pub(crate) struct KubeletClient {
+    pub transport: Arc<dyn Kubelets>,
+    pub routes: Arc<Routes>,
+    pub cache: Arc<Cache>,
+    /// The node address types to use, in order of preference.
+    pub address_types: Vec<String>,
+    pub allow_loopback: bool,
 }
 
-/// The kubelet of the node that a pod is on.
-pub async fn of_pod(server: &ApiServer, pod: &Value) -> Result<KubeletAddress, ApiError> {
-    let node = crate::references::node_name(pod);
-    if node.is_empty() {
-        let text = format!("pod {} does not have a host assigned", meta::name(pod));
-        return Err(ApiError::bad_request(text));
+impl KubeletClient {
+    /// Sends a request, through the node's tunnel if it has one.
+    pub async fn send(
+        &self,
+        kubelet: &KubeletAddress,
+        request: Request<RequestBody>,
+    ) -> Result<Exchanged, KubeletError> {
+        self.transport.send(&*self.routes, kubelet, request).await
     }
-    of_node(server, node).await
-}
 
-/// The address of a node's kubelet: the first of the kinds that the configuration prefers. Only literal addresses count, so that
-/// nothing is resolved, and none that would lead the server to itself or to a cloud's metadata.
-fn address(server: &ApiServer, node: &Value) -> Result<KubeletAddress, ApiError> {
-    let name = meta::name(node);
-    let list = node.pointer("/status/addresses").and_then(Value::as_array);
-    let of = |kind: &str| {
-        let mut entries = list.into_iter().flatten();
-        entries.find(|entry| entry["type"] == kind).and_then(|entry| entry["address"].as_str())
-    };
-    let config = server.config();
-    let mut addresses = config.kubelet_address_types.iter().filter_map(|kind| of(kind)?.parse().ok());
-    let address: Option<IpAddr> = addresses.next();
-    let address = address.ok_or_else(|| {
-        let kinds = config.kubelet_address_types.join(", ");
-        ApiError::bad_request(format!("node {name} has no address yet of these types: {kinds}"))
-    })?;
-    // A server that pods reach at a loopback address only has its node there too.
-    let loopback =
-        address.is_loopback() && (config.loopback_kubelets || config.advertise_address.is_loopback());
-    if !is_ordinary(address) && !loopback {
-        return Err(ApiError::bad_request(format!(
-            "address {address} of node {name} is not one to proxy to"
-        )));
+    pub async fn of_node(&self, name: &str) -> Result<KubeletAddress, ApiError> {
+        let node = self.cache.get("", "nodes", "", name).await?;
+        self.address(&*node.ok_or_else(|| ApiError::not_found("", "nodes", name))?)
     }
-    let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
-    let port = u16::try_from(port.filter(|port| *port != 0).unwrap_or(KUBELET_PORT));
-    let port = port.map_err(|_| ApiError::bad_request(format!("node {name} has a port that is none")))?;
-    Ok(KubeletAddress { node: name.to_owned(), address, port })
+
+    pub async fn of_pod(&self, pod: &Value) -> Result<KubeletAddress, ApiError> {
+        let node = crate::references::node_name(pod);
+        if node.is_empty() {
+            let text = format!("pod {} does not have a host assigned", meta::name(pod));
+            return Err(ApiError::bad_request(text));
+        }
+        self.of_node(node).await
+    }
+
+    /// A node's first address of the preferred types. It must be a literal IP address that leads neither to this server
+    /// nor to a cloud metadata service.
+    fn address(&self, node: &Value) -> Result<KubeletAddress, ApiError> {
+        let name = meta::name(node);
+        let list = node.pointer("/status/addresses").and_then(Value::as_array);
+        let of = |kind: &str| {
+            let mut entries = list.into_iter().flatten();
+            entries.find(|entry| entry["type"] == kind).and_then(|entry| entry["address"].as_str())
+        };
+        let mut addresses = self.address_types.iter().filter_map(|kind| of(kind)?.parse().ok());
+        let address: Option<IpAddr> = addresses.next();
+        let address = address.ok_or_else(|| {
+            let kinds = self.address_types.join(", ");
+            ApiError::bad_request(format!("node {name} has no IP address of these types: {kinds}"))
+        })?;
+        let loopback = address.is_loopback() && self.allow_loopback;
+        if !is_ordinary(address) && !loopback {
+            return Err(ApiError::bad_request(format!(
+                "address {address} of node {name} is not allowed as a proxy target"
+            )));
+        }
+        let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
+        let port = u16::try_from(port.filter(|port| *port != 0).unwrap_or(KUBELET_PORT));
+        let port =
+            port.map_err(|_| ApiError::bad_request(format!("node {name} has an invalid kubelet port")))?;
+        Ok(KubeletAddress { node: name.to_owned(), address, port })
+    }
 }

@@ -1,8 +1,5 @@
-//! `pods/NAME/log`: the log of a container, from its kubelet.
-//!
-//! What a kubelet answers is passed on only when it is an answer: never a redirect.
+//! `pods/NAME/log`: streams a container's log from its kubelet. Redirects are never forwarded.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::field::{Errors, Path};
@@ -14,24 +11,27 @@ use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::Value;
 
-use super::kubelet::{KubeletAddress, of_pod};
-use crate::registry::current;
-use crate::request::respond::{Answer, full};
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use super::kubelet::{KubeletAddress, KubeletClient};
+use crate::body::full;
+use crate::call::ResourceCall;
+use crate::registry::{Answer, current};
+use crate::storage::StorageBackend;
 use crate::types::Body;
 
-/// How much of a kubelet's explanation is passed on, and how long it may take to give it.
-const EXPLANATION: usize = 10 << 10;
-const EXPLANATION_TIME: Duration = Duration::from_secs(5);
+/// The limits on reading a kubelet's error response.
+const MAX_ERROR_BYTES: usize = 10 << 10;
+const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// `pods/NAME/log`.
-pub async fn log(server: &Arc<ApiServer>, call: &ResourceCall) -> Result<Answer, ApiError> {
+pub(crate) async fn log(
+    backend: &StorageBackend,
+    kubelets: &KubeletClient,
+    call: &ResourceCall,
+) -> Result<Answer, ApiError> {
     let options = log_options(call)?;
-    let pod = current(server, call).await?.and_then(|pod| pod.value());
-    let pod = pod.ok_or_else(|| crate::registry::not_found(call))?;
+    let pod = current(backend, call).await?.and_then(|pod| pod.value());
+    let pod = pod.ok_or_else(|| call.not_found())?;
     let container = container(call, &pod)?;
-    let kubelet = of_pod(server, &pod).await?;
+    let kubelet = kubelets.of_pod(&pod).await?;
     let path = format!(
         "/containerLogs/{}/{}/{}{options}",
         encode(meta::namespace(&pod)),
@@ -40,14 +40,14 @@ pub async fn log(server: &Arc<ApiServer>, call: &ResourceCall) -> Result<Answer,
     );
     let request = Request::get(&path).header(HOST, &kubelet.node).header(ACCEPT, "*/*");
     let request = request.body(full(Bytes::new())).map_err(ApiError::internal)?;
-    let answer = server.kubelets().send(server.routes(), &kubelet, request).await.map_err(|error| {
+    let answer = kubelets.send(&kubelet, request).await.map_err(|error| {
         let text = format!("Get \"https://{}{path}\": {error}", kubelet.socket());
         ApiError::new(Reason::Unknown, text).with_code(StatusCode::INTERNAL_SERVER_ERROR.as_u16())
     })?;
     pass_on(&kubelet, &call.info.name, answer.response).await.map(Answer::whole)
 }
 
-/// What a kubelet said, unless it tries to send the server elsewhere; what it refuses becomes a `Status`.
+/// Forwards a kubelet's response. Redirects are refused, and errors become a `Status`.
 async fn pass_on(
     kubelet: &KubeletAddress,
     pod: &str,
@@ -82,26 +82,26 @@ fn refusal(pod: &str, code: StatusCode, text: &str) -> ApiError {
             })
         }
         StatusCode::INTERNAL_SERVER_ERROR => ApiError::internal(text),
-        other => ApiError::new(Reason::Unknown, format!("the kubelet answered {other}: {text}"))
+        other => ApiError::new(Reason::Unknown, format!("the kubelet responded with {other}: {text}"))
             .with_code(other.as_u16()),
     }
 }
 
-/// The beginning of a body that says why, within bounds.
+/// The start of an error response, bounded in size and time.
 async fn explanation(mut body: Body) -> String {
     let mut text = Vec::new();
-    let reading = tokio::time::timeout(EXPLANATION_TIME, async {
+    let reading = tokio::time::timeout(ERROR_READ_TIMEOUT, async {
         while let Some(Ok(frame)) = body.frame().await {
             text.extend_from_slice(&frame.into_data().unwrap_or_default());
-            if text.len() > EXPLANATION {
+            if text.len() > MAX_ERROR_BYTES {
                 break;
             }
         }
     });
     if reading.await.is_err() {
-        tracing::debug!("a kubelet did not finish its explanation");
+        tracing::debug!("timed out reading the error response of a kubelet");
     }
-    text.truncate(EXPLANATION);
+    text.truncate(MAX_ERROR_BYTES);
     String::from_utf8_lossy(&text).trim().to_owned()
 }
 
@@ -146,7 +146,7 @@ fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
     Ok(query_of(&pairs))
 }
 
-/// Text in a path or a query.
+/// Percent-encodes a path segment or a query value.
 pub fn encode(text: &str) -> String {
     percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC).to_string()
 }
@@ -163,7 +163,7 @@ fn names<'a>(pod: &'a Value, field: &str) -> Vec<&'a str> {
     list.into_iter().flatten().filter_map(|container| container.get("name")?.as_str()).collect()
 }
 
-/// The container that is asked for, or the only one.
+/// The requested container, or the only one.
 pub fn container(call: &ResourceCall, pod: &Value) -> Result<String, ApiError> {
     let containers = names(pod, "containers");
     let (init, ephemeral) = (names(pod, "initContainers"), names(pod, "ephemeralContainers"));

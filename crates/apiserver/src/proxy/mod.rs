@@ -1,13 +1,13 @@
-//! Requests that are passed on to what runs in the cluster: `proxy` of pods, Services and nodes, streams of pods, and logs.
+//! Proxies requests into the cluster: the `proxy` subresource of pods, Services and nodes, pod streams, and logs.
 //!
-//! Who is asked, `target`, `streams` and `kubelet` say; which way, `egress`. No redirect is followed, and bodies
-//! and upgraded connections pass unchanged. The exceptions are `html` and `translation`.
+//! Redirects are not followed. Bodies and upgraded connections pass unchanged, except for links in HTML and for
+//! WebSockets that the `streaming` crate translates.
 
 pub(crate) mod headers;
 mod html;
 mod kubelet;
 mod log;
-pub mod streams;
+pub(crate) mod streams;
 mod target;
 
 use std::fmt::Display;
@@ -28,48 +28,58 @@ use serde_json::json;
 use streaming::{Stream, Streams, Translation, upgrade};
 use transport::relay::relay;
 
-pub(crate) use self::kubelet::of_node;
+pub(crate) use self::kubelet::KubeletClient;
 pub use self::kubelet::{KubeletAddress, KubeletError, Kubelets, NoKubelets};
-pub use self::log::log;
+pub(crate) use self::log::log;
 use self::target::Target;
+use crate::admission_chain::AdmissionChain;
+use crate::body::{full, held};
+use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::egress::service::{ServicePort, Trust};
 use crate::egress::{Egress, ServiceError};
 use crate::exchange::{ExchangeError, Exchanged, exchange, secure};
-use crate::request::admit::Admission;
-use crate::request::respond::{full, held, warn};
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
-use crate::types::{Body, Operation, PeerAddress, Permit, RequestBody};
+use crate::lifecycle::Lifecycle;
+use crate::response::encode::warn;
+use crate::types::{Body, Gate, Operation, PeerAddress, Permit, RequestBody};
+use crate::watch::Cache;
 
-/// How long whoever is asked may take to answer. Bodies may take as long as they like, and so may upgraded connections.
-const ANSWER: Duration = Duration::from_secs(600);
+/// Applies to the response headers; bodies and upgraded connections have no deadline.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A request that is to be passed on.
-pub struct Passing {
-    /// What is asked for.
+/// Serves `proxy`, `exec`, `attach` and `portforward`.
+pub(crate) struct Proxy {
+    pub kubelets: Arc<KubeletClient>,
+    pub cache: Arc<Cache>,
+    pub gate: Arc<dyn Gate>,
+    pub admission: Arc<AdmissionChain>,
+    pub lifecycle: Arc<Lifecycle>,
+}
+
+/// A request to proxy.
+pub(crate) struct ProxyRequest {
     pub call: ResourceCall,
     /// The path behind the subresource, as it was sent.
     pub tail: String,
-    /// The request.
     pub parts: Parts,
-    /// Its body.
     pub body: RequestBody,
-    /// Its place among those that are served.
     pub permit: Permit,
 }
 
-/// Passes a request on, and its answer back.
-pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<Body>, ApiError> {
-    let Passing { call, tail, mut parts, body, permit } = passing;
+/// Proxies a request and returns the backend's response.
+pub(crate) async fn pass(proxy: &Proxy, passing: ProxyRequest) -> Result<Response<Body>, ApiError> {
+    let ProxyRequest { call, tail, mut parts, body, permit } = passing;
     let upgrading = upgrade::requested(&parts.headers).is_some();
     let stream = streams::is_stream(&call.info.subresource);
     if stream {
-        streams::authorize(server, &call).await?;
+        streams::authorize(&*proxy.gate, &call).await?;
     }
-    let warnings = admit(server, &call, &tail).await?;
+    let warnings = admit(&proxy.admission, &call, &tail).await?;
     let target::Request { target, path_and_query } = match stream {
-        true => streams::of(server, &call).await?,
-        false => target::of(server, &call, &tail, parts.uri.query().unwrap_or_default()).await?,
+        true => streams::of(&proxy.cache, &proxy.kubelets, &call).await?,
+        false => {
+            target::of(&proxy.cache, &proxy.kubelets, &call, &tail, parts.uri.query().unwrap_or_default())
+                .await?
+        }
     };
     if !upgrading && stream {
         return Err(ApiError::bad_request("Upgrade request required"));
@@ -77,13 +87,7 @@ pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<
     if !upgrading && tail.is_empty() && matches!(parts.method, Method::GET | Method::HEAD) {
         return Ok(to_root(&parts));
     }
-    let client = parts.extensions.remove::<OnUpgrade>().filter(|_| upgrading);
-    if upgrading && client.is_none() {
-        return Err(ApiError::bad_request("Upgrade request required"));
-    }
-    if upgrading && !body.is_end_stream() {
-        return Err(ApiError::bad_request("a request to upgrade has no body"));
-    }
+    let client = upgrading.then(|| take_upgrade(&mut parts, &body)).transpose()?;
     let host = host(&parts);
     let requested = Streams::of(|name| call.query.flag(name));
     let translation = Translation::of(&call.info.subresource, requested, &parts)?;
@@ -91,7 +95,7 @@ pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<
     if let Some(translation) = &translation {
         translation.request(&mut passed);
     }
-    let (exchanged, backend) = send(server, &target, passed, upgrading).await?;
+    let (exchanged, backend) = send(&proxy.kubelets, &target, passed, upgrading).await?;
     let Exchanged { mut response, upgraded } = exchanged;
     let status = response.status();
     if let (Some(client), Some(backend)) = (client, upgraded) {
@@ -99,7 +103,7 @@ pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<
             translation.answer(response.headers_mut())?;
         }
         let carrying = carry(client, backend, permit, translation);
-        drop(server.tasks().spawn(server.shutdown().clone().run_until_cancelled_owned(carrying)));
+        proxy.lifecycle.spawn_until_shutdown(carrying);
         return Ok(answer(response, &warnings, None));
     }
     refuse(&target, status, upgrading)?;
@@ -115,8 +119,8 @@ pub async fn pass(server: &Arc<ApiServer>, passing: Passing) -> Result<Response<
     Ok(answer(response, &warnings, Some(redirects)).map(|body| held(body, permit)))
 }
 
-/// What the rest of the cluster has to say about the connection: warnings, or no.
-async fn admit(server: &ApiServer, call: &ResourceCall, tail: &str) -> Result<Vec<String>, ApiError> {
+/// Runs admission for the CONNECT operation and returns its warnings.
+async fn admit(chain: &AdmissionChain, call: &ResourceCall, tail: &str) -> Result<Vec<String>, ApiError> {
     let others = &call.resource.subresources.others;
     let kind = others.iter().find(|other| other.name == call.info.subresource.as_str());
     let kind = kind.map(|entry| &*entry.kind).unwrap_or_default();
@@ -124,15 +128,20 @@ async fn admit(server: &ApiServer, call: &ResourceCall, tail: &str) -> Result<Ve
         true => streams::options(call, kind)?,
         false => json!({"kind": kind, "apiVersion": "v1", "path": tail}),
     };
-    let admission =
-        Admission { call, operation: Operation::Connect, old: None, dry_run: false, options: &json!({}) };
+    let admission = AdmissionAttributes {
+        call,
+        operation: Operation::Connect,
+        old: None,
+        dry_run: false,
+        options: &json!({}),
+    };
     let mut warnings = Vec::new();
-    admission.mutate(server, Some(&mut options), &mut warnings).await?;
-    admission.check(server, Some(&mut options), &mut warnings).await?;
+    chain.mutate(&admission, Some(&mut options), &mut warnings).await?;
+    chain.check(&admission, Some(&mut options), &mut warnings).await?;
     Ok(warnings)
 }
 
-/// A page's links are relative to where it is: what is at the root is below a slash.
+/// Redirects to the path with a trailing slash, so that relative links work.
 fn to_root(parts: &Parts) -> Response<Body> {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let mut response = Response::new(full(Bytes::new()));
@@ -143,7 +152,7 @@ fn to_root(parts: &Parts) -> Response<Body> {
     response
 }
 
-/// The host that the client asked.
+/// The host that the client requested.
 fn host(parts: &Parts) -> Option<HeaderValue> {
     let authority = || HeaderValue::from_str(parts.uri.authority()?.as_str()).ok();
     parts.headers.get(HOST).cloned().or_else(authority)
@@ -173,17 +182,17 @@ fn request(
     Ok(request)
 }
 
-/// Sends a request, and says where it went.
+/// Sends a request, and also returns the address of the backend.
 async fn send(
-    server: &ApiServer,
+    kubelets: &KubeletClient,
     target: &Target,
     request: Request<RequestBody>,
     upgrading: bool,
 ) -> Result<(Exchanged, SocketAddr), ApiError> {
-    let routes = server.routes();
+    let routes = &kubelets.routes;
     let (stream, address, tls) = match target {
         Target::Kubelet(kubelet) => {
-            let sent = server.kubelets().send(routes, kubelet, request).await;
+            let sent = kubelets.send(kubelet, request).await;
             return Ok((sent.map_err(|error| unreachable(upgrading, &error))?, kubelet.socket()));
         }
         Target::Pod { to, tls } => {
@@ -204,13 +213,13 @@ async fn send(
     };
     let failed = |error: ExchangeError| unreachable(upgrading, &error);
     let stream = if tls {
-        let config = server.kubelets().tls_with_pods();
-        let config = config.ok_or_else(|| unreachable(upgrading, &"no TLS is spoken with pods here"))?;
+        let config = kubelets.transport.tls_with_pods();
+        let config = config.ok_or_else(|| unreachable(upgrading, &"TLS to pods is not configured"))?;
         secure(stream, config, ServerName::IpAddress(address.ip().into())).await.map_err(failed)?
     } else {
         stream
     };
-    Ok((exchange(stream, request, ANSWER).await.map_err(failed)?, address))
+    Ok((exchange(stream, request, RESPONSE_TIMEOUT).await.map_err(failed)?, address))
 }
 
 pub(crate) fn unreachable(upgrading: bool, why: &dyn Display) -> ApiError {
@@ -224,7 +233,7 @@ fn unknown(message: String) -> ApiError {
     ApiError::new(Reason::Unknown, message).with_code(StatusCode::INTERNAL_SERVER_ERROR.as_u16())
 }
 
-/// What is no answer: a kubelet that sends the server elsewhere, and whoever neither upgrades nor says why not.
+/// Rejects a kubelet's redirect, and a success status in reply to an upgrade.
 fn refuse(target: &Target, status: StatusCode, upgrading: bool) -> Result<(), ApiError> {
     let redirects = status.is_redirection() && status != StatusCode::NOT_MODIFIED;
     match target {
@@ -236,14 +245,14 @@ fn refuse(target: &Target, status: StatusCode, upgrading: bool) -> Result<(), Ap
     }
 }
 
-/// The answer as it is passed back.
+/// Prepares a backend's response for the client.
 pub(crate) fn answer(
     response: Response<Body>,
     warnings: &[String],
     redirects: Option<headers::Redirects<'_>>,
 ) -> Response<Body> {
     let (mut parts, body) = response.into_parts();
-    // The client is spoken to as it is, whatever the backend speaks.
+    // The HTTP version of the backend does not concern the client.
     parts.version = Version::default();
     parts.headers = headers::of_answer(parts.headers, parts.status);
     if let Some(redirects) = redirects {
@@ -254,7 +263,7 @@ pub(crate) fn answer(
     response
 }
 
-/// Carries bytes both ways until one side ends, and what is on its way then.
+/// Relays an upgraded connection until one side closes and the buffered data is sent.
 pub(crate) async fn carry(
     client: OnUpgrade,
     backend: Stream,
@@ -263,14 +272,25 @@ pub(crate) async fn carry(
 ) {
     let client = match client.await {
         Ok(client) => TokioIo::new(client),
-        Err(error) => return tracing::debug!(%error, "a client went away before its connection was upgraded"),
+        Err(error) => return tracing::debug!(%error, "client disconnected before the upgrade"),
     };
     if let Some(translation) = translation {
         translation.carry(Box::new(client), backend).await;
         return drop(permit);
     }
     if let Err(error) = relay(client, backend).await {
-        tracing::debug!(%error, "an upgraded connection has ended");
+        tracing::debug!(%error, "upgraded connection closed with an error");
     }
     drop(permit);
+}
+
+/// Takes the client's connection from an upgrade request.
+pub(crate) fn take_upgrade(parts: &mut Parts, body: &RequestBody) -> Result<OnUpgrade, ApiError> {
+    match parts.extensions.remove::<OnUpgrade>() {
+        None => Err(ApiError::bad_request("Upgrade request required")),
+        Some(_) if !body.is_end_stream() => {
+            Err(ApiError::bad_request("an upgrade request must not have a body"))
+        }
+        Some(client) => Ok(client),
+    }
 }

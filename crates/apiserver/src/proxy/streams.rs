@@ -1,36 +1,32 @@
-//! `exec`, `attach` and `portforward` of pods: which stream of which kubelet is asked for. What is spoken over it is between
-//! the client and whoever runs the pod, or for `translation`.
+//! `exec`, `attach` and `portforward`: authorization, options, and the kubelet URL of the stream.
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::{Value, json};
 
-use super::kubelet::of_pod;
+use super::kubelet::KubeletClient;
 use super::log::{container, encode, query_of};
 use super::target::{Request, Target};
-use crate::request::authorize;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
-use crate::types::{Lookup, RequestInfo};
+use crate::authz;
+use crate::call::ResourceCall;
+use crate::types::{Gate, Lookup, RequestInfo};
+use crate::watch::Cache;
 
 /// Whether a subresource is a stream to a pod.
 pub fn is_stream(subresource: &str) -> bool {
     matches!(subresource, "exec" | "attach" | "portforward")
 }
 
-/// Whoever opens a stream changes something, whatever method he asks with: WebSockets begin with GET.
-pub async fn authorize(server: &ApiServer, call: &ResourceCall) -> Result<(), ApiError> {
+/// Opening a stream requires `create` whatever the method, since WebSockets begin with GET.
+pub(super) async fn authorize(gate: &dyn Gate, call: &ResourceCall) -> Result<(), ApiError> {
     if call.info.verb == "create" {
         return Ok(());
     }
     let info = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
-    authorize::check(server, &call.user, &info).await
+    authz::require(gate, &call.user, &info).await
 }
 
-/// The options of a call as admission sees them.
-///
-/// # Errors
-/// A port is no number.
+/// The options of a stream, as admission sees them.
 pub fn options(call: &ResourceCall, kind: &str) -> Result<Value, ApiError> {
     let query = &call.query;
     let mut options = json!({"kind": kind, "apiVersion": "v1"});
@@ -55,10 +51,14 @@ pub fn options(call: &ResourceCall, kind: &str) -> Result<Value, ApiError> {
     Ok(options)
 }
 
-/// What a call comes to.
-pub async fn of(server: &ApiServer, call: &ResourceCall) -> Result<Request, ApiError> {
+/// The kubelet and URL of a stream.
+pub(super) async fn of(
+    cache: &Cache,
+    kubelets: &KubeletClient,
+    call: &ResourceCall,
+) -> Result<Request, ApiError> {
     let name = &call.info.name;
-    let pod = server.cache().get("", "pods", &call.namespace, name).await?;
+    let pod = cache.get("", "pods", &call.namespace, name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", name))?;
     let (namespace, name) = (encode(meta::namespace(&pod)), encode(meta::name(&pod)));
     let (query, mut pairs): (_, Vec<(&str, String)>) = (&call.query, Vec::new());
@@ -78,6 +78,6 @@ pub async fn of(server: &ApiServer, call: &ResourceCall) -> Result<Request, ApiE
         }
         format!("/{}/{namespace}/{name}/{container}", call.info.subresource)
     };
-    let kubelet = of_pod(server, &pod).await?;
+    let kubelet = kubelets.of_pod(&pod).await?;
     Ok(Request { target: Target::Kubelet(kubelet), path_and_query: format!("{path}{}", query_of(&pairs)) })
 }

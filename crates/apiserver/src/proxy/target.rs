@@ -1,50 +1,40 @@
-//! Who a request that is passed on is for: the address of a pod, a node or its kubelet, looked up and checked once. Where a
-//! Service is served, `egress` finds out.
+//! Resolves the target of a `proxy` request to a checked address of a pod, a node or its kubelet. `egress` resolves
+//! Services.
 //!
-//! Nothing is sent here, and no name is resolved: whatever a node or a pod calls itself, only a literal address counts.
+//! Only literal IP addresses are used; no name is resolved.
 
 use std::net::SocketAddr;
 
 use api_machinery::status::ApiError;
 use api_machinery::tunnel::is_ordinary;
 
-use super::kubelet::{self, KubeletAddress};
+use super::kubelet::{KubeletAddress, KubeletClient};
+use crate::call::ResourceCall;
 use crate::egress::Destination;
 use crate::egress::service::addresses;
 use crate::references::{items, node_name};
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
 use crate::types::Lookup;
+use crate::watch::Cache;
 
-/// Who is asked.
+/// The backend of a proxied request.
 pub enum Target {
     /// A kubelet, as the server.
     Kubelet(KubeletAddress),
-    /// A pod or another port of a node, as nobody in particular.
-    Pod {
-        /// Where it is.
-        to: Destination,
-        /// Whether TLS is spoken with it.
-        tls: bool,
-    },
-    /// One of those who serve a Service, as nobody in particular.
+    /// A pod or another port of a node, without credentials.
+    Pod { to: Destination, tls: bool },
+    /// An endpoint of a Service, without credentials.
     Service {
-        /// Its namespace.
         namespace: String,
-        /// Its name.
         name: String,
-        /// Which of its ports, by number or name.
+        /// By number or name.
         port: String,
-        /// Whether TLS is spoken with them.
         tls: bool,
     },
 }
 
-/// Who is asked, and for what.
+/// A backend and the URL to request from it.
 pub struct Request {
-    /// Who.
     pub target: Target,
-    /// The path and query.
     pub path_and_query: String,
 }
 
@@ -69,7 +59,7 @@ impl<'a> Id<'a> {
         known.then_some(Id { tls: scheme == "https", name, port })
     }
 
-    /// The port by number; that of the scheme where none is said.
+    /// The port number, defaulting to `otherwise` and then to that of the scheme.
     fn number(&self, otherwise: Option<u16>) -> Option<u16> {
         if self.port.is_empty() {
             return otherwise.or(Some(if self.tls { 443 } else { 80 }));
@@ -78,9 +68,10 @@ impl<'a> Id<'a> {
     }
 }
 
-/// What a call comes to. `tail` is the path behind the subresource.
+/// Resolves the backend of a request. `tail` is the path after the subresource.
 pub async fn of(
-    server: &ApiServer,
+    cache: &Cache,
+    kubelets: &KubeletClient,
     call: &ResourceCall,
     tail: &str,
     query: &str,
@@ -88,22 +79,22 @@ pub async fn of(
     let bad = |what: &str| ApiError::bad_request(format!("invalid {what} request {:?}", call.info.name));
     let id = |what: &str| Id::parse(&call.info.name).ok_or_else(|| bad(what));
     let target = match call.resource.plural.as_ref() {
-        "pods" => pod(server, call, id("pod")?).await?.ok_or_else(|| bad("pod"))?,
+        "pods" => pod(cache, call, id("pod")?).await?.ok_or_else(|| bad("pod"))?,
         "services" => {
             let Id { tls, name, port } = id("service")?;
             let [namespace, name, port] = [&call.namespace, name, port].map(str::to_owned);
             Target::Service { namespace, name, port, tls }
         }
-        _ => node(server, id("node")?).await?.ok_or_else(|| bad("node"))?,
+        _ => node(kubelets, id("node")?).await?.ok_or_else(|| bad("node"))?,
     };
     let question = if query.is_empty() { "" } else { "?" };
     let slash = if tail.is_empty() { "/" } else { "" };
     Ok(Request { target, path_and_query: format!("{slash}{tail}{question}{query}") })
 }
 
-/// A pod at its own address, at the first port that it declares unless another is asked for.
-async fn pod(server: &ApiServer, call: &ResourceCall, id: Id<'_>) -> Result<Option<Target>, ApiError> {
-    let pod = server.cache().get("", "pods", &call.namespace, id.name).await?;
+/// A pod at its own address; the default port is the first that it declares.
+async fn pod(cache: &Cache, call: &ResourceCall, id: Id<'_>) -> Result<Option<Target>, ApiError> {
+    let pod = cache.get("", "pods", &call.namespace, id.name).await?;
     let pod = pod.ok_or_else(|| ApiError::not_found("", "pods", id.name))?;
     let address = addresses(&pod).next().filter(|address| is_ordinary(*address)).ok_or_else(not_allowed)?;
     let spec = crate::references::spec(&pod);
@@ -117,14 +108,14 @@ async fn pod(server: &ApiServer, call: &ResourceCall, id: Id<'_>) -> Result<Opti
     }))
 }
 
-/// The kubelet of a node, or whoever listens at another port of the node.
-async fn node(server: &ApiServer, id: Id<'_>) -> Result<Option<Target>, ApiError> {
-    let kubelet = kubelet::of_node(server, id.name).await?;
+/// The kubelet of a node, or another port of the node.
+async fn node(kubelets: &KubeletClient, id: Id<'_>) -> Result<Option<Target>, ApiError> {
+    let kubelet = kubelets.of_node(id.name).await?;
     let Some(port) = id.number(Some(kubelet.port)) else { return Ok(None) };
     if port == kubelet.port {
         return Ok(Some(Target::Kubelet(kubelet)));
     }
-    // Only a kubelet, which must prove that it is one, may be where the server itself is.
+    // Only a kubelet, which is authenticated, may be at a loopback address.
     if !is_ordinary(kubelet.address) {
         return Err(not_allowed());
     }
@@ -132,7 +123,7 @@ async fn node(server: &ApiServer, id: Id<'_>) -> Result<Option<Target>, ApiError
     Ok(Some(Target::Pod { to: Destination::Pod { node: kubelet.node, address }, tls: id.tls }))
 }
 
-/// Upstream's words for addresses that nobody may lead the server to.
+/// Upstream's error for a forbidden target address.
 fn not_allowed() -> ApiError {
     ApiError::bad_request("address not allowed")
 }

@@ -1,52 +1,48 @@
-//! Server-side apply: PATCH with the fields that a manager wants, of an object that exists or is to be made.
+//! Server-side apply.
 //!
-//! Merging and ownership are `api_machinery::apply`'s; from there on the object goes the way of every other create or change.
+//! `api_machinery::apply` merges and tracks ownership; the result then takes the ordinary create or update path.
 
 use std::borrow::Cow;
 
 use api_machinery::apply::fits;
-use api_machinery::decode as format;
-use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::structural::FieldValidation;
+use api_machinery::{decode as format, meta};
 use serde_json::Value;
 
-use super::current;
-use super::lens::Lens;
-use super::owner::Owner;
-use super::update::{self, Change, Wanted};
-use crate::request::decode::{self, Body};
-use crate::request::query::WriteOptions;
-use crate::request::redact;
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use super::answer::Answer;
+use super::context::{MAX_ATTEMPTS, Registry, current};
+use super::create::DesiredObject;
+use super::field_manager::FieldManager;
+use super::update::{self, Change};
+use crate::call::query::WriteOptions;
+use crate::call::{Lens, ResourceCall};
+use crate::decode::{self, Body, redact};
 
 /// The media type of an applied object. JSON is YAML.
 pub const MEDIA: &str = "application/apply-patch+yaml";
 
-/// Rounds of an apply to an object that comes and goes.
-const ATTEMPTS: usize = 16;
-
 /// Applies the body to the object that the path names.
-pub async fn apply(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn apply(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse_patch(&call.query, true)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let mut warnings = Vec::new();
     let applied = read(call, &lens, body, options.field_validation, &mut warnings)?;
-    let owner = Owner::of(server, call, &lens, &options.manager);
+    let owner = FieldManager::of(registry, call, &lens, &options.manager);
     let told = warnings.len();
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         warnings.truncate(told);
-        let changed = to_existing(server, call, &lens, &owner, &applied, &options, &mut warnings).await;
+        let changed = to_existing(registry, call, &lens, &owner, &applied, &options, &mut warnings).await;
         match changed {
             Err(error)
-                if error.code() == 404 && lens == Lens::Main && current(server, call).await?.is_none() => {}
+                if error.code() == 404
+                    && lens == Lens::Main
+                    && current(&registry.backend, call).await?.is_none() => {}
             changed => return Ok(changed?.with_warnings(warnings)),
         }
-        match to_new(server, call, &owner, &applied, &options, &mut warnings).await {
-            // Somebody made it meanwhile.
+        match to_new(registry, call, &owner, &applied, &options, &mut warnings).await {
+            // Created concurrently.
             Err(error) if error.reason() == Reason::AlreadyExists => {}
             made => return Ok(made?.with_warnings(warnings)),
         }
@@ -56,10 +52,10 @@ pub async fn apply(server: &ApiServer, call: &ResourceCall, body: &Body) -> Resu
 }
 
 async fn to_existing(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
     lens: &Lens,
-    owner: &Owner<'_>,
+    owner: &FieldManager<'_>,
     applied: &Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
@@ -73,35 +69,35 @@ async fn to_existing(
         owner,
     };
     let wanted = |old: &Value| wanted(call, owner, Some(old), applied, options.forced());
-    let changed = change.run(server, warnings, &wanted).await?;
-    update::answer(server, call, lens, changed.into_object()).await
+    let changed = change.run(registry, warnings, &wanted).await?;
+    update::answer(registry, call, lens, changed.into_object()).await
 }
 
 async fn to_new(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
-    owner: &Owner<'_>,
+    owner: &FieldManager<'_>,
     applied: &Value,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Answer, ApiError> {
     let wanted = wanted(call, owner, None, applied, options.forced())?;
-    update::create_instead(server, call, wanted, options, warnings).await
+    update::create_instead(registry, call, wanted, options, warnings).await
 }
 
 /// The object with what is applied to it, and its owners.
 fn wanted(
     call: &ResourceCall,
-    owner: &Owner<'_>,
+    owner: &FieldManager<'_>,
     live: Option<&Value>,
     applied: &Value,
     force: bool,
-) -> Result<Wanted, ApiError> {
+) -> Result<DesiredObject, ApiError> {
     let done = owner
         .apply(live, applied, force)
         .map_err(|error| redact::apply_error(&call.resource, error.into()))?;
     let object = decode::structured(&call.stored, done.object, FieldValidation::Ignore, &mut Vec::new())?;
-    Ok(Wanted { object, owners: Some(done.tracked) })
+    Ok(DesiredObject { object, owners: Some(done.tracked) })
 }
 
 /// Reads the applied object, in the form in which it would be stored.
@@ -140,7 +136,7 @@ fn read(
     Ok(call.to_stored(applied))
 }
 
-/// The applied object must say that it is what the path is about.
+/// Checks the applied object's version, kind and name against the path.
 fn check_names(call: &ResourceCall, lens: &Lens, applied: &Value) -> Result<(), ApiError> {
     let (version, kind) = expected(lens, &call.resource);
     let (sent, sent_kind) = (meta::api_version(applied), meta::kind(applied));

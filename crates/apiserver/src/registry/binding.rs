@@ -1,31 +1,27 @@
-//! `pods/NAME/binding` and `bindings`: a pod gets its node, once.
+//! `pods/NAME/binding` and `bindings`: assigns a pod to a node, once.
 //!
-//! What is admitted is the binding. To the pod it is no update: no owner, default or rule of pods has a say, so only the few
-//! places that it is about are read and written.
+//! Admission sees the Binding. The pod's field managers, defaults and rules do not apply, so only the affected fields
+//! are read and written.
 
 use api_machinery::clock::rfc3339;
 use api_machinery::field::{Errors, Path};
 use api_machinery::status::ApiError;
 use api_machinery::{meta, places};
 use bytes::Bytes;
-use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::update::ATTEMPTS;
-use super::{current, not_found};
+use super::answer::Answer;
+use super::context::{MAX_ATTEMPTS, Registry, current};
 use crate::admission::topology_labels;
-use crate::request::admit::Admission;
-use crate::request::commit::{self, Committed};
-use crate::request::decode::{self, Body};
-use crate::request::query::WriteOptions;
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use crate::call::query::WriteOptions;
+use crate::call::{AdmissionAttributes, ResourceCall};
+use crate::decode::{self, Body};
+use crate::storage::{self, Committed};
 use crate::watch::Cached;
 
-/// All of a pod that [`assign`] looks at.
-const PLACES: [&str; 8] = [
+/// The pod fields that [`assign`] reads.
+const BINDING_FIELDS: [&str; 8] = [
     "/metadata/annotations",
     "/metadata/deletionTimestamp",
     "/metadata/labels",
@@ -37,7 +33,7 @@ const PLACES: [&str; 8] = [
 ];
 
 /// Binds a pod to the node that the body names.
-pub async fn bind(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn bind(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut binding = decode::untyped(body)?;
     let kind = (meta::api_version(&binding), meta::kind(&binding));
@@ -60,41 +56,39 @@ pub async fn bind(server: &ApiServer, call: &ResourceCall, body: &Body) -> Resul
     validate(&binding, &name)?;
     meta::set_name(&mut binding, &name);
     let value = options.to_value("CreateOptions");
-    let admission = Admission::creating(call, options.dry_run, &value);
+    let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
     let mut warnings = Vec::new();
-    admission.mutate(server, Some(&mut binding), &mut warnings).await?;
-    admission.check(server, Some(&mut binding), &mut warnings).await?;
+    registry.admission.mutate(&admission, Some(&mut binding), &mut warnings).await?;
+    registry.admission.check(&admission, Some(&mut binding), &mut warnings).await?;
     let mut pod = call.about(&call.namespace, &name);
     // The pod's entry, also when the request came through `bindings`.
-    pod.stored = server.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
+    pod.stored = registry.cache.catalog().find("", "v1", "pods").ok_or_else(ApiError::no_such_path)?.clone();
     pod.resource = pod.stored.clone();
-    store(server, &pod, &binding, options.dry_run).await?;
-    let status =
-        json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-    Ok(Answer::value(status).with_code(StatusCode::CREATED).with_warnings(warnings))
+    store(registry, &pod, &binding, options.dry_run).await?;
+    Ok(Answer::created().with_warnings(warnings))
 }
 
-/// Writes a binding into its pod, again if somebody else was faster to change that.
+/// Writes a binding into its pod, retrying on conflicts.
 async fn store(
-    server: &ApiServer,
+    registry: &Registry,
     pod: &ResourceCall,
     binding: &Value,
     dry_run: bool,
 ) -> Result<(), ApiError> {
-    for _ in 0..ATTEMPTS {
-        let stored = current(server, pod).await?.ok_or_else(|| not_found(pod))?;
-        let bytes = bound(&stored, binding, server.clock().now())?;
-        let txn = commit::replacement(&pod.store_key(), stored.revision, bytes);
-        if dry_run || commit::commit(server, txn).await? != Committed::Conflict {
+    for _ in 0..MAX_ATTEMPTS {
+        let stored = current(&registry.backend, pod).await?.ok_or_else(|| pod.not_found())?;
+        let bytes = bound(&stored, binding, registry.clock.now())?;
+        let txn = storage::replacement(&pod.store_key(), stored.revision, bytes);
+        if dry_run || registry.backend.commit(txn).await? != Committed::Conflict {
             return Ok(());
         }
     }
     Err(ApiError::stale("", "pods", &pod.info.name))
 }
 
-/// What is stored of a pod with this binding.
+/// The stored bytes of the pod after the binding.
 fn bound(stored: &Cached, binding: &Value, now: Timestamp) -> Result<Bytes, ApiError> {
-    let mut old = places::read(&stored.bytes, &PLACES).map_err(ApiError::internal)?;
+    let mut old = places::read(&stored.bytes, &BINDING_FIELDS).map_err(ApiError::internal)?;
     meta::set_resource_version(&mut old, stored.revision);
     let mut new = assign(old.clone(), binding, now)?;
     let mut errors = Errors::new();
@@ -212,7 +206,11 @@ mod tests {
             "spec": {"containers": [{"name": "c"}]}, "status": {"phase": "Pending", "conditions": [{"type": "Other"}]},
         });
         let bind = |pod: &Value, binding: &Value| {
-            bound(&Cached::new("n/p", commit::encode(pod).expect("a pod"), 7), binding, Timestamp::UNIX_EPOCH)
+            bound(
+                &Cached::new("n/p", storage::encode(pod).expect("a pod"), 7),
+                binding,
+                Timestamp::UNIX_EPOCH,
+            )
         };
         let binding = json!({"metadata": {"labels": {"c": "d"}}, "target": {"name": "n"}});
         let stored: Value = serde_json::from_slice(&bind(&pod, &binding).expect("bound")).expect("JSON");

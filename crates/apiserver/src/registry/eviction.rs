@@ -1,4 +1,4 @@
-//! `pods/NAME/eviction`: a deletion that disruption budgets may refuse.
+//! `pods/NAME/eviction`: a deletion that a PodDisruptionBudget may refuse.
 
 use std::sync::Arc;
 
@@ -6,31 +6,25 @@ use api_machinery::clock::rfc3339;
 use api_machinery::meta;
 use api_machinery::selector::LabelSelector;
 use api_machinery::status::{ApiError, Cause};
-use http::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::delete::{DeleteOptions, delete_object};
-use super::lens::Lens;
-use super::owner::Owner;
-use super::update::{Change, Wanted};
-use super::{SERVER, current, not_found, status_of};
-use crate::request::admit::Admission;
-use crate::request::decode::{self, Body};
-use crate::request::query::WriteOptions;
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use super::answer::Answer;
+use super::context::{MAX_ATTEMPTS, Registry, SERVER_FIELD_MANAGER, current, status_of};
+use super::create::DesiredObject;
+use super::delete::delete_object;
+use super::delete_options::DeleteOptions;
+use super::field_manager::FieldManager;
+use super::update::Change;
+use crate::call::query::WriteOptions;
+use crate::call::{AdmissionAttributes, Lens, ResourceCall};
+use crate::decode::{self, Body};
 use crate::types::Lookup;
 
-/// Most evictions that a budget remembers as not yet seen by its controller.
-const MOST_DISRUPTED: usize = 2000;
+/// The limit on `status.disruptedPods`: evictions that the disruption controller has not yet seen.
+const MAX_DISRUPTED_PODS: usize = 2000;
 
-/// Rounds of an eviction whose pod keeps changing.
-const ATTEMPTS: usize = 16;
-
-/// Evicts a pod.
-pub async fn evict(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn evict(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut eviction = decode::untyped(body)?;
     if !matches!(meta::kind(&eviction), "" | "Eviction") {
@@ -41,35 +35,36 @@ pub async fn evict(server: &ApiServer, call: &ResourceCall, body: &Body) -> Resu
         return Err(ApiError::bad_request("name in URL does not match name in Eviction object"));
     }
     let value = options.to_value("CreateOptions");
-    let admission = Admission::creating(call, options.dry_run, &value);
+    let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
     let mut warnings = Vec::new();
-    admission.mutate(server, Some(&mut eviction), &mut warnings).await?;
-    admission.check(server, Some(&mut eviction), &mut warnings).await?;
+    registry.admission.mutate(&admission, Some(&mut eviction), &mut warnings).await?;
+    registry.admission.check(&admission, Some(&mut eviction), &mut warnings).await?;
     let mut delete = DeleteOptions::of(eviction.get("deleteOptions").unwrap_or(&json!({})))?;
     delete.dry_run |= options.dry_run;
     delete.admitted = true;
-    let mut rounds = ATTEMPTS;
-    while !attempt(server, call, &delete, &mut warnings).await? {
+    let mut rounds = MAX_ATTEMPTS;
+    while !attempt(registry, call, &delete, &mut warnings).await? {
         rounds -= 1;
         if rounds == 0 {
             return Err(ApiError::stale("", "pods", &call.info.name));
         }
     }
-    let status =
-        json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-    Ok(Answer::value(status).with_code(StatusCode::CREATED).with_warnings(warnings))
+    Ok(Answer::created().with_warnings(warnings))
 }
 
-/// Asks the pod's budget and deletes it; `false` when the pod was not what the answer was about any more.
+/// Checks the pod's budget and deletes the pod. Returns `false` if the pod changed meanwhile.
 async fn attempt(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
     options: &DeleteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<bool, ApiError> {
     let mut delete = options.clone();
-    let pod = current(server, call).await?.and_then(|pod| pod.value()).ok_or_else(|| not_found(call))?;
-    let budgets = budgets_of(server, call, &pod).await?;
+    let pod = current(&registry.backend, call)
+        .await?
+        .and_then(|pod| pod.value())
+        .ok_or_else(|| call.not_found())?;
+    let budgets = budgets_of(registry, call, &pod).await?;
     if budgets.len() > 1 && !ignores_budgets(&pod) {
         return Err(ApiError::internal(
             "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
@@ -77,24 +72,24 @@ async fn attempt(
     }
     let mut unasked = false;
     match budgets.first() {
-        Some(budget) if must_ask(&pod, budget) => spend(server, call, budget, &delete).await?,
-        // It goes without asking because of how it is: not if it is otherwise by then.
+        Some(budget) if must_ask(&pod, budget) => spend(registry, call, budget, &delete).await?,
+        // The budget is skipped because of the pod's state, so that state must not change.
         Some(_) if !meta::is_deleting(&pod) && delete.resource_version.is_none() => {
             unasked = true;
             delete.resource_version = Some(meta::resource_version(&pod).to_owned());
         }
         Some(_) | None => {}
     }
-    // Whom the budget was asked about, not a namesake that came meanwhile.
+    // Delete the pod that was checked, not a new one of the same name.
     delete.uid = delete.uid.or_else(|| Some(meta::uid(&pod).to_owned()));
     let mut target = call.about(&call.namespace, &call.info.name);
     target.info_mut().subresource.clear();
     let deleted = async {
         if !delete.dry_run {
-            let revision = mark_disrupted(server, call, &delete).await?;
+            let revision = mark_disrupted(registry, call, &delete).await?;
             delete.resource_version = delete.resource_version.as_ref().map(|_| revision.to_string());
         }
-        delete_object(server, &target, &delete, warnings).await
+        delete_object(registry, &target, &delete, warnings).await
     };
     match deleted.await {
         Err(error) if unasked && error.code() == 409 => Ok(false),
@@ -104,12 +99,12 @@ async fn attempt(
 
 /// Gives the pod the `DisruptionTarget` condition, if it meets the deletion's preconditions. Returns its new revision.
 async fn mark_disrupted(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
     options: &DeleteOptions,
 ) -> Result<u64, ApiError> {
-    let target = status_of(server, call, ("", "v1", "pods"), &call.info.name)?;
-    let owner = Owner::of(server, &target, &Lens::Status, SERVER);
+    let target = status_of(&registry.cache, call, ("", "v1", "pods"), &call.info.name)?;
+    let owner = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
     let change = Change {
         call: &target,
         lens: &Lens::Status,
@@ -118,16 +113,16 @@ async fn mark_disrupted(
         admit: false,
         owner: &owner,
     };
-    let now = server.clock().now();
+    let now = registry.clock.now();
     let marked = |pod: &Value| {
         options.check(&target, pod)?;
         // No field manager owns the condition.
-        Ok(Wanted {
+        Ok(DesiredObject {
             object: with_disruption_target(pod.clone(), now),
             owners: Some(owner.track(Some(pod), pod)),
         })
     };
-    Ok(change.run(server, &mut Vec::new(), &marked).await?.into_object().revision)
+    Ok(change.run(registry, &mut Vec::new(), &marked).await?.into_object().revision)
 }
 
 fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
@@ -153,12 +148,12 @@ fn with_disruption_target(mut pod: Value, now: Timestamp) -> Value {
 
 /// The budgets of the namespace that guard a pod, as they are now.
 async fn budgets_of(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
     pod: &Value,
 ) -> Result<Vec<Arc<Value>>, ApiError> {
-    server.lookup().fresh().await?;
-    let mut budgets = server.cache().list("policy", "poddisruptionbudgets", Some(&call.namespace)).await?;
+    registry.cache.fresh().await?;
+    let mut budgets = registry.cache.list("policy", "poddisruptionbudgets", Some(&call.namespace)).await?;
     budgets.retain(|budget| {
         LabelSelector::from_object(budget.pointer("/spec/selector"))
             .is_ok_and(|selector| selector.matches(meta::labels(pod)))
@@ -176,8 +171,8 @@ fn ignores_budgets(pod: &Value) -> bool {
         || matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed" | "Pending"))
 }
 
-/// Whether losing the pod costs its budget anything. An unhealthy pod costs nothing while enough others are healthy, or
-/// when the budget says so.
+/// Whether the eviction consumes the budget. An unhealthy pod does not while enough others are healthy, or under
+/// `AlwaysAllow`.
 fn must_ask(pod: &Value, budget: &Value) -> bool {
     if ignores_budgets(pod) {
         return false;
@@ -192,16 +187,16 @@ fn must_ask(pod: &Value, budget: &Value) -> bool {
     healthy || !(always || enough)
 }
 
-/// Takes one disruption from a budget: by comparing and committing its status, so that two evictions never share one.
+/// Consumes one disruption with a compare-and-swap on the budget's status, so that two evictions never share one.
 async fn spend(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
     budget: &Value,
     options: &DeleteOptions,
 ) -> Result<(), ApiError> {
     let kind = ("policy", "v1", "poddisruptionbudgets");
-    let target = status_of(server, call, kind, meta::name(budget))?;
-    let owner = Owner::of(server, &target, &Lens::Status, SERVER);
+    let target = status_of(&registry.cache, call, kind, meta::name(budget))?;
+    let owner = FieldManager::of(registry, &target, &Lens::Status, SERVER_FIELD_MANAGER);
     let change = Change {
         call: &target,
         lens: &Lens::Status,
@@ -210,13 +205,13 @@ async fn spend(
         admit: false,
         owner: &owner,
     };
-    let (pod, now) = (call.info.name.as_str(), server.clock().now());
+    let (pod, now) = (call.info.name.as_str(), registry.clock.now());
     match change
-        .run(server, &mut Vec::new(), &|budget| taken(budget.clone(), pod, now).map(Wanted::from))
+        .run(registry, &mut Vec::new(), &|budget| taken(budget.clone(), pod, now).map(DesiredObject::from))
         .await
     {
         Ok(_) => Ok(()),
-        // Its budget has gone meanwhile.
+        // The budget was deleted meanwhile.
         Err(error) if error.code() == 404 => Ok(()),
         Err(error) => Err(error),
     }
@@ -237,7 +232,7 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
         return forbidden("pdb disruptions allowed is negative");
     }
     let told = budget.pointer("/status/disruptedPods").and_then(Value::as_object);
-    if told.is_some_and(|pods| pods.len() > MOST_DISRUPTED) {
+    if told.is_some_and(|pods| pods.len() > MAX_DISRUPTED_PODS) {
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
     if allowed == 0 {

@@ -1,7 +1,7 @@
-//! LIST and WATCH: what revision they are about, and pages.
+//! LIST and WATCH: resource version semantics and pagination.
 //!
-//! Lists come from the watch cache, which is exact and has nothing to decode; only older revisions and further pages are
-//! read from the store.
+//! Lists are served from the watch cache, which is exact and needs no decoding. Only older revisions and further pages
+//! are read from the store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,66 +10,27 @@ use api_machinery::status::{ApiError, Reason};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
-use super::unreadable::accepts_placeholders;
-use crate::custom::convert;
-use crate::request::commit::store_error;
-use crate::request::query::{ListOptions, Match};
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use super::answer::{Answer, Page};
+use super::context::Registry;
+use crate::call::ResourceCall;
+use crate::call::query::{ListOptions, Match};
+use crate::storage::store_error;
 use crate::watch::{Cached, Freshness, ResourceCache, Selection, Start, WatchPlan};
 
 /// Items that are read from the store at a time.
-const CHUNK: usize = 500;
-/// A watch that does not say how long it wants to last ends after this, and up to twice as long.
-const WATCH_SECONDS: u64 = 1800;
-/// The longest that a watch may ask for.
-const WATCH_SECONDS_MAX: u64 = 24 * 3600;
+const PAGE_SIZE: usize = 500;
+/// A watch without `timeoutSeconds` lasts between this and twice as long.
+const DEFAULT_WATCH_SECONDS: u64 = 1800;
+const MAX_WATCH_SECONDS: u64 = 24 * 3600;
 
 const EXPIRED_CONTINUE: &str = "The provided continue parameter is too old to display a consistent list result. \
     You can start a new list without the continue parameter, or use the continue token in this response to retrieve \
     the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that \
     were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-/// A list, or a part of one.
-#[derive(Debug)]
-pub struct Page {
-    /// The objects.
-    pub objects: Vec<Arc<Cached>>,
-    /// Of which revision.
-    pub revision: u64,
-    /// How to go on.
-    pub continue_token: Option<String>,
-    /// How many are left, when that is known.
-    pub remaining: Option<u64>,
-}
-
-impl Page {
-    /// A list with nothing left.
-    pub fn whole(objects: Vec<Arc<Cached>>, revision: u64) -> Page {
-        Page { objects, revision, continue_token: None, remaining: None }
-    }
-
-    /// `metadata` of the list. What was not stored has no revision.
-    pub fn metadata(&self) -> Value {
-        let mut metadata = json!({});
-        if self.revision > 0 {
-            metadata["resourceVersion"] = self.revision.to_string().into();
-        }
-        if let Some(token) = &self.continue_token {
-            metadata["continue"] = token.as_str().into();
-        }
-        if let Some(remaining) = self.remaining {
-            metadata["remainingItemCount"] = remaining.into();
-        }
-        metadata
-    }
-}
-
-/// Where a list goes on. Opaque to clients, and never trusted: it names a place in the list that is asked for, nothing
-/// else.
+/// The position of a paginated list. It is opaque to clients and untrusted: it can only name a position in the
+/// requested list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContinueToken {
     v: String,
@@ -105,7 +66,7 @@ impl ContinueToken {
             return Err(bad("not a token of this server"));
         }
         if token.of != of {
-            return Err(bad("the token is of another list"));
+            return Err(bad("the token belongs to another list"));
         }
         if token.start.split('/').any(|part| matches!(part, "" | "." | "..")) || token.start.contains('\0') {
             return Err(bad("invalid start key"));
@@ -114,30 +75,14 @@ impl ContinueToken {
     }
 }
 
-/// What is listed: for all lists and watches of a call.
-pub(crate) fn selection(call: &ResourceCall) -> Result<Selection, ApiError> {
-    let mut fields = call.info.field_selector.clone();
-    if !call.info.name.is_empty() && fields.is_empty() {
-        // A watch on one object by its path.
-        fields = format!("metadata.name={}", call.info.name);
-    }
-    let selection = Selection::parse(&call.resource, &call.namespace, &call.info.label_selector, &fields)?;
-    // Fields are those of the requested version, which need not be the stored one.
-    Ok(match call.custom {
-        Some(_) => selection.deferring_fields(),
-        None => selection.stored_as(&call.resource, &call.stored),
-    })
+fn cache(registry: &Registry, call: &ResourceCall) -> Result<Arc<ResourceCache>, ApiError> {
+    registry.cache.resource(&call.stored).ok_or_else(ApiError::no_such_path)
 }
 
-fn cache(server: &ApiServer, call: &ResourceCall) -> Result<Arc<ResourceCache>, ApiError> {
-    server.cache().resource(&call.stored).ok_or_else(ApiError::no_such_path)
-}
-
-/// LIST.
-pub async fn list(server: &ApiServer, call: &ResourceCall) -> Result<Answer, ApiError> {
+pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
     let options = ListOptions::parse(&call.query, false)?;
-    let selection = selection(call)?;
-    let list = List { server, call, selection, limit: options.limit };
+    let selection = call.selection()?;
+    let list = List { registry, call, selection, limit: options.limit };
     let mut freshness = Freshness::Newest;
     let mut page = if let Some(token) = &options.continue_token {
         list.resume(ContinueToken::decode(token, &list.prefix())?).await?
@@ -148,24 +93,24 @@ pub async fn list(server: &ApiServer, call: &ResourceCall) -> Result<Answer, Api
                 list.read_store(revision, None).await?
             }
             (Some(revision), _) => {
-                server.cache().reach(revision).await?;
+                registry.cache.reach(revision).await?;
                 list.read_cache().await?
             }
             (None, _) => {
-                freshness = server.cache().catch_up().await?;
+                freshness = registry.cache.catch_up().await?;
                 list.read_cache().await?
             }
         }
     };
-    page.objects = convert::selected(server, call, &list.selection, page.objects).await?;
-    if !accepts_placeholders(call) {
+    page.objects = registry.converter.selected(call, &list.selection, page.objects).await?;
+    if !call.accepts_placeholders() {
         page.objects.iter().try_for_each(|object| object.require_readable(&call.stored))?;
     }
     Ok(Answer::list(page).with_warnings(freshness.warnings()))
 }
 
 struct List<'a> {
-    server: &'a ApiServer,
+    registry: &'a Registry,
     call: &'a ResourceCall,
     selection: Selection,
     limit: Option<usize>,
@@ -182,15 +127,15 @@ impl List<'_> {
             Some(revision) => revision,
             None => {
                 let options = store::ListOptions { at: None, limit: 1, after: None };
-                self.server.store().list(&self.prefix(), options).await.map_err(store_error)?.revision
+                self.registry.backend.store.list(&self.prefix(), options).await.map_err(store_error)?.revision
             }
         };
         let future = |_| {
             ApiError::bad_request(
-                "invalid continue token: continue key is not valid: a revision that is not there yet",
+                "invalid continue token: continue key is not valid: its revision is in the future",
             )
         };
-        self.server.cache().reach(revision).await.map_err(future)?;
+        self.registry.cache.reach(revision).await.map_err(future)?;
         match self.read_store(revision, Some(&token.start)).await {
             Err(error) if error.reason() == Reason::Expired => {
                 let newest = ContinueToken { rv: None, ..token };
@@ -201,9 +146,9 @@ impl List<'_> {
     }
 
     async fn read_cache(&self) -> Result<Page, ApiError> {
-        let all = self.server.cache();
+        let all = &self.registry.cache;
         let limit = self.limit.unwrap_or(usize::MAX);
-        let found = all.snapshot(&*cache(self.server, self.call)?, &self.selection, limit).await?;
+        let found = all.snapshot(&*cache(self.registry, self.call)?, &self.selection, limit).await?;
         Ok(match found.remaining {
             0 => Page::whole(found.objects, found.revision),
             remaining => self.page(found.objects, found.revision, remaining as u64),
@@ -214,21 +159,21 @@ impl List<'_> {
     fn page(&self, objects: Vec<Arc<Cached>>, revision: u64, remaining: u64) -> Page {
         let token =
             objects.last().map(|last| ContinueToken::new(&self.prefix(), revision, &last.key).encode());
-        // With a selector nobody has counted what is left.
+        // With a selector the remainder is unknown.
         let remaining = (!self.selection.is_filtered()).then_some(remaining);
         Page { objects, revision, continue_token: token, remaining }
     }
 
     async fn read_store(&self, revision: u64, after: Option<&str>) -> Result<Page, ApiError> {
-        self.server.cache().reach(revision).await?;
+        self.registry.cache.reach(revision).await?;
         let (prefix, below) = (self.prefix(), self.call.prefix());
         let mut after = after.map(|key| format!("{below}{key}"));
         let mut objects = Vec::new();
         loop {
-            let wanted = self.limit.map_or(CHUNK, |limit| limit - objects.len());
-            let chunk = wanted.clamp(1, CHUNK);
+            let wanted = self.limit.map_or(PAGE_SIZE, |limit| limit - objects.len());
+            let chunk = wanted.clamp(1, PAGE_SIZE);
             let options = store::ListOptions { at: Some(revision), limit: chunk, after: after.as_deref() };
-            let listing = self.server.store().list(&prefix, options).await.map_err(store_error)?;
+            let listing = self.registry.backend.store.list(&prefix, options).await.map_err(store_error)?;
             after = listing.items.last().map(|item| item.key.to_string());
             for item in listing.items {
                 let key = item.key.strip_prefix(&below).unwrap_or(&item.key);
@@ -247,11 +192,10 @@ impl List<'_> {
     }
 }
 
-/// WATCH.
-pub async fn watch(server: &ApiServer, call: &ResourceCall) -> Result<Answer, ApiError> {
+pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
     let options = ListOptions::parse(&call.query, true)?;
-    let selection = selection(call)?;
-    let all = server.cache();
+    let selection = call.selection()?;
+    let all = &registry.cache;
     let initial = options.send_initial_events;
     let mut freshness = Freshness::Newest;
     let start = match (options.resource_version, initial) {
@@ -266,17 +210,17 @@ pub async fn watch(server: &ApiServer, call: &ResourceCall) -> Result<Answer, Ap
         }
     };
     let seconds = match options.timeout_seconds {
-        Some(seconds) if seconds > 0 => seconds.min(WATCH_SECONDS_MAX),
+        Some(seconds) if seconds > 0 => seconds.min(MAX_WATCH_SECONDS),
         // Spread out, so that watches that began together do not come back together.
-        _ => WATCH_SECONDS + server.entropy().below(WATCH_SECONDS),
+        _ => DEFAULT_WATCH_SECONDS + registry.entropy.below(DEFAULT_WATCH_SECONDS),
     };
     let plan = WatchPlan {
-        cache: cache(server, call)?,
+        cache: cache(registry, call)?,
         selection,
         start,
         bookmarks: options.bookmarks,
         mark_initial_end: initial == Some(true),
-        placeholders: accepts_placeholders(call),
+        placeholders: call.accepts_placeholders(),
         timeout: Duration::from_secs(seconds),
     };
     Ok(Answer::watch(plan).with_warnings(freshness.warnings()))

@@ -9,7 +9,6 @@ use serde_json::Value;
 pub enum Stage {
     /// In the object that the client sent.
     Request,
-    /// After mutating admission.
     Admission,
 }
 

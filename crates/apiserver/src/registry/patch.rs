@@ -11,23 +11,22 @@ use api_machinery::status::ApiError;
 use api_machinery::structural::FieldValidation;
 use serde_json::Value;
 
+use super::answer::Answer;
 use super::apply;
-use super::lens::Lens;
-use super::owner::Owner;
-use super::update::{Change, Wanted, answer};
-use crate::request::decode::{self, Body};
-use crate::request::query::WriteOptions;
-use crate::request::redact;
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use super::context::Registry;
+use super::create::DesiredObject;
+use super::field_manager::FieldManager;
+use super::update::{Change, answer};
+use crate::call::query::WriteOptions;
+use crate::call::{Lens, ResourceCall};
+use crate::decode::{self, Body, redact};
 
 const JSON: &str = "application/json-patch+json";
 const MERGE: &str = "application/merge-patch+json";
 const STRATEGIC: &str = "application/strategic-merge-patch+json";
 
-/// A patch that was read, and what a strict decoder found in it.
-struct Read {
+/// A parsed patch with the findings of strict decoding.
+struct ParsedPatch {
     patch: Patch,
     findings: Vec<String>,
     validation: FieldValidation,
@@ -39,17 +38,16 @@ enum Patch {
     Strategic(Value),
 }
 
-/// PATCH.
-pub async fn patch(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn patch(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     if body.media == apply::MEDIA {
-        return apply::apply(server, call, body).await;
+        return apply::apply(registry, call, body).await;
     }
     let options = WriteOptions::parse_patch(&call.query, false)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let mut warnings = Vec::new();
     let (patch, findings) = Patch::read(call, body)?;
-    let read = Read { patch, findings, validation: options.field_validation };
-    let owner = Owner::of(server, call, &lens, &options.manager);
+    let read = ParsedPatch { patch, findings, validation: options.field_validation };
+    let owner = FieldManager::of(registry, call, &lens, &options.manager);
     let change = Change {
         call,
         lens: &lens,
@@ -63,11 +61,11 @@ pub async fn patch(server: &ApiServer, call: &ResourceCall, body: &Body) -> Resu
         let mut found = Vec::new();
         let view = read.patched(call, &lens, lens.view(old), &mut found)?;
         *unknown.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = found;
-        lens.put(view, old).map(Wanted::from)
+        lens.put(view, old).map(DesiredObject::from)
     };
-    let changed = change.run(server, &mut warnings, &patched).await?;
+    let changed = change.run(registry, &mut warnings, &patched).await?;
     warnings.extend(unknown.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner));
-    answer(server, call, &lens, changed.into_object()).await.map(|answer| answer.with_warnings(warnings))
+    answer(registry, call, &lens, changed.into_object()).await.map(|answer| answer.with_warnings(warnings))
 }
 
 impl Patch {
@@ -79,7 +77,7 @@ impl Patch {
                 read.map(|(patch, findings)| (Patch::Json(patch), findings))
             }
             MERGE => object().map(|(patch, findings)| (Patch::Merge(patch), findings)),
-            // How lists of custom resources merge, strategies do not say.
+            // Custom resources have no patch strategies.
             STRATEGIC if call.resource.defined.is_some() => {
                 Err(ApiError::unsupported_media_type(&[JSON, MERGE, apply::MEDIA]))
             }
@@ -97,8 +95,8 @@ impl Patch {
     }
 }
 
-impl Read {
-    /// The client's view of an object after the patch, in the version that the client speaks.
+impl ParsedPatch {
+    /// The patched view of an object, in the client's version.
     fn patched(
         &self,
         call: &ResourceCall,
@@ -127,8 +125,7 @@ impl Read {
         Ok(call.to_stored(decode::checked(&call.resource, pruned)?))
     }
 
-    /// Warns of what a strict decoder found in the patch and in what came of it, or refuses it with a 422, as upstream words
-    /// that.
+    /// Applies `fieldValidation` to the findings in the patch and its result: warnings, or upstream's 422.
     fn judge(
         &self,
         call: &ResourceCall,

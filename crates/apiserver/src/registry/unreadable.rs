@@ -1,44 +1,38 @@
 //! Requests that meet a stored object that cannot be read.
 
-use api_machinery::negotiate::Media;
 use api_machinery::status::{self, ApiError};
-use api_machinery::unreadable::HEADER;
 
-use super::{DeleteOptions, not_found};
-use crate::request::authorize;
-use crate::request::commit::{self, Committed, store_error};
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use super::answer::Answer;
+use super::context::Registry;
+use super::delete_options::DeleteOptions;
+use crate::authz;
+use crate::call::ResourceCall;
+use crate::storage::{self, Committed, store_error};
 use crate::types::RequestInfo;
-use crate::watch::Cached;
+use crate::watch::{Cache, Cached};
 
 /// Upstream's verb for a deletion that skips finalizers and admission.
 const UNSAFE_DELETE: &str = "unsafe-delete-ignore-read-errors";
 
-/// Whether the client of a list or watch accepts placeholders.
-pub fn accepts_placeholders(call: &ResourceCall) -> bool {
-    call.headers.contains_key(HEADER) && call.accept.format == Media::Json
-}
-
 /// Deletes an object whose ordinary deletion failed with `read_error`, if that object itself is the unreadable one.
 pub async fn delete(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
     options: &DeleteOptions,
     read_error: ApiError,
 ) -> Result<Answer, ApiError> {
     let key = call.store_key();
-    let item = server.store().get(&key).await.map_err(store_error)?.ok_or_else(|| not_found(call))?;
+    let item =
+        registry.backend.store.get(&key).await.map_err(store_error)?.ok_or_else(|| call.not_found())?;
     let object = Cached::new(&call.key(), item.value, item.mod_revision);
     // A precondition refers to a state that the client has read, which this one is not.
     if object.value().is_some() || options.uid.is_some() || options.resource_version.is_some() {
         return Err(read_error);
     }
     let info = RequestInfo { verb: UNSAFE_DELETE.to_owned(), ..call.info.clone() };
-    authorize::check(server, &call.user, &info).await?;
+    authz::require(&*registry.gate, &call.user, &info).await?;
     if !options.dry_run {
-        if commit::commit(server, commit::removal(&key, object.revision)).await? == Committed::Conflict {
+        if registry.backend.commit(storage::removal(&key, object.revision)).await? == Committed::Conflict {
             let (group, plural) = call.names();
             return Err(ApiError::stale(group, plural, &call.info.name));
         }
@@ -49,11 +43,9 @@ pub async fn delete(
 }
 
 /// Fails if a resource is unknown only because its CRD or APIService is unreadable. A 404 would report its objects as deleted.
-pub fn check_registration(server: &ApiServer, info: &RequestInfo) -> Result<(), ApiError> {
+pub fn check_registration(all: &Cache, info: &RequestInfo) -> Result<(), ApiError> {
     let group = &info.api_group;
-    if !info.is_resource
-        || !group.contains('.')
-        || server.catalog().any_version(group, &info.resource).is_some()
+    if !info.is_resource || !group.contains('.') || all.catalog().any_version(group, &info.resource).is_some()
     {
         return Ok(());
     }
@@ -61,7 +53,7 @@ pub fn check_registration(server: &ApiServer, info: &RequestInfo) -> Result<(), 
         ("apiextensions.k8s.io", "customresourcedefinitions", &info.resource),
         ("apiregistration.k8s.io", "apiservices", &info.api_version),
     ] {
-        if let Some(cache) = server.cache().by_name(registry, plural)
+        if let Some(cache) = all.by_name(registry, plural)
             && let Some(registration) = cache.get(&format!("{prefix}.{group}"))
         {
             registration.require_readable(cache.resource())?;

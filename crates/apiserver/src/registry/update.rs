@@ -1,4 +1,4 @@
-//! PUT, and the loop that every change of an existing object goes through.
+//! PUT, and the read-modify-write loop that every update goes through.
 
 use std::sync::Arc;
 
@@ -9,71 +9,44 @@ use api_machinery::status::ApiError;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::lens::Lens;
-use super::owner::Owner;
+use super::answer::Answer;
+use super::context::{MAX_ATTEMPTS, Registry, current, names_revision};
+use super::create::{self, DesiredObject};
+use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::quota::{self, Charge};
-use super::{create, current, not_found};
-use crate::allocation;
-use crate::custom::convert;
-use crate::request::admit::Admission;
-use crate::request::authorize;
-use crate::request::commit::{self, Committed};
-use crate::request::decode::{self, Body};
-use crate::request::query::WriteOptions;
-use crate::request::respond::Answer;
-use crate::request::route::ResourceCall;
-use crate::request::{storable, typed_body, validate};
-use crate::server::ApiServer;
+use super::{storable, validate};
+use crate::call::query::WriteOptions;
+use crate::call::{AdmissionAttributes, Lens, ResourceCall};
+use crate::decode::{self, Body};
+use crate::storage::{self, Committed};
 use crate::types::{Operation, RequestInfo};
 use crate::watch::Cached;
 use crate::webhooks::type_check;
+use crate::{allocation, authz};
 
-/// Rounds of a change that does not insist on a revision.
-pub const ATTEMPTS: usize = 16;
-
-/// A change of an existing object, whoever asks for it.
+/// An update of an existing object, by a client or by the server.
 pub struct Change<'a> {
-    /// What was asked for.
     pub call: &'a ResourceCall,
-    /// Which part of the object it is about.
     pub lens: &'a Lens,
-    /// Store nothing.
     pub dry_run: bool,
     /// The options as admission sees them.
     pub options: Value,
     /// Whether the user's admission applies. The server's own steps (eviction) have been admitted as what they are.
     pub admit: bool,
-    /// Who owns what changes.
-    pub owner: &'a Owner<'a>,
+    pub owner: &'a FieldManager<'a>,
 }
 
-/// What a request makes of an object, in the form in which it is stored.
-#[derive(Debug)]
-pub struct Wanted {
-    /// The object.
-    pub object: Value,
-    /// Its owners, where the request itself says.
-    pub owners: Option<Tracked>,
-}
-
-impl From<Value> for Wanted {
-    fn from(object: Value) -> Wanted {
-        Wanted { object, owners: None }
-    }
-}
-
-/// What became of a change.
+/// The outcome of an update.
 #[derive(Debug)]
 pub enum Changed {
     /// The object as it is now.
     Stored(Cached),
-    /// The change took away the last reason to keep an object that was being deleted; this was its last state.
+    /// The update removed the last finalizer of a terminating object; this was its last state.
     Removed(Cached),
 }
 
 impl Changed {
-    /// The object, wherever it is now.
     pub fn into_object(self) -> Cached {
         match self {
             Changed::Stored(object) | Changed::Removed(object) => object,
@@ -81,24 +54,23 @@ impl Changed {
     }
 }
 
-/// PUT.
-pub async fn replace(server: &ApiServer, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
+pub async fn replace(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "UpdateOptions")?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
     let mut warnings = Vec::new();
     let sent = match lens {
         Lens::Scale(_) => decode::untyped(body)?,
-        _ => typed_body::object(call, body, options.field_validation, &mut warnings)?,
+        _ => decode::object(call, body, options.field_validation, &mut warnings)?,
     };
     check_name(call, &sent)?;
     if lens == Lens::Main
         && call.stored.rules.allow_create_on_update
-        && current(server, call).await?.is_none()
+        && current(&registry.backend, call).await?.is_none()
     {
-        let made = create_instead(server, call, sent.into(), &options, &mut warnings).await?;
+        let made = create_instead(registry, call, sent.into(), &options, &mut warnings).await?;
         return Ok(made.with_warnings(warnings));
     }
-    let owner = Owner::of(server, call, &lens, &options.manager);
+    let owner = FieldManager::of(registry, call, &lens, &options.manager);
     let change = Change {
         call,
         lens: &lens,
@@ -107,14 +79,14 @@ pub async fn replace(server: &ApiServer, call: &ResourceCall, body: &Body) -> Re
         admit: true,
         owner: &owner,
     };
-    let wanted = |old: &Value| lens.put(sent.clone(), old).map(Wanted::from);
-    let object = change.run(server, &mut warnings, &wanted).await?.into_object();
-    answer(server, call, &lens, object).await.map(|answer| answer.with_warnings(warnings))
+    let wanted = |old: &Value| lens.put(sent.clone(), old).map(DesiredObject::from);
+    let object = change.run(registry, &mut warnings, &wanted).await?.into_object();
+    answer(registry, call, &lens, object).await.map(|answer| answer.with_warnings(warnings))
 }
 
-/// What the client gets to see of a changed object.
+/// The response to an update.
 pub async fn answer(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
     lens: &Lens,
     object: Cached,
@@ -122,20 +94,20 @@ pub async fn answer(
     if lens.is_whole() {
         return Ok(Answer::object(object.into()));
     }
-    Ok(Answer::value(lens.view(&*convert::value(server, call, &object).await?).into_owned()))
+    Ok(Answer::value(lens.view(&*registry.converter.value(call, &object).await?).into_owned()))
 }
 
-/// Makes the object that a PUT or an apply is about and that does not exist: to that its sender needs another right.
+/// Creates the missing object of a PUT or an apply, which also requires the `create` permission.
 pub async fn create_instead(
-    server: &ApiServer,
+    registry: &Registry,
     call: &ResourceCall,
-    wanted: Wanted,
+    wanted: DesiredObject,
     options: &WriteOptions,
     warnings: &mut Vec<String>,
 ) -> Result<Answer, ApiError> {
-    let Wanted { mut object, owners } = wanted;
-    if super::names_revision(&object) {
-        return Err(not_found(call));
+    let DesiredObject { mut object, owners } = wanted;
+    if names_revision(&object) {
+        return Err(call.not_found());
     }
     if !meta::uid(&object).is_empty() {
         let (group, plural) = call.names();
@@ -144,10 +116,10 @@ pub async fn create_instead(
         return Err(ApiError::conflict(group, plural, &call.info.name, why));
     }
     let create = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
-    authorize::check(server, &call.user, &create).await?;
+    authz::require(&*registry.gate, &call.user, &create).await?;
     meta::set_name(&mut object, &call.info.name);
-    let wanted = Wanted { object, owners };
-    let made = create::create_object(server, call, wanted, options, warnings).await?;
+    let wanted = DesiredObject { object, owners };
+    let made = create::create_object(registry, call, wanted, options, warnings).await?;
     Ok(Answer::object(made.into()).with_code(StatusCode::CREATED))
 }
 
@@ -173,23 +145,23 @@ pub fn other_name(sent: &str, asked: &str) -> ApiError {
 }
 
 impl Change<'_> {
-    /// Reads, changes, admits, validates and commits, again if somebody else was faster and the client did not insist on
-    /// a revision. `change` maps the stored object to the wanted one.
+    /// Reads, changes, admits, validates and commits, retrying on conflicts. `change` maps the stored object to the
+    /// desired one.
     pub async fn run(
         &self,
-        server: &ApiServer,
+        registry: &Registry,
         warnings: &mut Vec<String>,
-        change: &(dyn Fn(&Value) -> Result<Wanted, ApiError> + Send + Sync),
+        change: &(dyn Fn(&Value) -> Result<DesiredObject, ApiError> + Send + Sync),
     ) -> Result<Changed, ApiError> {
         let before = warnings.len();
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             warnings.truncate(before);
-            let stored = current(server, self.call).await?.ok_or_else(|| not_found(self.call))?;
-            let old = convert::value(server, self.call, &stored).await?;
-            let Wanted { object: mut new, owners } = change(&old)?;
+            let stored = current(&registry.backend, self.call).await?.ok_or_else(|| self.call.not_found())?;
+            let old = registry.converter.value(self.call, &stored).await?;
+            let DesiredObject { object: mut new, owners } = change(&old)?;
             // A patch applies to what its client has read; everything after that compares normal forms.
             let old = decode::stored(&self.call.stored, old);
-            // Who applies need not say the name again.
+            // An apply need not repeat the name.
             if !meta::name(&new).is_empty() && meta::name(&new) != meta::name(&old) {
                 return Err(other_name(meta::name(&new), meta::name(&old)));
             }
@@ -199,9 +171,8 @@ impl Change<'_> {
             warnings.extend(owner_references::deduplicate(&mut new, stage));
             let owners = owners.unwrap_or_else(|| self.owner.track(Some(&old), &new));
             meta::metadata_mut(&mut new).remove("managedFields");
-            // What the change was based on may be something else than the object: a client that insists on a revision has its
-            // answer when that is read again.
-            if let Some(changed) = self.finish(server, warnings, (&stored, old), new, &owners).await? {
+            // The conflict may be on another key. A stale `resourceVersion` is detected when the object is read again.
+            if let Some(changed) = self.finish(registry, warnings, (&stored, old), new, &owners).await? {
                 return Ok(changed);
             }
         }
@@ -221,7 +192,7 @@ impl Change<'_> {
             );
             return Err(ApiError::conflict(group, plural, &call.info.name, why));
         }
-        if !super::names_revision(new) {
+        if !names_revision(new) {
             if *self.lens == Lens::Main && !call.stored.rules.allow_unconditional_update {
                 let mut errors = api_machinery::field::Errors::new();
                 let path = api_machinery::field::Path::new("metadata");
@@ -236,10 +207,10 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// Puts back what this request may not change.
+    /// Restores the fields that this request may not change.
     fn prepare(&self, new: &mut Value, old: &Value) -> Result<(), ApiError> {
         let resource = &*self.call.stored;
-        create::place(resource, &self.call.namespace, new)?;
+        create::set_namespace_from_path(resource, &self.call.namespace, new)?;
         keep_metadata(new, old);
         match self.lens {
             Lens::Status => (resource.rules.prepare_status)(new, old),
@@ -260,7 +231,6 @@ impl Change<'_> {
         Ok(())
     }
 
-    /// The warnings about a valid change.
     fn warnings(&self, new: &Value, old: &Value) -> Vec<String> {
         let resource = &*self.call.stored;
         let mut warnings = match self.lens {
@@ -277,14 +247,14 @@ impl Change<'_> {
     /// Admission, validation and commit; `None` when the stored object has changed meanwhile.
     async fn finish(
         &self,
-        server: &ApiServer,
+        registry: &Registry,
         warnings: &mut Vec<String>,
         (stored, before): (&Cached, Arc<Value>),
         mut new: Value,
         owners: &Tracked,
     ) -> Result<Option<Changed>, ApiError> {
         let (call, old) = (self.call, &*before);
-        let admission = Admission {
+        let admission = AdmissionAttributes {
             call,
             operation: Operation::Update,
             old: Some(old),
@@ -292,30 +262,30 @@ impl Change<'_> {
             options: &self.options,
         };
         if self.admit {
-            if admission.mutate(server, Some(&mut new), warnings).await? {
+            if registry.admission.mutate(&admission, Some(&mut new), warnings).await? {
                 self.prepare(&mut new, old)?;
                 warnings.extend(owner_references::deduplicate(&mut new, Stage::Admission));
                 meta::metadata_mut(&mut new).remove("managedFields");
             }
             decode::default(&call.stored, &mut new);
         }
-        (call.stored.rules.derive.on_update)(&mut new, old, &server.clock().now_rfc3339());
-        allocation::settle(server, call, Some(old), &mut new)?;
+        (call.stored.rules.derive.on_update)(&mut new, old, &registry.clock.now_rfc3339());
+        allocation::settle(&registry.allocator, call, Some(old), &mut new)?;
         validate::updated(call, self.lens, &new, old)?;
-        type_check::update_status(&server.catalog(), &call.stored, &mut new, Some(old));
+        type_check::update_status(&registry.cache.catalog(), &call.stored, &mut new, Some(old));
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend(self.warnings(&new, old));
-        let claims = allocation::plan(server, call, Some(old), Some(&mut new)).await?;
+        let claims = allocation::plan(&registry.allocator, call, Some(old), Some(&mut new)).await?;
         let mut charge = Charge::nothing();
         if self.admit {
-            admission.check(server, Some(&mut new), warnings).await?;
-            charge = quota::charge(server, call, &admission, &new).await?;
+            registry.admission.check(&admission, Some(&mut new), warnings).await?;
+            charge = quota::charge(registry, call, &admission, &new).await?;
         }
         let key = call.key();
         let store_key = call.store_key();
-        let bytes = commit::encode_with(&*convert::storable(server, call, &new).await?, owners)?;
+        let bytes = storage::encode_with(&*registry.converter.storable(call, &new).await?, owners)?;
         storable::check_limits(&bytes, &stored.bytes)?;
-        // What was stored in another version is stored anew, which is how migrations go on.
+        // An object in another storage version is rewritten, which is how storage migration works.
         let current = call.custom.is_none() || bytes == stored.bytes;
         if !owners.changed && is_same(&new, old) && current {
             return Ok(Some(Changed::Stored(Cached::new(&key, stored.bytes.clone(), stored.revision))));
@@ -325,15 +295,15 @@ impl Change<'_> {
         }
         let done = super::delete::is_done(&new);
         let txn = if done {
-            allocation::plan(server, call, Some(old), None)
+            allocation::plan(&registry.allocator, call, Some(old), None)
                 .await?
-                .join(commit::removal(&store_key, stored.revision))
+                .join(storage::removal(&store_key, stored.revision))
         } else {
-            claims.join(commit::replacement(&store_key, stored.revision, bytes.clone()))
+            claims.join(storage::replacement(&store_key, stored.revision, bytes.clone()))
         };
-        // A tree is ten times its text, and many writes wait for the disk together.
+        // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop((before, new));
-        Ok(match charge.commit(server, txn).await? {
+        Ok(match charge.commit(&registry.backend, txn).await? {
             Committed::Done(revision) if done => Some(Changed::Removed(Cached::new(&key, bytes, revision))),
             Committed::Done(revision) => Some(Changed::Stored(Cached::new(&key, bytes, revision))),
             Committed::Conflict => None,
@@ -368,7 +338,7 @@ fn keep_metadata(new: &mut Value, old: &Value) {
     }
 }
 
-/// Whether two objects are the same, apart from who owns what.
+/// Whether two objects are equal apart from `managedFields`.
 fn is_same(new: &Value, old: &Value) -> bool {
     let rest = |object| {
         let fields = Value::as_object(object).into_iter().flatten();
@@ -381,7 +351,7 @@ fn is_same(new: &Value, old: &Value) -> bool {
     rest(new).eq(rest(old)) && metadata(new).eq(metadata(old))
 }
 
-/// Whether anything but metadata and status differs. A definition that does not set status apart has none to speak of.
+/// Whether anything but metadata and status differs. The status counts for a CRD without a status subresource.
 fn spec_changed(resource: &Resource, new: &Value, old: &Value) -> bool {
     let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return new != old };
     let status_counts = resource.defined.is_some() && !resource.subresources.status;

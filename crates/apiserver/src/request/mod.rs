@@ -1,112 +1,186 @@
-//! The path of a request. `serve` reads like the list of its stages, one file each:
-//! authenticate -> flow control -> authorize -> decode -> admit -> validate -> commit -> respond.
+//! The request pipeline. [`RequestHandler::serve`] calls the stages in order: authenticate, flow control, authorize, route;
+//! then, for a write, `registry` decodes, admits, validates and commits; and `response` encodes the result.
 //!
-//! No kind is named here. What a verb does between decoding and committing is in `registry`.
+//! No kind is named here, and no stage knows the pipeline.
 
-pub mod admit;
-pub mod authenticate;
-pub mod authorize;
-pub mod commit;
-pub mod decode;
-pub mod flow;
-pub mod negotiate;
-pub mod path;
-pub mod pieces;
-pub mod query;
-pub mod redact;
-pub mod respond;
-pub mod route;
-pub mod storable;
+mod path;
+mod route;
 mod timeout;
-pub mod typed_body;
-pub mod validate;
-mod warning_limits;
-mod websocket;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
+use futures::future::BoxFuture;
 use http::header::{ACCEPT, CONNECTION, HeaderValue, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
+use http_body_util::BodyExt;
 
-use self::query::Query;
 use self::route::Route;
-use crate::aggregation;
-use crate::discovery;
-use crate::egress;
-use crate::proxy::{self, Passing};
-use crate::registry;
-use crate::server::ApiServer;
-use crate::types::{Body, RequestBody};
+use crate::aggregation::{self, ApiServiceIndex, BackendClient};
+use crate::call::query::Query;
+use crate::call::{ResourceCall, negotiate};
+use crate::computed::{self, ComputedResources};
+use crate::egress::connect::{self, TunnelAcceptor};
+use crate::lifecycle::Lifecycle;
+use crate::non_resource::{self, NonResourceHandler};
+use crate::proxy::{self, Proxy, ProxyRequest};
+use crate::registry::{self, Answer, Registry};
+use crate::response::{self, Responder, encode, websocket};
+use crate::types::{ANONYMOUS, Body, Gate, InProcessUser, RequestBody, UntrustedCertificate, UserInfo};
+use crate::{authz, decode};
 
-/// Answers a request; whatever goes wrong becomes a `Status`.
-pub async fn handle(server: &Arc<ApiServer>, request: Request<RequestBody>) -> Response<Body> {
-    let (parts, body) = request.into_parts();
-    let head = parts.method == http::Method::HEAD;
-    let upgrade = parts.headers.contains_key(UPGRADE);
-    let accept = parts.headers.get(ACCEPT).cloned();
-    let (method, path) = (parts.method.clone(), parts.uri.path().to_owned());
-    let mut response = match serve(server, parts, body).await {
-        Ok(response) => response,
-        Err(error) => respond::error(&error, negotiate::of_status(accept.as_ref())),
-    };
-    if upgrade && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        // What the client may have sent behind such a request was not meant to be read as the next one.
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    }
-    tracing::debug!(%method, path, code = response.status().as_u16(), "answered");
-    server.metrics().count(&method, response.status());
-    if head { respond::without_body(response) } else { response }
+/// The stages of a request.
+pub struct RequestHandler {
+    pub gate: Arc<dyn Gate>,
+    pub tunnels: TunnelAcceptor,
+    pub aggregation: Arc<ApiServiceIndex>,
+    pub backends: Arc<BackendClient>,
+    pub non_resource: NonResourceHandler,
+    pub proxy: Proxy,
+    pub computed: ComputedResources,
+    pub registry: Arc<Registry>,
+    pub responder: Responder,
+    pub lifecycle: Arc<Lifecycle>,
+    pub max_body: usize,
+    pub request_timeout: Duration,
 }
 
-/// Boxed are those ways that are large and rarely taken, so that the others are not moved about as if they were.
-async fn serve(server: &Arc<ApiServer>, parts: Parts, body: RequestBody) -> Result<Response<Body>, ApiError> {
-    let query = match path::is_passed_on(parts.uri.path()) {
-        true => Query::default(),
-        false => Query::parse(parts.uri.query().unwrap_or_default())?,
-    };
-    let parsed = path::parse(&parts.method, parts.uri.path(), &query)?;
-    let user = authenticate::user(server, &parts).await?;
-    let permit = flow::enter(server, &user, &parsed.info).await?;
-    authorize::check(server, &user, &parsed.info).await?;
-    if egress::connect::asked_for(&parsed.info).is_some() {
-        return Box::pin(egress::connect::accept(server, &user, &parsed.info, parts)).await;
+impl RequestHandler {
+    /// Serves a request. Every error becomes a `Status`.
+    pub fn handle(self: &Arc<Self>, request: Request<RequestBody>) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(self.clone().respond(request))
     }
-    if let Some(remote) = server.aggregation().responsible(&parsed.info) {
-        let request = Request::from_parts(parts, body);
-        let passing = aggregation::Passing { user, info: parsed.info, request, permit };
-        return Box::pin(aggregation::pass(server, &remote, passing)).await;
+
+    async fn respond(self: Arc<Self>, request: Request<RequestBody>) -> Response<Body> {
+        let (parts, body) = request.into_parts();
+        let head = parts.method == http::Method::HEAD;
+        let upgrade = parts.headers.contains_key(UPGRADE);
+        let accept = parts.headers.get(ACCEPT).cloned();
+        let (method, path) = (parts.method.clone(), parts.uri.path().to_owned());
+        let mut response = match self.serve(parts, body).await {
+            Ok(response) => response,
+            Err(error) => encode::error(&error, negotiate::of_status(accept.as_ref())),
+        };
+        if upgrade && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            // Bytes that the client sent after a failed upgrade must not be read as the next request.
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        tracing::debug!(%method, path, code = response.status().as_u16(), "request completed");
+        self.non_resource.metrics.count(&method, response.status());
+        if head { encode::without_body(response) } else { response }
     }
-    registry::unreadable::check_registration(server, &parsed.info)?;
-    match route::find(server, &parts, parsed, query, user).await? {
-        Route::Document(call) => Box::pin(discovery::serve(server, &call)).await,
-        Route::Proxy(call, tail) => {
-            let passing = Passing { call, tail, parts, body, permit };
-            Box::pin(proxy::pass(server, passing)).await
+
+    /// Runs the stages. Large and rare futures are boxed, so that common requests do not pay for their size.
+    async fn serve(self: &Arc<Self>, parts: Parts, body: RequestBody) -> Result<Response<Body>, ApiError> {
+        let query = match path::is_passed_on(parts.uri.path()) {
+            true => Query::default(),
+            false => Query::parse(parts.uri.query().unwrap_or_default())?,
+        };
+        let parsed = path::parse(&parts.method, parts.uri.path(), &query)?;
+        let user = self.authenticate(&parts).await?;
+        let permit = self.gate.enter(&user, &parsed.info).await?;
+        authz::require(&*self.gate, &user, &parsed.info).await?;
+        if parsed.info.tunnel_node().is_some() {
+            return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
         }
-        Route::Read(call) => {
-            let upgrade = websocket::Upgrade::of(&call, parts)?;
-            let answer = registry::read(server, &call).await?;
-            let response = respond::send(server, &call, answer, permit).await?;
-            Ok(match upgrade {
-                Some(upgrade) => upgrade.accept(server, response),
-                None => response,
-            })
+        if let Some(remote) = self.aggregation.responsible(&parsed.info) {
+            let request = Request::from_parts(parts, body);
+            let passing = aggregation::AggregatedRequest { user, info: parsed.info, request, permit };
+            return Box::pin(aggregation::pass(&self.backends, &remote, passing)).await;
         }
-        Route::Write(call) => {
-            let reading = decode::read(&parts.headers, body, server.config().max_body);
-            let body = tokio::time::timeout(server.config().request_timeout, reading).await;
-            let body =
-                body.map_err(|_| ApiError::timeout("the body of the request did not arrive in time", 1))??;
-            let server = server.clone();
-            // From here on the work belongs to the server: a client that goes away does not leave it half done.
-            let own = server.clone();
-            let work = async move {
-                let answer = registry::write(&server, &call, &body).await?;
-                respond::send(&server, &call, answer, permit).await
-            };
-            own.run(Box::pin(work)).await
+        registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
+        match route::find(&self.registry.cache, self.request_timeout, &parts, parsed, query, user).await? {
+            Route::Document(call) => Box::pin(non_resource::serve(&self.non_resource, &call)).await,
+            Route::Proxy(call, tail) => {
+                let passing = ProxyRequest { call, tail, parts, body, permit };
+                Box::pin(proxy::pass(&self.proxy, passing)).await
+            }
+            Route::Read(call) => {
+                let upgrade = websocket::Upgrade::of(&call, parts)?;
+                let answer = self.read(&call).await?;
+                let response = response::send(&self.responder, &call, answer, permit).await?;
+                Ok(match upgrade {
+                    Some(upgrade) => upgrade.accept(&self.lifecycle, response),
+                    None => response,
+                })
+            }
+            Route::Write(call) => {
+                let reading = decode::read(&parts.headers, body, self.max_body);
+                let body = tokio::time::timeout(self.request_timeout, reading).await;
+                let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
+                let this = self.clone();
+                // A task of the server does the rest, so a client that disconnects cannot leave it half done.
+                let work = async move {
+                    let answer = registry::write(&this.registry, &call, &body).await?;
+                    response::send(&this.responder, &call, answer, permit).await
+                };
+                self.detach(Box::pin(work)).await
+            }
         }
+    }
+
+    /// An in-process client is identified by a typed extension that no socket can set; the gate identifies all others.
+    async fn authenticate(&self, parts: &Parts) -> Result<UserInfo, ApiError> {
+        if let Some(known) = parts.extensions.get::<InProcessUser>() {
+            return Ok(known.user().clone());
+        }
+        let user = self.gate.authenticate(parts).await?;
+        if user.name == ANONYMOUS && parts.extensions.get::<UntrustedCertificate>().is_some() {
+            return Err(ApiError::unauthorized());
+        }
+        Ok(user)
+    }
+
+    async fn read(self: &Arc<Self>, call: &ResourceCall) -> Result<Answer, ApiError> {
+        if call.resource.storage == Storage::Computed {
+            computed::read(&self.computed, call, &|| self.client(call.user.clone())).await
+        } else if call.info.subresource == "log" {
+            proxy::log(&self.registry.backend, &self.proxy.kubelets, call).await
+        } else {
+            registry::read(&self.registry, call).await
+        }
+    }
+
+    /// Runs work in a task of the server, which continues if the caller is dropped.
+    fn detach<T: Send + 'static>(
+        &self,
+        work: BoxFuture<'static, Result<T, ApiError>>,
+    ) -> BoxFuture<'static, Result<T, ApiError>> {
+        let running = tokio::time::timeout(self.request_timeout, self.lifecycle.tasks.spawn(work));
+        Box::pin(async move {
+            match running.await {
+                Ok(Ok(result)) => result,
+                Ok(Err(error)) => {
+                    tracing::error!(%error, "a request failed unexpectedly");
+                    Err(ApiError::internal("the request failed unexpectedly"))
+                }
+                Err(_) => Err(ApiError::timeout("request did not complete within the allotted time", 1)),
+            }
+        })
+    }
+
+    /// An in-process client that acts as `user`. Flow control, authorization and admission apply to it.
+    pub fn client(self: &Arc<Self>, user: UserInfo) -> kube::Client {
+        let handler = self.clone();
+        let service = tower::service_fn(move |request| {
+            let (handler, user) = (handler.clone(), user.clone());
+            async move { Ok::<_, std::convert::Infallible>(handler.call(user, request).await) }
+        });
+        kube::Client::new(service, "default")
+    }
+
+    /// Serves one request of an in-process client that acts as `user`.
+    pub async fn call(
+        self: &Arc<Self>,
+        user: UserInfo,
+        request: Request<kube::client::Body>,
+    ) -> Response<Body> {
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(InProcessUser(user));
+        let body = body.map_err(Into::into).boxed_unsync();
+        self.handle(Request::from_parts(parts, body)).await
     }
 }

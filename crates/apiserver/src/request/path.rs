@@ -1,27 +1,25 @@
-//! Turns a method, a path and a query into a `RequestInfo`, strictly.
+//! Parses a method, a path and a query into a `RequestInfo`, strictly.
 //!
-//! A path is split first and decoded after, segment by segment, so that no encoded slash, dot segment or NUL can
-//! ever name another resource or namespace than the one that was authorized. Whether the resource exists is not
-//! looked at here.
+//! The path is split before it is decoded, so no encoded slash, dot segment or NUL can name a resource or namespace
+//! other than the authorized one.
 
 use api_machinery::status::ApiError;
 use http::Method;
 use percent_encoding::percent_decode_str;
 
-use super::query::{Query, uri_too_long};
+use crate::call::query::{Query, uri_too_long};
 use crate::types::RequestInfo;
 
-/// Longest path that is looked at; real ones have at most eight segments of 253 characters.
-const MAX_PATH: usize = 8 * 1024;
+/// Real paths have at most eight segments of 253 characters.
+const MAX_PATH_BYTES: usize = 8 * 1024;
 
-/// A parsed path: what it asks for and, below a subresource, what is left of it.
+/// A parsed path, with the remainder below its subresource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parsed {
-    /// What is asked for.
     pub info: RequestInfo,
     /// Decoded segments after the subresource.
     pub rest: Vec<String>,
-    /// What is behind the subresource `proxy`, as it was sent: it is for somebody else to read.
+    /// The undecoded path after the `proxy` subresource.
     pub tail: String,
 }
 
@@ -92,7 +90,7 @@ fn verb(method: &Method, info: &RequestInfo, watch_prefix: bool, query: &Query) 
         Method::PATCH => "patch",
         Method::DELETE if collection => "deletecollection",
         Method::DELETE => "delete",
-        // It has no verb: only whoever may do everything may do this.
+        // It has no verb, so only a wildcard permission allows it.
         Method::OPTIONS if info.subresource == "proxy" => "",
         // OPTIONS and the like.
         _ => return Err(ApiError::method_not_allowed()),
@@ -111,7 +109,7 @@ fn name_in_selector(selector: &str) -> Option<String> {
     names.next().is_none().then_some(first)
 }
 
-/// Whether a path goes on with one that is for somebody else to read.
+/// Whether a path addresses the `proxy` subresource.
 pub fn is_passed_on(raw: &str) -> bool {
     proxy_end(raw).is_some()
 }
@@ -133,9 +131,9 @@ fn proxy_end(raw: &str) -> Option<usize> {
     (*segments.get(at)? == "proxy").then_some(before + "/proxy".len())
 }
 
-/// Takes off what is behind the subresource `proxy`. Whoever reads it must not be led above what he was asked for.
+/// Splits off the path after the `proxy` subresource, rejecting any that would escape it.
 fn split_tail(raw: &str) -> Result<(&str, &str), ApiError> {
-    if raw.len() > MAX_PATH {
+    if raw.len() > MAX_PATH_BYTES {
         return Err(uri_too_long());
     }
     let (own, tail) = raw.split_at(proxy_end(raw).unwrap_or(raw.len()));

@@ -6,7 +6,7 @@ use api_machinery::duration::nanoseconds;
 use api_machinery::field::go_quote;
 use api_machinery::status::ApiError;
 
-use super::query::Query;
+use crate::call::query::Query;
 use crate::proxy::streams;
 use crate::types::RequestInfo;
 

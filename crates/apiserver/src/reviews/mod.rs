@@ -1,4 +1,4 @@
-//! Reviews: questions about users and their rights, answered and forgotten.
+//! Answers TokenReviews, SubjectAccessReviews and the other reviews.
 
 mod token;
 
@@ -40,7 +40,7 @@ pub async fn answer(
             access(authorizer, &subject(review), review).await
         }
         "SelfSubjectRulesReview" => rules(authorizer, user, review).await,
-        other => Err(ApiError::internal(format_args!("nothing answers a {other}"))),
+        other => Err(ApiError::internal(format_args!("{other} is not a supported review"))),
     }
 }
 

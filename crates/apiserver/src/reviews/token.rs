@@ -16,7 +16,6 @@ use crate::types::Lookup;
 const DEFAULT_SECONDS: i64 = 3600;
 const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
-/// More audiences than anybody has.
 const MAX_AUDIENCES: usize = 64;
 
 /// Fills in the status of a `TokenRequest`.
@@ -104,7 +103,7 @@ fn reference(object: &Value) -> Reference {
     Reference { name: meta::name(object).to_owned(), uid: meta::uid(object).to_owned() }
 }
 
-/// What the token will be bound to: the account always, and what the request refers to.
+/// The bindings of a token: the service account, and the object that the request names.
 async fn bound(lookup: &dyn Lookup, account: &Value, request: &Value) -> Result<Bound, ApiError> {
     let namespace = meta::namespace(account);
     let mut bound =

@@ -1,11 +1,11 @@
-//! What tokens say, in the form that is issued today and in the one that upstream's controller still puts into Secrets.
+//! The claims of service account tokens, in the bound form and in the legacy form that is stored in Secrets.
 
 use serde::{Deserialize, Serialize};
 
-/// Who issued a token that upstream's controller signed itself. It is good for as long as the Secret holds it.
+/// The issuer of legacy tokens, which are valid while their Secret holds them.
 const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 
-/// What a claim refers to.
+/// An object that a token is bound to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
     /// The name.
@@ -28,27 +28,27 @@ pub struct Bound {
     /// The secret that the token is bound to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Reference>,
-    /// Whose token it is.
+    /// The service account.
     pub serviceaccount: Reference,
 }
 
-/// What a token says.
+/// The claims of a token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// Whom it is for.
+    /// The audiences.
     pub aud: Vec<String>,
-    /// When it ends, in seconds since 1970.
+    /// The expiry, in seconds since 1970.
     pub exp: i64,
-    /// When it was made.
+    /// The time of issue.
     pub iat: i64,
-    /// Who made it.
+    /// The issuer.
     pub iss: String,
-    /// Its id.
+    /// The token ID.
     pub jti: String,
-    /// What it is about.
+    /// The service account and the bound object.
     #[serde(rename = "kubernetes.io")]
     pub kubernetes: Bound,
-    /// When it begins.
+    /// The start of validity.
     pub nbf: i64,
     /// The user's name.
     pub sub: String,
@@ -59,7 +59,7 @@ struct Issued {
     iss: String,
 }
 
-/// What a token in a Secret says whose issuer is [`LEGACY_ISSUER`].
+/// The claims of a token whose issuer is [`LEGACY_ISSUER`].
 #[derive(Deserialize)]
 struct Legacy {
     sub: String,
@@ -74,7 +74,7 @@ struct Legacy {
 }
 
 impl Claims {
-    /// Reads claims by this issuer, or by upstream's controller: those are for `audiences`, and without an end.
+    /// Parses claims from this issuer, or legacy claims, which are valid for `audiences` and do not expire.
     pub(super) fn read(json: &[u8], issuer: &str, audiences: &[String]) -> Option<Claims> {
         let Issued { iss } = serde_json::from_slice(json).ok()?;
         if iss == issuer {

@@ -1,5 +1,5 @@
-//! Keys of tokens. Each has the one algorithm that goes with its kind, so that no header of a token ever chooses how it is
-//! checked.
+//! Signing and verification keys. The key type fixes the algorithm, so a token's header never chooses how it is
+//! verified.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -21,8 +21,8 @@ use super::TokenError;
 
 const SUPPORTED: &str = "only RSA keys of 2048 bits or more and ECDSA keys on P-256 or P-384 are supported, as PUBLIC KEY or \
                          PRIVATE KEY (PKCS #8)";
-/// The shortest RSA key that signatures are checked with.
-const RSA_BITS: usize = 2048;
+/// The minimum size of an RSA key.
+const MIN_RSA_BITS: usize = 2048;
 
 /// What tokens are signed with.
 pub(super) enum SigningKey {
@@ -60,11 +60,11 @@ impl SigningKey {
 
 /// A key that signatures are checked with.
 pub(super) struct Verifier {
-    /// The id that upstream gives the key, so that its servers and ours know each other's tokens.
+    /// Computed as upstream does, so that stock servers and ours accept each other's tokens.
     pub kid: String,
-    /// By the name that headers have for it.
+    /// The `alg` of token headers.
     pub algorithm: &'static str,
-    /// As others read it who check tokens themselves.
+    /// The key as published in the JWKS.
     pub jwk: Value,
     key: UnparsedPublicKey<Vec<u8>>,
     /// The key and its kind (`SubjectPublicKeyInfo`, DER).
@@ -83,7 +83,7 @@ impl Verifier {
                 _ => return Err(SUPPORTED.to_owned()),
             });
         }
-        if found.is_empty() { Err("there is no key in it".to_owned()) } else { Ok(found) }
+        if found.is_empty() { Err("no key found".to_owned()) } else { Ok(found) }
     }
 
     fn of_private(der: &[u8]) -> Result<Verifier, String> {
@@ -101,7 +101,7 @@ impl Verifier {
         let curve = info.algorithm.parameters.as_ref().and_then(|parameters| parameters.as_oid().ok());
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let (algorithm, checks, mut jwk): (_, &'static dyn VerificationAlgorithm, _) = match info.parsed() {
-            Ok(PublicKey::RSA(key)) if key.key_size() >= RSA_BITS => {
+            Ok(PublicKey::RSA(key)) if key.key_size() >= MIN_RSA_BITS => {
                 let number =
                     |bytes: &[u8]| encode(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
                 let jwk = json!({"kty": "RSA", "n": number(key.modulus), "e": number(key.exponent)});

@@ -1,5 +1,4 @@
-//! Tokens of service accounts: JWTs that this server signs, and those whose keys it was told to trust. What the claims refer to
-//! is looked up by `authn`, not here.
+//! Issues and verifies service account tokens (JWTs). `authn` checks the objects that their claims refer to.
 
 mod claims;
 mod keys;
@@ -21,35 +20,34 @@ use serde_json::{Value, json};
 pub use self::claims::{Bound, Claims, Reference};
 use self::keys::{SigningKey, Verifier};
 
-/// Longest token that is looked at.
-const MAX_TOKEN: usize = 16 * 1024;
-/// How far clocks may be apart, as upstream has it.
+const MAX_TOKEN_BYTES: usize = 16 * 1024;
+/// The tolerated clock skew, as upstream.
 pub const LEEWAY: i64 = 60;
 
-/// Why there is no key, or no token.
+/// An unusable key or a rejected token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// There is no key of a kind that is supported.
-    #[error("the key for service account tokens cannot be used: {0}")]
+    #[error("invalid service account key: {0}")]
     Key(String),
     /// The generator of random numbers failed.
-    #[error("a token could not be signed")]
+    #[error("failed to sign a token")]
     Signing,
-    /// Not one of ours.
+    /// Malformed, or not signed by a trusted key.
     #[error("invalid bearer token")]
     Invalid,
-    /// Was good once.
+    /// Past its expiry.
     #[error("service account token has expired")]
     Expired,
-    /// Will be good later.
+    /// Before its start of validity.
     #[error("service account token is not valid yet")]
     NotYet,
-    /// For somebody else.
+    /// Issued for other audiences.
     #[error("token audiences {got:?} is invalid for the target audiences {wanted:?}")]
     Audience {
         /// The token's.
         got: Vec<String>,
-        /// One of which would be right.
+        /// The accepted audiences.
         wanted: Vec<String>,
     },
 }
@@ -63,19 +61,19 @@ struct Header {
     crit: Option<Value>,
 }
 
-/// How many tokens' signatures are remembered at least, when there are that many.
-const REMEMBERED: usize = 2048;
+/// The size of one generation of the signature cache.
+const SIGNATURE_CACHE_SIZE: usize = 2048;
 
-/// Tokens whose signature was found good, by their digest: checking it again is most of what a small request costs. No key is
-/// ever taken back, so it stays good; everything else about a token is looked at each time.
+/// The digests of tokens with a verified signature, since verification dominates the cost of a small request. Keys are
+/// never removed, so entries stay valid; all other checks run on every use.
 #[derive(Default)]
-struct Signed {
+struct SignatureCache {
     young: BTreeMap<[u8; 32], Arc<Claims>>,
-    /// Those that were young before as many others came. Who is asked for is young again.
+    /// The previous generation. A hit moves an entry back to the young one.
     old: BTreeMap<[u8; 32], Arc<Claims>>,
 }
 
-impl Signed {
+impl SignatureCache {
     fn find(&mut self, digest: &[u8; 32]) -> Option<Arc<Claims>> {
         if let Some(claims) = self.young.get(digest) {
             return Some(claims.clone());
@@ -86,19 +84,19 @@ impl Signed {
     }
 
     fn add(&mut self, digest: [u8; 32], claims: Arc<Claims>) {
-        if self.young.len() >= REMEMBERED {
+        if self.young.len() >= SIGNATURE_CACHE_SIZE {
             self.old = std::mem::take(&mut self.young);
         }
         self.young.insert(digest, claims);
     }
 }
 
-/// Signs and checks.
+/// Signs and verifies service account tokens.
 pub struct Tokens {
     key: SigningKey,
-    /// By which tokens are known: our own, then those that were used before or that others use.
+    /// Our own key first, then the previous and foreign ones.
     verifiers: Vec<Verifier>,
-    signed: Mutex<Signed>,
+    signed: Mutex<SignatureCache>,
     issuer: String,
     audiences: Vec<String>,
     random: SystemRandom,
@@ -127,8 +125,7 @@ impl Tokens {
         Tokens::new(key.secret_pkcs8_der(), issuer, entropy)
     }
 
-    /// From now on tokens that were signed with the keys of this PEM file are good as well: public keys (`PUBLIC KEY`) or
-    /// private ones in PKCS #8.
+    /// Also accepts tokens signed with the keys in this PEM file: `PUBLIC KEY`, or private keys in PKCS #8.
     pub fn trust(&mut self, pem: &str) -> Result<(), TokenError> {
         for key in Verifier::all(pem).map_err(TokenError::Key)? {
             if !self.verifiers.iter().any(|known| known.kid == key.kid) {
@@ -138,14 +135,14 @@ impl Tokens {
         Ok(())
     }
 
-    /// With a key that nobody else has and that is gone with the process: for tests and simulations.
+    /// With a random key that is lost with the process, for tests and simulations.
     pub fn ephemeral(issuer: &str, entropy: Entropy) -> Result<Tokens, TokenError> {
         let document = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
             .map_err(|_| TokenError::Signing)?;
         Tokens::new(document.as_ref(), issuer, entropy)
     }
 
-    /// What our own signatures are checked with.
+    /// The verifier of the signing key.
     fn own(&self) -> &Verifier {
         self.verifiers.first().expect("there is one from the start")
     }
@@ -193,9 +190,9 @@ impl Tokens {
         Ok(claims)
     }
 
-    /// The claims, if algorithm, key, signature and issuer are right, or were when the same token was looked at before.
+    /// The claims, if algorithm, key, signature and issuer are valid or the token is in the signature cache.
     fn open(&self, token: &str) -> Option<Arc<Claims>> {
-        if token.len() > MAX_TOKEN {
+        if token.len() > MAX_TOKEN_BYTES {
             return None;
         }
         let digest = ring::digest::digest(&ring::digest::SHA256, token.as_bytes());
@@ -217,7 +214,7 @@ impl Tokens {
             return None;
         }
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        // Others may call a key something else: then it is any of those that we know.
+        // Other issuers may use other key IDs; all keys are tried then.
         let named = self.verifiers.iter().find(|verifier| verifier.kid == header.kid);
         let by = |verifier: &Verifier| verifier.has_signed(&header.alg, signed, &signature);
         if !named.map_or_else(|| self.verifiers.iter().any(by), by) {
@@ -297,11 +294,11 @@ mod tests {
             digest[..8].copy_from_slice(&number.to_be_bytes());
             digest
         };
-        let mut signed = Signed::default();
-        for number in 0..5 * REMEMBERED {
+        let mut signed = SignatureCache::default();
+        for number in 0..5 * SIGNATURE_CACHE_SIZE {
             signed.add(digest(number), Arc::new(Claims::default()));
             assert!(signed.find(&digest(0)).is_some(), "asked for all the time");
-            assert!(signed.young.len() + signed.old.len() <= 2 * REMEMBERED);
+            assert!(signed.young.len() + signed.old.len() <= 2 * SIGNATURE_CACHE_SIZE);
         }
         assert!(signed.find(&digest(1)).is_none());
     }
@@ -353,7 +350,7 @@ mod tests {
             good[..good.len() - 2].to_owned(),
             String::new(),
             "..".to_owned(),
-            "a".repeat(MAX_TOKEN + 1),
+            "a".repeat(MAX_TOKEN_BYTES + 1),
         ];
         for token in forged {
             assert_eq!(tokens.verify(&token, own, at(2000)), Err(TokenError::Invalid), "{token:.80}");

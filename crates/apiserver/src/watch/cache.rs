@@ -1,11 +1,10 @@
-//! The feeder: one watch on the store, sorted into the caches of the resources.
+//! Feeds the caches of all resources from one watch on the store.
 //!
-//! Definitions are seen here first. What one defines is served before anybody can see that it is established: its cache is
-//! filled with what the store holds at the definition's own revision, and goes on from there as all do. A definition that
-//! changes what objects look like ends their watches, as its own end does.
+//! A CRD's resource is served before any client can see that it is established: its cache is filled at the CRD's own
+//! revision. Changing a CRD's schema, or deleting it, closes the watches of its resource.
 //!
-//! When the store's watch is lost (it was compacted past us, or we lagged), the store is listed again and the difference is published
-//! as events: watchers may miss states in between, never the last one.
+//! If the store's watch is lost to compaction or lag, the store is relisted and the difference is published as events:
+//! watchers may miss intermediate states, never the last one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -21,36 +20,38 @@ use store::{ListOptions, Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use super::crd_change::CrdChange;
 use super::object::Cached;
 use super::resource::{Found, ResourceCache};
 use super::selection::Selection;
-use crate::catalog::{Catalog, REGISTRY, key, places, prefix_of};
-use crate::custom::{Change, Custom, DEFINITIONS};
-use crate::request::commit::store_error;
+use crate::catalog::Catalog;
+use crate::crd::{CRD_PREFIX, Crd};
+use crate::storage::store_error;
+use crate::storage_keys::{REGISTRY, key, places, prefix_of};
 use crate::types::Lookup;
 
 /// How long a read waits for the cache to catch up.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Items that are listed from the store at a time.
-const PAGE: usize = 500;
-/// Values that stay decoded after they were looked up: admission looks at the same few objects with every write.
-const RECENT: usize = 64;
-/// The largest of them, in stored bytes.
-const RECENT_BYTES: usize = 16 << 10;
-/// Wait before the store is asked again after it failed.
-const RETRY: Backoff = Backoff::from_millis(200, 2_000);
+const PAGE_SIZE: usize = 500;
+/// Recently looked-up objects that stay decoded: admission reads the same few on every write.
+const MAX_RECENT_OBJECTS: usize = 64;
+/// The size limit of such an object, in stored bytes.
+const MAX_RECENT_OBJECT_BYTES: usize = 16 << 10;
+/// Backoff after the store could not be listed.
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2_000);
 
-/// How much is known of the store's newest state.
+/// Whether a read reflects the store's latest state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Everything that was committed before the question.
+    /// Includes everything that was committed before the read.
     Newest,
-    /// What was known when the store's quorum was lost.
+    /// The state when the store lost its quorum.
     LastKnown,
 }
 
 impl Freshness {
-    /// What a client is told who asked for the newest state.
+    /// The warnings for a client that requested a consistent read.
     pub fn warnings(self) -> Vec<String> {
         match self {
             Freshness::Newest => Vec::new(),
@@ -61,14 +62,14 @@ impl Freshness {
     }
 }
 
-/// All watch caches.
+/// The watch caches of all resources.
 pub struct Cache {
     store: Arc<dyn Store>,
     /// Whether the last known state will do while the store has no quorum.
     stale: bool,
-    /// Of built-in resources, by prefix.
+    /// Built-in resources, by key prefix.
     built_in: Resources,
-    /// Of what definitions define.
+    /// Custom resources, by key prefix.
     custom: RwLock<Resources>,
     catalog: RwLock<Arc<Catalog>>,
     revision: watch::Sender<u64>,
@@ -81,8 +82,8 @@ type Resources = BTreeMap<String, Arc<ResourceCache>>;
 type Listed = BTreeMap<String, BTreeMap<String, Cached>>;
 
 impl Cache {
-    /// Lists the store and starts with what it holds. `stale` says whether the last known state will do where the newest is
-    /// asked for, while the store has no quorum.
+    /// Fills the caches from the store. `stale` lets consistent reads use the last known state while the store has no
+    /// quorum.
     pub async fn load(
         store: Arc<dyn Store>,
         catalog: Catalog,
@@ -108,7 +109,7 @@ impl Cache {
         Ok(Arc::new(cache))
     }
 
-    /// What there is, as far as the cache has seen.
+    /// The current catalog.
     pub fn catalog(&self) -> Arc<Catalog> {
         self.catalog.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -130,7 +131,7 @@ impl Cache {
             .collect()
     }
 
-    /// An object; that there is none is never a stale answer.
+    /// An object. A miss is confirmed after catching up with the store.
     async fn find(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<Cached>>, ApiError> {
         match cache.get(key) {
             None => self.catch_up().await.map(|_| cache.get(key)),
@@ -143,13 +144,13 @@ impl Cache {
         objects.iter().filter_map(|object| self.looked_up(object)).collect()
     }
 
-    /// The value of an object that was looked up. While it is among the last ones, it is not decoded again.
+    /// Decodes an object, and keeps it decoded while it is among the recent ones.
     fn looked_up(&self, object: &Cached) -> Option<Arc<Value>> {
         let value = object.content()?;
-        if object.bytes.len() <= RECENT_BYTES {
+        if object.bytes.len() <= MAX_RECENT_OBJECT_BYTES {
             let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
             if !recent.iter().any(|known| Arc::ptr_eq(known, &value)) {
-                recent.truncate(RECENT - 1);
+                recent.truncate(MAX_RECENT_OBJECTS - 1);
                 recent.push_front(value.clone());
             }
         }
@@ -183,7 +184,7 @@ impl Cache {
         if *reached.borrow_and_update() >= revision {
             return Ok(());
         }
-        match tokio::time::timeout(PATIENCE, reached.wait_for(|now| *now >= revision)).await {
+        match tokio::time::timeout(CATCH_UP_TIMEOUT, reached.wait_for(|now| *now >= revision)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(too_large(revision, self.revision())),
         }
@@ -200,13 +201,13 @@ impl Cache {
     /// Whether a read may go on with the last known state after the store failed.
     pub fn despite(&self, error: StoreError) -> Result<Freshness, ApiError> {
         if self.stale && matches!(error, StoreError::Unavailable(_)) {
-            tracing::debug!(%error, "a read is answered with the last known state");
+            tracing::debug!(%error, "serving a read from the last known state");
             return Ok(Freshness::LastKnown);
         }
         Err(store_error(error))
     }
 
-    /// The first so many selected objects, and the newest revision of which they are the exact state.
+    /// Up to `limit` selected objects, and the latest revision of which they are the exact state.
     pub async fn snapshot(
         &self,
         resource: &ResourceCache,
@@ -224,12 +225,12 @@ impl Cache {
         }
     }
 
-    /// Everything that the store holds, after what definitions say of it.
+    /// Lists the store, after applying its CRDs.
     async fn list_store(&self) -> Result<(Listed, u64), StoreError> {
         let mut definitions = BTreeMap::new();
         let revision = self
-            .each(DEFINITIONS, None, |item| {
-                let name = item.key.strip_prefix(DEFINITIONS).unwrap_or_default().to_owned();
+            .each(CRD_PREFIX, None, |item| {
+                let name = item.key.strip_prefix(CRD_PREFIX).unwrap_or_default().to_owned();
                 definitions.insert(name, (item.value, item.mod_revision));
             })
             .await?;
@@ -245,7 +246,7 @@ impl Cache {
         Ok((listed, revision))
     }
 
-    /// Every item below a prefix, at one revision, which is the answer.
+    /// Visits every item below a prefix at one revision, which it returns.
     async fn each(
         &self,
         prefix: &str,
@@ -254,7 +255,7 @@ impl Cache {
     ) -> Result<u64, StoreError> {
         let mut after: Option<Arc<str>> = None;
         loop {
-            let options = ListOptions { at, limit: PAGE, after: after.as_deref() };
+            let options = ListOptions { at, limit: PAGE_SIZE, after: after.as_deref() };
             let page = self.store.list(prefix, options).await?;
             at = Some(page.revision);
             after = page.items.last().map(|item| item.key.clone());
@@ -275,31 +276,31 @@ impl Cache {
         })
     }
 
-    /// Takes note of all definitions at once. What is new has an empty cache, which the caller fills.
+    /// Applies all CRDs at once. New resources get empty caches, which the caller fills.
     fn define_all(&self, definitions: &BTreeMap<String, (Bytes, u64)>, revision: u64) {
         let catalog = self.catalog();
         for custom in catalog.customs().filter(|custom| !definitions.contains_key(&*custom.name)) {
             self.define(&custom.name, None, Vec::new(), revision);
         }
         for (name, (bytes, at)) in definitions {
-            let change = Change::of(&self.catalog(), name, Some((bytes, *at)));
+            let change = CrdChange::of(&self.catalog(), name, Some((bytes, *at)));
             if let Some(change) = change {
                 self.define(name, change.custom, Vec::new(), revision);
             }
         }
     }
 
-    /// Takes note of what a definition, or its end, changes. `objects` are those that there are of a new resource.
-    fn define(&self, name: &str, custom: Option<Arc<Custom>>, objects: Vec<Cached>, revision: u64) {
+    /// Applies a CRD change or deletion. `objects` are the existing objects of a new resource.
+    fn define(&self, name: &str, custom: Option<Arc<Crd>>, objects: Vec<Cached>, revision: u64) {
         let Some((plural, group)) = name.split_once('.') else { return };
         let prefix = prefix_of(group, plural);
         if self.built_in.contains_key(&prefix) {
-            tracing::warn!(name, "a definition of a built-in resource changes nothing");
+            tracing::warn!(name, "ignoring a CRD for a built-in resource");
             return;
         }
         let known = self.custom().get(&prefix).map(|cache| cache.resource().clone());
         match &custom {
-            // Only what is around the objects has changed, such as their definition's condition.
+            // The schema is unchanged; only something like a condition changed.
             Some(custom) if known.is_some_and(|known| Arc::ptr_eq(&known, &custom.cached)) => {}
             Some(custom) => {
                 let cache = Arc::new(ResourceCache::new(custom.cached.clone()));
@@ -319,10 +320,10 @@ impl Cache {
         }
     }
 
-    /// A definition has changed at this revision: whoever sees it from here on can use what it defines.
+    /// Handles a CRD event, so that its resource is served before the event is visible.
     async fn redefine(&self, name: &str, value: Option<&Bytes>, revision: u64) -> Result<(), StoreError> {
-        let change = Change::of(&self.catalog(), name, value.map(|bytes| (bytes, revision)));
-        let Some(Change { custom, reload }) = change else { return Ok(()) };
+        let change = CrdChange::of(&self.catalog(), name, value.map(|bytes| (bytes, revision)));
+        let Some(CrdChange { custom, reload }) = change else { return Ok(()) };
         let mut objects = Vec::new();
         if let (Some(custom), true) = (&custom, reload) {
             let prefix = custom.prefix();
@@ -339,7 +340,7 @@ impl Cache {
     /// Follows the store until `shutdown`.
     pub async fn follow(self: Arc<Self>, shutdown: CancellationToken) {
         while let Some(error) = shutdown.run_until_cancelled(self.follow_once()).await {
-            tracing::warn!(%error, "the watch on the store was lost; listing it again");
+            tracing::warn!(%error, "lost the watch on the store; relisting");
             if shutdown.run_until_cancelled(self.relist()).await.is_none() {
                 return;
             }
@@ -358,7 +359,7 @@ impl Cache {
                 None => return StoreError::Stopped("its watch ended".to_owned()),
             };
             for event in batch.events {
-                if let Some(name) = event.key.strip_prefix(DEFINITIONS)
+                if let Some(name) = event.key.strip_prefix(CRD_PREFIX)
                     && let Err(error) = self.redefine(name, event.value.as_ref(), event.revision).await
                 {
                     return error;
@@ -376,12 +377,12 @@ impl Cache {
 
     /// Publishes the difference between the cache and the store.
     async fn relist(&self) {
-        let mut backoff = RETRY;
+        let mut backoff = RETRY_BACKOFF;
         let (mut listed, revision) = loop {
             match self.list_store().await {
                 Ok(listed) => break listed,
                 Err(error) => {
-                    tracing::error!(%error, "the store cannot be listed");
+                    tracing::error!(%error, "failed to list the store; retrying");
                     backoff.wait().await;
                 }
             }
@@ -389,7 +390,7 @@ impl Cache {
         for (prefix, cache) in self.all() {
             let objects = listed.remove(&prefix).unwrap_or_default();
             match cache.oldest() == revision && cache.changed_at() == revision {
-                // It was made for what was just listed.
+                // The cache was created by this relist.
                 true => cache.fill(objects.into_values().collect(), revision),
                 false => cache.catch_up_with(objects, revision),
             }
@@ -398,7 +399,7 @@ impl Cache {
     }
 }
 
-/// Upstream's answer to a resource version from the future.
+/// Upstream's error for a resource version in the future.
 fn too_large(asked: u64, current: u64) -> ApiError {
     ApiError::timeout(format_args!("Too large resource version: {asked}, current: {current}"), 1).with_cause(
         Cause {

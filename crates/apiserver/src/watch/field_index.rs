@@ -1,8 +1,8 @@
-//! Objects by the values of their selectable fields, so that a selector that names one value, such as the pods of a node,
-//! costs what it finds and not what there is.
+//! Indexes objects by their selectable fields, so that a selector such as `spec.nodeName=x` costs time in proportion to
+//! its result.
 //!
-//! An index is made when a selector first asks for its field and kept true from then on, until more has changed than making
-//! it anew would cost without anybody asking. Labels have none: a selector of labels looks at every object of its namespace.
+//! An index is built on first use, and dropped once maintaining it unused has cost more than a rebuild. Labels are not
+//! indexed: a label selector scans its namespace.
 
 #![expect(clippy::mutable_key_type, reason = "entries are ordered by their keys, which never change")]
 
@@ -13,22 +13,22 @@ use api_machinery::resource::Resource;
 
 use super::object::{Cached, Entry};
 
-/// Changes that an index outlives unasked, however few objects there are.
-const LEAST_PATIENCE: usize = 1024;
+/// The number of changes that an unused index survives at least.
+const MIN_UNUSED_CHANGES: usize = 1024;
 
-/// The indices of one resource, by the place of their field.
+/// The indexes of one resource, by the position of their field.
 #[derive(Debug, Default)]
 pub(super) struct FieldIndices(BTreeMap<usize, FieldIndex>);
 
 #[derive(Debug, Default)]
 struct FieldIndex {
     by_value: BTreeMap<Box<str>, BTreeSet<Entry>>,
-    /// Changes since somebody asked.
+    /// Changes since the index was last used.
     unasked: usize,
 }
 
 impl FieldIndices {
-    /// The objects whose field at place `at` has this value. `all` is what there is.
+    /// The objects among `all` whose field at position `at` has this value.
     pub(super) fn find(
         &mut self,
         resource: &Resource,
@@ -55,7 +55,7 @@ impl FieldIndices {
         before: Option<&Arc<Cached>>,
         now: Option<&Arc<Cached>>,
     ) {
-        let patience = LEAST_PATIENCE.max(2 * total);
+        let patience = MIN_UNUSED_CHANGES.max(2 * total);
         self.0.retain(|at, index| {
             index.unasked += 1;
             if index.unasked > patience {
@@ -71,7 +71,7 @@ impl FieldIndices {
         });
     }
 
-    /// Everything may be different.
+    /// Drops all indexes.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -121,7 +121,7 @@ mod tests {
         let second = pod("b", 2);
         indices.change(&resource, 1, Some(&first), Some(&second));
         assert_eq!((found(&mut indices, "a"), found(&mut indices, "b")), (0, 1));
-        for _ in 0..LEAST_PATIENCE {
+        for _ in 0..MIN_UNUSED_CHANGES {
             indices.change(&resource, 1, Some(&second), Some(&second));
         }
         assert_eq!(indices.0.len(), 1);

@@ -1,10 +1,10 @@
-//! The watch cache: one watch on the store feeds every resource's current objects and recent events; watchers are
-//! cursors into rings that only hold what they may want.
+//! The watch cache: one watch on the store feeds the current objects and recent events of every resource. Watchers are
+//! cursors into ring buffers that hold only events they may want.
 //!
-//! Nothing here decodes an object unless somebody selects by label or field or looks it up as a value; objects stay the
-//! bytes that the store holds. Nothing here writes.
+//! Objects stay as stored bytes, and are decoded only for selectors and lookups. Nothing here writes.
 
 mod cache;
+mod crd_change;
 mod field_index;
 mod object;
 mod resource;

@@ -5,16 +5,15 @@ use std::cmp::Ordering;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use api_machinery::encode;
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Details, Reason};
-use api_machinery::{meta, places, unreadable};
+use api_machinery::{encode, meta, places, unreadable};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
 const LABELS: &str = "/metadata/labels";
 
-/// What selectors look at. There is one for each of many revisions, so its short texts share one allocation.
+/// The labels and fields that selectors read. There is one per revision, so its strings share one allocation.
 #[derive(Debug, Default)]
 pub struct Index {
     text: Box<str>,
@@ -53,7 +52,7 @@ impl Index {
         Some(self.part(&self.labels[at].1))
     }
 
-    /// The value of the selectable field at this place.
+    /// The value of the selectable field at this position.
     pub fn field(&self, at: usize) -> Option<&str> {
         self.fields.get(at).map(|span| self.part(span))
     }
@@ -137,7 +136,7 @@ impl Cached {
         self.decode(encode::parse).map(Arc::new)
     }
 
-    /// The same without `managedFields`, shared for as long as anybody holds it: for those who neither change nor show it.
+    /// The value without `managedFields`, shared while any reader holds it. Not for updates or responses.
     pub fn content(&self) -> Option<Arc<Value>> {
         let mut held = self.content.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(value) = held.upgrade() {
@@ -183,13 +182,13 @@ impl Cached {
         Some(value)
     }
 
-    /// The store checks sums, so this is a bug, not damage.
+    /// The store verifies checksums, so this is a bug and not corruption.
     fn complain(&self, error: &encode::EncodeError) {
         if self.is_unreadable() {
             // Logged once, when it entered the cache.
             return;
         }
-        tracing::error!(key = %self.key, revision = self.revision, %error, "a stored object does not decode");
+        tracing::error!(key = %self.key, revision = self.revision, %error, "failed to decode a stored object");
     }
 }
 

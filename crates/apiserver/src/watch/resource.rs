@@ -1,7 +1,7 @@
-//! The cache of one resource: current objects, recent history, and a ring for every interest that somebody watches.
+//! The cache of one resource: current objects, recent history, and a ring buffer for each watched interest.
 //!
-//! An event is put only into the rings of those who may want it, so that its cost does not grow with the number of
-//! watchers that do not. A ring is bounded; who falls behind it starts over.
+//! An event goes only to the rings that may want it, so its cost is independent of uninterested watchers. Rings are
+//! bounded; a watcher that falls behind must relist.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -34,7 +34,7 @@ pub struct Event {
     pub deleted: bool,
 }
 
-/// The beginning of a list.
+/// The first objects of a list.
 #[derive(Debug)]
 pub struct Found {
     /// In key order.
@@ -45,7 +45,7 @@ pub struct Found {
     pub revision: u64,
 }
 
-/// What a ring is about.
+/// The events that a ring receives.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Interest {
     /// Everything.
@@ -54,14 +54,14 @@ pub(super) enum Interest {
     Namespace(String),
     /// One object, by key.
     Object(String),
-    /// One value of the selectable field at this place, such as the pods of a node.
+    /// One value of the selectable field at this position, such as the pods of a node.
     Field(usize, String),
 }
 
-/// Asked for a revision that the history no longer reaches back to.
+/// The requested revision is older than the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooOld {
-    /// The revision asked for.
+    /// The requested revision.
     pub asked: u64,
     /// The oldest one that can be watched from.
     pub oldest: u64,
@@ -100,12 +100,13 @@ struct Channel {
     ring: Ring,
     wake: watch::Sender<u64>,
     watchers: usize,
-    /// Those of them who have not read to the end.
+    /// The subscribers that have unread events.
     behind: usize,
 }
 
 impl Channel {
-    /// One who was behind is so no longer. What all have read goes: a ring for each node would keep every state of every pod.
+    /// A subscriber has caught up. Events that all have read are dropped: otherwise per-node rings would keep every
+    /// state of every pod.
     fn caught_up(&mut self) {
         self.behind -= 1;
         if self.behind == 0 {
@@ -125,7 +126,7 @@ struct Inner {
     oldest: u64,
     /// The newest change to this resource.
     changed: u64,
-    /// Whether the cache is fed no longer.
+    /// Whether the cache was closed.
     ended: bool,
     channels: BTreeMap<Interest, Channel>,
 }
@@ -143,7 +144,7 @@ impl ResourceCache {
         ResourceCache { resource, inner: Mutex::default() }
     }
 
-    /// The catalogue entry that this cache is of.
+    /// The catalog entry that this cache is of.
     pub fn resource(&self) -> &Arc<Resource> {
         &self.resource
     }
@@ -209,8 +210,7 @@ impl ResourceCache {
         inner.unreadable.iter().for_each(|entry| log_unreadable(&self.resource, &entry.0));
     }
 
-    /// Publishes what a listing at `revision` says that the cache does not know yet. Used after the watch on the store
-    /// had to start over.
+    /// Publishes the difference to a listing at `revision`, after the watch on the store was restarted.
     pub(super) fn catch_up_with(&self, listed: BTreeMap<String, Cached>, revision: u64) {
         let gone: Vec<String> = {
             let inner = self.lock();
@@ -230,7 +230,7 @@ impl ResourceCache {
         }
     }
 
-    /// Ends everybody's cursors: what the resource is has changed, or there is no such resource any more.
+    /// Closes all subscriptions, because the resource changed or was removed.
     pub(super) fn end(&self) {
         let mut inner = self.lock();
         inner.ended = true;
@@ -305,8 +305,8 @@ impl ResourceCache {
 }
 
 impl Inner {
-    /// Everything that the selection may select, in key order: as little else as can be told without looking. Those
-    /// behind the first `most` are only counted.
+    /// A superset of the selection in key order, narrowed by keys and indexes. Objects after the first `most` are only
+    /// counted.
     fn candidates(
         &mut self,
         resource: &Resource,
@@ -402,7 +402,7 @@ fn log_unreadable(resource: &Resource, object: &Cached) {
     tracing::error!(revision = object.revision, error = error.message(), "isolating an unreadable object");
 }
 
-/// What a cursor finds.
+/// The result of reading from a subscription.
 #[derive(Debug)]
 pub enum Next {
     /// Events, oldest first; empty when there are none yet.
@@ -413,7 +413,7 @@ pub enum Next {
     Ended,
 }
 
-/// A cursor.
+/// A cursor into a ring of events.
 #[derive(Debug)]
 pub struct Subscription {
     cache: Arc<ResourceCache>,

@@ -105,7 +105,7 @@ impl Selection {
         Selection { fields: FieldSelector::exactly(field, value), ..Selection::all(namespace) }
     }
 
-    /// Whether anything but the namespace is asked for.
+    /// Whether there is any selector besides the namespace.
     pub fn is_filtered(&self) -> bool {
         !self.labels.is_empty() || !self.fields.is_empty() || self.has_deferred_fields()
     }
@@ -120,8 +120,8 @@ impl Selection {
         if self.namespace.is_empty() { String::new() } else { format!("{}/", self.namespace) }
     }
 
-    /// From where to before where the keys are that can match, unless all can. Keys of a namespace have a slash behind its
-    /// name, and the zero is the next character.
+    /// The half-open range of keys that can match, unless all can. A namespace's keys continue with `/`, and `0` is the
+    /// next character.
     pub(super) fn key_range(&self) -> Option<[String; 2]> {
         (!self.namespace.is_empty()).then(|| ["/", "0"].map(|end| format!("{}{end}", self.namespace)))
     }

@@ -1,7 +1,6 @@
-//! One watch as the client sees it: initial events, changes, bookmarks and the end.
+//! One client's watch: initial events, changes, bookmarks and termination.
 //!
-//! A watch is pulled: nothing is encoded before the transport asks for more, so a client that does not read costs a
-//! cursor and nothing else.
+//! Nothing is encoded until the transport polls for it, so a client that does not read costs only a cursor.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,12 +19,12 @@ use super::resource::{Event, Next, ResourceCache, Subscription, TooOld};
 use super::selection::Selection;
 use crate::types::{Body, BoxError};
 
-/// Events that are looked at in one go.
+/// Events that are processed at a time.
 const BATCH: usize = 64;
 /// Bytes after which a batch is sent.
 const BATCH_BYTES: usize = 64 << 10;
-/// How often a quiet watch is told how far it is.
-const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
+/// How often an idle watch gets a bookmark.
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Where a watch starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,12 +37,12 @@ pub enum Start {
     After(u64),
 }
 
-/// Objects on their way into another version.
+/// A conversion of objects in progress.
 pub type Converting<'a> = BoxFuture<'a, Result<Vec<Arc<Cached>>, ApiError>>;
 
-/// How a watch writes what it sends.
+/// Encodes the events of a watch.
 pub trait Render: Send + Sync {
-    /// Objects as they are to be written, where that takes asking somebody; `None` where it does not.
+    /// Converts objects before they are written; `None` if no conversion is needed.
     fn converted(&self, _objects: &[Arc<Cached>]) -> Option<Converting<'_>> {
         None
     }
@@ -53,7 +52,7 @@ pub trait Render: Send + Sync {
     fn bookmark(&self, revision: u64, initial_end: bool, out: &mut BytesMut);
 }
 
-/// What is watched.
+/// The parameters of a watch.
 pub struct WatchPlan {
     /// The cache of the resource.
     pub cache: Arc<ResourceCache>,
@@ -78,11 +77,11 @@ impl WatchPlan {
     }
 }
 
-/// What is watched and how it is sent.
+/// A watch with its encoder.
 pub struct WatchRequest {
     /// What is watched.
     plan: WatchPlan,
-    /// The cache of everything, for how far bookmarks may say that it got.
+    /// The cache of all resources, whose revision bookmarks report.
     all: Arc<Cache>,
     /// How objects are written.
     render: Arc<dyn Render>,
@@ -94,7 +93,7 @@ pub struct WatchRequest {
 pub fn watch_body(request: WatchRequest) -> Body {
     let watcher = match Watcher::new(request) {
         Ok(watcher) => watcher,
-        // Once a watch is authorized and well-formed, what goes wrong is an event of it.
+        // Once a watch is authorized and well-formed, errors are sent as events.
         Err(lost) => return Full::new(error_frame(lost)).map_err(|never| match never {}).boxed_unsync(),
     };
     let stream = futures::stream::unfold(watcher, |mut watcher| async move {
@@ -126,7 +125,7 @@ struct Batch {
     /// The states before the MODIFIED events, in their order; only if the selection has deferred fields.
     previous: Vec<Arc<Cached>>,
     bytes: usize,
-    /// What comes behind them and ends the watch.
+    /// An error event that follows them and closes the watch.
     error: Option<Bytes>,
 }
 
@@ -178,7 +177,7 @@ impl Watcher {
             skip_until,
             sent,
             deadline: now + request.plan.timeout,
-            bookmark_at: now + BOOKMARK_EVERY,
+            bookmark_at: now + BOOKMARK_INTERVAL,
             ended: false,
             request,
         })
@@ -213,7 +212,7 @@ impl Watcher {
                 () = self.request.shutdown.cancelled() => return self.end().await,
                 () = tokio::time::sleep_until(self.deadline) => return self.end().await,
                 () = tokio::time::sleep_until(self.bookmark_at), if self.request.plan.bookmarks => {
-                    self.bookmark_at = Instant::now() + BOOKMARK_EVERY;
+                    self.bookmark_at = Instant::now() + BOOKMARK_INTERVAL;
                     if let Some(bytes) = self.progress().await {
                         return Some(bytes);
                     }
@@ -241,7 +240,7 @@ impl Watcher {
         batch.error = Some(frame_of(error));
     }
 
-    /// What the cursor finds, as far as it is selected.
+    /// The selected events that the subscription has.
     fn changes(&mut self) -> Batch {
         let mut batch = Batch::default();
         while batch.bytes < BATCH_BYTES && batch.error.is_none() {
@@ -262,7 +261,8 @@ impl Watcher {
         batch
     }
 
-    /// A batch as it is sent (empty, if nothing is selected after conversion), if there is anything in it. Whoever cannot be shown an object cannot be shown what comes after.
+    /// Encodes a non-empty batch; the result is empty if nothing is selected after conversion. A failed conversion
+    /// closes the watch.
     async fn written(&mut self, batch: Batch) -> Option<Bytes> {
         let Batch { kinds, mut objects, previous, bytes, error } = batch;
         if objects.is_empty() {

@@ -1,7 +1,7 @@
-//! Expressions about a request: what they may speak of, and what they ask of the authorizer.
+//! The variables of CEL expressions about a request, and their `authorizer` checks.
 //!
-//! Expressions are evaluated without waiting. What they want to know of the authorizer is not known then: it is asked
-//! afterwards, and they are evaluated once more with what is known by now.
+//! Evaluation is synchronous. An authorization check that is not yet answered is recorded and resolved afterwards, and
+//! the expression is evaluated again.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -17,29 +17,27 @@ use serde_json::Value;
 
 use super::subject::Subject;
 use crate::authn::account_user;
-use crate::server::ApiServer;
-use crate::types::{self, RequestInfo, UserInfo};
+use crate::conversion::Converter;
+use crate::types::{self, Gate, RequestInfo, UserInfo};
 
-/// The most that may be asked of the authorizer; what expressions may cost ends before.
-const MOST_QUESTIONS: usize = 64;
+/// The limit on authorization checks. The CEL cost limit is reached first.
+const MAX_AUTHORIZER_CHECKS: usize = 64;
 
-/// What expressions may speak of.
+/// The variables of an expression.
 pub struct Input<'a> {
     request: Value,
     object: Option<Cow<'a, Value>>,
     old: Option<Cow<'a, Value>>,
     resource: Question,
     user: &'a UserInfo,
-    /// The object's namespace, for policies.
     pub namespace: Option<Arc<Value>>,
-    /// The parameter, for policies.
     pub params: Option<Arc<Value>>,
 }
 
 impl<'a> Input<'a> {
     /// A request as `form` shows it.
     pub async fn new(
-        server: &ApiServer,
+        converter: &Converter,
         subject: &Subject<'a>,
         form: &Resource,
         object: Option<&'a Value>,
@@ -52,7 +50,7 @@ impl<'a> Input<'a> {
             name: subject.name().to_owned(),
             ..Question::default()
         };
-        let [object, old] = subject.both(server, form, object).await?;
+        let [object, old] = subject.both(converter, form, object).await?;
         Ok(Input {
             request: Value::Object(subject.request(form)),
             object,
@@ -65,14 +63,14 @@ impl<'a> Input<'a> {
     }
 }
 
-/// What was answered so far, and what is still to be asked.
+/// The resolved authorization checks, and the first unresolved one.
 #[derive(Default)]
-pub struct Known {
+pub struct AuthorizerChecks {
     answers: Vec<(Question, Decision)>,
     open: RefCell<Option<Question>>,
 }
 
-impl Authorizer for Known {
+impl Authorizer for AuthorizerChecks {
     fn authorize(&self, question: &Question) -> Decision {
         if let Some((_, decision)) = self.answers.iter().find(|(known, _)| known == question) {
             return decision.clone();
@@ -82,38 +80,37 @@ impl Authorizer for Known {
     }
 }
 
-/// Evaluates, as often as it takes to answer what is asked of the authorizer.
+/// Evaluates repeatedly until all authorization checks are resolved.
 pub async fn evaluate<T>(
-    server: &ApiServer,
+    gate: &dyn Gate,
     input: &Input<'_>,
-    judge: impl Fn(&Known) -> T,
+    judge: impl Fn(&AuthorizerChecks) -> T,
 ) -> Result<T, ApiError> {
     let mut answers = Vec::new();
     loop {
         let (verdict, open) = attempt(&judge, &mut answers);
         let Some(question) = open else { return Ok(verdict) };
-        if answers.len() >= MOST_QUESTIONS {
-            return Err(ApiError::internal("too many questions to the authorizer"));
+        if answers.len() >= MAX_AUTHORIZER_CHECKS {
+            return Err(ApiError::internal("too many authorization checks in one expression"));
         }
-        let decision = ask(server, input.user, &question).await;
+        let decision = ask(gate, input.user, &question).await;
         answers.push((question, decision));
     }
 }
 
-/// One evaluation, and the first question in it that was not answered yet.
+/// One evaluation, with its first unresolved check.
 fn attempt<T>(
-    judge: &impl Fn(&Known) -> T,
+    judge: &impl Fn(&AuthorizerChecks) -> T,
     answers: &mut Vec<(Question, Decision)>,
 ) -> (T, Option<Question>) {
-    let known = Known { answers: std::mem::take(answers), open: RefCell::default() };
+    let known = AuthorizerChecks { answers: std::mem::take(answers), open: RefCell::default() };
     let verdict = judge(&known);
     *answers = known.answers;
     (verdict, known.open.into_inner())
 }
 
 impl Input<'_> {
-    /// The variables of an evaluation.
-    pub fn variables<'a>(&'a self, known: &'a Known) -> Variables<'a> {
+    pub fn variables<'a>(&'a self, known: &'a AuthorizerChecks) -> Variables<'a> {
         static SCHEMA: LazyLock<Arc<cel::types::Schema>> = LazyLock::new(request_schema);
         fn object(object: Option<&Value>) -> CelValue<'_> {
             object.map_or(CelValue::Null, |object| CelValue::from_json(object, None))
@@ -130,7 +127,7 @@ impl Input<'_> {
     }
 }
 
-async fn ask(server: &ApiServer, user: &UserInfo, question: &Question) -> Decision {
+async fn ask(gate: &dyn Gate, user: &UserInfo, question: &Question) -> Decision {
     let account =
         question.service_account.as_ref().map(|(namespace, name)| account_user(namespace, name, ""));
     let info = RequestInfo {
@@ -146,7 +143,7 @@ async fn ask(server: &ApiServer, user: &UserInfo, question: &Question) -> Decisi
         label_selector: question.label_selector.clone(),
         field_selector: question.field_selector.clone(),
     };
-    match server.gate().authorize(account.as_ref().unwrap_or(user), &info).await {
+    match gate.authorize(account.as_ref().unwrap_or(user), &info).await {
         Ok(types::Decision::Allow) => Decision { allowed: true, ..Decision::default() },
         Ok(types::Decision::Deny(reason)) => Decision { reason, ..Decision::default() },
         Err(error) => Decision { error: Some(error.message().to_owned()), ..Decision::default() },

@@ -1,4 +1,4 @@
-//! A webhook as it is stored, read once for as long as its configuration does not change.
+//! Admission webhook configurations, parsed once per change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,36 +8,32 @@ use api_machinery::meta;
 use cel::conditions::{self, Conditions};
 use serde_json::Value;
 
-use super::endpoint::Endpoint;
-use super::matching::Matching;
+use super::matching::MatchCriteria;
 use super::review::Version;
+use crate::endpoint::Endpoint;
 use crate::references::{items, text};
 
 /// One webhook.
 #[derive(Debug)]
 pub struct Hook {
-    /// Its own name.
     pub name: String,
-    /// What it is asked about.
-    pub matching: Matching,
-    /// What must hold of a request besides.
+    pub matching: MatchCriteria,
+    /// Its `matchConditions`.
     pub conditions: Conditions,
-    /// Whether a request goes on when it does not answer.
+    /// `failurePolicy: Ignore`.
     pub ignores_failure: bool,
-    /// Whether it is asked again when a later one has changed the object.
+    /// `reinvocationPolicy: IfNeeded`.
     pub reinvoke: bool,
-    /// Whether it may be asked when nothing will be stored.
-    pub harmless: bool,
-    /// How long it may take.
+    /// Whether it has no side effects on a dry run.
+    pub supports_dry_run: bool,
     pub timeout: Duration,
-    /// The review it understands; none is known if there is none.
+    /// The first supported `AdmissionReview` version that it accepts.
     pub version: Option<Version>,
-    /// Where it is.
     pub endpoint: Endpoint,
 }
 
-/// The webhooks of configurations in the order in which they are asked: those of the first configuration by name first.
-/// What cannot be read was stored by nobody; it is left out and complained about.
+/// The webhooks in calling order, by configuration name. One that cannot be parsed did not pass validation; it is
+/// logged and skipped.
 pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
     configurations.sort_by(|a, b| meta::name(a).cmp(meta::name(b)));
     let mut hooks = Vec::new();
@@ -47,7 +43,7 @@ pub fn compile(mut configurations: Vec<Arc<Value>>) -> Vec<Hook> {
                 Ok(hook) => hooks.push(hook),
                 Err(why) => {
                     let (configuration, webhook) = (meta::name(configuration), text(webhook, "/name"));
-                    tracing::error!(configuration, webhook, why, "a webhook that cannot be asked");
+                    tracing::error!(configuration, webhook, why, "invalid webhook configuration");
                 }
             }
         }
@@ -68,11 +64,11 @@ impl Hook {
         }
         Ok(Hook {
             name: text(webhook, "/name").to_owned(),
-            matching: Matching::of(webhook).map_err(|error| error.to_string())?,
+            matching: MatchCriteria::of(webhook).map_err(|error| error.to_string())?,
             conditions,
             ignores_failure: webhook["failurePolicy"] == "Ignore",
             reinvoke: webhook["reinvocationPolicy"] == "IfNeeded",
-            harmless: matches!(text(webhook, "/sideEffects"), "None" | "NoneOnDryRun"),
+            supports_dry_run: matches!(text(webhook, "/sideEffects"), "None" | "NoneOnDryRun"),
             timeout: Duration::from_secs(seconds),
             version: Version::first_of(items(webhook, "admissionReviewVersions").filter_map(Value::as_str)),
             endpoint,

@@ -1,7 +1,6 @@
-//! Which requests concern a webhook or a policy: its rules, the forms in which a request can be shown to it, and its
-//! selectors.
+//! Matches requests against the rules and selectors of a webhook or policy, including equivalent resources.
 //!
-//! Conditions are judged in `conditions`, after everything here has said yes.
+//! `conditions` evaluates `matchConditions` afterwards.
 
 use std::sync::Arc;
 
@@ -14,8 +13,8 @@ use serde_json::Value;
 use super::subject::Subject;
 use crate::catalog::Catalog;
 use crate::references::items;
-use crate::server::ApiServer;
-use crate::types::Operation;
+use crate::types::{Lookup, Operation};
+use crate::watch::Cache;
 
 /// One rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +22,6 @@ struct Rule {
     operations: Vec<String>,
     groups: Vec<String>,
     versions: Vec<String>,
-    /// Resource and subresource.
     resources: Vec<(String, String)>,
     /// Only objects of these names, if there are any.
     names: Vec<String>,
@@ -41,7 +39,7 @@ fn texts(value: &Value, field: &str) -> Vec<String> {
     items(value, field).filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
-/// Whether one of the words is meant, or all are.
+/// Whether `words` contains `word` or the wildcard.
 fn names(words: &[String], word: &str) -> bool {
     words.iter().any(|one| one == "*" || one == word)
 }
@@ -66,7 +64,7 @@ impl Rule {
         }
     }
 
-    /// Whether the request concerns the webhook if it were about `resource`.
+    /// Whether the rule matches the request as one for `resource`.
     fn matches(&self, subject: &Subject<'_>, resource: &Resource) -> bool {
         // Namespaces are in no namespace, although their requests name one.
         let inside = !subject.namespace().is_empty() && !subject.is_about_namespaces();
@@ -90,41 +88,41 @@ impl Rule {
     }
 }
 
-/// What a webhook or a policy is about.
+/// The match criteria of a webhook, policy or binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Matching {
+pub struct MatchCriteria {
     /// Without rules it is about everything.
     rules: Option<Vec<Rule>>,
     exceptions: Vec<Rule>,
-    /// Only what is asked for under the name that a rule says.
+    /// `matchPolicy: Exact`.
     exact: bool,
     namespaces: LabelSelector,
     objects: LabelSelector,
 }
 
-impl Matching {
+impl MatchCriteria {
     /// Reads the fields of a webhook.
-    pub fn of(webhook: &Value) -> Result<Matching, SelectorError> {
-        Matching::with(Some(items(webhook, "rules").map(Rule::of).collect()), Vec::new(), webhook)
+    pub fn of(webhook: &Value) -> Result<MatchCriteria, SelectorError> {
+        MatchCriteria::with(Some(items(webhook, "rules").map(Rule::of).collect()), Vec::new(), webhook)
     }
 
     /// Reads `MatchResources` of a policy or a binding.
-    pub fn of_resources(resources: &Value) -> Result<Matching, SelectorError> {
+    pub fn of_resources(resources: &Value) -> Result<MatchCriteria, SelectorError> {
         let rules: Vec<Rule> = items(resources, "resourceRules").map(Rule::of).collect();
         let exceptions = items(resources, "excludeResourceRules").map(Rule::of).collect();
-        Matching::with((!rules.is_empty()).then_some(rules), exceptions, resources)
+        MatchCriteria::with((!rules.is_empty()).then_some(rules), exceptions, resources)
     }
 
     fn with(
         rules: Option<Vec<Rule>>,
         exceptions: Vec<Rule>,
         object: &Value,
-    ) -> Result<Matching, SelectorError> {
+    ) -> Result<MatchCriteria, SelectorError> {
         let selector = |field: &str| match object.get(field) {
             None | Some(Value::Null) => Ok(LabelSelector::everything()),
             some => LabelSelector::from_object(some),
         };
-        Ok(Matching {
+        Ok(MatchCriteria {
             rules,
             exceptions,
             exact: object["matchPolicy"] == "Exact",
@@ -133,14 +131,14 @@ impl Matching {
         })
     }
 
-    /// The resource under whose name a request concerns this, if it does and its object and namespace are selected.
+    /// The resource as which a request matches, if the rules and both selectors match.
     pub async fn concerns(
         &self,
-        server: &ApiServer,
+        cache: &Cache,
         subject: &Subject<'_>,
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, ApiError> {
-        let form = self.form(&server.catalog(), subject).filter(|_| self.selects_object(subject, object));
+        let form = self.form(&cache.catalog(), subject).filter(|_| self.selects_object(subject, object));
         if form.is_none() || self.is_for_all_namespaces(subject) {
             return Ok(form);
         }
@@ -148,13 +146,12 @@ impl Matching {
             return Ok(form.filter(|_| self.selects_namespace(namespace)));
         }
         let name = subject.namespace();
-        let found = server.lookup().get("", "namespaces", "", name).await?;
+        let found = cache.get("", "namespaces", "", name).await?;
         let found = found.ok_or_else(|| ApiError::not_found("", "namespaces", name))?;
         Ok(form.filter(|_| self.selects_namespace(&found)))
     }
 
-    /// The resource under whose name the rules are about a request: the one that was asked for, or another form of the same
-    /// objects.
+    /// The resource as which the rules match a request: the requested one or an equivalent one.
     fn form(&self, catalog: &Catalog, subject: &Subject<'_>) -> Option<Arc<Resource>> {
         if self.named(&self.exceptions, catalog, subject).is_some() {
             return None;
@@ -189,13 +186,12 @@ impl Matching {
         self.namespaces.is_empty() || (subject.namespace().is_empty() && !subject.is_about_namespaces())
     }
 
-    /// Whether a namespace is selected.
     fn selects_namespace(&self, namespace: &Value) -> bool {
         self.namespaces.matches(meta::labels(namespace))
     }
 }
 
-/// Whether a request is about a webhook configuration or a policy: nobody is asked about those, or nobody could mend them.
+/// Webhook configurations and policies are exempt, or a broken one could not be fixed.
 pub fn is_exempt(resource: &Resource) -> bool {
     resource.group == "admissionregistration.k8s.io"
 }
@@ -207,7 +203,7 @@ fn brings_its_labels(subject: &Subject<'_>) -> bool {
         && matches!(subject.operation(), Operation::Create | Operation::Update)
 }
 
-/// Whether a request asks who somebody is or what somebody may do: policies have no say in that, as upstream.
+/// Authentication and authorization reviews are exempt from policies, as upstream.
 pub fn is_review(resource: &Resource) -> bool {
     matches!(&*resource.group, "authentication.k8s.io" | "authorization.k8s.io")
 }

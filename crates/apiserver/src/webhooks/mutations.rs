@@ -1,36 +1,34 @@
-//! Mutating admission policies: what expressions make of an object, without asking anybody.
+//! Applies MutatingAdmissionPolicies.
 //!
-//! Which policies, bindings and parameters have a say is decided before the first of them changes anything; each then sees
-//! what those before it have made. Nobody owns what they set.
+//! The matching policies, bindings and parameters are determined before any mutation; each policy then sees the result
+//! of the previous ones. No field manager owns what they set.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use api_machinery::apply;
-use api_machinery::meta;
 use api_machinery::patch::json::{Patch, PatchError};
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Cause, Reason};
 use api_machinery::structural::FieldValidation;
+use api_machinery::{apply, meta};
 use cel::conditions::Verdict;
 use cel::policy::Change;
 use serde_json::Value;
 
-use super::bound::{self, Bound};
-use super::conditions::{self, Input, Known};
+use super::bound::{self, BoundPolicy};
+use super::conditions::{self, AuthorizerChecks, Input};
+use super::dynamic::{DynamicAdmission, deadline, replace};
 use super::subject::Subject;
-use super::{deadline, replace};
-use crate::request::admit::Admission;
-use crate::server::ApiServer;
+use crate::call::AdmissionAttributes;
 use crate::types::Operation;
 
 /// Policy, binding, and the namespace and name of a parameter.
 type Key = (String, String, Option<(String, String)>);
 
-/// Mutating policies on their way through one request.
+/// The state of mutating policies during one request.
 pub struct Mutations {
-    policies: Arc<[Bound]>,
-    /// Those that want to be asked again when the object has changed since.
+    policies: Arc<[BoundPolicy]>,
+    /// The invocations that want reinvocation after a change.
     asked: BTreeSet<Key>,
     /// The object as the last of them left it.
     output: Option<Value>,
@@ -40,15 +38,15 @@ pub struct Mutations {
 
 /// One policy with one of its bindings and one parameter.
 struct Invocation<'p> {
-    bound: &'p Bound,
+    bound: &'p BoundPolicy,
     binding: &'p str,
     form: Arc<Resource>,
     params: Option<Arc<Value>>,
 }
 
-/// Why a policy could not be carried out: a message and, if that says more than the refusal itself, a reason.
+/// A policy failure: a message, and a reason if it is more specific than `Forbidden`.
 struct Failure<'p> {
-    bound: &'p Bound,
+    bound: &'p BoundPolicy,
     message: String,
     reason: Option<Reason>,
 }
@@ -65,7 +63,7 @@ impl Invocation<'_> {
 }
 
 impl<'p> Failure<'p> {
-    fn of(bound: &'p Bound, binding: Option<&str>, why: &str, reason: Option<Reason>) -> Failure<'p> {
+    fn of(bound: &'p BoundPolicy, binding: Option<&str>, why: &str, reason: Option<Reason>) -> Failure<'p> {
         let with = binding.map(|binding| format!(" with binding '{binding}'")).unwrap_or_default();
         let message = format!("policy '{}'{with} denied request: {why}", bound.name);
         Failure { bound, message, reason }
@@ -73,17 +71,15 @@ impl<'p> Failure<'p> {
 }
 
 impl Mutations {
-    /// Those that the policies come to.
-    pub fn of(policies: Arc<[Bound]>) -> Mutations {
+    pub fn of(policies: Arc<[BoundPolicy]>) -> Mutations {
         Mutations { policies, asked: BTreeSet::new(), output: None, changed: false }
     }
 
-    /// Carries out all of them, or (`again`) those that want to know what became of the object after they had seen it; says
-    /// whether one has changed it.
+    /// Applies all policies, or with `again` those that want reinvocation. Returns whether the object changed.
     pub async fn run(
         &mut self,
-        server: &ApiServer,
-        admission: &Admission<'_>,
+        dynamic: &DynamicAdmission,
+        admission: &AdmissionAttributes<'_>,
         object: &mut Option<&mut Value>,
         again: bool,
     ) -> Result<bool, ApiError> {
@@ -92,7 +88,7 @@ impl Mutations {
         };
         let policies = self.policies.clone();
         let subject = Subject::new(admission, Some(object));
-        let (invocations, mut failures) = invocations(server, &policies, &subject, object).await;
+        let (invocations, mut failures) = invocations(dynamic, &policies, &subject, object).await;
         let (before, mut asked) = (object.clone(), std::mem::take(&mut self.asked));
         for invocation in &invocations {
             let key = invocation.key();
@@ -100,7 +96,7 @@ impl Mutations {
                 continue;
             }
             deadline(admission)?;
-            match invoke(server, &subject, invocation, object).await? {
+            match invoke(dynamic, &subject, invocation, object).await? {
                 Ok(()) => {}
                 Err(whys) => failures.extend(whys.iter().map(|why| invocation.failure(why))),
             }
@@ -115,8 +111,7 @@ impl Mutations {
         Ok(self.changed)
     }
 
-    /// Whether the object has changed since some of them that want to know have seen it, by others of them or by somebody
-    /// else.
+    /// Whether a policy that wants reinvocation has not seen the current object.
     pub fn is_outdated(&self, object: Option<&Value>) -> bool {
         !self.asked.is_empty() && (self.changed || object != self.output.as_ref())
     }
@@ -124,8 +119,8 @@ impl Mutations {
 
 /// The policies that a request concerns, with their bindings and parameters, in order.
 async fn invocations<'p>(
-    server: &ApiServer,
-    policies: &'p [Bound],
+    dynamic: &DynamicAdmission,
+    policies: &'p [BoundPolicy],
     subject: &Subject<'_>,
     object: &Value,
 ) -> (Vec<Invocation<'p>>, Vec<Failure<'p>>) {
@@ -135,7 +130,7 @@ async fn invocations<'p>(
         Failure::of(bound, binding, &format!("failed to configure {what}: {why}"), None)
     };
     for bound in policies {
-        let form = match bound.concerns(server, subject, Some(object)).await {
+        let form = match bound.concerns(&dynamic.cache, subject, Some(object)).await {
             Ok(Some(form)) => form,
             Ok(None) => continue,
             Err(why) => {
@@ -144,8 +139,8 @@ async fn invocations<'p>(
             }
         };
         for binding in &bound.bindings {
-            let params = match binding.applies(server, subject, Some(object)).await {
-                Ok(true) => bound.params(server, subject, binding).await,
+            let params = match binding.applies(&dynamic.cache, subject, Some(object)).await {
+                Ok(true) => bound.params(&dynamic.cache, subject, binding).await,
                 Ok(false) => continue,
                 Err(why) => Err(why),
             };
@@ -159,24 +154,24 @@ async fn invocations<'p>(
     (all, failures)
 }
 
-/// Carries out one policy. What is wrong with it is told apart from what ends the request.
+/// Applies one policy. The inner error is a policy failure; the outer one fails the request.
 async fn invoke(
-    server: &ApiServer,
+    dynamic: &DynamicAdmission,
     subject: &Subject<'_>,
     invocation: &Invocation<'_>,
     object: &mut Value,
 ) -> Result<Result<(), Vec<String>>, ApiError> {
     let policy = &invocation.bound.policy;
-    let namespace = bound::namespace(server, subject).await?;
+    let namespace = bound::namespace(&dynamic.cache, subject).await?;
     let mut failures = Vec::new();
     for index in 0..policy.mutations() {
         let change = {
-            let mut input = Input::new(server, subject, &invocation.form, Some(&*object)).await?;
+            let mut input = Input::new(&dynamic.converter, subject, &invocation.form, Some(&*object)).await?;
             input.namespace = namespace.clone();
             input.params = invocation.params.clone();
             if index == 0 {
-                let judge = |known: &Known| policy.applies(&input.variables(known));
-                match conditions::evaluate(server, &input, judge).await? {
+                let judge = |known: &AuthorizerChecks| policy.applies(&input.variables(known));
+                match conditions::evaluate(&*dynamic.gate, &input, judge).await? {
                     Verdict::Matches => {}
                     Verdict::Excluded(_) => return Ok(Ok(())),
                     Verdict::Failed(why) => {
@@ -184,11 +179,11 @@ async fn invoke(
                     }
                 }
             }
-            let mutate = |known: &Known| policy.mutate(index, &input.variables(known));
-            conditions::evaluate(server, &input, mutate).await?
+            let mutate = |known: &AuthorizerChecks| policy.mutate(index, &input.variables(known));
+            conditions::evaluate(&*dynamic.gate, &input, mutate).await?
         };
         let carried = match change {
-            Ok(change) => carry_out(server, subject, &invocation.form, change, object).await?,
+            Ok(change) => carry_out(dynamic, subject, &invocation.form, change, object).await?,
             Err(why) => Err(why),
         };
         failures.extend(carried.err());
@@ -196,15 +191,15 @@ async fn invoke(
     Ok(if failures.is_empty() { Ok(()) } else { Err(failures) })
 }
 
-/// Makes of an object what a mutation wants.
+/// Applies one mutation to the object.
 async fn carry_out(
-    server: &ApiServer,
+    dynamic: &DynamicAdmission,
     subject: &Subject<'_>,
     form: &Resource,
     change: Change,
     object: &mut Value,
 ) -> Result<Result<(), String>, ApiError> {
-    let shown = subject.show(server, form, object).await?;
+    let shown = subject.show(&dynamic.converter, form, object).await?;
     let (new, validation) = match change {
         Change::Merge(mut applied) => {
             for field in ["apiVersion", "kind"] {
@@ -223,23 +218,23 @@ async fn carry_out(
             };
             match patched {
                 Ok(patched) => (patched, FieldValidation::Strict),
-                // What is tested for is not there: then nothing is wanted.
+                // A failed `test` operation means no change.
                 Err((_, PatchError::TestFailed(_))) => return Ok(Ok(())),
                 Err((why, _)) => return Ok(Err(format!("JSONPath: {why}"))),
             }
         }
     };
-    // Of custom resources, what is unknown is dropped without a word.
+    // Unknown fields of custom resources are dropped silently.
     let validation = if form.defined.is_some() { FieldValidation::Ignore } else { validation };
     let kept = ["apiVersion", "kind"].iter().all(|field| new.get(field) == shown.get(field));
     if !kept {
-        return Ok(Err("the policy made something else of the object".to_owned()));
+        return Ok(Err("the policy changed the apiVersion or kind of the object".to_owned()));
     }
     drop(shown);
-    replace(server, subject, form, new, validation, object).await.map(|_| Ok(()))
+    replace(&dynamic.converter, subject, form, new, validation, object).await.map(|_| Ok(()))
 }
 
-/// The first failure that a policy does not excuse is what the client is told, with the others behind it.
+/// Fails with the first failure that is not ignored, with all of them as causes.
 fn refuse(subject: &Subject<'_>, object: &Value, failures: &[Failure<'_>]) -> Result<(), ApiError> {
     let mut told = failures.iter().filter(|failure| !failure.bound.ignores_failure).peekable();
     let Some(first) = told.peek() else { return Ok(()) };

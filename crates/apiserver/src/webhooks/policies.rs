@@ -1,37 +1,36 @@
-//! Validating admission policies: what is refused by expressions, without asking anybody.
+//! Evaluates ValidatingAdmissionPolicies.
 //!
-//! A policy does nothing without a binding, and a binding says what its findings lead to. Expressions are evaluated over
-//! objects as they are; whether they fit the kinds that they are about, the policy's status says.
+//! A policy has no effect without a binding, which chooses the validation actions. Expressions are evaluated
+//! dynamically; type errors are reported in the policy's status.
 
 use api_machinery::status::{ApiError, Cause, Reason};
 use cel::policy::Complaint;
 use serde_json::{Value, json};
 
-use super::bound::{self, Action, Binding, Bound};
-use super::conditions::{self, Input, Known};
+use super::bound::{self, Action, Binding, BoundPolicy};
+use super::conditions::{self, AuthorizerChecks, Input};
+use super::dynamic::{DynamicAdmission, warn};
 use super::subject::Subject;
-use super::warn;
-use crate::server::ApiServer;
 
-/// Why a request is refused: the first reason counts.
-struct Refusal {
+/// A denial. The first one is reported.
+struct Denial {
     message: String,
     reason: String,
 }
 
-/// One policy on its way through one request.
-struct Judgement<'a, 'b> {
-    server: &'a ApiServer,
-    bound: &'a Bound,
+/// The evaluation of one policy for one request.
+struct PolicyEvaluation<'a, 'b> {
+    dynamic: &'a DynamicAdmission,
+    bound: &'a BoundPolicy,
     subject: &'a Subject<'b>,
-    refusal: &'a mut Option<Refusal>,
+    refusal: &'a mut Option<Denial>,
     warnings: &'a mut Vec<String>,
 }
 
-/// Judges a request by all policies that concern it.
+/// Evaluates all matching policies.
 pub async fn judge(
-    server: &ApiServer,
-    policies: &[Bound],
+    dynamic: &DynamicAdmission,
+    policies: &[BoundPolicy],
     subject: &Subject<'_>,
     object: Option<&Value>,
     warnings: &mut Vec<String>,
@@ -39,10 +38,10 @@ pub async fn judge(
     let mut refusal = None;
     for bound in policies {
         let mut judgement =
-            Judgement { server, bound, subject, refusal: &mut refusal, warnings: &mut *warnings };
+            PolicyEvaluation { dynamic, bound, subject, refusal: &mut refusal, warnings: &mut *warnings };
         judgement.by_policy(object).await?;
     }
-    let Some(Refusal { message, reason }) = refusal else { return Ok(()) };
+    let Some(Denial { message, reason }) = refusal else { return Ok(()) };
     let forbidden = subject.forbidden(object, &message);
     let reason = Reason::of(&reason).unwrap_or(Reason::Invalid);
     let error = ApiError::new(reason, forbidden.message());
@@ -50,11 +49,11 @@ pub async fn judge(
     Err(error.with_cause(Cause { message, ..Cause::default() }))
 }
 
-impl Judgement<'_, '_> {
-    /// By one policy with all its bindings.
+impl PolicyEvaluation<'_, '_> {
+    /// Evaluates the policy with all of its bindings.
     async fn by_policy(&mut self, object: Option<&Value>) -> Result<(), ApiError> {
-        let (server, bound, subject) = (self.server, self.bound, self.subject);
-        let form = match bound.concerns(server, subject, object).await {
+        let (dynamic, bound, subject) = (self.dynamic, self.bound, self.subject);
+        let form = match bound.concerns(&dynamic.cache, subject, object).await {
             Ok(Some(form)) => form,
             Ok(None) => return Ok(()),
             Err(why) => {
@@ -62,16 +61,16 @@ impl Judgement<'_, '_> {
                 return Ok(());
             }
         };
-        let mut input = match Input::new(server, subject, &form, object).await {
+        let mut input = match Input::new(&dynamic.converter, subject, &form, object).await {
             Ok(input) => input,
             Err(error) => {
                 self.misconfigured(None, error.message());
                 return Ok(());
             }
         };
-        input.namespace = bound::namespace(server, subject).await?;
+        input.namespace = bound::namespace(&dynamic.cache, subject).await?;
         for binding in &bound.bindings {
-            match binding.applies(server, subject, object).await {
+            match binding.applies(&dynamic.cache, subject, object).await {
                 Ok(true) => {}
                 Ok(false) => continue,
                 Err(why) => {
@@ -79,7 +78,7 @@ impl Judgement<'_, '_> {
                     continue;
                 }
             }
-            match bound.params(server, subject, binding).await {
+            match bound.params(&dynamic.cache, subject, binding).await {
                 Ok(params) => {
                     for params in params {
                         input.params = params;
@@ -92,11 +91,13 @@ impl Judgement<'_, '_> {
         Ok(())
     }
 
-    /// By one policy, as a binding has it, with one parameter.
+    /// Evaluates the policy with one binding and one parameter.
     async fn by_binding(&mut self, binding: &Binding, input: &Input<'_>) -> Result<(), ApiError> {
         let bound = self.bound;
-        let judge = |known: &Known| bound.policy.judge(&input.variables(known));
-        let Some(findings) = conditions::evaluate(self.server, input, judge).await? else { return Ok(()) };
+        let judge = |known: &AuthorizerChecks| bound.policy.judge(&input.variables(known));
+        let Some(findings) = conditions::evaluate(&*self.dynamic.gate, input, judge).await? else {
+            return Ok(());
+        };
         for complaint in &findings.complaints {
             if !(complaint.failed && bound.ignores_failure) {
                 self.act(binding, complaint);
@@ -108,7 +109,7 @@ impl Judgement<'_, '_> {
             }
         }
         for (key, value) in &findings.annotations {
-            tracing::debug!(policy = bound.name, key, value, "an annotation for the audit log");
+            tracing::debug!(policy = bound.name, key, value, "audit annotation");
         }
         Ok(())
     }
@@ -133,7 +134,7 @@ impl Judgement<'_, '_> {
                         "expressionIndex": complaint.index, "validationActions": actions,
                     }]);
                     let key = "validation.policy.admission.k8s.io/validation_failure";
-                    tracing::debug!(key, %value, "an annotation for the audit log");
+                    tracing::debug!(key, %value, "audit annotation");
                 }
             }
         }
@@ -151,7 +152,7 @@ impl Judgement<'_, '_> {
     fn refuse(&mut self, binding: Option<&Binding>, why: String, reason: &str) {
         let policy = &self.bound.name;
         let with = binding.map(|binding| format!(" with binding '{}'", binding.name)).unwrap_or_default();
-        self.refusal.get_or_insert_with(|| Refusal {
+        self.refusal.get_or_insert_with(|| Denial {
             message: format!("ValidatingAdmissionPolicy '{policy}'{with} denied request: {why}"),
             reason: reason.to_owned(),
         });

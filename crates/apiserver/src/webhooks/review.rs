@@ -1,5 +1,4 @@
-//! `AdmissionReview`: what a webhook is sent, and what its answer says. Bytes from outside are read here, and nothing that
-//! they hold is believed before it was looked at.
+//! Encodes `AdmissionReview` requests and decodes responses, which are untrusted input.
 
 use api_machinery::decode;
 use api_machinery::field::go_quote;
@@ -14,12 +13,11 @@ use std::collections::BTreeMap;
 
 const GROUP: &str = "admission.k8s.io";
 
-/// The versions that are spoken.
+/// The supported `AdmissionReview` versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// As it is.
     V1,
-    /// As it was: answers need neither their uid nor the type of their patch.
+    /// Responses need neither a uid nor a patch type.
     V1Beta1,
 }
 
@@ -93,7 +91,7 @@ struct Response {
     #[serde(default)]
     allowed: Option<bool>,
     #[serde(default)]
-    status: Option<Said>,
+    status: Option<ResponseStatus>,
     #[serde(default)]
     patch: Option<String>,
     #[serde(default)]
@@ -104,55 +102,53 @@ struct Response {
     warnings: Option<Vec<String>>,
 }
 
-/// The `Status` with which a webhook explains itself.
+/// The `Status` in a webhook's response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Said {
+struct ResponseStatus {
     message: Option<String>,
     reason: Option<String>,
     code: Option<i64>,
     details: Option<Value>,
 }
 
-/// What a webhook says.
+/// A webhook's response.
 #[derive(Debug)]
 pub struct Answer {
-    /// What goes into the audit log.
     pub audit_annotations: BTreeMap<String, String>,
-    /// What the client is told.
     pub warnings: Vec<String>,
-    /// Go on, with these changes, or not.
+    /// The patch of an allowed request, or the denial.
     pub verdict: Result<Vec<u8>, ApiError>,
 }
 
-/// Why an answer is none.
+/// Why a response is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unreadable {
-    /// It is no review.
+pub enum InvalidResponse {
+    /// Not an AdmissionReview.
     #[error("failed to call webhook: {0}")]
     Malformed(String),
-    /// It is not an answer to what was asked.
+    /// Not a valid response to the request.
     #[error("received invalid webhook response: {0}")]
     Invalid(String),
-    /// It changes the object in a way that nobody knows.
+    /// An unsupported patch type.
     #[error("unsupported patch type {}", go_quote(.0))]
     PatchType(String),
 }
 
-fn invalid<T>(why: impl Into<String>) -> Result<T, Unreadable> {
-    Err(Unreadable::Invalid(why.into()))
+fn invalid<T>(why: impl Into<String>) -> Result<T, InvalidResponse> {
+    Err(InvalidResponse::Invalid(why.into()))
 }
 
-/// Reads the answer of the webhook `name` to the review `uid`.
+/// Parses the response of the webhook `name` to the review `uid`.
 pub fn read(
     bytes: &[u8],
     version: Version,
     uid: &str,
     name: &str,
     mutating: bool,
-) -> Result<Answer, Unreadable> {
+) -> Result<Answer, InvalidResponse> {
     let malformed = |why: &dyn std::fmt::Display| {
-        Unreadable::Malformed(format!("couldn't get version/kind; json parse error: {why}"))
+        InvalidResponse::Malformed(format!("couldn't get version/kind; json parse error: {why}"))
     };
     let value = decode::json(bytes, None).map_err(|error| malformed(&error))?.value;
     let received: Received = serde_json::from_value(value).map_err(|error| malformed(&error))?;
@@ -180,11 +176,13 @@ pub fn read(
 }
 
 /// The patch, which is empty if there is none.
-fn patch(response: &Response, version: Version, mutating: bool) -> Result<Vec<u8>, Unreadable> {
+fn patch(response: &Response, version: Version, mutating: bool) -> Result<Vec<u8>, InvalidResponse> {
     let patch = response.patch.as_deref().unwrap_or_default();
     let patch = match STANDARD.decode(patch) {
         Ok(patch) => patch,
-        Err(error) => return Err(Unreadable::Malformed(format!("response.patch is no base64: {error}"))),
+        Err(error) => {
+            return Err(InvalidResponse::Malformed(format!("response.patch is not base64: {error}")));
+        }
     };
     match (mutating, version, response.patch_type.as_deref()) {
         (true, Version::V1, None) if !patch.is_empty() => {
@@ -194,7 +192,9 @@ fn patch(response: &Response, version: Version, mutating: bool) -> Result<Vec<u8
             invalid("webhook returned response.patchType but not response.patch")
         }
         (true, Version::V1, Some("")) => invalid("webhook returned invalid response.patchType of \"\""),
-        (true, Version::V1, Some(kind)) if kind != "JSONPatch" => Err(Unreadable::PatchType(kind.to_owned())),
+        (true, Version::V1, Some(kind)) if kind != "JSONPatch" => {
+            Err(InvalidResponse::PatchType(kind.to_owned()))
+        }
         (true, _, _) => Ok(patch),
         (false, Version::V1, _) if !patch.is_empty() => {
             invalid("validating webhook may not return response.patch")
@@ -204,8 +204,8 @@ fn patch(response: &Response, version: Version, mutating: bool) -> Result<Vec<u8
     }
 }
 
-/// What the client gets to read of a refusal.
-fn denial(name: &str, said: Said) -> ApiError {
+/// The error that the client gets for a denial.
+fn denial(name: &str, said: ResponseStatus) -> ApiError {
     let text = |text: Option<String>| text.filter(|text| !text.is_empty());
     let (message, reason) = (text(said.message), text(said.reason));
     let denied = format!("admission webhook {} denied the request", go_quote(name));
@@ -265,7 +265,7 @@ pub fn patched(name: &str, patch: &[u8], object: Option<&Value>) -> Result<Optio
     let kept = ["apiVersion", "kind"].iter().all(|field| new.get(field) == object.get(field));
     if !new.is_object() || !kept {
         return Err(ApiError::internal(format_args!(
-            "admission webhook {} made something else of the object",
+            "admission webhook {} changed the apiVersion or kind of the object",
             go_quote(name)
         )));
     }
@@ -372,11 +372,15 @@ mod tests {
         for (patch, object, part) in [
             (add, None, "attempted to modify the object, which is not supported for this operation"),
             (r#"[{"op": "remove", "path": "/x"}]"#, Some(&object), "remove operation does not apply"),
-            (r#"[{"op": "replace", "path": "", "value": 1}]"#, Some(&object), "made something else"),
+            (
+                r#"[{"op": "replace", "path": "", "value": 1}]"#,
+                Some(&object),
+                "changed the apiVersion or kind",
+            ),
             (
                 r#"[{"op": "replace", "path": "/kind", "value": "Node"}]"#,
                 Some(&object),
-                "made something else",
+                "changed the apiVersion or kind",
             ),
             ("{}", Some(&object), "patch"),
             ("[{}]", Some(&object), "patch"),

@@ -1,6 +1,5 @@
-//! One write as it is shown to webhooks: in the version that somebody asked for, or in another one.
-//!
-//! Inside, objects are in the form in which they are stored.
+//! Presents a write to webhooks and policies in the version that they match. Internally, objects are in their stored
+//! form.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -12,16 +11,14 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::authn::user_value;
+use crate::call::{AdmissionAttributes, Lens};
 use crate::catalog::Catalog;
-use crate::custom::convert;
-use crate::registry::Lens;
-use crate::request::admit::Admission;
-use crate::server::ApiServer;
+use crate::conversion::Converter;
 use crate::types::{Operation, UserInfo};
 
-/// One write.
+/// The write being admitted.
 pub struct Subject<'a> {
-    admission: &'a Admission<'a>,
+    admission: &'a AdmissionAttributes<'a>,
     /// Set when an object is changed through a subresource that shows something else, or only a part of it.
     lens: Option<Lens>,
     name: String,
@@ -30,8 +27,7 @@ pub struct Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    /// As admission has it.
-    pub fn new(admission: &'a Admission<'a>, object: Option<&Value>) -> Subject<'a> {
+    pub fn new(admission: &'a AdmissionAttributes<'a>, object: Option<&Value>) -> Subject<'a> {
         let (info, stored) = (&admission.call.info, &admission.call.stored);
         let changed = admission.operation == Operation::Update;
         let name = match info.name.as_str() {
@@ -49,17 +45,15 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// What is about to happen.
     pub fn operation(&self) -> Operation {
         self.admission.operation
     }
 
-    /// The resource that was asked for.
+    /// The requested resource.
     pub fn resource(&self) -> &Arc<Resource> {
         &self.admission.call.resource
     }
 
-    /// The resource whose objects they are.
     pub fn stored(&self) -> &Arc<Resource> {
         &self.admission.call.stored
     }
@@ -85,7 +79,6 @@ impl<'a> Subject<'a> {
         })
     }
 
-    /// The subresource, or nothing.
     pub fn subresource(&self) -> &str {
         &self.admission.call.info.subresource
     }
@@ -100,7 +93,6 @@ impl<'a> Subject<'a> {
         &self.name
     }
 
-    /// Who asks.
     pub fn user(&self) -> &'a UserInfo {
         &self.admission.call.user
     }
@@ -114,7 +106,6 @@ impl<'a> Subject<'a> {
         ApiError::forbidden(group, plural, name, why)
     }
 
-    /// Whether the object is a namespace.
     pub fn is_about_namespaces(&self) -> bool {
         let stored = self.stored();
         stored.group.is_empty() && stored.plural == "namespaces"
@@ -125,12 +116,10 @@ impl<'a> Subject<'a> {
         self.admission.old
     }
 
-    /// Until when the request must be answered.
     pub fn deadline(&self) -> Instant {
         self.admission.call.deadline
     }
 
-    /// Nothing will be stored.
     pub fn is_dry_run(&self) -> bool {
         self.admission.dry_run
     }
@@ -138,7 +127,7 @@ impl<'a> Subject<'a> {
     /// An object as `form` shows it.
     pub async fn show<'b>(
         &self,
-        server: &ApiServer,
+        converter: &Converter,
         form: &Resource,
         object: &'b Value,
     ) -> Result<Cow<'b, Value>, ApiError> {
@@ -149,7 +138,7 @@ impl<'a> Subject<'a> {
                 (view.from_stored)(&mut object);
                 Ok(Cow::Owned(object))
             }
-            _ if self.shows_objects() => convert::form(server, self.admission.call, form, object).await,
+            _ if self.shows_objects() => converter.form(self.admission.call, form, object).await,
             _ => Ok(Cow::Borrowed(object)),
         }
     }
@@ -157,7 +146,7 @@ impl<'a> Subject<'a> {
     /// The object, and the one before, as `form` shows them.
     pub async fn both<'b>(
         &self,
-        server: &ApiServer,
+        converter: &Converter,
         form: &Resource,
         object: Option<&'b Value>,
     ) -> Result<[Option<Cow<'b, Value>>; 2], ApiError>
@@ -167,16 +156,16 @@ impl<'a> Subject<'a> {
         let mut shown = [None, None];
         for (place, object) in shown.iter_mut().zip([object, self.old()]) {
             if let Some(object) = object {
-                *place = Some(self.show(server, form, object).await?);
+                *place = Some(self.show(converter, form, object).await?);
             }
         }
         Ok(shown)
     }
 
-    /// What was shown and changed, put back into the object.
+    /// Converts a mutated view back to the stored form of the object.
     pub async fn put(
         &self,
-        server: &ApiServer,
+        converter: &Converter,
         form: &Resource,
         mut shown: Value,
         object: &Value,
@@ -186,7 +175,7 @@ impl<'a> Subject<'a> {
             (_, Some(view)) if self.shows_objects() => (view.to_stored)(&mut shown),
             _ if self.shows_objects() => {
                 let call = self.admission.call;
-                shown = convert::form(server, call, &call.resource, &shown).await?.into_owned();
+                shown = converter.form(call, &call.resource, &shown).await?.into_owned();
             }
             _ => {}
         }
@@ -254,7 +243,7 @@ impl<'a> Subject<'a> {
         if !options.is_object() {
             options = json!({});
         }
-        // Clients that send options need not say what they are.
+        // Clients may omit the kind of their options.
         options["kind"] = kind.into();
         options["apiVersion"] = "meta.k8s.io/v1".into();
         options

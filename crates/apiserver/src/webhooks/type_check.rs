@@ -20,7 +20,7 @@ use crate::catalog::Catalog;
 const MAX_KINDS: usize = 10;
 /// The most expressions times kinds; a policy with more is checked against fewer kinds.
 const MAX_CHECKS: usize = 1000;
-/// Where recursive schemas end.
+/// The depth at which recursive schemas are cut off.
 const MAX_DEPTH: usize = 32;
 
 /// Sets the status of a policy that is new or whose spec differs from that of `old`. Does nothing to other kinds.
@@ -81,7 +81,7 @@ fn declared(resource: &Resource) -> Arc<Schema> {
     Types::default().at(resource.schema.view(), &resource.kind, 0)
 }
 
-/// The types of schemas, each made once.
+/// The CEL types of schemas, each built once.
 #[derive(Default)]
 struct Types(BTreeMap<NodeId, Arc<Schema>>);
 

@@ -181,7 +181,7 @@ async fn logs_and_refusals_are_passed_on() {
     let wanted = "/containerLogs/default/p/plain?previous=true&timestamps=true&tailLines=5&limitBytes=100&sinceSeconds=9";
     assert_eq!(asked, [wanted]);
     let cases = [
-        ("redirect", 502, "the kubelet of node node-a answered 302"),
+        ("redirect", 502, "the kubelet of node node-a responded with 302"),
         ("waiting", 400, "container \"waiting\" in pod \"p\" is waiting to start: ContainerCreating"),
         ("broken", 500, "Internal error occurred: it broke"),
     ];

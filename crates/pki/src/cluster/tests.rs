@@ -107,7 +107,7 @@ async fn renewed_when_names_change_or_the_end_is_near() {
     let error = load(dir.path(), &renamed, 4000).expect_err("the CA has ended");
     assert!(error.to_string().contains("ca.pem: the CA certificate has expired"), "{error}");
     let error = load(dir.path(), &names(), -4000).expect_err("the clock is wrong");
-    assert!(error.to_string().contains("or the clock is wrong"), "{error}");
+    assert!(error.to_string().contains("not valid yet; check the system clock"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

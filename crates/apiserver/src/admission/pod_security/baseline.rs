@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use api_machinery::meta;
 use serde_json::Value;
 
-use super::words::{self, Violation, has_own_users, named, plural, quoted, security, setters, values, which};
+use super::violation::{
+    self, Violation, has_own_users, named, plural, quoted, security, setters, values, which,
+};
 use crate::references::{containers, items, spec, text};
 
 type Check = (&'static str, u32, fn(&Value, u32) -> Option<Violation>);
 
-/// Each with its name and the minor version since which there is it.
+/// Each check with its name and the minor version that introduced it.
 pub(super) static CHECKS: [Check; 12] = [
     ("appArmorProfile", 0, app_armor),
     ("capabilities_baseline", 0, capabilities),
@@ -43,7 +45,7 @@ const CAPABILITIES: [&str; 13] = [
 ];
 const PROFILES: [&str; 2] = ["Localhost", "RuntimeDefault"];
 const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
-/// The sysctls that are safe, by the version since which they are.
+/// The safe sysctls, each with the minor version that allowed it.
 const SYSCTLS: [(u32, &str); 12] = [
     (0, "kernel.shm_rmid_forced"),
     (0, "net.ipv4.ip_local_port_range"),
@@ -157,7 +159,7 @@ fn proc_mount(pod: &Value, minor: u32) -> Option<Violation> {
     if minor >= 35 && has_own_users(pod) { None } else { masked_proc(pod, minor) }
 }
 
-/// The same whoever the pod's users are.
+/// The `procMount` check, without the exception for user namespaces.
 pub(super) fn masked_proc(pod: &Value, _: u32) -> Option<Violation> {
     let (field, allowed) = ("/procMount", ["Default"]);
     let bad = which(pod, |container| is_other(container, field, &allowed));
@@ -180,9 +182,9 @@ fn se_linux(pod: &Value, minor: u32) -> Option<Violation> {
     if !bad.is_empty() {
         what.push(format!("{} {}", plural(bad.len(), "type", "types"), quoted(bad)));
     }
-    for (field, words) in [(user, "user may not be set"), (role, "role may not be set")] {
+    for (field, violation) in [(user, "user may not be set"), (role, "role may not be set")] {
         if !values(pod, field, &[""]).is_empty() {
-            what.push(words.to_owned());
+            what.push(violation.to_owned());
         }
     }
     let detail = format!("{who} set forbidden securityContext.seLinuxOptions: {}", what.join("; "));
@@ -194,9 +196,9 @@ fn seccomp(pod: &Value, minor: u32) -> Option<Violation> {
 }
 
 fn seccomp_annotations(pod: &Value) -> Option<Violation> {
-    let of_containers =
-        containers(pod).map(|container| format!("{}{}", words::SECCOMP_CONTAINER, text(container, "/name")));
-    let keys = std::iter::once(words::SECCOMP_POD.to_owned()).chain(of_containers);
+    let of_containers = containers(pod)
+        .map(|container| format!("{}{}", violation::SECCOMP_CONTAINER, text(container, "/name")));
+    let keys = std::iter::once(violation::SECCOMP_POD.to_owned()).chain(of_containers);
     let told = keys.filter_map(|key| Some((meta::annotation(pod, &key)?.to_owned(), key)));
     let bad: BTreeSet<String> = told
         .filter(|(value, _)| {

@@ -1,4 +1,4 @@
-//! Levels and versions, as labels of namespaces state them.
+//! Pod Security levels and versions, as namespace labels state them.
 
 use std::fmt;
 
@@ -6,27 +6,27 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use serde_json::Value;
 
-/// How much a pod may do.
+/// A Pod Security Standard level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
-    /// Everything.
+    /// Unrestricted.
     Privileged,
-    /// Nothing that is known to lead out of its containers.
+    /// Prevents known privilege escalations.
     Baseline,
-    /// What is needed to run as an unprivileged user.
+    /// Requires running as an unprivileged user.
     Restricted,
 }
 
 const LEVELS: [(&str, Level); 3] =
     [("privileged", Level::Privileged), ("baseline", Level::Baseline), ("restricted", Level::Restricted)];
-/// The version of whoever wants the newest.
+/// The version `latest`.
 const LATEST: u32 = u32::MAX;
 
 /// A level as one version of Kubernetes defines it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Standard {
     pub(super) level: Level,
-    /// Of version 1.
+    /// The minor version of Kubernetes.
     pub(super) minor: u32,
 }
 
@@ -40,7 +40,7 @@ impl fmt::Display for Standard {
     }
 }
 
-/// What a namespace asks for.
+/// The Pod Security policy of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
     pub(super) enforce: Standard,
@@ -49,8 +49,8 @@ pub(super) struct Policy {
 }
 
 impl Policy {
-    /// Reads a namespace's labels. A policy comes of every namespace: what is enforced and makes no sense is the strictest
-    /// level, what is only told nothing.
+    /// Parses a namespace's labels. An invalid `enforce` label means the strictest level; other invalid labels mean
+    /// none.
     pub(super) fn of(namespace: &Value) -> (Policy, Errors) {
         let mut errors = Errors::new();
         let mut read = |mode: &str, otherwise: Level| {

@@ -1,14 +1,13 @@
-//! PodSecurity: namespaces say by labels which of the published security levels their pods must keep, and of which version.
-//! What breaks the enforced level is refused, what breaks another is warned of; workloads are warned of for their templates,
-//! and whoever makes a namespace stricter hears of the pods that are there.
+//! PodSecurity: enforces the Pod Security Standards that namespace labels select.
 //!
-//! Deliberately absent: exemptions and other defaults than `privileged`, which upstream reads from a file; what is audited is
-//! traced.
+//! Violations of the `enforce` level are rejected and those of `warn` produce warnings, also for workload templates.
+//! Tightening a namespace warns about its existing pods. Not supported: exemptions and defaults other than
+//! `privileged`, which upstream reads from a file. Audit violations are traced.
 
 mod baseline;
 mod levels;
 mod restricted;
-mod words;
+mod violation;
 
 use std::collections::BTreeMap;
 
@@ -18,14 +17,14 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 
 use self::levels::{Level, Policy, Standard};
-use self::words::Violation;
+use self::violation::Violation;
 use super::{forbidden, is};
 use crate::references::{items, spec, text};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
-/// Subresources of pods that leave alone what the levels are about.
+/// Pod subresources that cannot affect the checks.
 const IGNORED: [&str; 8] = ["attach", "binding", "eviction", "exec", "log", "portforward", "proxy", "status"];
-/// Where workloads have what their pods are made of.
+/// The location of the pod template in each workload resource.
 const TEMPLATES: [(&str, &str, &str); 8] = [
     ("", "podtemplates", "/template"),
     ("", "replicationcontrollers", "/spec/template"),
@@ -36,10 +35,10 @@ const TEMPLATES: [(&str, &str, &str); 8] = [
     ("batch", "cronjobs", "/spec/jobTemplate/spec/template"),
     ("batch", "jobs", "/spec/template"),
 ];
-/// Pods that are looked at when a namespace becomes stricter.
-const MOST_PODS: usize = 3000;
+/// Pods that are checked when a namespace's level is tightened.
+const MAX_CHECKED_PODS: usize = 3000;
 
-/// Refuses, or says what there is to warn of.
+/// Rejects the request, or returns warnings.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<Vec<String>, ApiError> {
     let Some(object) = request.object.as_deref() else { return Ok(Vec::new()) };
     let resource = request.resource;
@@ -80,15 +79,15 @@ fn pod(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Result<V
     if violations.is_empty() {
         return Ok(told(policy, request, pod));
     }
-    let details = words::details(&violations);
+    let details = violation::details(&violations);
     Err(forbidden(request, format_args!("violates PodSecurity \"{}\": {details}", policy.enforce)))
 }
 
-/// What is warned of and what is only noted.
+/// Evaluates the `warn` and `audit` levels.
 fn told(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Vec<String> {
     let would = |standard: &Standard| {
         let violations = violations(standard, pod);
-        let details = words::details(&violations);
+        let details = violation::details(&violations);
         (!violations.is_empty()).then(|| format!("would violate PodSecurity \"{standard}\": {details}"))
     };
     if let Some(audit) = would(&policy.audit) {
@@ -98,7 +97,7 @@ fn told(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Vec<Str
     would(&policy.warn).into_iter().collect()
 }
 
-/// What a pod, or the template of pods, breaks of a standard.
+/// The checks of a standard that a pod or pod template violates.
 fn violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
     let minor = standard.minor;
     if standard.level == Level::Privileged {
@@ -114,16 +113,16 @@ fn violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
     due.filter_map(|(_, _, check)| check(pod, minor)).collect()
 }
 
-/// Whether an update changes anything that the levels look at: images, containers, and what old annotations say.
+/// Whether an update changes images, containers or legacy annotations, which the checks read.
 fn matters(new: &Value, old: &Value) -> bool {
     let annotation = |key: &str| meta::annotation(new, key) != meta::annotation(old, key);
-    if annotation(words::SECCOMP_POD) {
+    if annotation(violation::SECCOMP_POD) {
         return true;
     }
     let changed = |container: &Value, before: Option<&Value>| {
         let name = text(container, "/name");
         before.is_none_or(|before| text(before, "/image") != text(container, "/image"))
-            || annotation(&format!("{}{name}", words::SECCOMP_CONTAINER))
+            || annotation(&format!("{}{name}", violation::SECCOMP_CONTAINER))
     };
     let lists = ["containers", "initContainers"].iter().any(|list| {
         let (new, old): (Vec<&Value>, Vec<&Value>) =
@@ -141,7 +140,7 @@ fn matters(new: &Value, old: &Value) -> bool {
     lists || late
 }
 
-/// Labels must make sense where they are new, and stricter ones may not fit the pods that are there.
+/// Validates new labels, and warns about existing pods that violate a stricter level.
 async fn namespace(
     lookup: &dyn Lookup,
     request: &AdmissionRequest<'_>,
@@ -165,20 +164,20 @@ async fn namespace(
     Ok(existing(name, &new, &pods.iter().map(|pod| &**pod).collect::<Vec<_>>()))
 }
 
-/// What there is to say of pods that break a level that they were not made under.
+/// The warnings about existing pods that violate a new level.
 fn existing(namespace: &str, standard: &Standard, pods: &[&Value]) -> Vec<String> {
     let mut broken: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for pod in pods.iter().take(MOST_PODS) {
+    for pod in pods.iter().take(MAX_CHECKED_PODS) {
         let violations = violations(standard, pod);
         if !violations.is_empty() {
-            broken.entry(words::reasons(&violations)).or_default().push(meta::name(pod));
+            broken.entry(violation::reasons(&violations)).or_default().push(meta::name(pod));
         }
     }
     let mut warnings = Vec::new();
-    if pods.len() > MOST_PODS {
+    if pods.len() > MAX_CHECKED_PODS {
         let all = pods.len();
         warnings.push(format!(
-            "new PodSecurity enforce level only checked against the first {MOST_PODS} of {all} existing pods"
+            "new PodSecurity enforce level only checked against the first {MAX_CHECKED_PODS} of {all} existing pods"
         ));
     }
     if !broken.is_empty() {

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::baseline::{masked_proc, seccomp_fields};
-use super::words::{Violation, has_own_users, named, plural, quoted, security, setters, which};
+use super::violation::{Violation, has_own_users, named, plural, quoted, security, setters, which};
 use crate::references::{containers, items, spec, text};
 
 type Check = (&'static str, u32, fn(&Value, u32) -> Option<Violation>);
 
-/// Each with its name and the minor version since which there is it.
+/// Each check with its name and the minor version that introduced it.
 pub(super) static CHECKS: [Check; 7] = [
     ("allowPrivilegeEscalation", 8, escalation),
     ("capabilities_restricted", 22, capabilities),
@@ -21,7 +21,7 @@ pub(super) static CHECKS: [Check; 7] = [
     ("seccompProfile_restricted", 19, seccomp),
 ];
 
-/// What these checks say in the place of those of `baseline`, and since when.
+/// The `baseline` checks that these replace, and since which version.
 pub(super) const OVERRIDES: [(&str, u32, &str); 4] = [
     ("capabilities_restricted", 22, "capabilities_baseline"),
     ("procMount_restricted", 35, "procMount"),
@@ -29,7 +29,7 @@ pub(super) const OVERRIDES: [(&str, u32, &str); 4] = [
     ("seccompProfile_restricted", 19, "seccompProfile_baseline"),
 ];
 
-/// Volumes that hold nothing of the machine's and nothing of a network's that its administrators have not allowed.
+/// The volume types that `restricted` allows.
 const VOLUMES: [&str; 9] = [
     "configMap",
     "csi",
@@ -44,7 +44,7 @@ const VOLUMES: [&str; 9] = [
 const TRUE: Option<&Value> = Some(&Value::Bool(true));
 const FALSE: Option<&Value> = Some(&Value::Bool(false));
 
-/// What is Linux's is not asked of pods for Windows.
+/// Linux-specific checks do not apply to Windows pods.
 fn is_windows(pod: &Value, minor: u32) -> bool {
     minor >= 25 && text(pod, "/spec/os/name") == "windows"
 }

@@ -1,4 +1,4 @@
-//! Every check with a pod that keeps it and pods that break it, and what is made of the answers.
+//! Every check with a conforming pod and violating pods, and the resulting messages.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::*;
 
 /// What a pod with this spec breaks, each in the words of upstream.
 fn broken(level: Level, minor: u32, pod: &Value) -> String {
-    words::details(&violations(&Standard { level, minor }, pod))
+    violation::details(&violations(&Standard { level, minor }, pod))
 }
 
 const LATEST: u32 = u32::MAX;
@@ -190,7 +190,7 @@ fn annotations_of_old() {
         ),
         (
             18,
-            words::SECCOMP_POD,
+            violation::SECCOMP_POD,
             "unconfined",
             "seccompProfile (forbidden annotation seccomp.security.alpha.kubernetes.io/pod=\"unconfined\")",
         ),
@@ -354,16 +354,16 @@ async fn modes() {
     let warned = vec![format!("would violate PodSecurity \"baseline:v1.30\": {detail}")];
     let soft = namespace(&[("warn", "baseline"), ("warn-version", "v1.30")]);
     assert_eq!(outcome(soft.clone(), &mut create()).await, Ok(warned.clone()));
-    // Labels that make no sense are the strictest where it matters.
+    // Invalid labels enforce the strictest level.
     let lost = outcome(namespace(&[("enforce", "none")]), &mut create()).await;
     assert!(lost.is_err_and(|why| why.contains("violates PodSecurity \"restricted:latest\"")));
-    // Workloads are told, and made.
+    // Workloads get warnings and are created.
     let deployment = json!({"metadata": {"name": "d"}, "spec": {"template": {"spec": bad["spec"]}}});
     let mut write =
         Write::new(Operation::Create, kind("apps", "Deployment", "deployments"), "a", Some(deployment), None);
     assert_eq!(outcome(soft, &mut write).await, Ok(warned));
     assert_eq!(outcome(namespace(&[("enforce", "baseline")]), &mut write).await, Ok(vec![]));
-    // What changes nothing that matters is let through, and what does is not.
+    // Only updates of relevant fields are checked.
     let changed = |spec: Value| {
         let mut pod = bad.clone();
         pod["spec"]["ephemeralContainers"] = spec;
@@ -412,7 +412,7 @@ async fn labels_of_namespaces() {
         \"strict\": must be one of privileged, baseline, restricted, metadata.labels[pod-security.kubernetes.io/warn-version]: \
         Invalid value: \"v1.01\": must be \"latest\" or \"v1.x\"]";
     assert_eq!(error.message(), message);
-    // Who did not break it need not mend it.
+    // An existing violation does not block unrelated updates.
     assert!(check(&*lookup, &update(wrong.clone(), wrong.clone()).request()).await.is_ok());
     let mut made = Write::new(Operation::Create, kind(), "", Some(wrong), None);
     assert!(check(&*lookup, &made.request()).await.is_err());

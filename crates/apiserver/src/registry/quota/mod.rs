@@ -1,10 +1,10 @@
-//! ResourceQuota, last of admission: what a write costs is charged to the quotas of its namespace in the transaction that
-//! stores the object. So a quota is never exceeded, however many servers write, and nothing is charged for what was not
-//! stored. What is given back when objects go is counted by the quota controller.
+//! ResourceQuota admission, which runs last. Usage is charged in the transaction that stores the object, so concurrent
+//! servers cannot exceed a quota and failed writes cost nothing. The quota controller releases the usage of deleted
+//! objects.
 //!
-//! As upstream, a quota is enforced from the moment when its controller has first counted what there is.
+//! As upstream, a quota is enforced once its controller has first computed its usage.
 
-mod judge;
+mod evaluate;
 
 use std::sync::Arc;
 
@@ -15,63 +15,40 @@ use pod_rules::amounts::{self, Amounts};
 use pod_rules::quota::{Kind, Quota};
 use serde_json::{Value, json};
 use store::{Compare, Outcome, Txn};
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::MutexGuard;
 
-use self::judge::Cost;
-use super::lens::Lens;
-use super::owner::Owner;
-use crate::request::admit::Admission;
-use crate::request::commit::{self, Committed, store_error};
-use crate::request::route::ResourceCall;
-use crate::server::ApiServer;
+use self::evaluate::Cost;
+use super::context::{Registry, SERVER_FIELD_MANAGER, status_of};
+use super::field_manager::FieldManager;
+use crate::call::{AdmissionAttributes, Lens, ResourceCall};
+use crate::storage::{self, Committed, StorageBackend, store_error};
 use crate::types::Operation;
 use crate::watch::{Cached, Selection};
 
-/// Rounds of a charge while other servers, or the controller, change the same quotas.
-const ATTEMPTS: usize = 64;
-const TURNS: usize = 64;
+/// Attempts while other servers or the controller update the same quotas.
+const MAX_ATTEMPTS: usize = 64;
+/// The quota updates that are committed together with an object.
+pub struct Charge<'a>(Option<PendingCharge<'a>>);
 
-/// Writes of one namespace that are charged take turns: within a server nobody gets in another's way.
-#[derive(Debug)]
-pub struct Turns([Mutex<()>; TURNS]);
-
-impl Default for Turns {
-    fn default() -> Turns {
-        Turns(std::array::from_fn(|_| Mutex::default()))
-    }
-}
-
-impl Turns {
-    async fn take(&self, namespace: &str) -> MutexGuard<'_, ()> {
-        let place =
-            namespace.bytes().fold(0, |sum: usize, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
-        self.0[place % TURNS].lock().await
-    }
-}
-
-/// What has to be written together with an object.
-pub struct Charge<'a>(Option<Due<'a>>);
-
-struct Due<'a> {
-    server: &'a ApiServer,
+struct PendingCharge<'a> {
+    registry: &'a Registry,
     call: &'a ResourceCall,
     cost: Cost,
-    /// The names of the namespace's quotas.
     quotas: Vec<Box<str>>,
-    charged: Vec<Charged>,
+    charged: Vec<ChargedQuota>,
     _turn: MutexGuard<'a, ()>,
 }
 
 /// A quota with its new usage.
 #[derive(Clone)]
-struct Charged {
+struct ChargedQuota {
     key: Arc<str>,
     revision: u64,
     bytes: Bytes,
 }
 
 /// Whether a write is of a kind that quotas look at.
-fn kind(admission: &Admission<'_>, object: &Value) -> Option<Kind> {
+fn kind(admission: &AdmissionAttributes<'_>, object: &Value) -> Option<Kind> {
     let (call, operation) = (admission.call, admission.operation);
     if call.namespace.is_empty() {
         return None;
@@ -91,50 +68,48 @@ fn kind(admission: &Admission<'_>, object: &Value) -> Option<Kind> {
     looks.then_some(kind)
 }
 
-/// Charges a write that everything else has agreed to, or refuses it. Costs a look into the cache where there is no quota.
+/// Charges an otherwise admitted write, or rejects it. Without a quota this costs one cache lookup.
 pub async fn charge<'a>(
-    server: &'a ApiServer,
+    registry: &'a Registry,
     call: &'a ResourceCall,
-    admission: &Admission<'_>,
+    admission: &AdmissionAttributes<'_>,
     object: &Value,
 ) -> Result<Charge<'a>, ApiError> {
     let nothing = Ok(Charge::nothing());
     let Some(kind) = kind(admission, object) else { return nothing };
-    let catalog = server.catalog();
-    let resource = catalog.find("", "v1", "resourcequotas");
-    let Some(cache) = resource.and_then(|resource| server.cache().resource(resource)) else { return nothing };
+    let Some(cache) = registry.cache.by_name("", "resourcequotas") else { return nothing };
     let found = cache.list(&Selection::all(&call.namespace));
     if found.is_empty() {
         return nothing;
     }
-    let now = server.clock().now();
-    let mut due = Due {
-        server,
+    let now = registry.clock.now();
+    let mut due = PendingCharge {
+        registry,
         call,
         cost: Cost::of(kind, object, admission.old, now),
         quotas: found.iter().map(|quota| quota.name().into()).collect(),
         charged: Vec::new(),
-        _turn: server.quota_turns().take(&call.namespace).await,
+        _turn: registry.quota_locks.take(&call.namespace).await,
     };
     due.judge().await?;
     Ok(Charge(Some(due)))
 }
 
 impl Charge<'_> {
-    /// For what is nobody's wish.
+    /// No charge, for the server's own writes.
     pub fn nothing() -> Self {
         Charge(None)
     }
 
     /// Commits a transaction together with what it costs.
-    pub async fn commit(self, server: &ApiServer, txn: Txn) -> Result<Committed, ApiError> {
-        let Some(mut due) = self.0 else { return commit::commit(server, txn).await };
-        for _ in 0..ATTEMPTS {
+    pub async fn commit(self, backend: &StorageBackend, txn: Txn) -> Result<Committed, ApiError> {
+        let Some(mut due) = self.0 else { return backend.commit(txn).await };
+        for _ in 0..MAX_ATTEMPTS {
             let whole = due.charged.iter().fold(txn.clone(), |txn, quota| {
                 txn.when(quota.key.clone(), Compare::ModRevision(quota.revision))
                     .put(quota.key.clone(), quota.bytes.clone())
             });
-            match commit::attempt(server, whole).await? {
+            match backend.attempt(whole).await? {
                 Outcome::Committed { revision } => return Ok(Committed::Done(revision)),
                 Outcome::Conflict { key, .. } if due.charged.iter().any(|quota| quota.key == key) => {
                     due.judge().await?;
@@ -146,21 +121,21 @@ impl Charge<'_> {
     }
 }
 
-impl Due<'_> {
+impl PendingCharge<'_> {
     fn forbidden(&self, why: String) -> ApiError {
         let (group, plural) = self.call.names();
         ApiError::forbidden(group, plural, meta::name(&self.cost.object), why)
     }
 
-    /// Judges the write by the quotas as the store has them now.
+    /// Evaluates the write against the quotas currently in the store.
     async fn judge(&mut self) -> Result<(), ApiError> {
         self.charged.clear();
         let mut charged = Vec::new();
         for name in &self.quotas {
-            let target = super::status_of(self.server, self.call, ("", "v1", "resourcequotas"), name)?;
+            let target = status_of(&self.registry.cache, self.call, ("", "v1", "resourcequotas"), name)?;
             let key: Arc<str> = target.store_key().into();
-            let found = self.server.store().get(&key).await.map_err(store_error)?;
-            // It has gone meanwhile.
+            let found = self.registry.backend.store.get(&key).await.map_err(store_error)?;
+            // Deleted meanwhile.
             let Some(item) = found else { continue };
             let stored = Cached::new(&target.key(), item.value, item.mod_revision);
             let old = stored.value().ok_or_else(|| stored.read_error(&target.stored))?;
@@ -168,7 +143,7 @@ impl Due<'_> {
                 continue;
             };
             let bytes = self.charged_bytes(&target, &old, &used)?;
-            charged.push(Charged { key, revision: item.mod_revision, bytes });
+            charged.push(ChargedQuota { key, revision: item.mod_revision, bytes });
         }
         self.charged = charged;
         Ok(())
@@ -180,9 +155,9 @@ impl Due<'_> {
             new["status"] = json!({});
         }
         new["status"]["used"] = amounts::write(used);
-        let owner = Owner::of(self.server, target, &Lens::Status, super::SERVER);
+        let owner = FieldManager::of(self.registry, target, &Lens::Status, SERVER_FIELD_MANAGER);
         let owners = owner.track(Some(old), &new);
         meta::metadata_mut(&mut new).remove("managedFields");
-        commit::encode_with(&new, &owners)
+        storage::encode_with(&new, &owners)
     }
 }

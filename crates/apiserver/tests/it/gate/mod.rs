@@ -22,8 +22,10 @@ use apiserver::gate::{GateConfig, Methods, controller_manager};
 use apiserver::limits::Limits;
 use apiserver::proxy::{Kubelets, NoKubelets};
 use apiserver::tokens::Tokens;
-use apiserver::types::{ClientCertificate, PeerCertificate, UserInfo};
-use apiserver::{ApiServer, Config, Dependencies, ProxyClient, RequestHeader};
+use apiserver::types::UserInfo;
+use apiserver::{
+    ApiServer, ClientCertificate, Config, Dependencies, PeerCertificate, ProxyClient, RequestHeader,
+};
 use http_body_util::{BodyExt, Full};
 use pki::{Client, Names, Pki};
 use serde_json::{Value, json};

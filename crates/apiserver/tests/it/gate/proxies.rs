@@ -602,7 +602,7 @@ async fn nodes_are_asked_as_the_server_and_their_other_ports_as_nobody() {
     }
     assert_eq!(node.dialed(), vec![kubelet.to_string(); 3]);
     // Bad input 10.
-    assert_eq!(get("a", "redirect").await, (502, "the kubelet of node a answered 302".to_owned()));
+    assert_eq!(get("a", "redirect").await, (502, "the kubelet of node a responded with 302".to_owned()));
     assert_eq!(get("a", "broken").await, (500, "it broke".to_owned()));
     assert_eq!(get("none", "plain").await, (404, "nodes \"none\" not found".to_owned()));
     assert_eq!(get("a:x:y:z", "plain").await, (400, "invalid node request \"a:x:y:z\"".to_owned()));

@@ -161,7 +161,12 @@ async fn websockets_that_no_runtime_understands_are_translated() {
     let exec = "exec?container=plain&command=a&stdout=1";
     // The kubelet says what it hears. Only the tunnel makes sense of that.
     let table = [
-        (exec, "v4.channel.k8s.io, v5.channel.k8s.io", "v5.channel.k8s.io", "only clients open streams"),
+        (
+            exec,
+            "v4.channel.k8s.io, v5.channel.k8s.io",
+            "v5.channel.k8s.io",
+            "the server tried to open a stream",
+        ),
         ("portforward", "SPDY/3.1+portforward.k8s.io", "SPDY/3.1+portforward.k8s.io", "\u{5}hello"),
         (exec, "v4.channel.k8s.io", "", "hello"),
         ("portforward", "v4.channel.k8s.io", "", "hello"),

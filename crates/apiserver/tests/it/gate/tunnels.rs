@@ -253,7 +253,7 @@ async fn a_node_opens_its_own_tunnel_and_nobody_else_does() {
             &machine.identity("root", "system:masters", hour),
             &own,
             403,
-            "only the node itself opens its tunnel",
+            "only the node itself may open its tunnel",
         ),
         (
             &machine.identity("system:serviceaccount:default:default", "system:serviceaccounts", hour),

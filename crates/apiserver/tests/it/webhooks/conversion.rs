@@ -208,7 +208,7 @@ async fn answers_that_are_none_change_nothing() {
         ("redirect", "failed: the server responded with the status code 302".to_owned()),
         ("garbage", "failed: ".to_owned()),
         ("deep", "failed: ".to_owned()),
-        ("huge", "failed: the answer is larger than".to_owned()),
+        ("huge", "failed: the response is larger than".to_owned()),
         ("empty", "failed: 0-length response with status code: 200".to_owned()),
     ] {
         let (code, _) = patch(&fixture, "merge-patch+json", &format!("{DEFINITIONS}/moons.example.org"),

@@ -173,7 +173,7 @@ const FAILURES: [(&str, &str); 11] = [
     ),
     ("garbage", "failed to call webhook: couldn't get version/kind; json parse error: "),
     ("deep", "failed to call webhook: couldn't get version/kind; json parse error: "),
-    ("huge", "failed to call webhook: the answer is larger than 8388608 bytes"),
+    ("huge", "failed to call webhook: the response is larger than 8388608 bytes"),
     ("another-uid", "received invalid webhook response: expected response.uid=\""),
     ("hang", "failed to call webhook: Post \"https://…/hang?timeout=1s\": context deadline exceeded"),
     (
@@ -264,11 +264,11 @@ async fn patches_that_make_no_sense_fail_the_request_whatever_the_policy() {
         ),
         (
             "another-kind",
-            "Internal error occurred: admission webhook \"w.example.com\" made something else of the object",
+            "Internal error occurred: admission webhook \"w.example.com\" changed the apiVersion or kind of the object",
         ),
         (
             "no-object",
-            "Internal error occurred: admission webhook \"w.example.com\" made something else of the object",
+            "Internal error occurred: admission webhook \"w.example.com\" changed the apiVersion or kind of the object",
         ),
         ("wrong-type", "Internal error occurred: ConfigMap \"m\" is invalid: data: Invalid value"),
     ] {

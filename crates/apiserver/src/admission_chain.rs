@@ -1,0 +1,53 @@
+//! The admission chain: built-in plugins first, then policies and webhooks.
+//!
+//! Mutating admission sees the object before validation; validating admission sees what would be stored.
+
+use std::sync::Arc;
+
+use api_machinery::status::ApiError;
+use serde_json::Value;
+
+use crate::call::AdmissionAttributes;
+use crate::types::Gate;
+use crate::webhooks::{self, DynamicAdmission, Mutation};
+
+/// The built-in admission plugins, followed by policies and webhooks.
+pub struct AdmissionChain {
+    pub plugins: Arc<dyn Gate>,
+    pub dynamic: DynamicAdmission,
+}
+
+impl AdmissionChain {
+    /// Mutating admission. Returns whether a webhook or policy changed the object; server-owned fields must then be
+    /// reset.
+    pub async fn mutate(
+        &self,
+        admission: &AdmissionAttributes<'_>,
+        mut object: Option<&mut Value>,
+        warnings: &mut Vec<String>,
+    ) -> Result<bool, ApiError> {
+        warnings.extend(self.plugins.admit(&mut admission.request(object.as_deref_mut())).await?);
+        let Some(mut mutation) = Mutation::of(&self.dynamic, admission)? else { return Ok(false) };
+        // Boxed: the future is large, and most writes match no webhook.
+        let asking = async {
+            let changed = mutation.first(&mut object, warnings).await?;
+            if changed {
+                // The plugins have not seen this object.
+                warnings.extend(self.plugins.admit(&mut admission.request(object.as_deref_mut())).await?);
+                mutation.again(&mut object, warnings).await?;
+            }
+            Ok(changed)
+        };
+        Box::pin(asking).await
+    }
+
+    pub async fn check(
+        &self,
+        admission: &AdmissionAttributes<'_>,
+        mut object: Option<&mut Value>,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        warnings.extend(self.plugins.check(&admission.request(object.as_deref_mut())).await?);
+        webhooks::validate(&self.dynamic, admission, object.as_deref(), warnings).await
+    }
+}

@@ -1,0 +1,73 @@
+//! The client with which this server connects to aggregated API servers, as their front proxy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ClientConfig;
+use rustls::client::ResolvesClientCert;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::egress::{Routes, webhook};
+use crate::endpoint::Endpoint;
+use crate::lifecycle::Lifecycle;
+use crate::tls::TlsError;
+
+/// The client certificate with which this server identifies itself to aggregated API servers.
+#[derive(Clone)]
+pub struct ProxyClient(Arc<dyn ResolvesClientCert>);
+
+impl std::fmt::Debug for ProxyClient {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.write_str("ProxyClient")
+    }
+}
+
+impl ProxyClient {
+    /// Takes the client certificate from `resolver` for every connection.
+    pub fn from_resolver(resolver: Arc<dyn ResolvesClientCert>) -> ProxyClient {
+        ProxyClient(resolver)
+    }
+
+    /// From a certificate of the front proxy CA.
+    ///
+    /// # Errors
+    /// The key is invalid or does not match the certificate.
+    pub fn new(
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+    ) -> Result<ProxyClient, TlsError> {
+        let provider = rustls::crypto::ring::default_provider();
+        let key = CertifiedKey::from_der(chain, key, &provider)?;
+        Ok(ProxyClient(Arc::new(SingleCertAndKey::from(key))))
+    }
+}
+
+/// Connects to aggregated API servers.
+pub struct BackendClient {
+    pub routes: Arc<Routes>,
+    /// For APIServices with `insecureSkipTLSVerify`.
+    pub insecure_tls: Option<Arc<ClientConfig>>,
+    pub proxy_client: Option<ProxyClient>,
+    pub request_timeout: Duration,
+    pub lifecycle: Arc<Lifecycle>,
+}
+
+impl BackendClient {
+    /// The TLS configuration for a backend, with the front proxy certificate if there is one.
+    pub(super) fn tls(&self, endpoint: &Endpoint, insecure: bool) -> Result<Arc<ClientConfig>, String> {
+        let mut config = if insecure {
+            let config = self.insecure_tls.clone().ok_or("TLS to pods is not configured")?;
+            ClientConfig::clone(&config)
+        } else {
+            webhook::trusting(&endpoint.authorities)?
+        };
+        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        if let Some(client) = &self.proxy_client {
+            config.client_auth_cert_resolver = client.0.clone();
+            // A resumed session would keep the old certificate after a renewal.
+            config.resumption = rustls::client::Resumption::disabled();
+        }
+        Ok(Arc::new(config))
+    }
+}

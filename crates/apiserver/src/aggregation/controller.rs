@@ -1,0 +1,279 @@
+//! The APIService controller: registers the group versions of CRDs, and maintains the `Available` condition of all
+//! APIServices.
+//!
+//! Every API server runs it, since each has its own route to the backends; unchanged status is not rewritten. A backend
+//! is probed when its APIService, Service or endpoints change, and periodically, because no event signals that it
+//! stopped responding.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::clock::rfc3339;
+use api_machinery::meta;
+use retry::Backoff;
+use serde_json::{Value, json};
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::availability::{self, Availability};
+use super::client::BackendClient;
+use super::documents;
+use super::index::ApiServiceIndex;
+use super::local::{self, GROUP, PLURAL};
+use super::remote::{BackendDiscovery, RemoteApiService};
+use crate::egress::service::SERVICE_NAME;
+use crate::loopback::{self, ControllerContext};
+use crate::references::text;
+use crate::watch::{Cached, ResourceCache, Selection};
+
+const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+/// How often an available backend is probed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// Backoff after a failed probe or write.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), PROBE_INTERVAL);
+
+/// Reconciles APIServices until cancelled.
+pub async fn run(context: ControllerContext, index: Arc<ApiServiceIndex>, backends: Arc<BackendClient>) {
+    let cache = |group, plural| context.cache.by_name(group, plural);
+    let caches = (
+        cache(GROUP, PLURAL),
+        cache("apiextensions.k8s.io", "customresourcedefinitions"),
+        cache("", "services"),
+        cache("discovery.k8s.io", "endpointslices"),
+    );
+    let (Some(own), Some(definitions), Some(services), Some(slices)) = caches else { return };
+
+    let prober = AvailabilityProber { context, index, backends, own: own.clone(), services, slices };
+    let (known, probes, tasks) = (BTreeMap::new(), BTreeMap::new(), JoinSet::new());
+    Controller { prober, own, definitions, known, probes, tasks }.run().await;
+}
+
+struct Controller {
+    prober: AvailabilityProber,
+    own: Arc<ResourceCache>,
+    definitions: Arc<ResourceCache>,
+    /// The APIServices as last observed, by name.
+    known: BTreeMap<String, ObservedApiService>,
+    /// The running probes, by APIService name.
+    probes: BTreeMap<String, (Arc<RemoteApiService>, DropGuard)>,
+    tasks: JoinSet<Option<()>>,
+}
+
+/// The relevant state of an APIService.
+struct ObservedApiService {
+    revision: u64,
+    /// Whether this controller manages it.
+    managed: bool,
+    /// Whether a managed APIService has the desired spec.
+    fits: bool,
+    /// Whether it is local and lacks the `Available` condition.
+    lacks: bool,
+}
+
+impl Controller {
+    async fn run(&mut self) {
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let (_, mut defined) = self.definitions.list_and_subscribe(&Selection::all(""));
+            let (all, mut changes) = self.own.list_and_subscribe(&Selection::all(""));
+            self.read(&all);
+            self.probe();
+            match self.step().await {
+                // Wait until the cache has the writes before reconciling again.
+                Ok(true) => {
+                    if let Err(error) = self.prober.context.cache.catch_up().await {
+                        tracing::warn!(%error, "the watch cache did not catch up after an APIService was written");
+                    }
+                }
+                Ok(false) => tokio::select! {
+                    () = changes.wait() => {}
+                    () = defined.wait() => {}
+                },
+                Err(error) => {
+                    tracing::warn!(%error, "failed to write an APIService; retrying");
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    fn read(&mut self, all: &[Arc<Cached>]) {
+        let mut before = std::mem::take(&mut self.known);
+        for object in all {
+            let known = before.remove(object.name()).filter(|known| known.revision == object.revision);
+            let known = known.or_else(|| ObservedApiService::of(object));
+            self.known.extend(known.map(|known| (object.name().to_owned(), known)));
+        }
+    }
+
+    /// Runs one probe task for the current spec of each remote APIService.
+    fn probe(&mut self) {
+        while self.tasks.try_join_next().is_some() {}
+        let remotes = self.prober.index.all();
+        // A recreated APIService starts without earlier results.
+        let is_there = |asked: &RemoteApiService| {
+            remotes.iter().any(|remote| remote.uid == asked.uid && remote.spec == asked.spec)
+        };
+        self.probes.retain(|_, (asked, _)| is_there(asked));
+        for remote in remotes {
+            if self.probes.contains_key(&*remote.name) {
+                continue;
+            }
+            let end = CancellationToken::new();
+            let guard = end.clone().drop_guard();
+            self.probes.insert(remote.name.to_string(), (remote.clone(), guard));
+            self.tasks.spawn(end.run_until_cancelled_owned(self.prober.clone().probe_forever(remote)));
+        }
+    }
+
+    /// Reconciles the local APIServices. Returns whether anything was written.
+    async fn step(&self) -> Result<bool, kube::Error> {
+        // A write that is refused does not hold up the others.
+        let mut writes = Vec::new();
+        let wanted = local::custom(&self.prober.context.cache.catalog());
+        for (name, (group, version)) in &wanted {
+            let registration = || local::of_definition(group, version);
+            let sent = match self.known.get(name) {
+                None if self.own.get(name).is_some_and(|found| found.content().is_none()) => continue,
+                None => self.prober.send("POST", PATH, &registration()).await,
+                Some(known) if known.managed && !known.fits => {
+                    self.prober.replace(name, registration()).await
+                }
+                Some(_) => continue,
+            };
+            writes.push(sent.map(drop));
+        }
+        for (name, known) in &self.known {
+            if known.managed && !wanted.contains_key(name) {
+                let options = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
+                writes.push(self.prober.send("DELETE", &format!("{PATH}/{name}"), &options).await.map(drop));
+            } else if known.lacks {
+                writes.push(self.prober.write(name, Availability::local()).await.map(drop));
+            }
+        }
+        writes.into_iter().try_fold(false, |_, write| write.map(|()| true))
+    }
+}
+
+impl ObservedApiService {
+    fn of(object: &Cached) -> Option<ObservedApiService> {
+        let value = object.content()?;
+        let (spec, is_local) = (&value["spec"], !value["spec"]["service"].is_object());
+        let wanted = local::of_definition(text(spec, "/group"), text(spec, "/version"));
+        Some(ObservedApiService {
+            revision: object.revision,
+            managed: meta::label(&value, local::MANAGED) == Some(local::ALWAYS),
+            fits: *spec == wanted["spec"],
+            lacks: is_local && Availability::local().conditions(&value, "").is_some(),
+        })
+    }
+}
+
+/// The availability that follows from the Service and its EndpointSlices alone.
+fn of_objects(spec: &Value, service: &[Arc<Cached>], slices: &[Arc<Cached>]) -> Option<Availability> {
+    let service = service.first().and_then(|service| service.value());
+    let slices: Vec<Arc<Value>> = slices.iter().filter_map(|slice| slice.value()).collect();
+    availability::of_service(spec, service.as_deref(), slices.iter().map(|slice| &**slice))
+}
+
+/// Probes aggregated API servers and records the result in their APIServices.
+#[derive(Clone)]
+struct AvailabilityProber {
+    context: ControllerContext,
+    index: Arc<ApiServiceIndex>,
+    backends: Arc<BackendClient>,
+    own: Arc<ResourceCache>,
+    services: Arc<ResourceCache>,
+    slices: Arc<ResourceCache>,
+}
+
+impl AvailabilityProber {
+    /// Probes one backend until cancelled.
+    async fn probe_forever(self, remote: Arc<RemoteApiService>) {
+        let (namespace, name) =
+            (text(&remote.spec, "/service/namespace"), text(&remote.spec, "/service/name"));
+        let service = Selection::one(namespace, name);
+        let slices =
+            Selection::parse(self.slices.resource(), namespace, &format!("{SERVICE_NAME}={name}"), "");
+        // A Service without a name has no EndpointSlices either.
+        let slices = slices.unwrap_or_else(|_| service.clone());
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let (found, mut service_changes) = self.services.list_and_subscribe(&service);
+            let (slices, mut slice_changes) = self.slices.list_and_subscribe(&slices);
+            let verdict = match of_objects(&remote.spec, &found, &slices) {
+                Some(verdict) => {
+                    self.note(&remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
+                    verdict
+                }
+                None => Availability::asked(self.probe(&remote).await),
+            };
+            if verdict.available {
+                backoff.reset();
+            }
+            let mut wait = if verdict.available { PROBE_INTERVAL } else { backoff.next_delay() };
+            match self.write(&remote.name, verdict).await {
+                Ok(true) => {}
+                Ok(false) => wait = RETRY_BACKOFF.delay(0),
+                Err(error) => {
+                    tracing::warn!(name = &*remote.name, %error, "failed to update the Available condition of an APIService");
+                }
+            }
+            tokio::select! {
+                () = tokio::time::sleep(wait) => {}
+                () = service_changes.wait() => backoff.reset(),
+                () = slice_changes.wait() => backoff.reset(),
+            }
+        }
+    }
+
+    /// Fetches and records a backend's discovery documents.
+    async fn probe(&self, remote: &RemoteApiService) -> Result<(), String> {
+        let answer = remote.get(&self.backends, &remote.path()).await;
+        let Ok(list) = answer else {
+            self.note(remote, BackendDiscovery { stale: true, ..remote.discovery_state() });
+            return answer.map(drop);
+        };
+        // A backend with an invalid document is still available.
+        let list = serde_json::from_slice(&list).unwrap_or(Value::Null);
+        let index = remote.get(&self.backends, "/openapi/v3").await.unwrap_or_default();
+        let index = serde_json::from_slice(&index).unwrap_or(Value::Null);
+        let (resources, openapi) = (documents::resources(remote, &list), documents::openapi(remote, &index));
+        self.note(remote, BackendDiscovery { resources: Some(resources), stale: false, openapi });
+        Ok(())
+    }
+
+    fn note(&self, remote: &RemoteApiService, discovery_state: BackendDiscovery) {
+        if remote.set_discovery_state(discovery_state) {
+            self.index.has_learned();
+        }
+    }
+
+    /// Updates the `Available` condition if needed. Returns whether it is now current.
+    async fn write(&self, name: &str, verdict: Availability) -> Result<bool, kube::Error> {
+        let now = rfc3339(self.context.clock.now());
+        let Some(found) = self.own.get(name).and_then(|found| found.value()) else { return Ok(true) };
+        let Some(conditions) = verdict.conditions(&found, &now) else { return Ok(true) };
+        let mut found = Arc::unwrap_or_clone(found);
+        found["status"]["conditions"] = conditions;
+        tracing::info!(name, available = verdict.available, verdict.reason, verdict.message, "an APIService");
+        self.send("PUT", &format!("{PATH}/{name}/status"), &found).await
+    }
+
+    /// Replaces the spec of an APIService.
+    async fn replace(&self, name: &str, registration: Value) -> Result<bool, kube::Error> {
+        let Some(found) = self.own.get(name).and_then(|found| found.value()) else { return Ok(true) };
+        let mut found = Arc::unwrap_or_clone(found);
+        found["spec"] = registration["spec"].clone();
+        self.send("PUT", &format!("{PATH}/{name}"), &found).await
+    }
+
+    /// Writes an APIService. Returns `false` after a conflict, which calls for another pass.
+    async fn send(&self, method: &str, path: &str, object: &Value) -> Result<bool, kube::Error> {
+        match self.context.client.request::<Value>(loopback::send(method, path, object)).await {
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(false),
+            answer => answer.map(|_| true),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Merges the groups and versions of aggregated API servers into the discovery documents.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use api_catalog::custom;
+use serde_json::{Value, json};
+
+use super::local::{CRD_PRIORITY, priority};
+use super::remote::RemoteApiService;
+use crate::catalog::Catalog;
+use crate::discovery::{GroupDiscovery, RootDiscovery};
+
+/// The root discovery documents, including the remote APIServices.
+pub fn merge<'a>(
+    catalog: &Catalog,
+    remotes: impl Iterator<Item = &'a Arc<RemoteApiService>>,
+) -> RootDiscovery {
+    let mut by_group: BTreeMap<&str, Vec<&RemoteApiService>> = BTreeMap::new();
+    for remote in remotes {
+        by_group.entry(&remote.group).or_default().push(remote);
+    }
+    let mut all: Vec<(i64, GroupDiscovery)> = Vec::new();
+    for group in catalog.groups().into_iter().filter(|group| !group.resources().is_empty()) {
+        let (own, others) = (priority(group.name()), by_group.remove(group.name()).unwrap_or_default());
+        let highest = others.iter().map(|remote| remote.group_priority).chain([own]).max();
+        let described = match others.is_empty() {
+            true => group.described().clone(),
+            false => merge_group(group.name(), Some(group.described()), &others),
+        };
+        all.push((highest.unwrap_or(own), described));
+    }
+    for (group, others) in by_group {
+        let highest = others.iter().map(|remote| remote.group_priority).max().unwrap_or_default();
+        all.push((highest, merge_group(group, None, &others)));
+    }
+    let name = |described: &GroupDiscovery| described.group["name"].as_str().unwrap_or_default().to_owned();
+    // Groups of its own that have the same priority stay in their order.
+    all.sort_by(|(a, first), (b, second)| {
+        let custom = *a <= CRD_PRIORITY.0 && *b <= CRD_PRIORITY.0;
+        b.cmp(a).then_with(|| if custom { name(first).cmp(&name(second)) } else { Ordering::Equal })
+    });
+    let (core, named): (Vec<_>, Vec<_>) =
+        all.into_iter().map(|(_, described)| described).partition(|described| name(described).is_empty());
+    RootDiscovery::new(&core, &named)
+}
+
+/// A group that aggregated servers serve in part or entirely. `own` is the local part.
+fn merge_group(name: &str, own: Option<&GroupDiscovery>, others: &[&RemoteApiService]) -> GroupDiscovery {
+    let known: Value = own.and_then(|own| serde_json::from_str(&own.aggregated).ok()).unwrap_or_default();
+    let mut versions: Vec<(i64, Value)> = Vec::new();
+    for version in known["versions"].as_array().into_iter().flatten() {
+        if !others.iter().any(|remote| version["version"] == *remote.version) {
+            versions.push((CRD_PRIORITY.1, version.clone()));
+        }
+    }
+    versions.extend(others.iter().map(|remote| (remote.version_priority, of_other(remote))));
+    let text = |version: &Value| version["version"].as_str().unwrap_or_default().to_owned();
+    versions.sort_by(|(a, first), (b, second)| {
+        b.cmp(a).then_with(|| custom::compare(&text(second), &text(first)))
+    });
+    let versions: Vec<Value> = versions.into_iter().map(|(_, version)| version).collect();
+    let names: Vec<String> = versions.iter().map(text).collect();
+    GroupDiscovery::listing(name, &names.iter().map(String::as_str).collect::<Vec<_>>(), versions)
+}
+
+/// A remote version in aggregated discovery.
+fn of_other(remote: &RemoteApiService) -> Value {
+    let discovery_state = remote.discovery_state();
+    let fresh =
+        if discovery_state.stale || discovery_state.resources.is_none() { "Stale" } else { "Current" };
+    json!({"version": &*remote.version, "resources": discovery_state.resources.unwrap_or_else(|| json!([])), "freshness": fresh})
+}

@@ -1,0 +1,140 @@
+//! The APIServices that aggregated API servers serve, indexed by group and version.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use super::discovery;
+use super::local::{GROUP, PLURAL};
+use super::remote::RemoteApiService;
+use crate::catalog::Catalog;
+use crate::discovery::RootDiscovery;
+use crate::types::RequestInfo;
+use crate::watch::{Cache, Cached, ResourceCache, Selection};
+
+/// By group and version.
+type RemoteApiServices = BTreeMap<(Arc<str>, Arc<str>), Arc<RemoteApiService>>;
+
+/// The APIServices that aggregated API servers serve.
+#[derive(Default)]
+pub struct ApiServiceIndex {
+    cache: Option<Arc<ResourceCache>>,
+    held: RwLock<Snapshot>,
+    merged: RwLock<Option<MergedDiscovery>>,
+    /// Incremented when a backend's discovery changes.
+    learned: AtomicU64,
+}
+
+/// The revision of an APIService, and its backend unless it is local.
+type Read = (u64, Option<Arc<RemoteApiService>>);
+
+/// All APIServices at one revision.
+#[derive(Clone, Default)]
+struct Snapshot {
+    /// The latest change that it includes.
+    at: u64,
+    /// All APIServices by name; most are local.
+    read: Arc<BTreeMap<String, Read>>,
+    remotes: Arc<RemoteApiServices>,
+}
+
+/// The merged discovery documents, valid until one of their inputs changes.
+struct MergedDiscovery {
+    catalog: Arc<Catalog>,
+    at: u64,
+    learned: u64,
+    whole: Arc<RootDiscovery>,
+}
+
+impl ApiServiceIndex {
+    /// An index over the APIServices in `cache`.
+    pub fn new(cache: &Cache) -> ApiServiceIndex {
+        ApiServiceIndex { cache: cache.by_name(GROUP, PLURAL), ..ApiServiceIndex::default() }
+    }
+
+    fn current(&self) -> Snapshot {
+        let Some(cache) = &self.cache else { return Snapshot::default() };
+        let held = self.held.read().unwrap_or_else(PoisonError::into_inner).clone();
+        if held.at == cache.changed_at() {
+            return held;
+        }
+        // Serialized: otherwise two readers could create separate discovery state for one new backend.
+        let mut held = self.held.write().unwrap_or_else(PoisonError::into_inner);
+        // Read before the list, so that a concurrent change causes another read.
+        let at = cache.changed_at();
+        if held.at == at {
+            return held.clone();
+        }
+        let read = |object: Arc<Cached>| {
+            let known = held.read.get(object.name());
+            let remote = match known {
+                Some((revision, remote)) if *revision == object.revision => remote.clone(),
+                _ => {
+                    let before = known.and_then(|(_, remote)| remote.as_deref());
+                    object.value().and_then(|value| RemoteApiService::read(&value, before)).map(Arc::new)
+                }
+            };
+            (object.name().to_owned(), (object.revision, remote))
+        };
+        let read: BTreeMap<_, _> = cache.list(&Selection::all("")).into_iter().map(read).collect();
+        let remotes = read.values().filter_map(|(_, remote)| remote.clone());
+        let remotes =
+            remotes.map(|remote| ((remote.group.clone(), remote.version.clone()), remote)).collect();
+        *held = Snapshot { at, read: Arc::new(read), remotes: Arc::new(remotes) };
+        held.clone()
+    }
+
+    /// The remote APIService of a group version, if there is one.
+    pub fn find(&self, group: &str, version: &str) -> Option<Arc<RemoteApiService>> {
+        let remotes = self.current().remotes;
+        if remotes.is_empty() {
+            return None;
+        }
+        remotes.get(&(group.into(), version.into())).cloned()
+    }
+
+    /// The remote APIService that serves a request, if there is one.
+    pub fn responsible(&self, info: &RequestInfo) -> Option<Arc<RemoteApiService>> {
+        if info.is_resource {
+            return self.find(&info.api_group, &info.api_version);
+        }
+        let path: Vec<&str> = info.path.trim_matches('/').split('/').collect();
+        match path.as_slice() {
+            ["api", version] => self.find("", version),
+            ["apis", group, version] => self.find(group, version),
+            _ => None,
+        }
+    }
+
+    /// All remote APIServices.
+    pub fn all(&self) -> Vec<Arc<RemoteApiService>> {
+        self.current().remotes.values().cloned().collect()
+    }
+
+    /// The root discovery documents, including the remote APIServices.
+    pub fn whole(&self, catalog: &Arc<Catalog>) -> Arc<RootDiscovery> {
+        let learned = self.learned.load(Ordering::Acquire);
+        let held = self.current();
+        if held.remotes.is_empty() {
+            return catalog.whole().clone();
+        }
+        let merged = self.merged.read().unwrap_or_else(PoisonError::into_inner);
+        let fits = |known: &&MergedDiscovery| {
+            Arc::ptr_eq(&known.catalog, catalog) && known.at == held.at && known.learned == learned
+        };
+        if let Some(known) = merged.as_ref().filter(fits) {
+            return known.whole.clone();
+        }
+        drop(merged);
+        let whole = Arc::new(discovery::merge(catalog, held.remotes.values()));
+        let (catalog, at) = (catalog.clone(), held.at);
+        let made = MergedDiscovery { catalog, at, learned, whole: whole.clone() };
+        *self.merged.write().unwrap_or_else(PoisonError::into_inner) = Some(made);
+        whole
+    }
+
+    /// Invalidates the merged documents after a backend's discovery changed.
+    pub(super) fn has_learned(&self) {
+        self.learned.fetch_add(1, Ordering::AcqRel);
+    }
+}

@@ -1,0 +1,64 @@
+//! The address and port ranges that Services are allocated from, and the state that allocation reads.
+
+use std::net::Ipv4Addr;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
+use api_machinery::field::{Errors, Path};
+use api_machinery::meta;
+use api_machinery::range::Range;
+use api_machinery::status::ApiError;
+use serde_json::Value;
+
+use crate::storage::StorageBackend;
+use crate::watch::Cache;
+
+/// Allocates the cluster IPs and node ports of Services.
+pub struct ServiceAllocator {
+    pub service_cidr: Range,
+    pub secondary_service_cidr: Option<Range>,
+    pub dns_address: Option<Ipv4Addr>,
+    pub node_ports: RangeInclusive<u16>,
+    pub backend: Arc<StorageBackend>,
+    pub cache: Arc<Cache>,
+    pub clock: Clock,
+    pub entropy: Entropy,
+}
+
+impl ServiceAllocator {
+    /// The ranges of `--service-cluster-ip-range`, the primary one first.
+    pub fn ranges(&self) -> impl Iterator<Item = Range> {
+        [self.service_cidr].into_iter().chain(self.secondary_service_cidr)
+    }
+}
+
+/// The error for a field whose value cannot be allocated.
+pub fn refused(service: &Value, path: &Path<'_>, value: impl Into<Value>, why: String) -> ApiError {
+    let mut errors = Errors::new();
+    errors.invalid(path, value, why);
+    ApiError::invalid("", "Service", meta::name(service), errors)
+}
+
+/// The first success of `attempt`, from a random offset so that released values are not reused at once.
+fn pick<T>(
+    entropy: &Entropy,
+    offsets: std::ops::Range<u128>,
+    attempt: impl Fn(u128) -> Option<T>,
+) -> Option<T> {
+    let size = offsets.end.checked_sub(offsets.start).filter(|size| *size > 0)?;
+    let start = u128::from(entropy.below(u64::try_from(size).unwrap_or(u64::MAX)));
+    (0..size).map(|step| offsets.start + (start + step) % size).find_map(attempt)
+}
+
+/// Like [`pick`], but uses the first `reserved` offsets only when all others are taken.
+pub fn pick_upper<T>(
+    entropy: &Entropy,
+    offsets: std::ops::Range<u128>,
+    reserved: u128,
+    attempt: impl Fn(u128) -> Option<T>,
+) -> Option<T> {
+    let middle = offsets.start.saturating_add(reserved).min(offsets.end);
+    pick(entropy, middle..offsets.end, &attempt).or_else(|| pick(entropy, offsets.start..middle, &attempt))
+}

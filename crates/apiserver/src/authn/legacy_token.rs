@@ -1,0 +1,92 @@
+//! Legacy service account tokens, which upstream's token controller stores in Secrets. They do not expire: each is
+//! valid while its Secret holds it. The day of its last use is recorded on the Secret.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+use api_machinery::meta;
+use api_machinery::status::ApiError;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+use tokio::sync::Notify;
+
+use super::{Authenticator, same};
+
+/// The day on which the token was last used.
+pub const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
+/// Set by upstream's cleaner on a token that was unused for too long; the token is then rejected.
+const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
+/// The limit on queued Secrets. Others are queued when their token is used again.
+const MAX_QUEUED_SECRETS: usize = 1024;
+
+/// Whether the named Secret holds the token, or why it is rejected. The outer error is an internal failure.
+pub async fn check(
+    authenticator: &Authenticator,
+    namespace: &str,
+    name: &str,
+    token: &str,
+) -> Result<Result<(), String>, ApiError> {
+    let now = authenticator.clock.now();
+    let found = authenticator.lookup.get("", "secrets", namespace, name).await?;
+    let Some(secret) = found.filter(|secret| !meta::is_deleting(secret)) else {
+        return Ok(Err("Token has been invalidated".to_owned()));
+    };
+    let held = secret.pointer("/data/token").and_then(Value::as_str).unwrap_or_default();
+    if !same(&STANDARD.decode(held).unwrap_or_default(), token.as_bytes()) {
+        return Ok(Err("Token does not match server's copy".to_owned()));
+    }
+    if !is_noted(&secret, now) {
+        authenticator.used.add(namespace, name);
+    }
+    Ok(match meta::label(&secret, INVALID_SINCE) {
+        Some(since) if !since.is_empty() => {
+            Err(format!("the token in secret {namespace}/{name} has been marked invalid"))
+        }
+        _ => Ok(()),
+    })
+}
+
+/// A time as the value of [`LAST_USED`].
+pub fn day(time: Timestamp) -> String {
+    time.strftime("%Y-%m-%d").to_string()
+}
+
+/// Whether a Secret already records today's use, allowing for a server whose clock is ahead.
+fn is_noted(secret: &Value, now: Timestamp) -> bool {
+    let tomorrow = now.checked_add(SignedDuration::from_hours(24)).unwrap_or(now);
+    meta::label(secret, LAST_USED).is_some_and(|noted| noted == day(now) || noted == day(tomorrow))
+}
+
+/// The Secrets whose last-used label needs an update.
+#[derive(Default)]
+pub struct UsedSecrets {
+    secrets: Mutex<BTreeSet<(String, String)>>,
+    added: Notify,
+}
+
+impl UsedSecrets {
+    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeSet<(String, String)>> {
+        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn add(&self, namespace: &str, name: &str) {
+        let mut secrets = self.lock();
+        if secrets.len() < MAX_QUEUED_SECRETS {
+            secrets.insert((namespace.to_owned(), name.to_owned()));
+            self.added.notify_one();
+        }
+    }
+
+    /// Waits for one; namespace and name.
+    pub async fn next(&self) -> (String, String) {
+        loop {
+            let first = self.lock().pop_first();
+            match first {
+                Some(first) => return first,
+                None => self.added.notified().await,
+            }
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! The parsed request that all later stages work on: query options, content negotiation, the resource and its subresource.
+
+mod admission;
+mod lens;
+pub mod negotiate;
+pub mod query;
+mod resource;
+
+pub use admission::AdmissionAttributes;
+pub use lens::Lens;
+pub use resource::{Call, ResourceCall};

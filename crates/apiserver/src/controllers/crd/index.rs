@@ -1,0 +1,131 @@
+//! Tracks all CRDs and which of them need their status recomputed, so that a change to one does not revisit a thousand.
+//! Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::conditions::{self, CrdStatus, CrdSummary};
+use crate::watch::Cached;
+
+/// A CRD as last seen.
+struct ObservedCrd {
+    revision: u64,
+    summary: CrdSummary,
+    /// Whether its status is up to date. That holds until it changes, or until another CRD does while it has a name
+    /// conflict.
+    settled: bool,
+}
+
+/// The CRDs by name.
+#[derive(Default)]
+pub struct CrdIndex(BTreeMap<String, ObservedCrd>);
+
+impl CrdIndex {
+    /// Updates the index from the current CRDs.
+    pub fn read(&mut self, all: &[Arc<Cached>]) {
+        let names: BTreeSet<&str> = all.iter().map(|one| one.name()).collect();
+        let mut groups = BTreeSet::new();
+        self.0.retain(|name, known| {
+            let stays = names.contains(name.as_str());
+            if !stays {
+                groups.insert(known.summary.group.clone());
+            }
+            stays
+        });
+        for one in all {
+            let is_known = self.0.get(one.name()).is_some_and(|known| known.revision == one.revision);
+            if let Some(definition) = (!is_known).then(|| one.content()).flatten() {
+                let summary = CrdSummary::of(&definition);
+                groups.insert(summary.group.clone());
+                let known = ObservedCrd { revision: one.revision, summary, settled: false };
+                self.0.insert(one.name().to_owned(), known);
+            }
+        }
+        if groups.is_empty() {
+            return;
+        }
+        for known in self.0.values_mut().filter(|known| known.settled) {
+            known.settled = !(known.summary.lacks_names() && groups.contains(&known.summary.group));
+        }
+    }
+
+    /// Whether a CRD's custom resources are due for deletion.
+    pub fn is_to_be_cleared(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|known| known.summary.cleanup)
+    }
+
+    /// The CRDs whose status needs recomputing.
+    pub fn open(&self) -> Vec<String> {
+        self.0.iter().filter(|(_, known)| !known.settled).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The status that a CRD should have; `None` if it is unchanged.
+    pub fn desired_status(&self, name: &str, now: &str) -> Option<CrdStatus> {
+        let summary = &self.0.get(name)?.summary;
+        let others = self.0.iter().filter(|(other, _)| *other != name).map(|(_, other)| &other.summary);
+        conditions::desired_status(summary, others.filter(|other| other.group == summary.group), now)
+    }
+
+    /// Records a written status, which affects the CRDs evaluated next. After a conflict a newer revision will arrive.
+    pub fn settle(&mut self, name: &str, verdict: Option<CrdStatus>) {
+        let Some(known) = self.0.get_mut(name) else { return };
+        known.settled = true;
+        if let Some(verdict) = verdict {
+            known.summary.accepted = verdict.accepted;
+            known.summary.conditions = verdict.conditions;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn definition(at: usize, short: &str, revision: u64) -> Arc<Cached> {
+        let name = format!("kinds{at}.example.com");
+        let names =
+            json!({"plural": format!("kinds{at}"), "kind": format!("Kind{at}"), "shortNames": [short]});
+        let object = json!({"metadata": {"name": name}, "spec": {"group": "example.com", "names": names}});
+        Arc::new(Cached::new(&name, object.to_string().into(), revision))
+    }
+
+    /// Judges all that are open; says which those were.
+    fn judged(crds: &mut CrdIndex, all: &[Arc<Cached>]) -> Vec<String> {
+        crds.read(all);
+        let open = crds.open();
+        for name in &open {
+            let verdict = crds.desired_status(name, "2026-01-01T00:00:00Z");
+            crds.settle(name, verdict);
+        }
+        open
+    }
+
+    #[test]
+    fn what_is_settled_is_not_judged_again_with_every_change() {
+        let mut crds = CrdIndex::default();
+        let mut all: Vec<_> = (0..400).map(|at| definition(at, &format!("k{at}"), 1)).collect();
+        assert_eq!(judged(&mut crds, &all).len(), 400);
+        assert!(judged(&mut crds, &all).is_empty());
+        all.push(definition(400, "new", 2));
+        assert_eq!(judged(&mut crds, &all), ["kinds400.example.com"]);
+        all[7] = definition(7, "other", 3);
+        assert_eq!(judged(&mut crds, &all), ["kinds7.example.com"]);
+        all.remove(3);
+        assert!(judged(&mut crds, &all).is_empty());
+    }
+
+    #[test]
+    fn who_lacks_a_name_is_judged_when_others_of_the_group_change() {
+        let mut crds = CrdIndex::default();
+        let mut all: Vec<_> = (0..4).map(|at| definition(at, &format!("k{at}"), 1)).collect();
+        all.push(definition(4, "k0", 1));
+        assert_eq!(judged(&mut crds, &all).len(), 5);
+        all[2] = definition(2, "k2", 2);
+        assert_eq!(judged(&mut crds, &all), ["kinds2.example.com", "kinds4.example.com"]);
+        all.remove(0);
+        assert_eq!(judged(&mut crds, &all), ["kinds4.example.com"], "the name is free");
+        all.remove(0);
+        assert!(judged(&mut crds, &all).is_empty(), "it lacks nothing any more");
+    }
+}

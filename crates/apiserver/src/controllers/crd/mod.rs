@@ -1,0 +1,246 @@
+//! The CRD controller: maintains the status of CRDs, and deletes their custom resources before they are removed.
+//!
+//! Every server runs it. Writes carry the `resourceVersion` that they are based on, so concurrent controllers are
+//! harmless.
+
+mod conditions;
+mod index;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::clock::rfc3339;
+use api_machinery::meta;
+use api_machinery::status::ApiError;
+use http::{HeaderMap, Method, Uri};
+use retry::Backoff;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use self::conditions::CLEANUP_FINALIZER;
+use self::index::CrdIndex;
+use crate::call::negotiate::Accept;
+use crate::call::query::Query;
+use crate::call::{Call, ResourceCall};
+use crate::crd::Crd;
+use crate::loopback::{self, ControllerContext};
+use crate::registry::{DeleteOptions, Registry, delete_object};
+use crate::types::RequestInfo;
+use crate::watch::{Cached, ResourceCache, Selection};
+
+const GROUP: &str = "apiextensions.k8s.io";
+const PLURAL: &str = "customresourcedefinitions";
+const PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+/// Backoff after a failed write or deletion.
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
+
+#[derive(Debug, thiserror::Error)]
+enum SyncError {
+    #[error(transparent)]
+    Write(#[from] kube::Error),
+    #[error(transparent)]
+    Delete(#[from] ApiError),
+}
+
+/// Reconciles CRDs until cancelled.
+pub async fn run(context: ControllerContext, registry: Arc<Registry>, request_timeout: Duration) {
+    let Some(cache) = context.cache.by_name(GROUP, PLURAL) else { return };
+    Controller {
+        context,
+        registry,
+        request_timeout,
+        cache,
+        crds: CrdIndex::default(),
+        clearing: BTreeSet::new(),
+    }
+    .run()
+    .await;
+}
+
+struct Controller {
+    context: ControllerContext,
+    registry: Arc<Registry>,
+    request_timeout: Duration,
+    cache: Arc<ResourceCache>,
+    crds: CrdIndex,
+    /// The UIDs of the CRDs that are being finalized.
+    clearing: BTreeSet<String>,
+}
+
+impl Controller {
+    async fn run(&mut self) {
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let (all, mut changes) = self.cache.list_and_subscribe(&Selection::all(""));
+            self.crds.read(&all);
+            match self.step(&all).await {
+                // Wait until the cache has the writes before reconciling again.
+                Ok(true) => {
+                    if let Err(error) = self.context.cache.catch_up().await {
+                        tracing::warn!(%error, "the watch cache did not catch up after a CRD status was written");
+                    }
+                }
+                Ok(false) => changes.wait().await,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to update the status of a CRD; retrying");
+                    backoff.wait().await;
+                }
+            }
+        }
+    }
+
+    /// Writes every outdated status. Returns whether anything was written.
+    async fn step(&mut self, all: &[Arc<Cached>]) -> Result<bool, SyncError> {
+        let now = rfc3339(self.context.clock.now());
+        let by_name: BTreeMap<&str, &Arc<Cached>> = all.iter().map(|one| (one.name(), one)).collect();
+        for one in all {
+            if self.crds.is_to_be_cleared(one.name()) {
+                self.clear(one);
+            }
+        }
+        let (mut written, mut failed) = (false, None);
+        for name in self.crds.open() {
+            let verdict = self.crds.desired_status(&name, &now);
+            let definition = by_name.get(name.as_str()).and_then(|one| one.value());
+            if let Some((verdict, definition)) = verdict.as_ref().zip(definition) {
+                let mut definition = Arc::unwrap_or_clone(definition);
+                definition["status"]["acceptedNames"] = verdict.accepted.clone();
+                definition["status"]["conditions"] = verdict.conditions.clone();
+                // A CRD whose status is refused does not hold up the others.
+                if let Err(error) = self.put(&format!("{PATH}/{name}/status"), &definition).await {
+                    failed = Some(error);
+                    continue;
+                }
+                written = true;
+            }
+            self.crds.settle(&name, verdict);
+        }
+        failed.map_or(Ok(written), |error| Err(error.into()))
+    }
+
+    /// Replaces a CRD, ignoring conflicts.
+    async fn put(&self, path: &str, definition: &Value) -> Result<(), kube::Error> {
+        match self.context.client.request::<Value>(loopback::send("PUT", path, definition)).await {
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
+            answer => answer.map(drop),
+        }
+    }
+
+    /// Starts the finalizer of a CRD, once.
+    fn clear(&mut self, definition: &Cached) {
+        let Some(value) = definition.content() else { return };
+        if !self.clearing.insert(meta::uid(&value).to_owned()) {
+            return;
+        }
+        let clearing = CrdFinalizer {
+            context: self.context.clone(),
+            registry: self.registry.clone(),
+            request_timeout: self.request_timeout,
+            definitions: self.cache.clone(),
+            name: definition.name().to_owned(),
+            uid: meta::uid(&value).to_owned(),
+        };
+        self.context.lifecycle.spawn_until_shutdown(clearing.run());
+    }
+}
+
+/// Deletes the custom resources of a terminating CRD, then removes its finalizer.
+struct CrdFinalizer {
+    context: ControllerContext,
+    registry: Arc<Registry>,
+    request_timeout: Duration,
+    definitions: Arc<ResourceCache>,
+    name: String,
+    uid: String,
+}
+
+impl CrdFinalizer {
+    async fn run(self) {
+        let mut backoff = RETRY_BACKOFF;
+        while let Err(error) = self.clear().await {
+            tracing::warn!(definition = self.name, %error, "failed to delete the custom resources of a terminating CRD; retrying");
+            backoff.wait().await;
+        }
+    }
+
+    async fn clear(&self) -> Result<(), SyncError> {
+        self.empty().await?;
+        loop {
+            let Some(definition) = self.definitions.get(&self.name).and_then(|found| found.value()) else {
+                return Ok(());
+            };
+            let mut definition = Value::clone(&definition);
+            let left: Vec<String> = meta::finalizers(&definition)
+                .into_iter()
+                .filter(|one| *one != CLEANUP_FINALIZER)
+                .map(str::to_owned)
+                .collect();
+            if meta::uid(&definition) != self.uid || left.len() == meta::finalizers(&definition).len() {
+                return Ok(());
+            }
+            meta::set_finalizers(&mut definition, left);
+            let path = format!("{PATH}/{}", self.name);
+            match self.context.client.request::<Value>(loopback::send("PUT", &path, &definition)).await {
+                Err(kube::Error::Api(status)) if status.code == 409 => self.context.cache.catch_up().await?,
+                Err(kube::Error::Api(status)) if status.code == 404 => return Ok(()),
+                answer => return Ok(answer.map(drop)?),
+            };
+        }
+    }
+
+    /// Deletes all custom resources and waits until they are gone. A CRD that was never established has none.
+    async fn empty(&self) -> Result<(), SyncError> {
+        let Some((plural, group)) = self.name.split_once('.') else { return Ok(()) };
+        let Some(custom) = self.context.cache.catalog().custom(group, plural).cloned() else { return Ok(()) };
+        let Some(cache) = self.context.cache.resource(&custom.cached) else { return Ok(()) };
+        let call = self.call(&custom);
+        loop {
+            let (left, mut changes) = cache.list_and_subscribe(&Selection::all(""));
+            if left.is_empty() {
+                return Ok(());
+            }
+            for object in &left {
+                let one = call.about(object.namespace(), object.name());
+                match delete_object(&self.registry, &one, &DeleteOptions::default(), &mut Vec::new()).await {
+                    Ok(_) => {}
+                    Err(error) if error.code() == 404 => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+            changes.wait().await;
+        }
+    }
+
+    fn call(&self, custom: &Crd) -> ResourceCall {
+        let resource = custom.cached.clone();
+        let info = RequestInfo {
+            verb: "delete".to_owned(),
+            api_group: resource.group.to_string(),
+            api_version: resource.version.to_string(),
+            resource: resource.plural.to_string(),
+            is_resource: true,
+            ..RequestInfo::default()
+        };
+        let call = Call {
+            info,
+            method: Method::DELETE,
+            target: Uri::default(),
+            rest: Vec::new(),
+            query: Query::default(),
+            headers: HeaderMap::new(),
+            user: loopback::identity(),
+            deadline: Instant::now() + self.request_timeout,
+        };
+        ResourceCall {
+            call,
+            stored: resource.clone(),
+            resource,
+            // No conversion: deletion must not depend on a webhook.
+            custom: None,
+            deprecation: None,
+            accept: Accept::PLAIN,
+            namespace: String::new(),
+        }
+    }
+}

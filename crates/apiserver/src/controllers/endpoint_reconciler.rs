@@ -1,0 +1,291 @@
+//! The endpoint reconciler: maintains the endpoints of the `kubernetes` Service when several servers share a store.
+//!
+//! Each server renews a Lease that holds its address, and the endpoints are built from the Leases. Any server deletes a
+//! Lease that is no longer renewed, measured by its own clock and not by the timestamps in the Lease.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::clock::rfc3339_micro;
+use api_machinery::meta;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::bootstrap::{Bootstrap, ensure, resolve_kind, servers_at};
+use crate::error::StartError;
+use crate::loopback::{merge_patch, send};
+use crate::watch::{ResourceCache, Selection};
+
+/// A server that has not renewed its Lease for this long is considered gone.
+const LEASE_DURATION: Duration = Duration::from_secs(15);
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// The first delay after a failed write.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a stopping server tries to delete its Lease.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
+/// The label of API server Leases, as upstream.
+const LABEL: (&str, &str) = ("apiserver.kubernetes.io/identity", "kube-apiserver");
+
+/// A server's Lease as last observed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ObservedLease {
+    address: IpAddr,
+    revision: String,
+    /// When this server first saw this revision.
+    since: Instant,
+}
+
+/// The observed servers, by Lease name.
+#[derive(Debug, Default)]
+struct Servers(BTreeMap<String, ObservedLease>);
+
+impl Servers {
+    /// Records the current name, address and revision of each Lease.
+    fn observe(&mut self, leases: Vec<(String, IpAddr, String)>, now: Instant) {
+        let mut before = std::mem::take(&mut self.0);
+        for (name, address, revision) in leases {
+            let known = before.remove(&name).filter(|seen| seen.revision == revision);
+            let seen = known.unwrap_or(ObservedLease { address, revision, since: now });
+            self.0.insert(name, ObservedLease { address, ..seen });
+        }
+    }
+
+    /// If this server could not write, the others probably could not either, so their timeouts restart.
+    fn restart_timeouts(&mut self, now: Instant) {
+        self.0.values_mut().for_each(|seen| seen.since = now);
+    }
+
+    /// The names and revisions of expired Leases.
+    fn gone(&self, own: &str, now: Instant) -> Vec<(String, String)> {
+        let gone = self.0.iter().filter(|(name, seen)| *name != own && now >= seen.since + LEASE_DURATION);
+        gone.map(|(name, seen)| (name.clone(), seen.revision.clone())).collect()
+    }
+
+    /// When the next Lease of another server expires.
+    fn next(&self, own: &str) -> Option<Instant> {
+        self.0.iter().filter(|(name, _)| *name != own).map(|(_, seen)| seen.since + LEASE_DURATION).min()
+    }
+
+    /// The addresses of all servers, including `own` even if its Lease was not seen yet.
+    fn addresses(&self, own: IpAddr) -> Vec<IpAddr> {
+        let mut all: Vec<IpAddr> = self.0.values().map(|seen| seen.address).chain([own]).collect();
+        all.sort();
+        all.dedup();
+        all
+    }
+}
+
+/// Renews this server's Lease and reconciles the endpoints.
+pub(crate) struct EndpointReconciler {
+    bootstrap: Bootstrap,
+    port: u16,
+    leases: Arc<ResourceCache>,
+    /// The caches of Endpoints and EndpointSlices.
+    endpoint_caches: [Arc<ResourceCache>; 2],
+    name: String,
+    address: IpAddr,
+    servers: Servers,
+    /// When this server's Lease is due for renewal.
+    renew: Instant,
+    /// Whether the last renewal failed.
+    failing: bool,
+}
+
+impl EndpointReconciler {
+    pub(crate) fn new(
+        bootstrap: Bootstrap,
+        address: IpAddr,
+        port: u16,
+    ) -> Result<EndpointReconciler, StartError> {
+        let cache =
+            |object: &Value| resolve_kind(&bootstrap.context.cache, object).map(|(_, cache)| cache.clone());
+        let [endpoints, slice] = servers_at(&[address], port);
+        Ok(EndpointReconciler {
+            leases: cache(&json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"}))?,
+            endpoint_caches: [cache(&endpoints)?, cache(&slice)?],
+            name: name(address),
+            address,
+            servers: Servers::default(),
+            renew: Instant::now(),
+            failing: false,
+            bootstrap,
+            port,
+        })
+    }
+
+    /// Reconciles until the server stops, then deletes its Lease.
+    pub(crate) async fn run(mut self) {
+        let shutdown = self.bootstrap.context.lifecycle.shutdown.clone();
+        if shutdown.run_until_cancelled(self.reconcile_forever()).await.is_none()
+            && tokio::time::timeout(RELEASE_TIMEOUT, self.leave()).await.is_err()
+        {
+            tracing::warn!("failed to delete this API server's Lease; it will expire");
+        }
+    }
+
+    async fn reconcile_forever(&mut self) {
+        let (all, one) = (Selection::all("kube-system"), Selection::one("default", "kubernetes"));
+        let mut backoff = retry::Backoff::new(RETRY_DELAY, RENEW_INTERVAL);
+        loop {
+            // Any later change wakes the wait below.
+            let (leases, mut changed) = self.leases.list_and_subscribe(&all);
+            let [(_, mut endpoints), (_, mut slices)] =
+                self.endpoint_caches.each_ref().map(|cache| cache.list_and_subscribe(&one));
+            let values = leases.iter().filter_map(|lease| lease.content());
+            let known = values.filter_map(|lease| entry(&lease)).collect();
+            self.servers.observe(known, Instant::now());
+            let again = match self.reconcile().await {
+                Ok(()) => None,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to reconcile the endpoints of the kubernetes Service");
+                    Some(Instant::now() + backoff.next_delay())
+                }
+            };
+            // After a failure the other deadlines may already have passed.
+            let next = again.or_else(|| self.servers.next(&self.name).map(|at| at.min(self.renew)));
+            let next = next.unwrap_or(self.renew).max(Instant::now());
+            tokio::select! {
+                () = changed.wait() => {}
+                () = endpoints.wait() => {}
+                () = slices.wait() => {}
+                () = tokio::time::sleep_until(next) => {}
+            }
+        }
+    }
+
+    /// Renews this server's Lease, deletes expired ones, and updates the endpoints.
+    async fn reconcile(&mut self) -> Result<(), StartError> {
+        if Instant::now() >= self.renew || !self.servers.0.contains_key(&self.name) {
+            self.renew_lease().await?;
+        }
+        for (name, revision) in self.servers.gone(&self.name, Instant::now()) {
+            tracing::info!(lease = name, "deleting the expired Lease of an API server");
+            let only = json!({"preconditions": {"resourceVersion": revision}});
+            self.write(send("DELETE", &format!("{LEASES}/{name}"), &only), &[404, 409]).await?;
+        }
+        self.write_endpoints(self.servers.addresses(self.address)).await
+    }
+
+    async fn renew_lease(&mut self) -> Result<(), StartError> {
+        let lease = self.lease();
+        let path = format!("{LEASES}/{}", self.name);
+        let began = Instant::now();
+        let held = async {
+            // A patch, because an update of a Lease needs its resourceVersion.
+            if !self.write(merge_patch(&path, &lease), &[404]).await? {
+                self.write(send("POST", LEASES, &lease), &[409]).await?;
+            }
+            Ok(())
+        };
+        let outcome = held.await;
+        if outcome.is_ok() && std::mem::take(&mut self.failing) {
+            self.servers.restart_timeouts(Instant::now());
+        }
+        self.failing |= outcome.is_err();
+        self.renew = began + if outcome.is_ok() { RENEW_INTERVAL } else { RETRY_DELAY };
+        outcome
+    }
+
+    fn lease(&self) -> Value {
+        json!({
+            "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+            "metadata": {"name": self.name, "namespace": "kube-system", "labels": {LABEL.0: LABEL.1}},
+            "spec": {
+                "holderIdentity": self.address.to_string(),
+                "leaseDurationSeconds": LEASE_DURATION.as_secs(),
+                "renewTime": rfc3339_micro(self.bootstrap.context.clock.now()),
+            },
+        })
+    }
+
+    /// Deletes this server's Lease; the others then update the endpoints. The last server leaves its address in place,
+    /// since empty endpoints help no client.
+    async fn leave(&mut self) {
+        let path = format!("{LEASES}/{}", self.name);
+        if let Err(error) = self.write(send("DELETE", &path, &json!({})), &[404]).await {
+            tracing::warn!(%error, "failed to delete this API server's Lease; it will expire");
+        }
+    }
+
+    async fn write_endpoints(&self, addresses: Vec<IpAddr>) -> Result<(), StartError> {
+        for object in servers_at(&addresses, self.port) {
+            ensure(&self.bootstrap, &object).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the write happened. The status codes in `fine` mean that it was not needed.
+    async fn write(&self, request: http::Request<Vec<u8>>, fine: &[u16]) -> Result<bool, StartError> {
+        match self.bootstrap.context.client.request::<Value>(request).await {
+            Ok(_) => Ok(true),
+            Err(kube::Error::Api(status)) if fine.contains(&status.code) => Ok(false),
+            Err(error) => {
+                let what = format!("Lease {}", self.name);
+                Err(StartError::Bootstrap { what, error: error.to_string() })
+            }
+        }
+    }
+}
+
+/// The Lease name of the server at an address.
+fn name(address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => format!("apiserver-{address}"),
+        IpAddr::V6(address) => {
+            let parts = address.segments().map(|part| format!("{part:x}"));
+            format!("apiserver-{}", parts.join("-"))
+        }
+    }
+}
+
+/// Name, address and revision of a server's Lease; `None` for other Leases.
+fn entry(lease: &Value) -> Option<(String, IpAddr, String)> {
+    if lease["metadata"]["labels"][LABEL.0] != LABEL.1 {
+        return None;
+    }
+    let address = lease["spec"]["holderIdentity"].as_str()?.parse().ok()?;
+    Some((meta::name(lease).to_owned(), address, meta::resource_version(lease).to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lease(last: u8, revision: u64) -> (String, IpAddr, String) {
+        let address = IpAddr::from([192, 0, 2, last]);
+        (name(address), address, revision.to_string())
+    }
+
+    #[test]
+    fn who_does_not_renew_is_gone_by_the_time_that_was_seen_to_pass() {
+        let begin = Instant::now();
+        let at = |seconds| begin + Duration::from_secs(seconds);
+        let own = lease(1, 1).0;
+        let mut servers = Servers::default();
+        servers.observe(vec![lease(1, 1), lease(2, 2), lease(3, 3)], at(0));
+        servers.observe(vec![lease(1, 1), lease(2, 4), lease(3, 3)], at(10));
+        assert_eq!(servers.next(&own), Some(at(15)));
+        assert_eq!(servers.gone(&own, at(14)), []);
+        assert_eq!(servers.gone(&own, at(20)), [(lease(3, 3).0, "3".to_owned())]);
+        // Nobody could write in between.
+        servers.restart_timeouts(at(20));
+        assert_eq!(servers.gone(&own, at(34)), []);
+        servers.observe(vec![lease(2, 4)], at(21));
+        assert_eq!(servers.addresses(lease(1, 1).1), [lease(1, 1).1, lease(2, 4).1]);
+    }
+
+    #[test]
+    fn leases_of_others_do_not_count() {
+        let of = |label: &str, holder: &str| {
+            entry(&json!({"metadata": {"name": "n", "resourceVersion": "7", "labels": {LABEL.0: label}},
+                "spec": {"holderIdentity": holder}}))
+        };
+        assert_eq!(of("kube-apiserver", "192.0.2.1").map(|(_, _, revision)| revision).as_deref(), Some("7"));
+        assert_eq!(of("kube-apiserver", "somebody"), None);
+        assert_eq!(of("other", "192.0.2.1"), None);
+        assert_eq!(name("2001:db8::1".parse().expect("an address")), "apiserver-2001-db8-0-0-0-0-0-1");
+    }
+}

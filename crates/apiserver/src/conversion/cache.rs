@@ -1,0 +1,263 @@
+//! Caches the results of conversion webhooks. Clients of a non-storage version all need the same objects, and watchers
+//! need them at the same moment.
+//!
+//! A result is valid for one revision of the object and of the CRD, as in upstream's caches. Failures are not cached.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use api_machinery::status::ApiError;
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use crate::watch::Cached;
+
+const MAX_CACHE_BYTES: usize = 32 << 20;
+
+/// Identifies one conversion.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct ConversionKey {
+    revision: u64,
+    /// The revision of the CRD's schema, which is unique among CRDs.
+    definition: u64,
+    version: Arc<str>,
+    /// At one revision there can be two states of an object: the new one, and the last one that a selector knew.
+    state: Bytes,
+}
+
+enum Slot {
+    /// In progress, by the request with this number.
+    Asked(u64),
+    Known(Arc<Cached>),
+}
+
+#[derive(Default)]
+struct Slots {
+    all: BTreeMap<ConversionKey, Slot>,
+    /// Finished conversions, oldest first.
+    known: VecDeque<ConversionKey>,
+    bytes: usize,
+    askers: u64,
+}
+
+/// Conversions that are finished or in progress.
+pub struct ConversionCache {
+    room: usize,
+    places: Mutex<Slots>,
+    changed: Notify,
+}
+
+impl Default for ConversionCache {
+    fn default() -> ConversionCache {
+        ConversionCache { room: MAX_CACHE_BYTES, places: Mutex::default(), changed: Notify::new() }
+    }
+}
+
+/// Held by the request that performs a conversion. Dropping it lets another request take over.
+struct ConversionGuard<'a> {
+    answers: &'a ConversionCache,
+    number: u64,
+    questions: Vec<ConversionKey>,
+}
+
+impl Drop for ConversionGuard<'_> {
+    fn drop(&mut self) {
+        let mut places = self.answers.lock();
+        for question in &self.questions {
+            if matches!(places.all.get(question), Some(Slot::Asked(number)) if *number == self.number) {
+                places.all.remove(question);
+            }
+        }
+        drop(places);
+        self.answers.changed.notify_waiters();
+    }
+}
+
+impl ConversionCache {
+    fn lock(&self) -> MutexGuard<'_, Slots> {
+        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Converts objects, in order, calling `ask` for those not cached. It waits once for conversions that another
+    /// request has in progress, then performs the missing ones itself.
+    pub async fn get<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
+        &self,
+        definition: u64,
+        version: &str,
+        objects: &[Arc<Cached>],
+        ask: impl Fn(Vec<Arc<Cached>>) -> A,
+    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        let version: Arc<str> = version.into();
+        let question = |object: &Arc<Cached>| ConversionKey {
+            revision: object.revision,
+            definition,
+            version: version.clone(),
+            state: object.bytes.clone(),
+        };
+        let mut batch = Batch {
+            questions: objects.iter().map(question).collect(),
+            found: vec![None; objects.len()],
+            answers: self,
+            objects,
+        };
+        let (turn, own, others) = batch.begin();
+        batch.fill(&own, &ask).await?;
+        drop(turn);
+        self.settled(&batch.questions, &others).await;
+        let left = batch.missing();
+        batch.fill(&left, &ask).await?;
+        Ok(batch.found.into_iter().flatten().collect())
+    }
+
+    /// Waits until the conversions that were in progress have finished or been abandoned.
+    async fn settled(&self, questions: &[ConversionKey], others: &[(usize, u64)]) {
+        loop {
+            let changed = self.changed.notified();
+            let is_open = |(at, by): &(usize, u64)| matches!(self.lock().all.get(&questions[*at]), Some(Slot::Asked(number)) if number == by);
+            if !others.iter().any(is_open) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    fn keep(&self, question: &ConversionKey, object: &Arc<Cached>) {
+        let mut places = self.lock();
+        let known = places.all.insert(question.clone(), Slot::Known(object.clone()));
+        if matches!(known, Some(Slot::Known(_))) {
+            return;
+        }
+        places.known.push_back(question.clone());
+        places.bytes += question.state.len() + object.bytes.len();
+        while places.bytes > self.room {
+            let Some(oldest) = places.known.pop_front() else { return };
+            if let Some(Slot::Known(object)) = places.all.remove(&oldest) {
+                places.bytes -= oldest.state.len() + object.bytes.len();
+            }
+        }
+    }
+}
+
+/// The conversions that one request needs.
+struct Batch<'a> {
+    answers: &'a ConversionCache,
+    objects: &'a [Arc<Cached>],
+    questions: Vec<ConversionKey>,
+    found: Vec<Option<Arc<Cached>>>,
+}
+
+impl<'a> Batch<'a> {
+    /// Takes the cached results, claims the unclaimed conversions, and returns the owners of the rest.
+    fn begin(&mut self) -> (ConversionGuard<'a>, Vec<usize>, Vec<(usize, u64)>) {
+        let (mut own, mut others) = (Vec::new(), Vec::new());
+        let mut places = self.answers.lock();
+        places.askers += 1;
+        let number = places.askers;
+        for (at, question) in self.questions.iter().enumerate() {
+            match places.all.get(question) {
+                Some(Slot::Known(object)) => self.found[at] = Some(object.clone()),
+                Some(Slot::Asked(by)) => others.push((at, *by)),
+                None => {
+                    places.all.insert(question.clone(), Slot::Asked(number));
+                    own.push(at);
+                }
+            }
+        }
+        let questions = own.iter().map(|at| self.questions[*at].clone()).collect();
+        (ConversionGuard { answers: self.answers, number, questions }, own, others)
+    }
+
+    /// The objects that are still unconverted after another look at the cache.
+    fn missing(&mut self) -> Vec<usize> {
+        let places = self.answers.lock();
+        for (question, found) in self.questions.iter().zip(&mut self.found) {
+            if let (None, Some(Slot::Known(object))) = (&found, places.all.get(question)) {
+                *found = Some(object.clone());
+            }
+        }
+        (0..self.found.len()).filter(|at| self.found[*at].is_none()).collect()
+    }
+
+    async fn fill<A: Future<Output = Result<Vec<Arc<Cached>>, ApiError>>>(
+        &mut self,
+        places: &[usize],
+        ask: impl Fn(Vec<Arc<Cached>>) -> A,
+    ) -> Result<(), ApiError> {
+        if places.is_empty() {
+            return Ok(());
+        }
+        let answered = ask(places.iter().map(|at| self.objects[*at].clone()).collect()).await?;
+        for (at, object) in places.iter().zip(answered) {
+            self.answers.keep(&self.questions[*at], &object);
+            self.found[*at] = Some(object);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(name: &str, revision: u64) -> Arc<Cached> {
+        Arc::new(Cached::new(name, Bytes::from(name.to_owned()), revision))
+    }
+
+    /// Asks a webhook that takes a second and writes in capitals; it fails for what is `bad`.
+    async fn ask(
+        answers: &ConversionCache,
+        asked: &Mutex<Vec<String>>,
+        definition: u64,
+        names: &[&str],
+    ) -> String {
+        let objects: Vec<_> = names.iter().map(|name| object(name, 7)).collect();
+        let webhook = async |objects: Vec<Arc<Cached>>| {
+            let names: Vec<&str> = objects.iter().map(|object| &*object.key).collect();
+            asked.lock().expect("no panic").push(names.join("+"));
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            if names.contains(&"bad") {
+                return Err(ApiError::internal("no"));
+            }
+            Ok(names.iter().map(|name| object(&name.to_uppercase(), 7)).collect())
+        };
+        match answers.get(definition, "v2", &objects, webhook).await {
+            Ok(found) => found.iter().map(|object| &*object.key).collect::<Vec<_>>().join(" "),
+            Err(_) => "failed".to_owned(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nobody_asks_for_what_another_one_asks() {
+        let (answers, asked) = (ConversionCache::default(), Mutex::default());
+        let seen = || std::mem::take(&mut *asked.lock().expect("no panic"));
+        let ask = |definition, names| ask(&answers, &asked, definition, names);
+        let all = tokio::join!(ask(1, &["a", "b"]), ask(1, &["b", "c"]), ask(1, &["c", "a"]));
+        assert_eq!(all, ("A B".to_owned(), "B C".to_owned(), "C A".to_owned()));
+        assert_eq!(seen(), ["a+b", "c"]);
+        assert_eq!(ask(1, &["c", "d", "a"]).await, "C D A");
+        assert_eq!(ask(2, &["a"]).await, "A", "another definition may have it otherwise");
+        assert_eq!(seen(), ["d", "a"]);
+
+        let begun = tokio::time::Instant::now();
+        let all = tokio::join!(ask(1, &["bad"]), ask(1, &["bad"]), ask(1, &["bad", "a"]));
+        assert_eq!(all, ("failed".to_owned(), "failed".to_owned(), "failed".to_owned()));
+        assert_eq!((seen().len(), begun.elapsed().as_secs()), (3, 2), "nobody waits for one after the other");
+        {
+            let gone = ask(1, &["e"]);
+            assert!(tokio::time::timeout(std::time::Duration::ZERO, gone).await.is_err());
+        }
+        assert_eq!(ask(1, &["e"]).await, "E");
+        assert_eq!(seen(), ["e", "e"], "who went away is not waited for");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_answers_make_room() {
+        let (answers, asked) = (ConversionCache { room: 4, ..ConversionCache::default() }, Mutex::default());
+        for names in [["a"], ["b"], ["b"], ["c"], ["a"], ["c"]] {
+            ask(&answers, &asked, 1, &names).await;
+        }
+        assert_eq!(*asked.lock().expect("no panic"), ["a", "b", "c", "a"]);
+        let places = answers.lock();
+        assert_eq!((places.all.len(), places.known.len(), places.bytes), (2, 2, 4));
+    }
+}

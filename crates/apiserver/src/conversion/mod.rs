@@ -1,0 +1,372 @@
+//! Converts custom resources between versions: applies the CRD's current pruning and defaults, then renames the version
+//! or calls the conversion webhook.
+//!
+//! As upstream, everything between decoding and storing sees the request's version. A webhook may change only the
+//! labels and annotations of the metadata.
+
+mod cache;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::entropy::Entropy;
+use api_machinery::field::{Errors, Path, go_quote};
+use api_machinery::resource::Resource;
+use api_machinery::status::{ApiError, Reason};
+use api_machinery::{decode, encode, meta, structural};
+use serde_json::{Map, Value, json};
+use tokio::time::Instant;
+
+use self::cache::ConversionCache;
+use crate::call::ResourceCall;
+use crate::crd::{Conversion, Crd, Webhook};
+use crate::egress::{Routes, webhook};
+use crate::storage;
+use crate::watch::{Cached, Selection};
+
+const REVIEW: &str = "ConversionReview";
+const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Objects that are converted at a time.
+const BATCH_SIZE: usize = 64;
+
+/// Converts custom resources between the versions of their CRD.
+pub struct Converter {
+    routes: Arc<Routes>,
+    entropy: Entropy,
+    converted: ConversionCache,
+}
+
+impl Converter {
+    pub fn new(routes: Arc<Routes>, entropy: Entropy) -> Converter {
+        Converter { routes, entropy, converted: ConversionCache::default() }
+    }
+
+    /// A stored object in the version of the call.
+    pub async fn value(&self, call: &ResourceCall, object: &Cached) -> Result<Arc<Value>, ApiError> {
+        self.of_call(call, object, decoded(object)?).await
+    }
+
+    /// Like [`Converter::value`], for an object that is already decoded.
+    pub async fn of_call(
+        &self,
+        call: &ResourceCall,
+        object: &Cached,
+        value: Arc<Value>,
+    ) -> Result<Arc<Value>, ApiError> {
+        match &call.custom {
+            Some(custom) if !custom.is_current(object, &call.resource.api_version()) => {
+                let shown = self.shown(call, vec![Arc::new(object.at(object.revision))]).await?;
+                decoded(&shown[0])
+            }
+            _ => Ok(value),
+        }
+    }
+
+    /// Stored objects in the version of the call, in stored encoding.
+    pub async fn shown(
+        &self,
+        call: &ResourceCall,
+        mut objects: Vec<Arc<Cached>>,
+    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        let Some(custom) = &call.custom else { return Ok(objects) };
+        let wanted = call.resource.api_version();
+        let others: Vec<usize> = (0..objects.len())
+            .filter(|at| !objects[*at].is_unreadable() && !custom.is_current(&objects[*at], &wanted))
+            .collect();
+        for chunk in others.chunks(BATCH_SIZE) {
+            let stored: Vec<_> = chunk.iter().map(|at| objects[*at].clone()).collect();
+            let remake = |stored| self.convert_stored(call, custom, stored);
+            let made = match &*custom.conversion {
+                Conversion::Rename => remake(stored).await?,
+                Conversion::Webhook(_) => {
+                    Box::pin(self.converted.get(custom.since, &wanted, &stored, remake)).await?
+                }
+            };
+            for (at, object) in chunk.iter().zip(made) {
+                objects[*at] = object;
+            }
+        }
+        Ok(objects)
+    }
+
+    /// Filters stored objects by the field selectors that apply to the request's version.
+    pub async fn selected(
+        &self,
+        call: &ResourceCall,
+        selection: &Selection,
+        objects: Vec<Arc<Cached>>,
+    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        if !selection.has_deferred_fields() {
+            return Ok(objects);
+        }
+        let mut selected = Vec::new();
+        for chunk in objects.chunks(BATCH_SIZE) {
+            let pairs = chunk.iter().zip(self.shown(call, chunk.to_vec()).await?);
+            let matching =
+                pairs.filter(|(_, converted)| selection.matches_converted(call.cached(), converted));
+            selected.extend(matching.map(|(stored, _)| stored.clone()));
+        }
+        Ok(selected)
+    }
+
+    /// Prunes, defaults and converts stored objects.
+    async fn convert_stored(
+        &self,
+        call: &ResourceCall,
+        custom: &Crd,
+        objects: Vec<Arc<Cached>>,
+    ) -> Result<Vec<Arc<Cached>>, ApiError> {
+        let mut values = Vec::with_capacity(objects.len());
+        for object in &objects {
+            let mut value = Arc::unwrap_or_clone(decoded(object)?);
+            custom.apply_current_schema(object, &mut value);
+            values.push(value);
+        }
+        let converted = self.convert(call, custom, values, &call.resource).await?;
+        let made = objects.iter().zip(converted).map(|(object, value)| {
+            Ok(Arc::new(Cached::new(&object.key, storage::encode(&value)?, object.revision)))
+        });
+        made.collect()
+    }
+
+    /// An object of the call in the version in which it is to be stored.
+    pub async fn storable<'a>(
+        &self,
+        call: &ResourceCall,
+        object: &'a Value,
+    ) -> Result<Cow<'a, Value>, ApiError> {
+        match &call.custom {
+            Some(custom) => self.form(call, custom.definition.storage().resource.as_ref(), object).await,
+            None => Ok(Cow::Borrowed(object)),
+        }
+    }
+
+    /// An object of the call in another version of its resource.
+    pub async fn form<'a>(
+        &self,
+        call: &ResourceCall,
+        into: &Resource,
+        object: &'a Value,
+    ) -> Result<Cow<'a, Value>, ApiError> {
+        let Some(custom) = &call.custom else { return Ok(Cow::Borrowed(object)) };
+        if meta::api_version(object) == into.api_version() {
+            return Ok(Cow::Borrowed(object));
+        }
+        let mut converted = self.convert(call, custom, vec![object.clone()], into).await?;
+        Ok(Cow::Owned(converted.pop().unwrap_or_default()))
+    }
+
+    /// The objects in another version, in the same order.
+    async fn convert(
+        &self,
+        call: &ResourceCall,
+        custom: &Crd,
+        mut objects: Vec<Value>,
+        into: &Resource,
+    ) -> Result<Vec<Value>, ApiError> {
+        let wanted = into.api_version();
+        let others: Vec<usize> =
+            (0..objects.len()).filter(|at| meta::api_version(&objects[*at]) != wanted).collect();
+        if others.is_empty() {
+            return Ok(objects);
+        }
+        match &*custom.conversion {
+            Conversion::Rename => {
+                for at in &others {
+                    objects[*at]["apiVersion"] = wanted.as_str().into();
+                }
+            }
+            Conversion::Webhook(webhook) => {
+                let asked: Vec<&Value> = others.iter().map(|at| &objects[*at]).collect();
+                let from = format!("{}, Kind={}", meta::api_version(asked[0]), into.kind);
+                let converted = Box::pin(self.call_webhook(webhook, call, &asked, &wanted)).await;
+                let converted = converted.map_err(|why| {
+                    ApiError::new(Reason::Unknown, format!("conversion webhook for {from} {why}"))
+                        .with_code(500)
+                })?;
+                for (at, object) in others.iter().zip(converted) {
+                    objects[*at] = object;
+                }
+            }
+        }
+        others.iter().for_each(|at| prune(&mut objects[*at], into));
+        Ok(objects)
+    }
+
+    /// Calls the webhook. An error is worded to follow the webhook's name.
+    async fn call_webhook(
+        &self,
+        hook: &Webhook,
+        call: &ResourceCall,
+        objects: &[&Value],
+        wanted: &str,
+    ) -> Result<Vec<Value>, String> {
+        let failed = |why: &dyn std::fmt::Display| format!("failed: {why}");
+        let endpoint = hook.endpoint.as_ref().map_err(|why| failed(why))?;
+        let review = hook.review.ok_or_else(|| failed(&"no supported conversion review versions"))?;
+        let uid = self.entropy.uuid();
+        let body = json!({"kind": REVIEW, "apiVersion": review,
+            "request": {"uid": uid, "desiredAPIVersion": wanted, "objects": objects}});
+        // A watch lasts for longer than any request.
+        let left = call.deadline.saturating_duration_since(Instant::now());
+        let timeout = if call.info.verb == "watch" { WEBHOOK_TIMEOUT } else { WEBHOOK_TIMEOUT.min(left) };
+        let answer = webhook::post(&self.routes, endpoint, body.to_string().into_bytes(), timeout).await;
+        let answer = answer.map_err(|error| failed(&error))?;
+        let converted = read(&answer, review, &uid).map_err(|why| failed(&why))?;
+        if converted.len() != objects.len() {
+            return Err(format!("returned {} objects, expected {}", converted.len(), objects.len()));
+        }
+        let pairs = objects.iter().zip(converted).enumerate();
+        pairs
+            .map(|(at, (before, after))| restore_metadata(before, after, wanted).map_err(|why| why.at(at)))
+            .collect()
+    }
+}
+
+fn decoded(object: &Cached) -> Result<Arc<Value>, ApiError> {
+    object.value().ok_or_else(|| ApiError::internal("failed to decode a stored object"))
+}
+
+impl Crd {
+    /// Whether an object is stored as it is to be shown.
+    fn is_current(&self, object: &Cached, api_version: &str) -> bool {
+        object.revision >= self.since && encode::api_version(&object.bytes) == Some(api_version)
+    }
+
+    /// Prunes and defaults an object that was stored before the CRD's last schema change.
+    fn apply_current_schema(&self, object: &Cached, value: &mut Value) {
+        if object.revision >= self.since {
+            return;
+        }
+        let version = meta::api_version(value).to_owned();
+        let mut versions = self.definition.versions.iter().map(|version| &version.resource);
+        if let Some(resource) = versions.find(|resource| resource.api_version() == version) {
+            prune(value, resource);
+            structural::apply_defaults(value, resource.schema.view());
+        }
+    }
+}
+
+/// Prunes without warnings, since no client wrote these fields.
+fn prune(value: &mut Value, resource: &Resource) {
+    drop(structural::prune(value, resource.schema.view()));
+}
+
+/// The converted objects in a ConversionReview response.
+fn read(bytes: &[u8], review: &str, uid: &str) -> Result<Vec<Value>, String> {
+    let mut answer = decode::json(bytes, None).map_err(|error| error.to_string())?.value;
+    if review.ends_with("/v1") {
+        let (version, kind) = (meta::api_version(&answer), meta::kind(&answer));
+        if (version, kind) != (review, REVIEW) {
+            return Err(format!(
+                "expected webhook response of {review}, Kind={REVIEW}, got {version}, Kind={kind}"
+            ));
+        }
+    }
+    let response = &mut answer["response"];
+    if !response.is_object() {
+        return Err("no response provided".to_owned());
+    }
+    let answered = response["uid"].as_str().unwrap_or_default();
+    if review.ends_with("/v1") && answered != uid {
+        return Err(format!("expected response.uid={}, got {}", go_quote(uid), go_quote(answered)));
+    }
+    let text = |field: &str| response["result"][field].as_str().unwrap_or_default();
+    match (text("status"), text("message")) {
+        ("Success", _) => {}
+        (status, "") => return Err(format!("response.result.status was '{status}', not 'Success'")),
+        (_, message) => return Err(message.to_owned()),
+    }
+    match response["convertedObjects"].take() {
+        Value::Array(objects) => Ok(objects),
+        Value::Null => Ok(Vec::new()),
+        _ => Err("response.convertedObjects is not a list".to_owned()),
+    }
+}
+
+/// Why a webhook's converted object is rejected.
+#[derive(Debug, PartialEq, Eq)]
+enum InvalidConversion {
+    Object(String),
+    Metadata(String),
+}
+
+impl InvalidConversion {
+    fn at(self, index: usize) -> String {
+        match self {
+            InvalidConversion::Object(why) => {
+                format!("returned invalid converted object at index {index}: {why}")
+            }
+            InvalidConversion::Metadata(why) => {
+                format!("returned invalid metadata in object at index {index}: {why}")
+            }
+        }
+    }
+}
+
+/// Restores a converted object's metadata, except labels and annotations. Fails if its identity changed.
+fn restore_metadata(before: &Value, mut after: Value, wanted: &str) -> Result<Value, InvalidConversion> {
+    let not = |why: String| Err(InvalidConversion::Object(why));
+    if !after.is_object() {
+        return not("it is not an object".to_owned());
+    }
+    let version = meta::api_version(&after);
+    if version != wanted {
+        return not(format!("invalid groupVersion (expected {wanted}, received {version})"));
+    }
+    let (expected, kind) = (meta::kind(before), meta::kind(&after));
+    if kind != expected {
+        return not(format!("invalid kind (expected {expected}, received {kind})"));
+    }
+    for (what, of) in
+        [("name", meta::name as fn(&Value) -> &str), ("namespace", meta::namespace), ("UID", meta::uid)]
+    {
+        if of(before) != of(&after) {
+            return not(format!("must have the same {what}: {} != {}", of(before), of(&after)));
+        }
+    }
+    let mut metadata = meta::metadata(before).cloned().unwrap_or_default();
+    match after.get_mut("metadata").map(Value::take) {
+        Some(Value::Object(mut new)) => {
+            for field in ["labels", "annotations"] {
+                let new = new.remove(field).unwrap_or_default();
+                take_over(&mut metadata, field, new).map_err(InvalidConversion::Metadata)?;
+            }
+        }
+        Some(_) => {
+            return Err(InvalidConversion::Metadata("invalid metadata in converted object".to_owned()));
+        }
+        None => return Err(InvalidConversion::Metadata("missing metadata in converted object".to_owned())),
+    }
+    after["metadata"] = Value::Object(metadata);
+    Ok(after)
+}
+
+/// Validates and adopts the labels or annotations that a webhook returned.
+fn take_over(metadata: &mut Map<String, Value>, field: &str, new: Value) -> Result<(), String> {
+    let new = match new {
+        Value::Null => {
+            metadata.remove(field);
+            return Ok(());
+        }
+        Value::Object(new) => new,
+        _ => return Err(format!("invalid metadata.{field} in converted object")),
+    };
+    if let Some((key, _)) = new.iter().find(|(_, value)| !value.is_string()) {
+        return Err(format!("metadata.{field}[{key}] must be a string in converted object"));
+    }
+    if metadata.get(field).and_then(Value::as_object) != Some(&new) {
+        let (mut errors, path) = (Errors::new(), Path::new("metadata"));
+        match field {
+            "labels" => meta::validate_labels(&new, &path.child(field), &mut errors),
+            _ => meta::validate_annotations(&new, &path.child(field), &mut errors),
+        }
+        let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        if !errors.is_empty() {
+            return Err(api_machinery::field::aggregate(&errors));
+        }
+    }
+    metadata.insert(field.to_owned(), Value::Object(new));
+    Ok(())
+}

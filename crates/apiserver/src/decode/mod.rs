@@ -1,0 +1,202 @@
+//! Decodes a request body of bounded size against the resource's schema.
+//!
+//! Unknown fields, duplicate fields and wrong types are detected here, before any rule of a kind sees the object.
+
+pub mod redact;
+
+use std::sync::Arc;
+
+use api_machinery::decode::{self, Decoded, Format};
+use api_machinery::field::Errors;
+use api_machinery::negotiate::PROTOBUF;
+use api_machinery::resource::Resource;
+use api_machinery::status::ApiError;
+use api_machinery::structural::{self, Checks, FieldValidation};
+use api_machinery::{meta, normalize};
+use bytes::{Bytes, BytesMut};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::{HeaderMap, HeaderName};
+use http_body_util::BodyExt;
+use serde_json::Value;
+
+use crate::call::ResourceCall;
+use crate::types::RequestBody;
+
+/// The limit on warnings in one response.
+pub const MAX_WARNINGS: usize = 50;
+
+/// A request body that was read completely.
+#[derive(Clone, Debug)]
+pub struct Body {
+    pub bytes: Bytes,
+    /// The media type in lower case without parameters, or empty.
+    pub media: String,
+}
+
+/// Reads a body up to a limit.
+pub async fn read(headers: &HeaderMap, mut body: RequestBody, limit: usize) -> Result<Body, ApiError> {
+    let announced = header(headers, &CONTENT_LENGTH).parse::<usize>().unwrap_or(0);
+    if announced > limit {
+        return Err(ApiError::body_too_large(limit));
+    }
+    let media = header(headers, &CONTENT_TYPE).split(';').next().unwrap_or_default();
+    let media = media.trim().to_ascii_lowercase();
+    let mut bytes = BytesMut::with_capacity(announced);
+    while let Some(frame) = body.frame().await {
+        let frame = frame
+            .map_err(|error| ApiError::bad_request(format!("failed to read the request body: {error}")))?;
+        let Ok(data) = frame.into_data() else { continue };
+        if bytes.len() + data.len() > limit {
+            return Err(ApiError::body_too_large(limit));
+        }
+        bytes.extend_from_slice(&data);
+    }
+    Ok(Body { bytes: bytes.freeze(), media })
+}
+
+fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
+    headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+}
+
+fn format(body: &Body) -> Result<Format, ApiError> {
+    api_machinery::negotiate::content_type(Some(&body.media))
+}
+
+/// Decodes the body of a create or an update into the stored form. A value of the wrong type is a bad request, as in
+/// upstream's typed decoders; in the result of a patch the same value is invalid (422).
+pub fn object(
+    call: &ResourceCall,
+    body: &Body,
+    validation: FieldValidation,
+    warnings: &mut Vec<String>,
+) -> Result<Value, ApiError> {
+    let resource = &*call.resource;
+    let decoded = match body.media.as_str() {
+        PROTOBUF => Decoded { value: api_protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
+        _ => decode::decode(format(body)?, &body.bytes, Some(resource.schema.view()))
+            .map_err(|error| redact::syntax_error(resource, error))?,
+    };
+    let mut value = decoded.value;
+    must_be_object(&value)?;
+    check_kind(resource, &mut value)?;
+    warnings.extend(validation.judge(decoded.findings, &resource.kind, &resource.version)?);
+    let typed = checked(resource, value).map_err(|error| {
+        let (kind, version) = (&resource.kind, &resource.version);
+        let problems = error.message().split_once(" is invalid: ").map_or(error.message(), |(_, rest)| rest);
+        ApiError::bad_request(format!(
+            "{kind} in version {version:?} cannot be handled as a {kind}: {problems}"
+        ))
+    });
+    Ok(call.to_stored(typed?))
+}
+
+/// A changed object: pruned and checked as a decoded one is.
+pub fn structured(
+    resource: &Resource,
+    value: Value,
+    validation: FieldValidation,
+    warnings: &mut Vec<String>,
+) -> Result<Value, ApiError> {
+    let (value, findings) = pruned(resource, value)?;
+    warnings.extend(validation.judge(findings, &resource.kind, &resource.version)?);
+    checked(resource, value)
+}
+
+/// Prunes unknown fields, and returns them as findings.
+pub fn pruned(resource: &Resource, mut value: Value) -> Result<(Value, Vec<String>), ApiError> {
+    must_be_object(&value)?;
+    // The managedFields of an object that an older version stored may be too deep. They are checked before the commit.
+    let managed_fields =
+        value.get_mut("metadata").and_then(|metadata| metadata.get_mut("managedFields")).map(Value::take);
+    if decode::is_too_deep(&value) {
+        return Err(ApiError::bad_request(decode::DecodeError::TooDeep.to_string()));
+    }
+    if let Some(managed_fields) = managed_fields {
+        value["metadata"]["managedFields"] = managed_fields;
+    }
+    let findings = structural::prune(&mut value, resource.schema.view());
+    Ok((value, findings))
+}
+
+/// The normal form of an object without unknown fields, if its fields have the right types.
+pub fn checked(resource: &Resource, mut value: Value) -> Result<Value, ApiError> {
+    normalize::object(resource, &mut value);
+    types(resource, &value)?;
+    Ok(value)
+}
+
+/// An object of some other kind than the resource's, such as `DeleteOptions`.
+pub fn untyped(body: &Body) -> Result<Value, ApiError> {
+    if body.media == PROTOBUF {
+        return api_protobuf::any(&body.bytes);
+    }
+    let decoded = decode::decode(format(body)?, &body.bytes, None)?;
+    must_be_object(&decoded.value)?;
+    Ok(decoded.value)
+}
+
+/// A merge patch or strategic merge patch, in which `null` means something, and what is wrong with its fields.
+pub fn patch_object(body: &Body) -> Result<(Value, Vec<String>), ApiError> {
+    let decoded = decode::json(&body.bytes, None)?;
+    must_be_object(&decoded.value)?;
+    Ok((decoded.value, decoded.findings))
+}
+
+/// Refuses anything but an object.
+pub fn must_be_object(value: &Value) -> Result<(), ApiError> {
+    if value.is_object() {
+        return Ok(());
+    }
+    Err(ApiError::bad_request("the body of the request must be an object"))
+}
+
+/// Checks `apiVersion` and `kind` against the path, and fills them in if missing.
+fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
+    let expected = resource.api_version();
+    let (version, kind) = (meta::api_version(value), meta::kind(value));
+    if !version.is_empty() && version != expected {
+        return Err(ApiError::bad_request(format!(
+            "the API version in the data ({version}) does not match the expected API version ({expected})"
+        )));
+    }
+    if !kind.is_empty() && kind != resource.kind {
+        return Err(ApiError::bad_request(format!(
+            "{kind} in version {:?} cannot be handled as a {}: the path is for another kind",
+            resource.version, resource.kind
+        )));
+    }
+    value["apiVersion"] = expected.into();
+    value["kind"] = resource.kind.as_ref().into();
+    Ok(())
+}
+
+fn types(resource: &Resource, value: &Value) -> Result<(), ApiError> {
+    let (schema, mut errors) = (resource.schema.view(), Errors::new());
+    match resource.defined {
+        // The rest of a custom resource is validated after admission.
+        Some(_) => structural::validate_field(value, schema, "metadata", Checks::BUILT_IN, &mut errors),
+        None => structural::validate(value, schema, Checks::BUILT_IN, &mut errors),
+    }
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::invalid(&resource.group, &resource.kind, meta::name(value), errors))
+}
+
+/// Applies the defaults of the schema and then of the kind, and normalizes the object.
+pub fn default(resource: &Resource, object: &mut Value) {
+    normalize::with_defaults(resource, object);
+}
+
+/// A stored object as this release would have stored it. Updates are compared with this, so that what an earlier release
+/// kept or left out is not taken for a change.
+pub fn stored(resource: &Resource, object: Arc<Value>) -> Arc<Value> {
+    let mut object = Arc::unwrap_or_clone(object);
+    if resource.defined.is_some() {
+        // It got the defaults of its CRD when it was read.
+        normalize::object(resource, &mut object);
+    } else {
+        default(resource, &mut object);
+    }
+    Arc::new(object)
+}

@@ -1,0 +1,326 @@
+//! Discovery documents, legacy and aggregated. They are built once for each state of a group.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use api_machinery::resource::{Resource, Storage, Verbs};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+/// The content of an API group.
+pub struct ApiGroup<'a> {
+    pub name: &'a str,
+    /// The preferred one first.
+    pub versions: Vec<&'a str>,
+    pub resources: &'a [Arc<Resource>],
+    /// The storage version of each custom resource, by plural.
+    pub crd_storage: BTreeMap<&'a str, &'a Resource>,
+}
+
+/// The discovery documents of one group.
+#[derive(Clone, Debug, Default)]
+pub struct GroupDiscovery {
+    /// `/apis/GROUP` without `kind` and `apiVersion`.
+    pub group: Value,
+    /// `/api/v1` and `/apis/GROUP/VERSION` by version.
+    resources: Arc<BTreeMap<String, Value>>,
+    /// Its item in aggregated discovery.
+    pub aggregated: Arc<str>,
+    /// The hashes of its OpenAPI documents by version.
+    pub hashes: OnceLock<BTreeMap<String, String>>,
+}
+
+impl GroupDiscovery {
+    /// Builds the documents of a group.
+    pub fn of(group: &ApiGroup<'_>) -> GroupDiscovery {
+        let versions = &group.versions;
+        let resources = versions.iter().map(|version| ((*version).to_owned(), resource_list(group, version)));
+        let items = versions.iter().map(|version| of_own(group, version)).collect();
+        GroupDiscovery {
+            resources: Arc::new(resources.collect()),
+            ..GroupDiscovery::listing(group.name, versions, items)
+        }
+    }
+
+    /// A group's entries in the lists of groups. `items` are its versions in aggregated discovery.
+    pub fn listing(name: &str, versions: &[&str], items: Vec<Value>) -> GroupDiscovery {
+        GroupDiscovery {
+            group: group_value(name, versions),
+            aggregated: aggregated(name, items),
+            ..GroupDiscovery::default()
+        }
+    }
+
+    fn versions(&self) -> impl Iterator<Item = &str> {
+        let versions = self.group["versions"].as_array().into_iter().flatten();
+        versions.filter_map(|version| version["version"].as_str())
+    }
+
+    /// `/api/v1` or `/apis/GROUP/VERSION`.
+    pub fn resources(&self, version: &str) -> Option<&Value> {
+        self.resources.get(version)
+    }
+}
+
+/// The discovery documents that list all groups.
+#[derive(Debug)]
+pub struct RootDiscovery {
+    /// `/`.
+    pub root: Value,
+    pub core: Vec<String>,
+    /// `/api`, aggregated.
+    pub core_aggregated: TaggedDocument,
+    /// `/apis`.
+    pub groups: Value,
+    /// `/apis`, aggregated.
+    pub groups_aggregated: TaggedDocument,
+}
+
+impl RootDiscovery {
+    /// Builds the documents that list the core group and the named groups.
+    pub fn new(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> RootDiscovery {
+        let listed: Vec<&Value> = named.iter().map(|described| &described.group).collect();
+        let versions = core.iter().flat_map(GroupDiscovery::versions);
+        RootDiscovery {
+            root: root(core, named),
+            core: versions.map(str::to_owned).collect(),
+            core_aggregated: all_aggregated(core),
+            groups: json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": listed}),
+            groups_aggregated: all_aggregated(named),
+        }
+    }
+
+    /// `/apis/GROUP`.
+    pub fn group(&self, name: &str) -> Option<Value> {
+        let mut groups = self.groups["groups"].as_array().into_iter().flatten();
+        groups.find(|group| group["name"] == name).map(as_group)
+    }
+
+    /// `/api`.
+    pub fn core(&self, address: SocketAddr) -> Value {
+        json!({
+            "kind": "APIVersions", "versions": self.core,
+            "serverAddressByClientCIDRs": [{"clientCIDR": "0.0.0.0/0", "serverAddress": address.to_string()}],
+        })
+    }
+}
+
+fn as_group(item: &Value) -> Value {
+    let mut value = item.clone();
+    value["kind"] = "APIGroup".into();
+    value["apiVersion"] = "v1".into();
+    value
+}
+
+fn root(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> Value {
+    let mut paths: Vec<String> =
+        ["/.well-known/openid-configuration", "/api", "/apis", "/healthz", "/livez", "/metrics"]
+            .map(str::to_owned)
+            .into();
+    paths.extend(["/openapi/v2", "/openapi/v3", "/openid/v1/jwks", "/readyz", "/version"].map(str::to_owned));
+    paths.extend(core.iter().flat_map(GroupDiscovery::versions).map(|version| format!("/api/{version}")));
+    for described in named {
+        let name = described.group["name"].as_str().unwrap_or_default();
+        paths.push(format!("/apis/{name}"));
+        paths.extend(described.versions().map(|version| format!("/apis/{name}/{version}")));
+    }
+    paths.sort();
+    json!({"paths": paths})
+}
+
+fn group_value(name: &str, versions: &[&str]) -> Value {
+    let versions: Vec<Value> = versions
+        .iter()
+        .map(|version| json!({"groupVersion": format!("{name}/{version}"), "version": version}))
+        .collect();
+    json!({"name": name, "preferredVersion": versions.first(), "versions": versions})
+}
+
+fn verbs(verbs: Verbs) -> Vec<&'static str> {
+    verbs.iter().map(|verb| verb.as_str()).collect()
+}
+
+fn texts(list: &[api_machinery::resource::Text]) -> Vec<&str> {
+    list.iter().map(|text| &**text).collect()
+}
+
+/// One subresource as both forms of discovery need it.
+struct Subresource<'a> {
+    name: &'a str,
+    group: &'a str,
+    version: &'a str,
+    kind: &'a str,
+    verbs: Verbs,
+}
+
+fn subresources(resource: &Resource) -> Vec<Subresource<'_>> {
+    let mut subs: Vec<Subresource<'_>> = resource
+        .subresources
+        .others
+        .iter()
+        .map(|sub| Subresource {
+            name: &sub.name,
+            group: &sub.group,
+            version: &sub.version,
+            kind: &sub.kind,
+            verbs: sub.verbs,
+        })
+        .collect();
+    if resource.subresources.scale.is_some() {
+        subs.push(Subresource {
+            name: "scale",
+            group: "autoscaling",
+            version: "v1",
+            kind: "Scale",
+            verbs: Verbs::GET_PATCH_UPDATE,
+        });
+    }
+    if resource.subresources.status {
+        subs.push(Subresource {
+            name: "status",
+            group: &resource.group,
+            version: &resource.version,
+            kind: &resource.kind,
+            verbs: Verbs::GET_PATCH_UPDATE,
+        });
+    }
+    subs.sort_by_key(|sub| sub.name);
+    subs
+}
+
+fn of_version<'a>(group: &ApiGroup<'a>, version: &str) -> Vec<&'a Resource> {
+    let all = group.resources.iter().map(|resource| &**resource);
+    let mut found: Vec<&Resource> = all.filter(|resource| resource.version == version).collect();
+    found.sort_by(|a, b| a.plural.cmp(&b.plural));
+    found
+}
+
+/// Identifies the version in which a resource is stored, so that clients can tell when objects need migrating.
+fn storage_version_hash(group: &ApiGroup<'_>, resource: &Resource) -> String {
+    let custom = group.crd_storage.get(&*resource.plural);
+    let (group, version) = match (resource.view_of, custom) {
+        (Some(view), _) => (view.group, view.version),
+        (None, Some(stored)) => (&*stored.group, &*stored.version),
+        (None, None) => (&*resource.group, &*resource.version),
+    };
+    let kind = format!("{group}/{version}/{}", resource.kind);
+    STANDARD.encode(&ring::digest::digest(&ring::digest::SHA256, kind.as_bytes()).as_ref()[..8])
+}
+
+fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
+    let name = api_machinery::resource::group_version(group.name, version);
+    let mut list = Vec::new();
+    for resource in of_version(group, version) {
+        let mut entry = json!({
+            "name": resource.plural, "singularName": resource.singular, "namespaced": resource.namespaced(),
+            "kind": resource.kind, "verbs": verbs(resource.verbs),
+        });
+        if !resource.short_names.is_empty() {
+            entry["shortNames"] = texts(&resource.short_names).into();
+        }
+        if !resource.categories.is_empty() {
+            entry["categories"] = texts(&resource.categories).into();
+        }
+        if resource.storage == Storage::Stored {
+            entry["storageVersionHash"] = storage_version_hash(group, resource).into();
+        }
+        list.push(entry);
+        for sub in subresources(resource) {
+            let mut entry = json!({
+                "name": format!("{}/{}", resource.plural, sub.name), "singularName": "",
+                "namespaced": resource.namespaced(), "kind": sub.kind, "verbs": verbs(sub.verbs),
+            });
+            if (sub.group, sub.version) != (&*resource.group, &*resource.version) {
+                entry["group"] = sub.group.into();
+                entry["version"] = sub.version.into();
+            }
+            list.push(entry);
+        }
+    }
+    json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name, "resources": list})
+}
+
+/// A version of this server's own in aggregated discovery.
+fn of_own(group: &ApiGroup<'_>, version: &str) -> Value {
+    let found = of_version(group, version);
+    let resources: Vec<Value> = found.into_iter().map(aggregated_resource).collect();
+    json!({"version": version, "resources": resources, "freshness": "Current"})
+}
+
+fn aggregated(name: &str, versions: Vec<Value>) -> Arc<str> {
+    let metadata = match name {
+        "" => json!({"creationTimestamp": null}),
+        name => json!({"name": name, "creationTimestamp": null}),
+    };
+    json!({"metadata": metadata, "versions": versions}).to_string().into()
+}
+
+fn all_aggregated(groups: &[GroupDiscovery]) -> TaggedDocument {
+    let items: Vec<&str> = groups.iter().map(|described| &*described.aggregated).collect();
+    let head = json!({
+        "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {},
+    });
+    let mut document = head.to_string();
+    document.pop();
+    document.push_str(&format!(",\"items\":[{}]}}", items.join(",")));
+    TaggedDocument::new(document)
+}
+
+fn aggregated_resource(resource: &Resource) -> Value {
+    let kind =
+        |group: &str, version: &str, kind: &str| json!({"group": group, "version": version, "kind": kind});
+    let mut entry = json!({
+        "resource": resource.plural,
+        "responseKind": kind(&resource.group, &resource.version, &resource.kind),
+        "scope": if resource.namespaced() { "Namespaced" } else { "Cluster" },
+        "singularResource": resource.singular,
+        "verbs": verbs(resource.verbs),
+    });
+    if !resource.short_names.is_empty() {
+        entry["shortNames"] = texts(&resource.short_names).into();
+    }
+    if !resource.categories.is_empty() {
+        entry["categories"] = texts(&resource.categories).into();
+    }
+    let subs: Vec<Value> = subresources(resource)
+        .into_iter()
+        .map(|sub| {
+            json!({
+                "subresource": sub.name,
+                "responseKind": kind(sub.group, sub.version, sub.kind),
+                "verbs": verbs(sub.verbs),
+            })
+        })
+        .collect();
+    if !subs.is_empty() {
+        entry["subresources"] = subs.into();
+    }
+    entry
+}
+
+/// A document with its ETag.
+#[derive(Debug)]
+pub struct TaggedDocument {
+    pub bytes: Bytes,
+    tag: String,
+}
+
+impl TaggedDocument {
+    pub fn new(bytes: impl Into<Bytes>) -> TaggedDocument {
+        let bytes = bytes.into();
+        TaggedDocument { tag: hash(&bytes), bytes }
+    }
+
+    pub fn tag(&self) -> &str {
+        &self.tag
+    }
+}
+
+/// The SHA-256 of bytes in upper-case hexadecimal, as upstream's tags are.
+fn hash(bytes: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    digest.as_ref().iter().map(|byte| format!("{byte:02X}")).collect()
+}

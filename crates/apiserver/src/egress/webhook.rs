@@ -1,0 +1,251 @@
+//! The HTTPS client for webhooks: one POST per connection, bounded in time and size. Redirects are not followed.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::field::go_quote;
+use bytes::{Bytes, BytesMut};
+use http::header::{ACCEPT, CONTENT_TYPE, HOST};
+use http::{Request, Response, StatusCode};
+use http_body_util::BodyExt;
+use rustls::{CertificateError, ClientConfig, RootCertStore};
+use rustls_pki_types::ServerName;
+use rustls_pki_types::pem::PemObject;
+use streaming::Stream;
+
+use super::service::{ServicePort, Trust};
+use super::{Destination, Egress, Routes, ServiceError};
+use crate::body::full;
+use crate::endpoint::{Endpoint, Target};
+use crate::exchange::{self, ExchangeError};
+use crate::types::Body;
+
+/// Large enough for the base64-encoded patch of a large object.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+/// How much of an error response is quoted.
+const MAX_ERROR_BYTES: usize = 2048;
+/// Go's error text for a timeout.
+const DEADLINE_EXCEEDED: &str = "context deadline exceeded";
+/// How many of a host's addresses are tried.
+const MAX_ADDRESSES: usize = 4;
+
+/// Why a webhook call failed, worded as upstream's client does.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// A connection or protocol failure.
+    #[error("Post {}: {why}", go_quote(.url))]
+    Transport { url: String, why: String },
+    /// An error status.
+    #[error("{0}")]
+    Status(String),
+    /// An empty response.
+    #[error("0-length response with status code: {0} and content type: {1}")]
+    Empty(u16, String),
+    /// The response exceeds the limit.
+    #[error("the response is larger than {MAX_RESPONSE_BYTES} bytes")]
+    TooLarge,
+}
+
+/// Posts a review and reads the response, both within `timeout`.
+pub async fn post(
+    routes: &Routes,
+    endpoint: &Endpoint,
+    body: Vec<u8>,
+    timeout: Duration,
+) -> Result<Bytes, CallError> {
+    let transport = |why: String| CallError::Transport { url: endpoint.url.clone(), why };
+    let asking = async {
+        let stream = connect(routes, endpoint).await.map_err(transport)?;
+        let request = Request::post(&endpoint.path_and_query)
+            .header(
+                HOST,
+                endpoint.url.trim_start_matches("https://").split(['/', '?']).next().unwrap_or_default(),
+            )
+            .header(CONTENT_TYPE, "application/json")
+            .header(ACCEPT, "application/json, */*")
+            .body(full(body))
+            .map_err(|error| transport(error.to_string()))?;
+        let exchanged = exchange::exchange(stream, request, timeout).await;
+        let response = match exchanged {
+            Ok(exchanged) => exchanged.response,
+            Err(ExchangeError::Timeout) => return Err(transport(DEADLINE_EXCEEDED.to_owned())),
+            Err(error) => return Err(transport(error.to_string())),
+        };
+        read(response).await.map_err(|error| match error {
+            ReadError::TooLarge => CallError::TooLarge,
+            ReadError::Broken(why) => transport(why),
+            ReadError::Error(error) => error,
+        })
+    };
+    let answer = tokio::time::timeout(timeout, asking).await;
+    answer.map_err(|_| transport(DEADLINE_EXCEEDED.to_owned()))?
+}
+
+/// Opens a verified TLS connection to an endpoint. Errors are worded as upstream's client does.
+pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> Result<Stream, String> {
+    let config = endpoint.tls.get_or_init(|| trusting(&endpoint.authorities).map(Arc::new)).clone()?;
+    let name = endpoint.server_name();
+    let name = ServerName::try_from(name.clone()).map_err(|error| format!("{name}: {error}"))?;
+    let stream = match &endpoint.target {
+        Target::Service { namespace, name, port } => {
+            let port = ServicePort::Number(*port);
+            let connected = routes.connect_service(namespace, name, port, Trust::All).await;
+            let unresolved = |error: ServiceError| match error {
+                ServiceError::Unresolved(error) if error.code() == 404 => {
+                    format!("service {} not found", go_quote(name))
+                }
+                other => other.to_string(),
+            };
+            connected.map_err(unresolved)?.0
+        }
+        Target::Url { host, port } => dial_host(routes, host, *port).await?,
+    };
+    exchange::secure(stream, config, name).await.map_err(|error| untrusted(&error))
+}
+
+/// Connects to the first reachable address of a host.
+async fn dial_host(routes: &Routes, host: &str, port: u16) -> Result<Stream, String> {
+    let found = tokio::net::lookup_host((host, port)).await;
+    let addresses: Vec<SocketAddr> =
+        found.map_err(|error| format!("dial tcp: lookup {host}: {error}"))?.take(MAX_ADDRESSES).collect();
+    let mut why = format!("dial tcp: lookup {host}: no such host");
+    for address in addresses {
+        match routes.dial(&Destination::Address(address)).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => why = error.to_string(),
+        }
+    }
+    Err(why)
+}
+
+/// A TLS configuration that trusts these CAs, or the system's if there are none.
+pub fn trusting(authorities: &[u8]) -> Result<ClientConfig, String> {
+    let mut roots = RootCertStore::empty();
+    let unusable = |why: &dyn std::fmt::Display| format!("unable to load root certificates: {why}");
+    if authorities.is_empty() {
+        let file = "/etc/ssl/certs/ca-certificates.crt";
+        let certificates = rustls_pki_types::CertificateDer::pem_file_iter(file);
+        let certificates = certificates.map_err(|error| unusable(&format_args!("{file}: {error}")))?;
+        // Some system CAs may not parse.
+        roots.add_parsable_certificates(certificates.filter_map(Result::ok));
+    } else {
+        for certificate in rustls_pki_types::CertificateDer::pem_slice_iter(authorities) {
+            let certificate = certificate.map_err(|error| unusable(&error))?;
+            roots.add(certificate).map_err(|error| unusable(&error))?;
+        }
+    }
+    if roots.is_empty() {
+        return Err(unusable(&"unable to parse bytes as PEM block"));
+    }
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let mut config =
+        config.map_err(|error| error.to_string())?.with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(config)
+}
+
+/// Describes a certificate error, in Go's wording where there is one.
+fn untrusted(error: &ExchangeError) -> String {
+    let ExchangeError::Tls(io) = error else { return error.to_string() };
+    let inner = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    let Some(rustls::Error::InvalidCertificate(why)) = inner else { return error.to_string() };
+    let why = match why {
+        // A bad signature means another CA of the same name.
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "certificate signed by unknown authority".to_owned()
+        }
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+            "certificate has expired or is not yet valid".to_owned()
+        }
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+            "certificate has expired or is not yet valid".to_owned()
+        }
+        other => other.to_string(),
+    };
+    format!("tls: failed to verify certificate: x509: {why}")
+}
+
+/// Why a response body could not be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    #[error("the response is too large")]
+    TooLarge,
+    #[error("{0}")]
+    Broken(String),
+    #[error(transparent)]
+    Error(#[from] CallError),
+}
+
+/// Reads a body of at most `limit` bytes.
+pub async fn whole(body: Body, limit: usize) -> Result<Bytes, ReadError> {
+    collect(body, limit, false).await
+}
+
+/// The body of a successful response.
+async fn read(response: Response<Body>) -> Result<Bytes, ReadError> {
+    let (parts, body) = response.into_parts();
+    let media = parts.headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
+    if !(200..=206).contains(&parts.status.as_u16()) {
+        let readable = media.is_empty() || media.starts_with("text/");
+        let said = if readable { collect(body, MAX_ERROR_BYTES, true).await } else { Ok(Bytes::new()) };
+        let said = String::from_utf8_lossy(&said.unwrap_or_default()).trim().to_owned();
+        let said = if readable { said } else { "unknown".to_owned() };
+        return Err(ReadError::Error(CallError::Status(status_message(parts.status, &said))));
+    }
+    let bytes = collect(body, MAX_RESPONSE_BYTES, false).await?;
+    if bytes.is_empty() {
+        return Err(ReadError::Error(CallError::Empty(parts.status.as_u16(), media.to_owned())));
+    }
+    Ok(bytes)
+}
+
+/// Reads a body; with `beginning`, a longer one is truncated instead of rejected.
+async fn collect(mut body: Body, limit: usize, beginning: bool) -> Result<Bytes, ReadError> {
+    let mut bytes = BytesMut::new();
+    while let Some(frame) = body.frame().await {
+        let Ok(data) = frame.map_err(|error| ReadError::Broken(error.to_string()))?.into_data() else {
+            continue;
+        };
+        let room = limit - bytes.len();
+        if data.len() > room {
+            if !beginning {
+                return Err(ReadError::TooLarge);
+            }
+            bytes.extend_from_slice(&data[..room]);
+            break;
+        }
+        bytes.extend_from_slice(&data);
+    }
+    Ok(bytes.freeze())
+}
+
+/// The message that upstream's client gives for a status.
+fn status_message(status: StatusCode, said: &str) -> String {
+    let known = match status.as_u16() {
+        400 => "the server rejected our request for an unknown reason",
+        401 => "the server has asked for the client to provide credentials",
+        403 => said,
+        404 => "the server could not find the requested resource",
+        405 => "the server does not allow this method on the requested resource",
+        422 => "the server rejected our request due to an error in our request",
+        429 => "the server has received too many requests and has asked us to try again later",
+        503 => "the server is currently unable to handle the request",
+        504 => {
+            "the server was unable to return a response in the time allotted, but may still be processing the request"
+        }
+        code if code >= 500 => {
+            return format!(
+                "an error on the server ({}) has prevented the request from succeeding",
+                go_quote(said)
+            );
+        }
+        code => {
+            return format!(
+                "the server responded with the status code {code} but did not return more information"
+            );
+        }
+    };
+    known.to_owned()
+}

@@ -1,0 +1,33 @@
+//! Conditional responses for documents that have an ETag.
+
+use api_machinery::negotiate::{Media, Offer};
+use bytes::Bytes;
+use http::header::{CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH};
+use http::{Response, StatusCode};
+
+use crate::body::full;
+use crate::call::Call;
+use crate::call::negotiate::Accept;
+use crate::discovery::TaggedDocument;
+use crate::response::encode;
+use crate::types::Body;
+
+/// The document, or 304 if the client has this version.
+pub fn respond(document: &TaggedDocument, call: &Call, media: &'static str) -> Response<Body> {
+    let tag = format!("\"{}\"", document.tag());
+    let known = call.headers.get(IF_NONE_MATCH).and_then(|value| value.to_str().ok());
+    let mut response = if known.is_some_and(|known| known.split(',').any(|one| one.trim() == tag)) {
+        let mut response = Response::new(full(Bytes::new()));
+        *response.status_mut() = StatusCode::NOT_MODIFIED;
+        response
+    } else {
+        let accept = Accept::of(&call.headers, Offer::default()).unwrap_or(Accept::PLAIN);
+        let accept = Accept { format: Media::Json, ..accept };
+        encode::whole(document.bytes.clone(), accept)
+    };
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media));
+    if let Ok(value) = HeaderValue::from_str(&tag) {
+        response.headers_mut().insert(ETAG, value);
+    }
+    response
+}

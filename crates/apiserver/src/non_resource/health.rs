@@ -1,0 +1,140 @@
+//! `/healthz`, `/livez` and `/readyz`, whole or check by check.
+
+use std::sync::Arc;
+
+use http::{Response, StatusCode};
+
+use crate::call::Call;
+use crate::lifecycle::Lifecycle;
+use crate::response::encode;
+use crate::storage::StorageBackend;
+use crate::types::Body;
+use crate::watch::Cache;
+
+/// The steps of the server's start, each under the names that upstream has for the same work.
+const STARTUP_CHECKS: [&str; 21] = [
+    // The watch cache is loaded, with the CRDs, APIServices and admission configuration in it.
+    "poststarthook/storage-readiness",
+    "poststarthook/generic-apiserver-start-informers",
+    "poststarthook/start-apiserver-admission-initializer",
+    "poststarthook/start-apiextensions-informers",
+    "poststarthook/crd-informer-synced",
+    "poststarthook/start-kube-aggregator-informers",
+    // The bootstrap objects exist.
+    "poststarthook/start-system-namespaces-controller",
+    "poststarthook/start-kubernetes-service-cidr-controller",
+    "poststarthook/bootstrap-controller",
+    "poststarthook/rbac/bootstrap-roles",
+    "poststarthook/scheduling/bootstrap-system-priority-classes",
+    "poststarthook/kube-apiserver-autoregistration",
+    "autoregister-completion",
+    // The server's own controllers are started.
+    "poststarthook/start-service-ip-repair-controllers",
+    "poststarthook/start-apiextensions-controllers",
+    "poststarthook/start-cluster-authentication-info-controller",
+    "poststarthook/apiservice-registration-controller",
+    "poststarthook/apiservice-status-local-available-controller",
+    "poststarthook/apiservice-status-remote-available-controller",
+    "poststarthook/apiservice-discovery-controller",
+    "poststarthook/apiservice-openapi-controller",
+];
+
+/// The parts whose state the health checks report.
+pub struct HealthChecks {
+    pub backend: Arc<StorageBackend>,
+    pub cache: Arc<Cache>,
+    pub lifecycle: Arc<Lifecycle>,
+}
+
+struct Check {
+    name: &'static str,
+    failure: Option<String>,
+}
+
+/// Why the store is unhealthy, if it is.
+async fn store(health: &HealthChecks) -> Option<String> {
+    if !health.backend.is_writable() {
+        return Some("the store does not accept writes".to_owned());
+    }
+    health.backend.store.check().await.err().map(|error| error.to_string())
+}
+
+/// Why lists and watches are stale, if the watch cache does not catch up with the store.
+async fn cache_lag(health: &HealthChecks) -> Option<String> {
+    let newest = health.backend.store.current_revision();
+    health.cache.reach(newest).await.err()?;
+    Some(format!("the watch cache is at revision {}, the store at {newest}", health.cache.revision()))
+}
+
+async fn checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
+    let check = |name, fine: bool, why: &str| Check { name, failure: (!fine).then(|| why.to_owned()) };
+    // Restarting this server does not help while the store is down.
+    let store = if endpoint == "livez" { None } else { store(health).await };
+    let mut checks = vec![
+        check("ping", true, ""),
+        check("log", true, ""),
+        Check { name: "etcd", failure: store.clone() },
+        check(
+            "poststarthook/bootstrap-objects",
+            health.lifecycle.is_ready() || endpoint == "livez",
+            "not finished",
+        ),
+    ];
+    // Like upstream's hooks, these stay finished while the server stops.
+    let started =
+        health.lifecycle.is_ready() || health.lifecycle.shutdown.is_cancelled() || endpoint == "livez";
+    checks.extend(STARTUP_CHECKS.map(|name| check(name, started, "not finished")));
+    if endpoint == "readyz" {
+        let lag = if store.is_none() { cache_lag(health).await } else { None };
+        checks.push(Check { name: "etcd-readiness", failure: store });
+        checks.push(Check { name: "informer-sync", failure: lag });
+        checks.push(check("shutdown", !health.lifecycle.shutdown.is_cancelled(), "the server is stopping"));
+    }
+    checks
+}
+
+/// Serves a health check. `segments` are those of the path.
+pub async fn serve(health: &HealthChecks, call: &Call, segments: &[&str]) -> Response<Body> {
+    let endpoint = segments[0];
+    let checks = checks(health, endpoint).await;
+    if let [_, name @ ..] = segments
+        && !name.is_empty()
+    {
+        let name = name.join("/");
+        return match checks.iter().find(|check| check.name == name) {
+            Some(Check { failure: None, .. }) => encode::text(StatusCode::OK, "ok"),
+            Some(Check { failure: Some(why), .. }) => {
+                encode::text(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {why}"))
+            }
+            None => encode::text(StatusCode::NOT_FOUND, "404 page not found\n"),
+        };
+    }
+    let excluded: Vec<&str> = call.query.all("exclude").collect();
+    let mut text = String::new();
+    let mut failed = false;
+    for check in &checks {
+        let line = match &check.failure {
+            _ if excluded.contains(&check.name) => format!("[+]{} excluded: ok\n", check.name),
+            None => format!("[+]{} ok\n", check.name),
+            Some(why) => {
+                failed = true;
+                format!("[-]{} failed: {why}\n", check.name)
+            }
+        };
+        text.push_str(&line);
+    }
+    if failed {
+        text.push_str(&format!("{endpoint} check failed\n"));
+        return encode::text(StatusCode::INTERNAL_SERVER_ERROR, text);
+    }
+    if call.query.get("verbose").is_none() {
+        return encode::text(StatusCode::OK, "ok");
+    }
+    // Not a failure: all servers share the object, and one must stay in service to delete it.
+    let unreadable = health.cache.unreadable_count();
+    if unreadable > 0 {
+        text.push_str(&format!("warn: unreadable stored objects: {unreadable}; the server log names them\n"));
+    }
+    text.push_str(&format!("{endpoint} check passed\n"));
+    encode::text(StatusCode::OK, text)
+}

@@ -1,0 +1,124 @@
+//! The non-resource URLs: discovery, OpenAPI, version, health, metrics and the service account issuer.
+
+mod etag;
+mod health;
+mod openapi;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use api_machinery::negotiate::Offer;
+use api_machinery::status::ApiError;
+use http::header::{CONTENT_TYPE, HeaderValue, VARY};
+use http::{Method, Response, StatusCode};
+use serde_json::{Value, json};
+
+pub use self::health::HealthChecks;
+pub use self::openapi::OpenApi;
+use crate::aggregation::ApiServiceIndex;
+use crate::call::Call;
+use crate::call::negotiate::{self, Accept};
+use crate::catalog::Catalog;
+use crate::discovery::TaggedDocument;
+use crate::metrics::Metrics;
+use crate::response::encode;
+use crate::types::{Body, Gate};
+use crate::watch::Cache;
+
+const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+
+/// Serves the non-resource URLs.
+pub struct NonResourceHandler {
+    pub cache: Arc<Cache>,
+    pub aggregation: Arc<ApiServiceIndex>,
+    /// Publishes the keys of service account tokens.
+    pub gate: Arc<dyn Gate>,
+    pub health: HealthChecks,
+    pub openapi: OpenApi,
+    pub metrics: Metrics,
+    /// The address and port at which clients reach this server.
+    pub advertised: SocketAddr,
+}
+
+/// Serves a non-resource URL.
+pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response<Body>, ApiError> {
+    if !matches!(call.method, Method::GET | Method::HEAD) {
+        return Err(ApiError::method_not_allowed());
+    }
+    let path = call.info.path.trim_matches('/');
+    let segments: Vec<&str> = path.split('/').collect();
+    let catalog = handler.cache.catalog();
+    let whole = handler.aggregation.whole(&catalog);
+    match segments.as_slice() {
+        [""] => plain(call, &whole.root),
+        ["version"] => plain(call, &version(&handler.openapi.git_version)),
+        ["api"] => either(call, || whole.core(handler.advertised), &whole.core_aggregated),
+        ["apis"] => either(call, || whole.groups.clone(), &whole.groups_aggregated),
+        ["apis", group] => found_or_not(call, whole.group(group).as_ref()),
+        ["api", version] => found_or_not(call, resources(&catalog, "", version)),
+        ["apis", group, version] => found_or_not(call, resources(&catalog, group, version)),
+        ["openapi", rest @ ..] => openapi::serve(&handler.openapi, call, rest).await,
+        ["healthz" | "livez" | "readyz", ..] => Ok(health::serve(&handler.health, call, &segments).await),
+        ["metrics"] => {
+            let text = handler.metrics.render(handler.cache.revision());
+            Ok(encode::text(StatusCode::OK, text))
+        }
+        [".well-known", "openid-configuration"] => plain(call, &handler.gate.openid_configuration()),
+        ["openid", "v1", "jwks"] => {
+            let mut response = plain(call, &handler.gate.jwks())?;
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/jwk-set+json"));
+            Ok(response)
+        }
+        _ => Err(ApiError::no_such_path()),
+    }
+}
+
+fn plain(call: &Call, value: &Value) -> Result<Response<Body>, ApiError> {
+    encode::value_response(value, Accept::of(&call.headers, Offer::default())?)
+}
+
+fn resources<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Option<&'a Value> {
+    catalog.group(group)?.described().resources(version)
+}
+
+fn found_or_not(call: &Call, value: Option<&Value>) -> Result<Response<Body>, ApiError> {
+    plain(call, value.ok_or_else(ApiError::no_such_path)?)
+}
+
+/// Aggregated discovery for clients that request it, and legacy discovery otherwise.
+fn either(
+    call: &Call,
+    legacy: impl FnOnce() -> Value,
+    aggregated: &TaggedDocument,
+) -> Result<Response<Body>, ApiError> {
+    let mut response = if negotiate::aggregated(&call.headers) {
+        etag::respond(aggregated, call, AGGREGATED)
+    } else {
+        plain(call, &legacy())?
+    };
+    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
+    Ok(response)
+}
+
+fn version(text: &str) -> Value {
+    let mut numbers = text.trim_start_matches('v').split('.');
+    let major = numbers.next().unwrap_or_default();
+    let minor = numbers.next().unwrap_or_default();
+    json!({
+        "major": major, "minor": minor,
+        "emulationMajor": major, "emulationMinor": minor,
+        "minCompatibilityMajor": major, "minCompatibilityMinor": minor,
+        "gitVersion": text, "gitCommit": "", "gitTreeState": "clean", "buildDate": "1970-01-01T00:00:00Z",
+        "goVersion": "none (Rust)", "compiler": "rustc",
+        "platform": format!("{}/{}", std::env::consts::OS, architecture()),
+    })
+}
+
+/// Upstream's name of the architecture.
+fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}

@@ -1,0 +1,216 @@
+//! OpenAPI v2 and v3, generated on demand.
+//!
+//! Clients cache documents by hash and rarely request them, so only the hashes and the last requested v3 document are
+//! kept.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use api_machinery::openapi::Documents;
+use api_machinery::status::ApiError;
+use bytes::Bytes;
+use http::header::{ACCEPT, CACHE_CONTROL, HeaderValue};
+use http::{Request, Response};
+use serde_json::{Map, Value, json};
+use tokio::sync::Mutex;
+
+use super::etag;
+use crate::aggregation::{self, AggregatedRequest, ApiServiceIndex, BackendClient, RemoteApiService};
+use crate::body::full;
+use crate::call::Call;
+use crate::catalog::Group;
+use crate::discovery::TaggedDocument;
+use crate::types::{Body, Permit};
+use crate::watch::Cache;
+
+const JSON: &str = "application/json";
+/// The media type with which clients request the v2 document as protobuf.
+const PROTOBUF_ACCEPT: &str = "application/com.github.proto-openapi.spec.v2";
+/// The media type of that response.
+const PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
+/// The `Cache-Control` of a document that was requested by its hash.
+const CACHE_FOREVER: &str = "public, immutable, max-age=31536000";
+
+/// Serves the OpenAPI documents of this server and of aggregated API servers.
+pub struct OpenApi {
+    pub cache: Arc<Cache>,
+    pub aggregation: Arc<ApiServiceIndex>,
+    pub backends: Arc<BackendClient>,
+    pub git_version: String,
+    pub last: SpecCache,
+}
+
+/// Serializes generation and keeps the last v3 document, which programs that restart often request repeatedly.
+#[derive(Debug, Default)]
+pub struct SpecCache(Mutex<Option<CachedSpec>>);
+
+/// The document of one group version. A changed group is a new `Group`, which invalidates this.
+#[derive(Debug)]
+struct CachedSpec {
+    group: Weak<Group>,
+    version: String,
+    document: Arc<TaggedDocument>,
+}
+
+impl CachedSpec {
+    fn is_of(&self, group: &Arc<Group>, version: &str) -> bool {
+        Weak::ptr_eq(&self.group, &Arc::downgrade(group)) && self.version == version
+    }
+}
+
+/// One document.
+#[derive(Clone, Debug)]
+enum Spec {
+    V2,
+    V2Protobuf,
+    V3(String, String),
+}
+
+/// Serves the paths below `/openapi`.
+pub async fn serve(openapi: &OpenApi, call: &Call, rest: &[&str]) -> Result<Response<Body>, ApiError> {
+    match rest {
+        ["v2"] => {
+            let accept = call.headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+            let (spec, media) = if accept.trim_start().starts_with(PROTOBUF_ACCEPT) {
+                (Spec::V2Protobuf, PROTOBUF)
+            } else {
+                (Spec::V2, JSON)
+            };
+            let foreign = aggregation::foreign(&openapi.backends, &openapi.aggregation.all()).await;
+            let _one_at_a_time = openapi.last.0.lock().await;
+            Ok(etag::respond(&document(openapi, foreign, spec).await?, call, media))
+        }
+        ["v3"] => index(openapi, call).await,
+        ["v3", "api", version] => v3(openapi, call, "", version).await,
+        ["v3", "apis", group, version] => v3(openapi, call, group, version).await,
+        _ => Err(ApiError::no_such_path()),
+    }
+}
+
+async fn v3(openapi: &OpenApi, call: &Call, group: &str, version: &str) -> Result<Response<Body>, ApiError> {
+    if let Some(remote) = openapi.aggregation.find(group, version) {
+        return passed(openapi, call, &remote).await;
+    }
+    let catalog = openapi.cache.catalog();
+    let found = catalog.group(group).filter(|_| catalog.has_version(group, version));
+    let document = of_version(openapi, found.ok_or_else(ApiError::no_such_path)?, version).await?;
+    let mut response = etag::respond(&document, call, JSON);
+    if call.query.get("hash") == Some(document.tag()) {
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static(CACHE_FOREVER));
+    }
+    Ok(response)
+}
+
+/// Proxies the document of an aggregated version.
+async fn passed(
+    openapi: &OpenApi,
+    call: &Call,
+    remote: &RemoteApiService,
+) -> Result<Response<Body>, ApiError> {
+    let mut request = Request::new(full(Bytes::new()));
+    *request.method_mut() = call.method.clone();
+    *request.headers_mut() = call.headers.clone();
+    *request.uri_mut() = call.target.clone();
+    let passing = AggregatedRequest {
+        user: call.user.clone(),
+        info: call.info.clone(),
+        request,
+        permit: Permit::free(),
+    };
+    aggregation::pass(&openapi.backends, remote, passing).await
+}
+
+/// The v3 index. Each URL contains its document's hash for caching; only new or changed groups are generated for it.
+async fn index(openapi: &OpenApi, call: &Call) -> Result<Response<Body>, ApiError> {
+    let one_at_a_time = openapi.last.0.lock().await;
+    let catalog = openapi.cache.catalog();
+    let unknown = |group: &&&Arc<Group>| group.described().hashes.get().is_none();
+    let groups = catalog.groups();
+    let specs: Vec<Spec> = groups
+        .iter()
+        .filter(unknown)
+        .flat_map(|group| group.versions().into_iter().map(|version| (group.name(), version)))
+        .map(|(group, version)| Spec::V3(group.to_owned(), version.to_owned()))
+        .collect();
+    let made = match specs.is_empty() {
+        true => Vec::new(),
+        false => {
+            generate(openapi, Value::Null, specs, |spec, bytes| {
+                (spec.clone(), TaggedDocument::new(bytes).tag().to_owned())
+            })
+            .await?
+        }
+    };
+    for group in groups.iter().filter(unknown) {
+        let own = made.iter().filter_map(|(spec, tag)| match spec {
+            Spec::V3(name, version) if name == group.name() => Some((version.clone(), tag.clone())),
+            _ => None,
+        });
+        let own: BTreeMap<String, String> = own.collect();
+        group.described().hashes.get_or_init(|| own);
+    }
+    drop(one_at_a_time);
+    let mut paths = Map::new();
+    for group in groups {
+        for (version, tag) in group.described().hashes.get().into_iter().flatten() {
+            let path = Documents::v3_path(group.name(), version);
+            let url = format!("/openapi/v3/{path}?hash={tag}");
+            paths.insert(path, json!({"serverRelativeURL": url}));
+        }
+    }
+    for remote in openapi.aggregation.all() {
+        let path = Documents::v3_path(&remote.group, &remote.version);
+        match remote.discovery_state().openapi {
+            Some(url) => paths.insert(path, json!({"serverRelativeURL": url})),
+            // The local document does not describe this version.
+            None => paths.remove(&path),
+        };
+    }
+    Ok(etag::respond(&TaggedDocument::new(json!({"paths": paths}).to_string()), call, JSON))
+}
+
+/// The document of a version, generated unless it is the cached one.
+async fn of_version(
+    openapi: &OpenApi,
+    group: &Arc<Group>,
+    version: &str,
+) -> Result<Arc<TaggedDocument>, ApiError> {
+    let mut last = openapi.last.0.lock().await;
+    if let Some(known) = last.as_ref().filter(|last| last.is_of(group, version)) {
+        return Ok(known.document.clone());
+    }
+    let spec = Spec::V3(group.name().to_owned(), version.to_owned());
+    let document = Arc::new(document(openapi, Value::Null, spec).await?);
+    let (group, version) = (Arc::downgrade(group), version.to_owned());
+    *last = Some(CachedSpec { group, version, document: document.clone() });
+    Ok(document)
+}
+
+async fn document(openapi: &OpenApi, foreign: Value, spec: Spec) -> Result<TaggedDocument, ApiError> {
+    let made = generate(openapi, foreign, vec![spec], |_, bytes| TaggedDocument::new(bytes)).await?;
+    made.into_iter().next().ok_or_else(|| ApiError::internal("no OpenAPI document was generated"))
+}
+
+/// Generates documents on a blocking thread, and maps each through `keep`.
+async fn generate<T: Send + 'static>(
+    openapi: &OpenApi,
+    foreign: Value,
+    specs: Vec<Spec>,
+    keep: impl Fn(&Spec, Vec<u8>) -> T + Send + 'static,
+) -> Result<Vec<T>, ApiError> {
+    let (cache, git_version) = (openapi.cache.clone(), openapi.git_version.clone());
+    let work = move || {
+        let descriptions = api_catalog::catalog().descriptions();
+        let catalog = cache.catalog();
+        let resources = catalog.all().map(|resource| &**resource);
+        let documents = Documents::new(resources, &descriptions, &git_version).with(&foreign);
+        let one = |spec: &Spec| match spec {
+            Spec::V2 => documents.v2(),
+            Spec::V2Protobuf => documents.v2_protobuf(),
+            Spec::V3(group, version) => documents.v3(group, version),
+        };
+        specs.iter().map(|spec| keep(spec, one(spec))).collect()
+    };
+    let made = tokio::task::spawn_blocking(work).await;
+    made.map_err(|error| ApiError::internal(format_args!("failed to generate an OpenAPI document: {error}")))
+}

@@ -1,0 +1,102 @@
+//! The result of a verb, before it is encoded for the client.
+
+use std::sync::Arc;
+
+use http::{Response, StatusCode};
+use serde_json::{Value, json};
+
+use crate::types::Body;
+use crate::watch::{Cached, WatchPlan};
+
+/// The result of a verb.
+pub struct Answer {
+    pub code: StatusCode,
+    pub warnings: Vec<String>,
+    pub what: Content,
+}
+
+/// The content of an [`Answer`].
+pub enum Content {
+    Object(Arc<Cached>),
+    Value(Value),
+    List(Page),
+    Watch(Box<WatchPlan>),
+    Whole(Response<Body>),
+}
+
+impl Answer {
+    fn new(what: Content) -> Answer {
+        Answer { code: StatusCode::OK, warnings: Vec::new(), what }
+    }
+
+    pub fn object(object: Arc<Cached>) -> Answer {
+        Answer::new(Content::Object(object))
+    }
+
+    pub fn value(value: Value) -> Answer {
+        Answer::new(Content::Value(value))
+    }
+
+    /// The `Status` of a subresource that was posted successfully.
+    pub fn created() -> Answer {
+        let status =
+            json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
+        Answer::value(status).with_code(StatusCode::CREATED)
+    }
+
+    pub fn list(page: Page) -> Answer {
+        Answer::new(Content::List(page))
+    }
+
+    pub fn watch(plan: WatchPlan) -> Answer {
+        Answer::new(Content::Watch(Box::new(plan)))
+    }
+
+    /// A response that is finished already, such as a stream from elsewhere.
+    pub fn whole(response: Response<Body>) -> Answer {
+        Answer::new(Content::Whole(response))
+    }
+
+    pub fn with_code(mut self, code: StatusCode) -> Answer {
+        self.code = code;
+        self
+    }
+
+    /// Adds `Warning` headers.
+    pub fn with_warnings(mut self, warnings: Vec<String>) -> Answer {
+        self.warnings.extend(warnings);
+        self
+    }
+}
+
+/// A list, or a part of one.
+#[derive(Debug)]
+pub struct Page {
+    pub objects: Vec<Arc<Cached>>,
+    pub revision: u64,
+    pub continue_token: Option<String>,
+    /// How many are left, when that is known.
+    pub remaining: Option<u64>,
+}
+
+impl Page {
+    /// A list with nothing left.
+    pub fn whole(objects: Vec<Arc<Cached>>, revision: u64) -> Page {
+        Page { objects, revision, continue_token: None, remaining: None }
+    }
+
+    /// `metadata` of the list. What was not stored has no revision.
+    pub fn metadata(&self) -> Value {
+        let mut metadata = json!({});
+        if self.revision > 0 {
+            metadata["resourceVersion"] = self.revision.to_string().into();
+        }
+        if let Some(token) = &self.continue_token {
+            metadata["continue"] = token.as_str().into();
+        }
+        if let Some(remaining) = self.remaining {
+            metadata["remainingItemCount"] = remaining.into();
+        }
+        metadata
+    }
+}

@@ -1,0 +1,87 @@
+//! The dependencies of the verbs, and the reads that all of them share.
+
+use std::sync::Arc;
+
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
+use api_machinery::meta;
+use api_machinery::status::ApiError;
+use serde_json::Value;
+use tokio::sync::{Mutex, MutexGuard};
+
+use crate::admission_chain::AdmissionChain;
+use crate::allocation::ServiceAllocator;
+use crate::call::ResourceCall;
+use crate::conversion::Converter;
+use crate::storage::{StorageBackend, store_error};
+use crate::types::Gate;
+use crate::watch::{Cache, Cached};
+
+/// Attempts for a write that keeps conflicting with others.
+pub const MAX_ATTEMPTS: usize = 16;
+
+/// Serves the verbs of all stored resources.
+pub struct Registry {
+    pub backend: Arc<StorageBackend>,
+    pub cache: Arc<Cache>,
+    pub converter: Arc<Converter>,
+    pub admission: Arc<AdmissionChain>,
+    pub allocator: Arc<ServiceAllocator>,
+    /// For reviews, tokens, and the second authorization that some writes need.
+    pub gate: Arc<dyn Gate>,
+    pub quota_locks: QuotaLocks,
+    pub clock: Clock,
+    pub entropy: Entropy,
+}
+
+const QUOTA_LOCK_STRIPES: usize = 64;
+
+/// Serializes the quota-charged writes of a namespace, so that they do not conflict within one server.
+#[derive(Debug)]
+pub struct QuotaLocks([Mutex<()>; QUOTA_LOCK_STRIPES]);
+
+impl Default for QuotaLocks {
+    fn default() -> QuotaLocks {
+        QuotaLocks(std::array::from_fn(|_| Mutex::default()))
+    }
+}
+
+impl QuotaLocks {
+    pub(super) async fn take(&self, namespace: &str) -> MutexGuard<'_, ()> {
+        let place =
+            namespace.bytes().fold(0, |sum: usize, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
+        self.0[place % QUOTA_LOCK_STRIPES].lock().await
+    }
+}
+
+/// The newest state in the store. Fails if it is unreadable.
+pub async fn current(backend: &StorageBackend, call: &ResourceCall) -> Result<Option<Cached>, ApiError> {
+    let key = call.key();
+    let found = backend.store.get(&call.store_key()).await.map_err(store_error)?;
+    let found = found.map(|item| Cached::new(&key, item.value, item.mod_revision));
+    found.map(|object| object.require_readable(&call.stored).map(|()| object)).transpose()
+}
+
+/// Upstream's field manager for the server's own writes.
+pub const SERVER_FIELD_MANAGER: &str = "kube-apiserver";
+
+/// A request for the server's own status update of another object in the same namespace. Like a patch, it has no
+/// precondition.
+pub fn status_of(
+    cache: &Cache,
+    call: &ResourceCall,
+    (group, version, plural): (&str, &str, &str),
+    name: &str,
+) -> Result<ResourceCall, ApiError> {
+    let mut target = call.about(&call.namespace, name);
+    target.stored = cache.catalog().find(group, version, plural).ok_or_else(ApiError::no_such_path)?.clone();
+    target.resource = target.stored.clone();
+    target.info_mut().verb = "patch".to_owned();
+    target.info_mut().subresource = "status".to_owned();
+    Ok(target)
+}
+
+/// Whether an object specifies a `resourceVersion`; 0 counts as none.
+pub fn names_revision(object: &Value) -> bool {
+    !matches!(meta::resource_version(object), "" | "0")
+}

@@ -1,0 +1,135 @@
+//! `DeleteOptions`, from the body or the query of a request.
+
+use api_machinery::field::{Errors, Path};
+use api_machinery::meta;
+use api_machinery::status::ApiError;
+use serde_json::{Value, json};
+
+use crate::call::{ResourceCall, query};
+use crate::decode::{self, Body};
+
+/// `DeleteOptions`, from the body or the query.
+#[derive(Clone, Debug, Default)]
+pub struct DeleteOptions {
+    /// `gracePeriodSeconds`.
+    pub grace: Option<i64>,
+    /// `propagationPolicy`, or what `orphanDependents` means.
+    pub policy: Option<Policy>,
+    pub uid: Option<String>,
+    pub resource_version: Option<String>,
+    pub dry_run: bool,
+    /// Admission already ran, for the eviction that this deletion is part of.
+    pub admitted: bool,
+    /// `orphanDependents: false`, for which a pending deletion returns 202 instead of 200.
+    pub(super) cascades: bool,
+    /// The options as admission sees them.
+    pub(super) value: Value,
+}
+
+/// `propagationPolicy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Policy {
+    /// They lose their owner.
+    Orphan,
+    /// They go after the object.
+    Background,
+    /// They go before the object.
+    Foreground,
+}
+
+impl DeleteOptions {
+    /// Reads the options of a request. Those in a body win over the query.
+    pub fn parse(call: &ResourceCall, body: &Body) -> Result<DeleteOptions, ApiError> {
+        if body.bytes.is_empty() {
+            return DeleteOptions::of(&from_query(call)?);
+        }
+        let value = decode::untyped(body)?;
+        if !matches!(meta::kind(&value), "" | "DeleteOptions") {
+            return Err(ApiError::bad_request(format!(
+                "expected DeleteOptions, found {}",
+                meta::kind(&value)
+            )));
+        }
+        DeleteOptions::of(&value)
+    }
+
+    /// Reads the options of a `DeleteOptions` object.
+    pub fn of(value: &Value) -> Result<DeleteOptions, ApiError> {
+        let mut errors = Errors::new();
+        let text = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).map(str::to_owned);
+        let grace = value.get("gracePeriodSeconds").filter(|grace| !grace.is_null());
+        if grace.is_some_and(|grace| grace.as_i64().is_none()) {
+            return Err(ApiError::bad_request("gracePeriodSeconds must be an integer"));
+        }
+        let orphan = value.get("orphanDependents").and_then(Value::as_bool);
+        let policy = policy(text("/propagationPolicy"), orphan, &mut errors);
+        let dry =
+            value.get("dryRun").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
+        let dry_run = query::dry_run(dry, &mut errors);
+        if !errors.is_empty() {
+            return Err(ApiError::invalid("meta.k8s.io", "DeleteOptions", "", errors));
+        }
+        Ok(DeleteOptions {
+            grace: grace.and_then(Value::as_i64),
+            policy,
+            uid: text("/preconditions/uid"),
+            resource_version: text("/preconditions/resourceVersion"),
+            dry_run,
+            admitted: false,
+            cascades: orphan == Some(false),
+            value: value.clone(),
+        })
+    }
+
+    pub(super) fn check(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
+        let (group, plural) = call.names();
+        let conflict = |what: &str, wanted: &str, found: &str| {
+            let why = format!(
+                "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}"
+            );
+            Err(ApiError::conflict(group, plural, meta::name(object), why))
+        };
+        match (&self.uid, &self.resource_version) {
+            (Some(uid), _) if uid != meta::uid(object) => conflict("UID", uid, meta::uid(object)),
+            (_, Some(version)) if version != meta::resource_version(object) => {
+                conflict("ResourceVersion", version, meta::resource_version(object))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn policy(text: Option<String>, orphan: Option<bool>, errors: &mut Errors) -> Option<Policy> {
+    let path = Path::new("propagationPolicy");
+    if text.is_some() && orphan.is_some() {
+        errors.invalid(&path, text.clone(), "orphanDependents and deletionPropagation cannot be both set");
+    }
+    match text.as_deref() {
+        None => orphan.map(|orphan| if orphan { Policy::Orphan } else { Policy::Background }),
+        Some("Orphan") => Some(Policy::Orphan),
+        Some("Background") => Some(Policy::Background),
+        Some("Foreground") => Some(Policy::Foreground),
+        Some(other) => {
+            errors.not_supported(&path, other, &["Foreground", "Background", "Orphan", "nil"]);
+            None
+        }
+    }
+}
+
+fn from_query(call: &ResourceCall) -> Result<Value, ApiError> {
+    let mut value = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
+    if let Some(grace) = call.query.integer("gracePeriodSeconds")? {
+        value["gracePeriodSeconds"] = grace.into();
+    }
+    if let Some(policy) = call.query.get("propagationPolicy").filter(|policy| !policy.is_empty()) {
+        value["propagationPolicy"] = policy.into();
+    }
+    if let Some(orphan) = call.query.optional_flag("orphanDependents") {
+        value["orphanDependents"] = orphan.into();
+    }
+    let dry: Vec<&str> = call.query.all("dryRun").collect();
+    if !dry.is_empty() {
+        value["dryRun"] = dry.into();
+    }
+    Ok(value)
+}

@@ -1,0 +1,58 @@
+//! The last check before a commit: clients must be able to decode what is stored.
+//!
+//! Decoding checked the request, but conversion, defaulting, admission and field management have changed the object since.
+//! An update may keep a defect that the stored object already has, so that its finalizers can still be removed.
+
+use api_machinery::decode::{MAX_DEPTH, brackets_too_deep};
+use api_machinery::field::Errors;
+use api_machinery::status::ApiError;
+use api_machinery::structural::{self, Checks};
+use api_machinery::{meta, timestamp};
+use serde_json::Value;
+
+use super::schema_types;
+use crate::call::ResourceCall;
+
+/// The largest stored object, which patches could otherwise grow beyond the size of a watch event that informers accept.
+const MAX_STORED_BYTES: usize = 8 << 20;
+
+/// Fills in required times and checks the types of a validated object of a built-in kind.
+pub fn complete(call: &ResourceCall, new: &mut Value, old: Option<&Value>) -> Result<(), ApiError> {
+    if call.stored.defined.is_some() {
+        return Ok(());
+    }
+    let schema = call.stored.schema.view();
+    if let (Some(status), Some(schema)) = (new.get_mut("status"), schema.field("status")) {
+        timestamp::fill_required(status, schema);
+    }
+    let defects = |object: &Value| {
+        let mut errors = Errors::new();
+        structural::validate(object, schema, Checks::STORED, &mut errors);
+        schema_types::validate(object, schema, &mut errors);
+        errors.into_vec()
+    };
+    let mut errors = defects(new);
+    if let Some(old) = old.filter(|_| !errors.is_empty()) {
+        let known = defects(old);
+        errors.retain(|error| !known.iter().any(|known| known.field == error.field));
+    }
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::invalid(&call.resource.group, &call.resource.kind, meta::name(new), errors))
+}
+
+/// Checks the size and depth of an encoded object. `old` is empty for a new object.
+pub fn check_limits(new: &[u8], old: &[u8]) -> Result<(), ApiError> {
+    if new.len() > MAX_STORED_BYTES.max(old.len()) {
+        return Err(ApiError::too_large(format_args!(
+            "the limit for a stored object is {MAX_STORED_BYTES} bytes"
+        )));
+    }
+    if brackets_too_deep(new) && !brackets_too_deep(old) {
+        return Err(ApiError::bad_request(format!(
+            "exceeded max depth: with its defaults and managedFields the object has more than {MAX_DEPTH} levels"
+        )));
+    }
+    Ok(())
+}

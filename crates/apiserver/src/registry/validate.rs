@@ -1,0 +1,146 @@
+//! The validation stage: metadata for every kind, then the kind's own rules.
+//!
+//! Types were checked when the object was decoded.
+
+use std::collections::BTreeSet;
+
+use api_machinery::field::{Errors, FieldError, Path};
+use api_machinery::resource::Rules;
+use api_machinery::status::ApiError;
+use api_machinery::{meta, names};
+use serde_json::Value;
+
+use crate::call::{Lens, ResourceCall};
+
+/// Fits the limit for request paths even if every byte is percent-encoded.
+const MAX_NAME_BYTES: usize = 2048;
+
+/// Checks an object that is about to be created.
+pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
+    let resource = &*call.stored;
+    let mut errors = Errors::new();
+    meta::validate_meta(object, resource.namespaced(), resource.rules.name, &mut errors);
+    if resource.rules.qualified_finalizers {
+        meta::validate_owners_of_finalizers(object, &mut errors);
+    }
+    (resource.rules.validate)(object, &mut errors);
+    (version_rules(call).validate_create)(object, &mut errors);
+    // The schema of the requested version applies.
+    if let Some(defined) = &call.resource.defined {
+        defined.validate(object, None, &mut errors);
+    }
+    if errors.is_empty() {
+        addressable(meta::name(object), &mut errors);
+    }
+    verdict(call, object, errors)
+}
+
+/// Refuses a name that the kind allows but no request path can hold: the object could not be read or deleted.
+fn addressable(name: &str, errors: &mut Errors) {
+    let metadata = Path::new("metadata");
+    let path = metadata.child("name");
+    for message in names::is_path_segment(name) {
+        errors.invalid(&path, name, message);
+    }
+    if name.contains(|letter: char| letter == '\\' || letter.is_control()) {
+        errors.invalid(&path, name, "may not contain '\\' or control characters");
+    }
+    if name.len() > MAX_NAME_BYTES {
+        errors.too_long(&path, MAX_NAME_BYTES);
+    }
+}
+
+pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Result<(), ApiError> {
+    let rules = &call.stored.rules;
+    let mut errors = Errors::new();
+    meta::validate_meta_update(new, old, &mut errors);
+    let stored_finalizers = meta::finalizers(old);
+    let adds_finalizer = meta::finalizers(new).iter().any(|name| !stored_finalizers.contains(name));
+    if adds_finalizer || meta::generate_name(new) != meta::generate_name(old) {
+        errors.extend(new_violations(|object, errors| mutable_names(rules, object, errors), new, old));
+    }
+    match lens {
+        // A write to a subresource, or an older version, may have stored what the kind's rules reject.
+        Lens::Main if only_finalizes(new, old) => {}
+        Lens::Main | Lens::Scale(_) => {
+            errors.extend(new_violations(rules.validate, new, old));
+            (version_rules(call).validate_update)(new, old, &mut errors);
+        }
+        Lens::Status => {
+            let validate =
+                |object: &Value, errors: &mut Errors| (rules.validate_status_update)(object, old, errors);
+            errors.extend(new_violations(validate, new, old));
+        }
+        Lens::Part(name) => {
+            if let Some(part) = call.stored.part(name) {
+                let found = violations(|object, errors| (part.validate)(object, old, errors), new);
+                errors.extend(without_known(found, || violations(rules.validate, old)));
+            }
+        }
+        Lens::Finalize => {}
+    }
+    if let Some(defined) = &call.resource.defined {
+        defined.validate(new, Some(old), &mut errors);
+    }
+    verdict(call, new, errors)
+}
+
+/// A view has its own rules for creates and updates. They get objects in the stored form.
+fn version_rules(call: &ResourceCall) -> &Rules {
+    if call.resource.view_of.is_some() { &call.resource.rules } else { &call.stored.rules }
+}
+
+/// `generateName` and the finalizers, which an update may change.
+fn mutable_names(rules: &Rules, object: &Value, errors: &mut Errors) {
+    let all = violations(
+        |object, errors| meta::validate_meta(object, false, names::path_segment_name, errors),
+        object,
+    );
+    errors.extend(
+        all.into_iter()
+            .filter(|error| matches!(&*error.field, "metadata.generateName" | "metadata.finalizers")),
+    );
+    if rules.qualified_finalizers {
+        meta::validate_owners_of_finalizers(object, errors);
+    }
+}
+
+fn violations(validate: impl Fn(&Value, &mut Errors), object: &Value) -> Vec<FieldError> {
+    let mut errors = Errors::new();
+    validate(object, &mut errors);
+    errors.into_vec()
+}
+
+/// The errors of `new` that `old` does not have too: an earlier release may have stored what a newer rule refuses.
+fn new_violations(validate: impl Fn(&Value, &mut Errors), new: &Value, old: &Value) -> Vec<FieldError> {
+    without_known(violations(&validate, new), || violations(&validate, old))
+}
+
+fn without_known(mut errors: Vec<FieldError>, known: impl FnOnce() -> Vec<FieldError>) -> Vec<FieldError> {
+    if !errors.is_empty() {
+        let known: BTreeSet<String> = known().iter().map(FieldError::to_string).collect();
+        errors.retain(|error| !known.contains(&error.to_string()));
+    }
+    errors
+}
+
+/// Whether an update of an object that is being deleted changes nothing but its finalizers.
+fn only_finalizes(new: &Value, old: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        meta::metadata_mut(&mut object).retain(|field, _| field != "finalizers" && field != "managedFields");
+        // Clients cannot change it through the main resource, but defaulting can.
+        object["status"] = Value::Null;
+        object
+    };
+    meta::is_deleting(old)
+        && meta::finalizers(new).len() < meta::finalizers(old).len()
+        && rest(new) == rest(old)
+}
+
+fn verdict(call: &ResourceCall, object: &Value, errors: Errors) -> Result<(), ApiError> {
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::invalid(&call.resource.group, &call.resource.kind, meta::name(object), errors))
+}

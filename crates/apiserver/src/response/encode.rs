@@ -1,0 +1,141 @@
+//! Builds HTTP responses in the negotiated format, with compression and `Warning` headers.
+
+use std::io::Write as _;
+
+use api_machinery::negotiate::{Media, PROTOBUF};
+use api_machinery::status::ApiError;
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WARNING};
+use http::{Response, StatusCode};
+use serde_json::Value;
+
+use super::{warning_limits, yaml};
+use crate::body::{full, streamed};
+use crate::call::negotiate::Accept;
+use crate::types::Body;
+
+/// Bodies of at least this size are compressed for clients that accept gzip.
+pub const MIN_COMPRESSED_BYTES: usize = 128 << 10;
+
+/// Adds `Warning` headers.
+pub fn warn(response: &mut Response<Body>, warnings: &[String]) {
+    for warning in warning_limits::select(warnings) {
+        if let Some(value) = warning_header(warning) {
+            response.headers_mut().append(WARNING, value);
+        }
+    }
+}
+
+/// RFC 7234: code 299, no agent, a quoted text.
+fn warning_header(text: &str) -> Option<HeaderValue> {
+    let clean: String = text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).collect();
+    let quoted = clean.replace('\\', "\\\\").replace('"', "\\\"");
+    HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()).ok()
+}
+
+/// A response with this value.
+pub fn value_response(value: &Value, accept: Accept) -> Result<Response<Body>, ApiError> {
+    Ok(whole(written(value, accept.format)?, accept))
+}
+
+fn written(value: &Value, format: Media) -> Result<Bytes, ApiError> {
+    Ok(match format {
+        Media::Json => value.to_string().into(),
+        Media::Yaml => yaml::to_string(value).into(),
+        Media::Protobuf => api_protobuf::answer(value)?,
+    })
+}
+
+/// A body in one piece, compressed when that pays.
+pub fn whole(bytes: Bytes, accept: Accept) -> Response<Body> {
+    if accept.gzip && bytes.len() >= MIN_COMPRESSED_BYTES {
+        let mut response = head(accept.format, streamed(Gzip::new(std::iter::once(bytes))));
+        response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        return response;
+    }
+    head(accept.format, full(bytes))
+}
+
+/// A response with this body, and nothing else decided.
+pub fn head(format: Media, body: Body) -> Response<Body> {
+    let media = match format {
+        Media::Json => "application/json",
+        Media::Yaml => "application/yaml",
+        Media::Protobuf => PROTOBUF,
+    };
+    let mut response = Response::new(body);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    response
+}
+
+/// Plain text, for health checks and the like.
+pub fn text(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(full(text));
+    *response.status_mut() = code;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}
+
+/// A `Status` for what went wrong.
+pub fn error(error: &ApiError, format: Media) -> Response<Body> {
+    let (format, bytes) = match written(&error.to_value(), format) {
+        Ok(bytes) => (format, bytes),
+        Err(_) => (Media::Json, error.to_bytes().into()),
+    };
+    let mut response = head(format, full(bytes));
+    *response.status_mut() = StatusCode::from_u16(error.code()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    if let Some(seconds) = error.retry_after() {
+        response.headers_mut().insert(RETRY_AFTER, seconds.into());
+    }
+    response
+}
+
+/// The same response without its body, as HEAD wants it.
+pub fn without_body(response: Response<Body>) -> Response<Body> {
+    let (parts, _) = response.into_parts();
+    Response::from_parts(parts, full(Bytes::new()))
+}
+
+/// Compresses a stream of chunks.
+pub struct Gzip<I> {
+    pieces: I,
+    encoder: Option<flate2::write::GzEncoder<Vec<u8>>>,
+}
+
+impl<I> Gzip<I> {
+    pub fn new(pieces: I) -> Gzip<I> {
+        let encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::new(1));
+        Gzip { pieces, encoder: Some(encoder) }
+    }
+}
+
+impl<I: Iterator<Item = Bytes>> Iterator for Gzip<I> {
+    type Item = Bytes;
+
+    fn next(&mut self) -> Option<Bytes> {
+        loop {
+            let encoder = self.encoder.as_mut()?;
+            let Some(piece) = self.pieces.next() else {
+                let rest = self.encoder.take()?.finish().expect("writing to memory cannot fail");
+                return Some(rest.into());
+            };
+            encoder.write_all(&piece).expect("writing to memory cannot fail");
+            let out = std::mem::take(encoder.get_mut());
+            if !out.is_empty() {
+                return Some(out.into());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warnings_stay_in_their_header() {
+        let value = warning_header("unknown field \"a\"\r\nX: y").expect("a value");
+        assert_eq!(value.as_bytes(), b"299 - \"unknown field \\\"a\\\"  X: y\"");
+    }
+}

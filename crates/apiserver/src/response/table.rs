@@ -1,0 +1,248 @@
+//! Renders objects as a `Table`, as `PartialObjectMetadata`, or in another version.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use api_machinery::clock::Clock;
+use api_machinery::negotiate::Transform;
+use api_machinery::status::ApiError;
+use api_machinery::table::{self, IncludeObject};
+use bytes::BytesMut;
+use serde_json::{Value, json};
+
+use crate::call::ResourceCall;
+use crate::conversion::Converter;
+use crate::registry::Page;
+use crate::watch::{Cached, Converting, Render};
+
+const INITIAL_END: &str = "k8s.io/initial-events-end";
+const VERSION: &str = "v1";
+/// The field of a table that corresponds to a list's `items`.
+const ROWS: &str = "rows";
+
+fn include(call: &ResourceCall) -> IncludeObject {
+    IncludeObject::parse(call.query.get("includeObject").unwrap_or_default()).unwrap_or_default()
+}
+
+/// The table of these objects; `page` is the list that they are from.
+pub fn table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: Option<&Page>) -> Value {
+    let metadata = match (page, objects) {
+        (Some(page), _) => page.metadata(),
+        (None, [object, ..]) => {
+            json!({"resourceVersion": api_machinery::meta::resource_version(object)})
+        }
+        (None, []) => json!({}),
+    };
+    let now = clock.now();
+    table::table(&call.resource.columns, objects, metadata, VERSION, include(call), now)
+}
+
+/// An object as a value in the version of the path.
+pub fn view(call: &ResourceCall, object: &Cached) -> Result<Value, ApiError> {
+    let value = object.value().or_else(|| object.placeholder().map(Arc::new));
+    let value = value.ok_or_else(|| object.read_error(&call.stored))?;
+    Ok(call.to_view(Arc::unwrap_or_clone(value)))
+}
+
+pub fn metadata_of(object: &Value) -> Value {
+    table::partial_metadata(object, VERSION)
+}
+
+/// A list without its items, in the requested shape.
+pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
+    let (version, kind) = match call.accept.transform {
+        Transform::Table => {
+            let mut list = table(clock, call, &[], Some(page));
+            list.as_object_mut().map(|list| list.remove(ROWS));
+            return list;
+        }
+        Transform::None => (call.resource.api_version(), &*call.resource.list_kind),
+        Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
+            (format!("meta.k8s.io/{VERSION}"), "PartialObjectMetadataList")
+        }
+    };
+    json!({"kind": kind, "apiVersion": version, "metadata": page.metadata()})
+}
+
+type RenderItem = Box<dyn Fn(&Cached) -> Value + Send>;
+
+/// Renders the items of a list.
+pub struct Items {
+    /// The field of the list that holds them.
+    pub field: &'static str,
+    shown: ItemForm,
+}
+
+enum ItemForm {
+    Stored,
+    Metadata,
+    Made(RenderItem),
+}
+
+impl Items {
+    pub fn stored() -> Items {
+        Items { field: "items", shown: ItemForm::Stored }
+    }
+
+    pub fn value(&self, object: &Cached) -> Value {
+        let stored = || object.value().map(Arc::unwrap_or_clone).unwrap_or_default();
+        match &self.shown {
+            ItemForm::Stored => stored(),
+            ItemForm::Metadata => metadata_of(&stored()),
+            ItemForm::Made(shown) => shown(object),
+        }
+    }
+
+    /// Appends the item for an object.
+    pub fn write_json(&self, object: &Cached, out: &mut BytesMut) {
+        match &self.shown {
+            ItemForm::Stored => object.write_json(out),
+            ItemForm::Metadata => write_metadata(object, out),
+            ItemForm::Made(shown) => write(out, &shown(object)),
+        }
+    }
+}
+
+/// How the items of a list of this call are written.
+pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
+    if is_plain(call) {
+        return Items::stored();
+    }
+    if is_metadata(call) {
+        return Items { field: "items", shown: ItemForm::Metadata };
+    }
+    let (call, now) = (call.clone(), clock.now());
+    let field = if call.accept.transform == Transform::Table { ROWS } else { "items" };
+    let shown = move |object: &Cached| {
+        let value = view(&call, object).unwrap_or_else(|error| error.to_value());
+        match call.accept.transform {
+            Transform::None => value,
+            Transform::Table => table::row(&call.resource.columns, &value, include(&call), now),
+            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => metadata_of(&value),
+        }
+    };
+    Items { field, shown: ItemForm::Made(Box::new(shown)) }
+}
+
+/// Whether objects are shown as they are stored.
+fn is_plain(call: &ResourceCall) -> bool {
+    call.accept.transform == Transform::None && !call.is_view()
+}
+
+/// Whether objects are shown as the metadata that is stored of them.
+fn is_metadata(call: &ResourceCall) -> bool {
+    let partial = [Transform::PartialObjectMetadata, Transform::PartialObjectMetadataList];
+    partial.contains(&call.accept.transform) && !call.is_view()
+}
+
+/// Writes [`metadata_of`] a stored object without decoding the rest of it.
+fn write_metadata(object: &Cached, out: &mut BytesMut) {
+    out.extend_from_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":"#);
+    object.write_metadata(out);
+    out.extend_from_slice(b"}");
+}
+
+/// How a watch of this call is written.
+pub fn render(converter: &Arc<Converter>, clock: &Clock, call: &ResourceCall) -> Arc<dyn Render> {
+    // Custom resources are stored in one version and shown in several.
+    if is_plain(call) && call.custom.is_none() {
+        return Arc::new(PlainRenderer {
+            kind: call.resource.kind.to_string(),
+            api_version: call.resource.api_version(),
+        });
+    }
+    Arc::new(TransformingRenderer {
+        converter: converter.clone(),
+        clock: clock.clone(),
+        call: call.clone(),
+        sent_columns: AtomicBool::new(false),
+    })
+}
+
+/// Renders watch events with objects as stored.
+struct PlainRenderer {
+    kind: String,
+    api_version: String,
+}
+
+impl Render for PlainRenderer {
+    fn object(&self, object: &Cached, out: &mut BytesMut) {
+        object.write_json(out);
+    }
+
+    fn bookmark(&self, revision: u64, initial_end: bool, out: &mut BytesMut) {
+        write(out, &bookmark(&self.api_version, &self.kind, revision, initial_end));
+    }
+}
+
+/// Renders watch events with converted or transformed objects.
+struct TransformingRenderer {
+    converter: Arc<Converter>,
+    clock: Clock,
+    call: ResourceCall,
+    /// Of the tables in a watch, only the first has column definitions.
+    sent_columns: AtomicBool,
+}
+
+impl Render for TransformingRenderer {
+    fn converted(&self, objects: &[Arc<Cached>]) -> Option<Converting<'_>> {
+        self.call.custom.as_ref()?;
+        Some(Box::pin(self.converter.shown(&self.call, objects.to_vec())))
+    }
+
+    fn object(&self, object: &Cached, out: &mut BytesMut) {
+        if is_plain(&self.call) {
+            return object.write_json(out);
+        }
+        if is_metadata(&self.call) {
+            return write_metadata(object, out);
+        }
+        let value = match view(&self.call, object) {
+            Ok(value) => value,
+            Err(error) => error.to_value(),
+        };
+        let shaped = match self.call.accept.transform {
+            Transform::None => value,
+            Transform::Table => {
+                let mut table = table(&self.clock, &self.call, std::slice::from_ref(&value), None);
+                if self.sent_columns.swap(true, Ordering::Relaxed) {
+                    table["columnDefinitions"] = Value::Null;
+                }
+                table
+            }
+            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => metadata_of(&value),
+        };
+        write(out, &shaped);
+    }
+
+    fn bookmark(&self, revision: u64, initial_end: bool, out: &mut BytesMut) {
+        let (resource, kind) = (&self.call.resource, "PartialObjectMetadata");
+        let value = match self.call.accept.transform {
+            Transform::None => bookmark(&resource.api_version(), &resource.kind, revision, initial_end),
+            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
+                bookmark("meta.k8s.io/v1", kind, revision, initial_end)
+            }
+            Transform::Table => {
+                let plain = bookmark(&resource.api_version(), &resource.kind, revision, initial_end);
+                let mut value = table(&self.clock, &self.call, &[], None);
+                value["metadata"] = json!({"resourceVersion": revision.to_string()});
+                // Informers look for the annotation on the row's object.
+                value["rows"] = json!([{"cells": [], "object": metadata_of(&plain)}]);
+                value
+            }
+        };
+        write(out, &value);
+    }
+}
+
+fn bookmark(api_version: &str, kind: &str, revision: u64, initial_end: bool) -> Value {
+    let mut metadata = json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
+    if initial_end {
+        metadata["annotations"] = json!({INITIAL_END: "true"});
+    }
+    json!({"kind": kind, "apiVersion": api_version, "metadata": metadata})
+}
+
+fn write(out: &mut BytesMut, value: &Value) {
+    out.extend_from_slice(value.to_string().as_bytes());
+}

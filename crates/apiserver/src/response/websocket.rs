@@ -1,0 +1,144 @@
+//! Logs and JSON watches over WebSocket: the body of the ordinary response becomes a series of messages.
+
+use api_machinery::negotiate::Media;
+use api_machinery::status::ApiError;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::header::{CONNECTION, CONTENT_TYPE, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use http::request::Parts;
+use http::{HeaderValue, Response, StatusCode};
+use http_body_util::BodyExt;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+use streaming::{FrameError, upgrade, websocket};
+
+use crate::body::full;
+use crate::call::ResourceCall;
+use crate::lifecycle::Lifecycle;
+use crate::types::Body;
+
+const BINARY_PROTOCOL: &str = "binary.k8s.io";
+const BASE64_PROTOCOL: &str = "base64.binary.k8s.io";
+
+/// How a body is divided into messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Encoding {
+    /// A binary message for each chunk.
+    Binary,
+    /// A text message with the base64 form of each chunk.
+    Base64,
+    /// A text message for each line. Chunks end at the ends of lines.
+    Lines,
+}
+
+/// A valid handshake that waits for the response.
+pub struct Upgrade {
+    client: OnUpgrade,
+    accept: HeaderValue,
+    protocol: Option<HeaderValue>,
+    encoding: Encoding,
+}
+
+impl Upgrade {
+    /// `None` unless the request asks for a WebSocket and its response can be sent over one.
+    pub fn of(call: &ResourceCall, mut parts: Parts) -> Result<Option<Upgrade>, ApiError> {
+        let is_log = call.info.subresource == "log";
+        let streams = is_log || call.info.verb == "watch" && call.accept.format == Media::Json;
+        let wanted = upgrade::requested(&parts.headers)
+            .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+        let Some(client) = parts.extensions.remove::<OnUpgrade>().filter(|_| streams && wanted) else {
+            return Ok(None);
+        };
+        let accept = websocket::accept(&parts.method, &parts.headers)?;
+        let offered: Vec<&str> = upgrade::websocket_protocols(&parts.headers)
+            .filter(|protocol| !protocol.is_empty() && !protocol.starts_with(upgrade::WEBSOCKET_TOKEN))
+            .collect();
+        let protocol = offered
+            .iter()
+            .copied()
+            .find(|name| !is_log || matches!(*name, BINARY_PROTOCOL | BASE64_PROTOCOL));
+        let encoding = match protocol {
+            _ if !is_log => Encoding::Lines,
+            Some(BASE64_PROTOCOL) => Encoding::Base64,
+            None if !offered.is_empty() => {
+                let supported = format!("supports [{BINARY_PROTOCOL} {BASE64_PROTOCOL}]");
+                let offered = offered.join(" ");
+                return Err(ApiError::bad_request(format!(
+                    "requested protocol(s) are not supported: [{offered}]; {supported}"
+                )));
+            }
+            _ => Encoding::Binary,
+        };
+        let protocol = protocol.map(HeaderValue::from_str).transpose().map_err(ApiError::internal)?;
+        Ok(Some(Upgrade { client, accept, protocol, encoding }))
+    }
+
+    /// Completes the handshake. A task of the server sends the body until it ends or the client leaves.
+    pub fn accept(self, lifecycle: &Lifecycle, response: Response<Body>) -> Response<Body> {
+        let (mut parts, body) = response.into_parts();
+        parts.status = StatusCode::SWITCHING_PROTOCOLS;
+        parts.headers.remove(CONTENT_TYPE);
+        parts.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        parts.headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+        parts.headers.insert(SEC_WEBSOCKET_ACCEPT, self.accept);
+        parts.headers.extend(self.protocol.map(|protocol| (SEC_WEBSOCKET_PROTOCOL, protocol)));
+        let streaming = stream(self.client, body, self.encoding);
+        lifecycle.spawn_until_shutdown(streaming);
+        Response::from_parts(parts, full(Bytes::new()))
+    }
+}
+
+async fn stream(client: OnUpgrade, body: Body, encoding: Encoding) {
+    let (mut receiver, mut sender) = match client.await {
+        Ok(client) => websocket::split(Box::new(TokioIo::new(client))),
+        Err(error) => return tracing::debug!(%error, "client disconnected before the WebSocket upgrade"),
+    };
+    let ended = tokio::select! {
+        ended = discard(&mut receiver) => ended,
+        ended = send_body(body, &mut sender, encoding) => ended.map_err(FrameError::Io),
+    };
+    websocket::close(receiver, sender, ended).await;
+}
+
+/// Reads until the client closes, which also notices its pings.
+async fn discard(receiver: &mut websocket::Receiver) -> Result<(), FrameError> {
+    while receiver.next().await?.is_some() {}
+    Ok(())
+}
+
+async fn send_body(
+    mut body: Body,
+    sender: &mut websocket::Sender,
+    encoding: Encoding,
+) -> std::io::Result<()> {
+    // A log begins with an empty message.
+    send_chunk(&[], sender, encoding).await?;
+    loop {
+        tokio::select! {
+            frame = body.frame() => {
+                let Some(frame) = frame.transpose().map_err(std::io::Error::other)? else { return Ok(()) };
+                if let Ok(chunk) = frame.into_data() {
+                    send_chunk(&chunk, sender, encoding).await?;
+                }
+            }
+            ping = sender.pinged() => sender.pong(&ping).await?,
+        }
+    }
+}
+
+async fn send_chunk(chunk: &[u8], sender: &mut websocket::Sender, encoding: Encoding) -> std::io::Result<()> {
+    match encoding {
+        Encoding::Binary => sender.send(&[chunk]).await,
+        Encoding::Base64 => sender.send_text(STANDARD.encode(chunk).as_bytes()).await,
+        Encoding::Lines => {
+            let mut rest = chunk;
+            while !rest.is_empty() {
+                let end = rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |at| at + 1);
+                sender.send_text(&rest[..end]).await?;
+                rest = &rest[end..];
+            }
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Writes to the store: stored bytes, transactions, and store errors as API errors.
+//!
+//! Callers run in a task of the server, so a client that disconnects cannot interrupt the work that follows a commit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use api_machinery::apply::Tracked;
+use api_machinery::encode;
+use api_machinery::status::{ApiError, Reason};
+use bytes::Bytes;
+use serde_json::Value;
+use store::{Compare, Outcome, Store, StoreError, Txn};
+
+/// The outcome of a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Committed {
+    /// At this revision.
+    Done(u64),
+    /// A precondition failed; nothing was written.
+    Conflict,
+}
+
+/// The store, and whether it accepts writes.
+pub struct StorageBackend {
+    pub store: Arc<dyn Store>,
+    writable: AtomicBool,
+}
+
+impl StorageBackend {
+    pub fn new(store: Arc<dyn Store>) -> StorageBackend {
+        StorageBackend { store, writable: AtomicBool::new(true) }
+    }
+
+    /// Whether the store accepts writes, going by the last one.
+    pub fn is_writable(&self) -> bool {
+        self.writable.load(Ordering::Acquire)
+    }
+
+    pub async fn commit(&self, txn: Txn) -> Result<Committed, ApiError> {
+        match self.attempt(txn).await? {
+            Outcome::Committed { revision } => Ok(Committed::Done(revision)),
+            Outcome::Conflict { .. } => Ok(Committed::Conflict),
+        }
+    }
+
+    /// Like [`StorageBackend::commit`], but tells which key conflicted.
+    pub async fn attempt(&self, txn: Txn) -> Result<Outcome, ApiError> {
+        let outcome = self.store.commit(txn).await;
+        match &outcome {
+            Ok(_) => self.writable.store(true, Ordering::Release),
+            Err(StoreError::Stopped(_)) => self.writable.store(false, Ordering::Release),
+            Err(_) => {}
+        }
+        outcome.map_err(store_error)
+    }
+}
+
+/// The bytes that are stored for an object.
+pub fn encode(object: &Value) -> Result<Bytes, ApiError> {
+    encode::stored(object).map_err(ApiError::internal)
+}
+
+/// Like [`encode`], with `owners` as the `managedFields`.
+pub fn encode_with(object: &Value, owners: &Tracked) -> Result<Bytes, ApiError> {
+    encode::stored_with(object, &owners.json).map_err(ApiError::internal)
+}
+
+/// A transaction that creates an object that must not exist yet.
+pub fn creation(key: &str, bytes: Bytes) -> Txn {
+    Txn::new().when(key, Compare::Absent).put(key, bytes)
+}
+
+/// A transaction that replaces an object that must still be at `revision`.
+pub fn replacement(key: &str, revision: u64, bytes: Bytes) -> Txn {
+    Txn::new().when(key, Compare::ModRevision(revision)).put(key, bytes)
+}
+
+/// A transaction that removes an object that must still be at `revision`.
+pub fn removal(key: &str, revision: u64) -> Txn {
+    Txn::new().when(key, Compare::ModRevision(revision)).delete(key)
+}
+
+/// Converts a store error to an API error.
+pub fn store_error(error: StoreError) -> ApiError {
+    match error {
+        StoreError::DiskFull(_) => {
+            tracing::warn!(%error, "rejected a write because the disk is full");
+            let text = format!("Internal error occurred: nothing was stored: {error}");
+            ApiError::new(Reason::InternalError, text).with_code(507)
+        }
+        StoreError::Compacted { .. } => {
+            ApiError::expired("The resourceVersion for the provided list is too old.")
+        }
+        // Upstream passes etcd's message on with a bare 500. There is no Retry-After, since the write may have
+        // happened.
+        StoreError::Unavailable(_) | StoreError::OutcomeUnknown(_) => {
+            tracing::warn!(%error, "the store is unavailable");
+            ApiError::new(Reason::Unknown, error.to_string()).with_code(500)
+        }
+        StoreError::BadTransaction(_) => ApiError::new(Reason::Unknown, error.to_string()).with_code(500),
+        other => {
+            tracing::error!(error = %other, "the store failed");
+            ApiError::internal(format_args!("the store failed: {other}"))
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! The state of dynamic admission, and the steps that webhooks and policies have in common.
+
+use std::sync::Arc;
+
+use api_machinery::entropy::Entropy;
+use api_machinery::resource::Resource;
+use api_machinery::status::ApiError;
+use api_machinery::structural::FieldValidation;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use super::bound::{self, BoundPolicy};
+use super::hook::{self, Hook};
+use super::source::Compiled;
+use super::subject::Subject;
+use crate::call::AdmissionAttributes;
+use crate::conversion::Converter;
+use crate::decode;
+use crate::egress::Routes;
+use crate::types::Gate;
+use crate::watch::Cache;
+
+/// Once all warnings together exceed this many characters, further ones are truncated.
+const MAX_WARNING_CHARS: usize = 4096;
+
+const TRUNCATED_WARNING_CHARS: usize = 256;
+
+/// The configured webhooks and policies, and the means to evaluate them.
+pub struct DynamicAdmission {
+    pub(super) mutating: Compiled<Hook, 1>,
+    pub(super) validating: Compiled<Hook, 1>,
+    pub(super) mutations: Compiled<BoundPolicy, 2>,
+    pub(super) policies: Compiled<BoundPolicy, 2>,
+    pub(super) cache: Arc<Cache>,
+    pub(super) converter: Arc<Converter>,
+    /// Answers the `authorizer` variable of CEL expressions.
+    pub(super) gate: Arc<dyn Gate>,
+    pub(super) routes: Arc<Routes>,
+    pub(super) entropy: Entropy,
+}
+
+impl DynamicAdmission {
+    pub fn new(
+        cache: Arc<Cache>,
+        converter: Arc<Converter>,
+        gate: Arc<dyn Gate>,
+        routes: Arc<Routes>,
+        entropy: Entropy,
+    ) -> DynamicAdmission {
+        let webhooks =
+            |plural| Compiled::new(&cache, [plural], |[all]: [Vec<Arc<Value>>; 1]| hook::compile(all));
+        let policies = |plurals| Compiled::new(&cache, plurals, bound::compile);
+        DynamicAdmission {
+            mutating: webhooks("mutatingwebhookconfigurations"),
+            validating: webhooks("validatingwebhookconfigurations"),
+            mutations: policies(["mutatingadmissionpolicies", "mutatingadmissionpolicybindings"]),
+            policies: policies(["validatingadmissionpolicies", "validatingadmissionpolicybindings"]),
+            cache,
+            converter,
+            gate,
+            routes,
+            entropy,
+        }
+    }
+}
+
+/// Replaces `object` with its mutated version, given as `form`. Returns whether it changed.
+pub async fn replace(
+    converter: &Converter,
+    subject: &Subject<'_>,
+    form: &Resource,
+    mut new: Value,
+    validation: FieldValidation,
+    object: &mut Value,
+) -> Result<bool, ApiError> {
+    if subject.shows_objects() {
+        let checked = decode::structured(form, new, validation, &mut Vec::new());
+        new = checked.map_err(|error| ApiError::internal(error.message()))?;
+    }
+    let mut new = subject.put(converter, form, new, object).await?;
+    if subject.shows_objects() {
+        decode::default(subject.stored(), &mut new);
+    }
+    let changed = new != *object;
+    *object = new;
+    Ok(changed)
+}
+
+/// Fails if the request's deadline has passed.
+pub fn deadline(admission: &AdmissionAttributes<'_>) -> Result<(), ApiError> {
+    if Instant::now() < admission.call.deadline {
+        return Ok(());
+    }
+    Err(ApiError::timeout("request did not complete within requested timeout", 0))
+}
+
+/// Adds a warning, without duplicates and within the limits.
+pub fn warn(warnings: &mut Vec<String>, text: &str) {
+    if text.is_empty() || warnings.len() >= decode::MAX_WARNINGS {
+        return;
+    }
+    let before: usize = warnings.iter().map(|warning| warning.chars().count()).sum();
+    let room = if before + text.chars().count() > MAX_WARNING_CHARS {
+        TRUNCATED_WARNING_CHARS
+    } else {
+        MAX_WARNING_CHARS
+    };
+    let text: String = text.chars().take(room).collect();
+    if !warnings.contains(&text) {
+        warnings.push(text);
+    }
+}

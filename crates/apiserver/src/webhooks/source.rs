@@ -1,0 +1,63 @@
+//! Reads webhook and policy configurations from the watch cache.
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use api_machinery::field::Errors;
+use api_machinery::status::ApiError;
+use api_machinery::structural::{self, Checks};
+use serde_json::Value;
+
+use crate::watch::{Cache, ResourceCache, Selection};
+
+const GROUP: &str = "admissionregistration.k8s.io";
+
+/// Turns the objects of `N` resources into webhooks or policies.
+type Compile<T, const N: usize> = fn([Vec<Arc<Value>>; N]) -> Vec<T>;
+
+/// Webhooks or policies, recompiled when one of their resources has changed.
+pub struct Compiled<T, const N: usize> {
+    caches: [Option<Arc<ResourceCache>>; N],
+    compile: Compile<T, N>,
+    /// The latest change of each resource that the result includes.
+    result: RwLock<([u64; N], Arc<[T]>)>,
+}
+
+impl<T, const N: usize> Compiled<T, N> {
+    pub fn new(cache: &Cache, plurals: [&str; N], compile: Compile<T, N>) -> Self {
+        let caches = plurals.map(|plural| cache.by_name(GROUP, plural));
+        Compiled { caches, compile, result: RwLock::new(([0; N], Arc::default())) }
+    }
+
+    /// The current result; `None` if it is empty.
+    pub fn current(&self) -> Result<Option<Arc<[T]>>, ApiError> {
+        // Read before the lists, so that a concurrent change causes another compilation.
+        let at = self.caches.each_ref().map(|cache| cache.as_ref().map_or(0, |cache| cache.changed_at()));
+        let (known, mut result) = self.result.read().unwrap_or_else(PoisonError::into_inner).clone();
+        if known != at {
+            let mut objects: [Vec<Arc<Value>>; N] = std::array::from_fn(|_| Vec::new());
+            for (list, cache) in objects.iter_mut().zip(&self.caches) {
+                *list = cache.as_deref().map_or(Ok(Vec::new()), configurations)?;
+            }
+            result = (self.compile)(objects).into();
+            *self.result.write().unwrap_or_else(PoisonError::into_inner) = (at, result.clone());
+        }
+        Ok((!result.is_empty()).then_some(result))
+    }
+}
+
+/// All objects of an admission resource. One that is unreadable might reject any request, so admission fails closed.
+fn configurations(cache: &ResourceCache) -> Result<Vec<Arc<Value>>, ApiError> {
+    let resource = cache.resource();
+    let is_well_typed = |value: &Arc<Value>| {
+        let mut errors = Errors::new();
+        for field in ["spec", "webhooks"] {
+            structural::validate_field(value, resource.schema.view(), field, Checks::STORED, &mut errors);
+        }
+        errors.is_empty()
+    };
+    let objects = cache.list(&Selection::all(""));
+    objects
+        .iter()
+        .map(|object| object.value().filter(is_well_typed).ok_or_else(|| object.read_error(resource)))
+        .collect()
+}

@@ -11,9 +11,9 @@ use api_machinery::status::ApiError;
 use apiserver::catalog::Catalog;
 use apiserver::proxy::{Kubelets, NoKubelets};
 use apiserver::types::{
-    ANONYMOUS, AdmissionRequest, Body, Decision, Gate, Lookup, PeerCertificate, Permit, RequestInfo, UserInfo,
+    ANONYMOUS, AdmissionRequest, Body, Decision, Gate, Lookup, Permit, RequestInfo, UserInfo,
 };
-use apiserver::{ApiServer, Config, Dependencies};
+use apiserver::{ApiServer, Config, Dependencies, PeerCertificate};
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::{Request, Response};

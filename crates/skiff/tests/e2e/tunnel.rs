@@ -96,7 +96,7 @@ fn what_the_control_plane_cannot_reach_it_reaches_through_the_nodes_tunnel() {
     let error = cluster.try_kubectl("logs there").expect_err("it is cut");
     assert!(error.contains(&words), "{error}");
     let log = || std::fs::read_to_string(cluster.state().join("server.log")).expect("a log");
-    until(60, "the server notices", || log().contains("a tunnel has ended"));
+    until(60, "the server notices", || log().contains("tunnel closed"));
     let error = cluster.try_kubectl("logs there").expect_err("it is still cut");
     assert!(error.contains(&words), "{error}");
 

@@ -2,7 +2,7 @@
 
 use api_machinery::schema::{Format, Kind, View};
 use api_machinery::status::ApiError;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::*;
 use crate::unions::Union;

@@ -1,4 +1,4 @@
-//! The CRI's calls, each with its own deadline.
+//! The CRI client. Each call has its own timeout.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use grpc::{Connection, Error, Streaming};
 
 use crate::messages::*;
 
-/// Calls that only look at the runtime's memory.
-const QUICK: Duration = Duration::from_secs(20);
-/// Calls that start or stop processes.
-const SLOW: Duration = Duration::from_secs(240);
-/// The most time that one image pull may take.
+/// Timeout of calls that only read the runtime's state.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of calls that start or stop processes.
+const LIFECYCLE_TIMEOUT: Duration = Duration::from_secs(240);
+/// Timeout of an image pull.
 pub const IMAGE_PULL_LIMIT: Duration = Duration::from_secs(3600);
 
 /// A connection to one container runtime. Clones share it.
@@ -24,7 +24,7 @@ impl Client {
     /// A client of the runtime at `socket`, which need not exist yet.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
-        // containerd's own services serve several clients; the CRI's things are in this namespace.
+        // containerd's native services are namespaced; CRI objects are in this namespace.
         Self { connection: Connection::new(socket).with_metadata("containerd-namespace", "k8s.io") }
     }
 
@@ -35,54 +35,43 @@ impl Client {
     }
 
     /// Stops a container: its stop signal, then SIGKILL after `request.timeout` seconds.
-    ///
-    /// # Errors
-    /// See [`Error`].
     pub async fn stop_container(
         &self,
         request: StopContainerRequest,
     ) -> Result<StopContainerResponse, Error> {
         let grace = Duration::from_secs(u64::try_from(request.timeout).unwrap_or(0));
-        self.connection.unary("/runtime.v1.RuntimeService/StopContainer", request, SLOW + grace).await
+        self.connection
+            .unary("/runtime.v1.RuntimeService/StopContainer", request, LIFECYCLE_TIMEOUT + grace)
+            .await
     }
 
-    /// containerd's own: waits for a container's process to exit.
-    ///
-    /// # Errors
-    /// See [`Error`]; the call's own deadline is well after `grace`.
+    /// containerd only: waits for a container's process to exit. The call's deadline is well after `grace`.
     pub async fn wait_task(
         &self,
         request: ProcessRequest,
         grace: Duration,
     ) -> Result<WaitTaskResponse, Error> {
-        self.connection.unary("/containerd.services.tasks.v1.Tasks/Wait", request, SLOW + grace).await
+        self.connection
+            .unary("/containerd.services.tasks.v1.Tasks/Wait", request, LIFECYCLE_TIMEOUT + grace)
+            .await
     }
 
-    /// Runs a command in a container and waits for it.
-    ///
-    /// # Errors
-    /// See [`Error`]; [`Error::Deadline`] also when the command outlived `request.timeout`.
+    /// Runs a command in a container and waits for it. Exceeding `request.timeout` is [`Error::Deadline`].
     pub async fn exec_sync(&self, request: ExecSyncRequest) -> Result<ExecSyncResponse, Error> {
         let limit = match u64::try_from(request.timeout) {
-            Ok(0) | Err(_) => SLOW,
-            // The runtime kills the command at its own deadline; ours is the net under it.
+            Ok(0) | Err(_) => LIFECYCLE_TIMEOUT,
+            // The runtime kills the command at its own deadline; this one is a fallback.
             Ok(seconds) => Duration::from_secs(seconds) + Duration::from_secs(10),
         };
         self.connection.unary("/runtime.v1.RuntimeService/ExecSync", request, limit).await
     }
 
-    /// Container events as the CRI streams them (containerd from 1.7 on).
-    ///
-    /// # Errors
-    /// [`Error::Unimplemented`] by older runtimes.
+    /// Streams CRI container events. Before containerd 1.7 it is [`Error::Unimplemented`].
     pub async fn get_container_events(&self) -> Result<Streaming<ContainerEventResponse>, Error> {
         self.connection.stream("/runtime.v1.RuntimeService/GetContainerEvents", GetEventsRequest {}).await
     }
 
-    /// containerd's own event stream, on the same socket.
-    ///
-    /// # Errors
-    /// [`Error::Unimplemented`] by runtimes that are not containerd.
+    /// containerd only: its native event stream.
     pub async fn subscribe_containerd(
         &self,
         request: SubscribeRequest,
@@ -90,42 +79,33 @@ impl Client {
         self.connection.stream("/containerd.services.events.v1.Events/Subscribe", request).await
     }
 
-    /// containerd's own: what it keeps of images, as far as a filter fits.
-    ///
-    /// # Errors
-    /// [`Error::Unimplemented`] by runtimes that are not containerd.
+    /// containerd only: lists the content store entries that match a filter.
     pub async fn list_content(&self, filters: Vec<String>) -> Result<Vec<ContentInfo>, Error> {
         let path = "/containerd.services.content.v1.Content/List";
         let request = ListContentRequest { filters };
         let mut found = Vec::new();
         let take = |part: ListContentResponse| found.extend(part.info);
-        self.connection.gather(path, request, QUICK, take).await?;
+        self.connection.gather(path, request, READ_TIMEOUT, take).await?;
         Ok(found)
     }
 
-    /// containerd's own: one thing that it keeps of images, such as a manifest.
-    ///
-    /// # Errors
-    /// [`Error::Unimplemented`] by runtimes that are not containerd.
+    /// containerd only: reads a blob of the content store, such as a manifest.
     pub async fn read_content(&self, digest: String) -> Result<Vec<u8>, Error> {
         let path = "/containerd.services.content.v1.Content/Read";
         let mut bytes = Vec::new();
         let request = ReadContentRequest { digest };
         let take = |part: ReadContentResponse| bytes.extend(part.data);
-        self.connection.gather(path, request, QUICK, take).await?;
+        self.connection.gather(path, request, READ_TIMEOUT, take).await?;
         Ok(bytes)
     }
 }
 
-/// Calls that are a name, a question, an answer and a deadline, and nothing more.
+/// Defines unary calls from a name, request, response, path and timeout.
 macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident($question:ty) -> $answer:ty, $path:literal, $deadline:expr;)*) => {
         impl Client {
             $(
                 $(#[$doc])*
-                ///
-                /// # Errors
-                /// See [`Error`].
                 pub async fn $name(&self, request: $question) -> Result<$answer, Error> {
                     self.connection.unary($path, request, $deadline).await
                 }
@@ -136,71 +116,71 @@ macro_rules! calls {
 
 calls! {
     /// The runtime's name and version.
-    version(VersionRequest) -> VersionResponse, "/runtime.v1.RuntimeService/Version", QUICK;
+    version(VersionRequest) -> VersionResponse, "/runtime.v1.RuntimeService/Version", READ_TIMEOUT;
     /// The runtime's own conditions.
-    status(StatusRequest) -> StatusResponse, "/runtime.v1.RuntimeService/Status", QUICK;
-    /// What the runtime wants the kubelet to do alike.
-    runtime_config(RuntimeConfigRequest) -> RuntimeConfigResponse, "/runtime.v1.RuntimeService/RuntimeConfig", QUICK;
+    status(StatusRequest) -> StatusResponse, "/runtime.v1.RuntimeService/Status", READ_TIMEOUT;
+    /// Runtime settings that the kubelet must match, such as the cgroup driver.
+    runtime_config(RuntimeConfigRequest) -> RuntimeConfigResponse, "/runtime.v1.RuntimeService/RuntimeConfig", READ_TIMEOUT;
     /// Creates and starts a sandbox, network included.
-    run_pod_sandbox(RunPodSandboxRequest) -> RunPodSandboxResponse, "/runtime.v1.RuntimeService/RunPodSandbox", SLOW;
-    /// Stops what runs in a sandbox and gives back its address; repeatable.
-    stop_pod_sandbox(StopPodSandboxRequest) -> StopPodSandboxResponse, "/runtime.v1.RuntimeService/StopPodSandbox", SLOW;
-    /// Removes a sandbox and its containers; repeatable.
-    remove_pod_sandbox(RemovePodSandboxRequest) -> RemovePodSandboxResponse, "/runtime.v1.RuntimeService/RemovePodSandbox", SLOW;
+    run_pod_sandbox(RunPodSandboxRequest) -> RunPodSandboxResponse, "/runtime.v1.RuntimeService/RunPodSandbox", LIFECYCLE_TIMEOUT;
+    /// Stops a sandbox and releases its IP address. Idempotent.
+    stop_pod_sandbox(StopPodSandboxRequest) -> StopPodSandboxResponse, "/runtime.v1.RuntimeService/StopPodSandbox", LIFECYCLE_TIMEOUT;
+    /// Removes a sandbox and its containers. Idempotent.
+    remove_pod_sandbox(RemovePodSandboxRequest) -> RemovePodSandboxResponse, "/runtime.v1.RuntimeService/RemovePodSandbox", LIFECYCLE_TIMEOUT;
     /// One sandbox with its addresses.
-    pod_sandbox_status(PodSandboxStatusRequest) -> PodSandboxStatusResponse, "/runtime.v1.RuntimeService/PodSandboxStatus", QUICK;
-    /// Sandboxes in short.
-    list_pod_sandbox(ListPodSandboxRequest) -> ListPodSandboxResponse, "/runtime.v1.RuntimeService/ListPodSandbox", QUICK;
+    pod_sandbox_status(PodSandboxStatusRequest) -> PodSandboxStatusResponse, "/runtime.v1.RuntimeService/PodSandboxStatus", READ_TIMEOUT;
+    /// Lists sandboxes.
+    list_pod_sandbox(ListPodSandboxRequest) -> ListPodSandboxResponse, "/runtime.v1.RuntimeService/ListPodSandbox", READ_TIMEOUT;
     /// Creates a container, not yet started.
-    create_container(CreateContainerRequest) -> CreateContainerResponse, "/runtime.v1.RuntimeService/CreateContainer", SLOW;
+    create_container(CreateContainerRequest) -> CreateContainerResponse, "/runtime.v1.RuntimeService/CreateContainer", LIFECYCLE_TIMEOUT;
     /// Starts a created container.
-    start_container(StartContainerRequest) -> StartContainerResponse, "/runtime.v1.RuntimeService/StartContainer", SLOW;
-    /// Removes a container; repeatable.
-    remove_container(RemoveContainerRequest) -> RemoveContainerResponse, "/runtime.v1.RuntimeService/RemoveContainer", SLOW;
-    /// Containers in short.
-    list_containers(ListContainersRequest) -> ListContainersResponse, "/runtime.v1.RuntimeService/ListContainers", QUICK;
+    start_container(StartContainerRequest) -> StartContainerResponse, "/runtime.v1.RuntimeService/StartContainer", LIFECYCLE_TIMEOUT;
+    /// Removes a container. Idempotent.
+    remove_container(RemoveContainerRequest) -> RemoveContainerResponse, "/runtime.v1.RuntimeService/RemoveContainer", LIFECYCLE_TIMEOUT;
+    /// Lists containers.
+    list_containers(ListContainersRequest) -> ListContainersResponse, "/runtime.v1.RuntimeService/ListContainers", READ_TIMEOUT;
     /// One container with its times and exit code.
-    container_status(ContainerStatusRequest) -> ContainerStatusResponse, "/runtime.v1.RuntimeService/ContainerStatus", QUICK;
+    container_status(ContainerStatusRequest) -> ContainerStatusResponse, "/runtime.v1.RuntimeService/ContainerStatus", READ_TIMEOUT;
     /// Changes the limits of a running container.
-    update_container_resources(UpdateContainerResourcesRequest) -> UpdateContainerResourcesResponse, "/runtime.v1.RuntimeService/UpdateContainerResources", SLOW;
-    /// Where a command can be run with its streams.
-    open_exec(ExecRequest) -> StreamResponse, "/runtime.v1.RuntimeService/Exec", QUICK;
-    /// Where the streams of a container's own process are.
-    open_attach(AttachRequest) -> StreamResponse, "/runtime.v1.RuntimeService/Attach", QUICK;
-    /// Where the ports of a sandbox can be reached.
-    open_port_forward(PortForwardRequest) -> StreamResponse, "/runtime.v1.RuntimeService/PortForward", QUICK;
-    /// Makes the runtime open a container's log file anew.
-    reopen_container_log(ReopenContainerLogRequest) -> ReopenContainerLogResponse, "/runtime.v1.RuntimeService/ReopenContainerLog", QUICK;
-    /// What one container uses.
-    container_stats(ContainerStatsRequest) -> ContainerStatsResponse, "/runtime.v1.RuntimeService/ContainerStats", QUICK;
-    /// What the running containers use.
-    list_container_stats(ListContainerStatsRequest) -> ListContainerStatsResponse, "/runtime.v1.RuntimeService/ListContainerStats", QUICK;
+    update_container_resources(UpdateContainerResourcesRequest) -> UpdateContainerResourcesResponse, "/runtime.v1.RuntimeService/UpdateContainerResources", LIFECYCLE_TIMEOUT;
+    /// Returns the streaming URL for exec.
+    open_exec(ExecRequest) -> StreamResponse, "/runtime.v1.RuntimeService/Exec", READ_TIMEOUT;
+    /// Returns the streaming URL for attach.
+    open_attach(AttachRequest) -> StreamResponse, "/runtime.v1.RuntimeService/Attach", READ_TIMEOUT;
+    /// Returns the streaming URL for port forwarding.
+    open_port_forward(PortForwardRequest) -> StreamResponse, "/runtime.v1.RuntimeService/PortForward", READ_TIMEOUT;
+    /// Makes the runtime reopen a container's log file.
+    reopen_container_log(ReopenContainerLogRequest) -> ReopenContainerLogResponse, "/runtime.v1.RuntimeService/ReopenContainerLog", READ_TIMEOUT;
+    /// Resource usage of one container.
+    container_stats(ContainerStatsRequest) -> ContainerStatsResponse, "/runtime.v1.RuntimeService/ContainerStats", READ_TIMEOUT;
+    /// Resource usage of the running containers.
+    list_container_stats(ListContainerStatsRequest) -> ListContainerStatsResponse, "/runtime.v1.RuntimeService/ListContainerStats", READ_TIMEOUT;
     /// Images on this node.
-    list_images(ListImagesRequest) -> ListImagesResponse, "/runtime.v1.ImageService/ListImages", QUICK;
+    list_images(ListImagesRequest) -> ListImagesResponse, "/runtime.v1.ImageService/ListImages", READ_TIMEOUT;
     /// One image; its `image` is empty when it is not there.
-    image_status(ImageStatusRequest) -> ImageStatusResponse, "/runtime.v1.ImageService/ImageStatus", QUICK;
-    /// Fetches an image from its registry.
+    image_status(ImageStatusRequest) -> ImageStatusResponse, "/runtime.v1.ImageService/ImageStatus", READ_TIMEOUT;
+    /// Pulls an image.
     pull_image(PullImageRequest) -> PullImageResponse, "/runtime.v1.ImageService/PullImage", IMAGE_PULL_LIMIT;
-    /// Forgets an image; repeatable.
-    remove_image(RemoveImageRequest) -> RemoveImageResponse, "/runtime.v1.ImageService/RemoveImage", SLOW;
-    /// The disk that images fill.
-    image_fs_info(ImageFsInfoRequest) -> ImageFsInfoResponse, "/runtime.v1.ImageService/ImageFsInfo", QUICK;
-    /// containerd's own: one container or sandbox, from before it starts to after it ended.
-    get_container(GetContainerRequest) -> GetContainerResponse, "/containerd.services.containers.v1.Containers/Get", QUICK;
-    /// containerd's own: what is being fetched.
-    list_ingests(ListIngestsRequest) -> ListIngestsResponse, "/containerd.services.content.v1.Content/ListStatuses", QUICK;
-    /// containerd's own: makes a view of a snapshot that stays as it is.
-    view_snapshot(ViewSnapshotRequest) -> SnapshotMountsResponse, "/containerd.services.snapshots.v1.Snapshots/View", SLOW;
-    /// containerd's own: what is to be mounted to see a snapshot.
-    snapshot_mounts(SnapshotMountsRequest) -> SnapshotMountsResponse, "/containerd.services.snapshots.v1.Snapshots/Mounts", QUICK;
-    /// containerd's own: removes a snapshot.
-    remove_snapshot(RemoveSnapshotRequest) -> RemoveSnapshotResponse, "/containerd.services.snapshots.v1.Snapshots/Remove", SLOW;
-    /// containerd's own: a process that was run beside a container's own.
-    process(ProcessRequest) -> ProcessResponse, "/containerd.services.tasks.v1.Tasks/Get", QUICK;
-    /// containerd's own: sends a signal to a container's process.
-    kill_task(KillTaskRequest) -> KillTaskResponse, "/containerd.services.tasks.v1.Tasks/Kill", QUICK;
-    /// containerd's own: removes such a process after its end, and its streams.
-    remove_process(ProcessRequest) -> RemoveProcessResponse, "/containerd.services.tasks.v1.Tasks/DeleteProcess", QUICK;
+    /// Removes an image. Idempotent.
+    remove_image(RemoveImageRequest) -> RemoveImageResponse, "/runtime.v1.ImageService/RemoveImage", LIFECYCLE_TIMEOUT;
+    /// Usage of the image file system.
+    image_fs_info(ImageFsInfoRequest) -> ImageFsInfoResponse, "/runtime.v1.ImageService/ImageFsInfo", READ_TIMEOUT;
+    /// containerd only: a container or sandbox, from before its start until after its exit.
+    get_container(GetContainerRequest) -> GetContainerResponse, "/containerd.services.containers.v1.Containers/Get", READ_TIMEOUT;
+    /// containerd only: downloads in progress.
+    list_ingests(ListIngestsRequest) -> ListIngestsResponse, "/containerd.services.content.v1.Content/ListStatuses", READ_TIMEOUT;
+    /// containerd only: creates a read-only view of a snapshot.
+    view_snapshot(ViewSnapshotRequest) -> SnapshotMountsResponse, "/containerd.services.snapshots.v1.Snapshots/View", LIFECYCLE_TIMEOUT;
+    /// containerd only: the mounts of a snapshot.
+    snapshot_mounts(SnapshotMountsRequest) -> SnapshotMountsResponse, "/containerd.services.snapshots.v1.Snapshots/Mounts", READ_TIMEOUT;
+    /// containerd only: removes a snapshot.
+    remove_snapshot(RemoveSnapshotRequest) -> RemoveSnapshotResponse, "/containerd.services.snapshots.v1.Snapshots/Remove", LIFECYCLE_TIMEOUT;
+    /// containerd only: an exec process.
+    process(ProcessRequest) -> ProcessResponse, "/containerd.services.tasks.v1.Tasks/Get", READ_TIMEOUT;
+    /// containerd only: signals a container's process.
+    kill_task(KillTaskRequest) -> KillTaskResponse, "/containerd.services.tasks.v1.Tasks/Kill", READ_TIMEOUT;
+    /// containerd only: deletes an exited exec process and its streams.
+    remove_process(ProcessRequest) -> RemoveProcessResponse, "/containerd.services.tasks.v1.Tasks/DeleteProcess", READ_TIMEOUT;
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! From the bytes of a query to the bytes of its answer, or to the decision that somebody else must answer. Pure.
+//! Turns a query into a response, or into the decision to forward it. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -6,28 +6,28 @@ use std::net::IpAddr;
 use simple_dns::rdata::{A, AAAA, CNAME, OPT, PTR, RData, SOA, SRV, TXT};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 
-use crate::zone::{Data, Lookup, Zone};
+use crate::zone::{Lookup, RecordData, Zone};
 
-/// Seconds that clients may keep an answer: short, since endpoints change.
+/// Record TTL in seconds: short, since endpoints change.
 const TTL: u32 = 5;
-/// What every client accepts over UDP (RFC 1035), and the most that we send (RFC 9715 advice against fragments).
-const UDP_SMALLEST: u16 = 512;
-const UDP_LARGEST: u16 = 1232;
+/// The UDP payload that every client accepts (RFC 1035), and the largest sent (RFC 9715, to avoid fragmentation).
+const MIN_UDP_PAYLOAD: u16 = 512;
+const MAX_UDP_PAYLOAD: u16 = 1232;
 
-/// What to do with a query.
+/// The outcome of resolving a query in the zone.
 #[derive(Debug)]
 pub enum Verdict {
-    /// Send this.
+    /// Send this response.
     Answer(Vec<u8>),
-    /// Ask an upstream name server.
+    /// Forward the query upstream.
     Forward,
-    /// The name is an alias of an outside one: ask an upstream name server this, and hand its answer to [`followed`].
+    /// The name is a CNAME for an external one: send this query upstream, and pass the response to [`followed`].
     Follow(Vec<u8>),
-    /// Not a query; say nothing.
+    /// Not a query; do not respond.
     Ignore,
 }
 
-/// How an answer travels, which bounds its size.
+/// The transport of a response, which limits its size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// One datagram.
@@ -61,7 +61,7 @@ pub fn answer(zone: &Zone, query: &[u8], transport: Transport) -> Verdict {
     }
 }
 
-/// The answer to a query whose name is an alias of an outside one, given what an upstream said of that.
+/// The response to a query for a CNAME of an external name, given the upstream's response for that name.
 pub fn followed(zone: &Zone, query: &[u8], upstream: &[u8], transport: Transport) -> Verdict {
     let (Ok(packet), Ok(outside)) = (Packet::parse(query), Packet::parse(upstream)) else {
         return malformed(query);
@@ -70,7 +70,7 @@ pub fn followed(zone: &Zone, query: &[u8], upstream: &[u8], transport: Transport
     let mut reply = reply_to(&packet);
     match fill(zone, question, &mut reply) {
         Filled::Leads(_) => {}
-        // The alias went while the upstream was asked.
+        // The CNAME was removed during the upstream query.
         _ => return fail(&packet, RCODE::ServerFailure),
     }
     reply.answers.extend(outside.answers.iter().map(|record| record.clone().into_owned()));
@@ -86,16 +86,16 @@ enum Filled {
     Complete,
     NotOurs,
     NotYet,
-    /// Up to an alias of this outside name.
+    /// Up to a CNAME for this external name.
     Leads(String),
 }
 
-/// An alias of an alias of …: no more than this.
-const ALIASES: usize = 8;
+/// Limit on the length of a CNAME chain.
+const MAX_CNAME_CHAIN: usize = 8;
 
 fn fill(zone: &Zone, question: &Question<'_>, reply: &mut Packet<'_>) -> Filled {
     let mut owner = question.qname.clone().into_owned();
-    for _ in 0..ALIASES {
+    for _ in 0..MAX_CNAME_CHAIN {
         let name = owner.to_string().to_ascii_lowercase();
         match zone.look_up(name.trim_end_matches('.')) {
             Lookup::Outside if reply.answers.is_empty() => return Filled::NotOurs,
@@ -103,7 +103,7 @@ fn fill(zone: &Zone, question: &Question<'_>, reply: &mut Packet<'_>) -> Filled 
             Lookup::NotYet => return Filled::NotYet,
             Lookup::Missing => *reply.rcode_mut() = RCODE::NameError,
             Lookup::Parent => {}
-            Lookup::Pod(address) => push(reply, &owner, question, &Data::Address(address)),
+            Lookup::Pod(address) => push(reply, &owner, question, &RecordData::Address(address)),
             Lookup::Found(data) => {
                 data.iter().for_each(|data| push(reply, &owner, question, data));
                 if let Some(target) = alias(data, question) {
@@ -120,18 +120,18 @@ fn fill(zone: &Zone, question: &Question<'_>, reply: &mut Packet<'_>) -> Filled 
     Filled::Complete
 }
 
-/// The other name that the question is really about. Who asks for the alias itself gets just that.
-fn alias<'a>(data: &'a BTreeSet<Data>, question: &Question<'_>) -> Option<&'a str> {
+/// The CNAME target to follow. A query for the CNAME itself follows none.
+fn alias<'a>(data: &'a BTreeSet<RecordData>, question: &Question<'_>) -> Option<&'a str> {
     if matches!(question.qtype, QTYPE::ANY | QTYPE::TYPE(TYPE::CNAME)) {
         return None;
     }
     data.iter().find_map(|data| match data {
-        Data::Cname(target) => Some(target.as_str()),
+        RecordData::Cname(target) => Some(target.as_str()),
         _ => None,
     })
 }
 
-/// The same question about another name, with the client's offer of a datagram's size.
+/// The same query for another name, with the client's EDNS payload size.
 fn question_about(name: &str, question: &Question<'_>, packet: &Packet<'_>) -> simple_dns::Result<Vec<u8>> {
     let mut query = Packet::new_query(packet.id());
     query.set_flags(PacketFlag::RECURSION_DESIRED);
@@ -146,7 +146,7 @@ fn own_option(udp_packet_size: u16) -> OPT<'static> {
     OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 }
 }
 
-/// The answer that tells the client that no upstream name server answered.
+/// A SERVFAIL response.
 pub fn server_failure(query: &[u8]) -> Option<Vec<u8>> {
     match fail(&Packet::parse(query).ok()?, RCODE::ServerFailure) {
         Verdict::Answer(bytes) => Some(bytes),
@@ -161,24 +161,26 @@ fn reply_to<'a>(packet: &Packet<'a>) -> Packet<'a> {
     if packet.has_flags(PacketFlag::RECURSION_DESIRED) {
         reply.set_flags(PacketFlag::RECURSION_DESIRED);
     }
-    // Who offers the extension is told that it was understood (RFC 6891).
+    // A query with EDNS gets a response with EDNS (RFC 6891).
     if packet.opt().is_some() {
-        *reply.opt_mut() = Some(own_option(UDP_LARGEST));
+        *reply.opt_mut() = Some(own_option(MAX_UDP_PAYLOAD));
     }
     reply
 }
 
-/// Adds a record if it is of the type asked for. An alias answers every type.
-fn push(reply: &mut Packet<'_>, owner: &Name<'_>, question: &Question<'_>, data: &Data) {
+/// Adds a record if it has the queried type. A CNAME matches every type.
+fn push(reply: &mut Packet<'_>, owner: &Name<'_>, question: &Question<'_>, data: &RecordData) {
     let (kind, data) = match data {
-        Data::Address(IpAddr::V4(address)) => (TYPE::A, RData::A(A { address: address.to_bits() })),
-        Data::Address(IpAddr::V6(address)) => (TYPE::AAAA, RData::AAAA(AAAA { address: address.to_bits() })),
-        Data::Cname(target) => (TYPE::CNAME, RData::CNAME(CNAME(owned(target)))),
-        Data::Ptr(target) => (TYPE::PTR, RData::PTR(PTR(owned(target)))),
-        Data::Srv(port, target) => {
+        RecordData::Address(IpAddr::V4(address)) => (TYPE::A, RData::A(A { address: address.to_bits() })),
+        RecordData::Address(IpAddr::V6(address)) => {
+            (TYPE::AAAA, RData::AAAA(AAAA { address: address.to_bits() }))
+        }
+        RecordData::Cname(target) => (TYPE::CNAME, RData::CNAME(CNAME(owned(target)))),
+        RecordData::Ptr(target) => (TYPE::PTR, RData::PTR(PTR(owned(target)))),
+        RecordData::Srv(port, target) => {
             (TYPE::SRV, RData::SRV(SRV { priority: 0, weight: 100, port: *port, target: owned(target) }))
         }
-        Data::Txt(text) => match TXT::new().with_string(text) {
+        RecordData::Txt(text) => match TXT::new().with_string(text) {
             Ok(text) => (TYPE::TXT, RData::TXT(text.into_owned())),
             Err(_) => return,
         },
@@ -195,7 +197,7 @@ fn owned(name: &str) -> Name<'static> {
     Name::new_unchecked(name).into_owned()
 }
 
-/// Lets clients remember that there is no such name, for as long as they may keep an answer.
+/// The SOA record, which allows negative caching for the usual TTL.
 fn authority(zone: &Zone) -> Option<ResourceRecord<'static>> {
     let soa = SOA {
         mname: owned(&format!("ns.dns.{}", zone.domain())),
@@ -213,8 +215,8 @@ fn finish(mut reply: Packet<'_>, query: &Packet<'_>, transport: Transport) -> Ve
     let limit = match transport {
         Transport::Tcp => usize::from(u16::MAX),
         Transport::Udp => {
-            let offered = query.opt().map_or(UDP_SMALLEST, |option| option.udp_packet_size);
-            usize::from(offered.clamp(UDP_SMALLEST, UDP_LARGEST))
+            let offered = query.opt().map_or(MIN_UDP_PAYLOAD, |option| option.udp_packet_size);
+            usize::from(offered.clamp(MIN_UDP_PAYLOAD, MAX_UDP_PAYLOAD))
         }
     };
     match reply.build_bytes_vec_compressed() {
@@ -240,13 +242,13 @@ fn built(reply: &Packet<'_>) -> Verdict {
     match reply.build_bytes_vec_compressed() {
         Ok(bytes) => Verdict::Answer(bytes),
         Err(error) => {
-            tracing::debug!(%error, "an answer could not be written");
+            tracing::warn!(%error, "failed to encode a DNS response");
             Verdict::Ignore
         }
     }
 }
 
-/// A header is enough to say that the rest made no sense.
+/// A header is enough for a FORMERR response.
 fn malformed(query: &[u8]) -> Verdict {
     let Some((header, _)) = query.split_first_chunk::<12>() else { return Verdict::Ignore };
     if header[2] & 0x80 != 0 {

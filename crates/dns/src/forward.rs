@@ -1,5 +1,5 @@
-//! Outside names: a query is handed to the node's name servers in order, from a port and under an id of its own, so that
-//! an answer cannot be guessed from outside. Bounded in time and number by the caller.
+//! Forwards queries for external names to the upstream name servers, in order. Each uses a fresh port and ID, against
+//! spoofed responses. The caller limits concurrency.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -12,39 +12,39 @@ use tokio::time::timeout;
 
 use crate::answer::Transport;
 
-/// How long one name server may take.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// The largest datagram that a name server may send.
-const DATAGRAM: usize = 4096;
+/// Timeout per upstream name server.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Limit on an upstream UDP response.
+const MAX_RESPONSE_BYTES: usize = 4096;
 
-/// The name servers that are asked for outside names, in order.
+/// The upstream name servers, in order.
 #[derive(Clone, Debug)]
 pub enum Upstreams {
-    /// Always these.
+    /// A fixed list.
     Fixed(Vec<SocketAddr>),
-    /// Those of a resolv.conf as it is when somebody asks, since a machine may be taken to another network.
+    /// Those of a resolv.conf, read for each query, since the host may move to another network.
     File {
         /// The file.
         path: PathBuf,
-        /// The address of who asks, for a file that names it.
+        /// This server's own address, which is skipped.
         except: IpAddr,
     },
 }
 
 impl Upstreams {
-    /// Those that this machine asks itself, without the one at `except`.
+    /// The host's name servers, except the one at `except`.
     pub fn of_this_machine(except: IpAddr) -> Upstreams {
         Upstreams::File { path: PathBuf::from("/etc/resolv.conf"), except }
     }
 
-    /// As of now. A file that cannot be read names nobody.
+    /// The current list; empty if the file cannot be read.
     pub fn now(&self) -> Vec<SocketAddr> {
         match self {
             Upstreams::Fixed(servers) => servers.clone(),
             Upstreams::File { path, except } => match std::fs::read_to_string(path) {
                 Ok(text) => name_servers(&text, *except),
                 Err(error) => {
-                    tracing::debug!(path = %path.display(), %error, "no name servers");
+                    tracing::debug!(path = %path.display(), %error, "failed to read the upstream name servers");
                     Vec::new()
                 }
             },
@@ -63,7 +63,7 @@ fn name_servers(resolv_conf: &str, except: IpAddr) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// The first answer that a name server gives, or `None` when none does.
+/// The first response of any upstream, or `None`.
 pub async fn forward(
     upstreams: &[SocketAddr],
     query: &[u8],
@@ -80,13 +80,13 @@ pub async fn forward(
                 Transport::Tcp => tcp(*upstream, &sent).await,
             }
         };
-        match timeout(PATIENCE, attempt).await {
+        match timeout(UPSTREAM_TIMEOUT, attempt).await {
             Ok(Ok(mut answer)) => {
                 answer[..2].copy_from_slice(id);
                 return Some(answer);
             }
-            Ok(Err(error)) => tracing::debug!(%upstream, %error, "a name server did not answer"),
-            Err(_) => tracing::debug!(%upstream, "a name server took too long"),
+            Ok(Err(error)) => tracing::debug!(%upstream, %error, "upstream DNS query failed"),
+            Err(_) => tracing::debug!(%upstream, "upstream DNS query timed out"),
         }
     }
     None
@@ -100,10 +100,10 @@ async fn udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let socket = UdpSocket::bind(any).await?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
-    let mut answer = vec![0; DATAGRAM];
+    let mut answer = vec![0; MAX_RESPONSE_BYTES];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // Anything else is not the answer to this query; the real one may still come.
+        // Other datagrams are ignored; the real response may still arrive.
         if length >= 12 && answer[..2] == query[..2] && answer[2] & 0x80 != 0 {
             answer.truncate(length);
             return Ok(answer);
@@ -116,22 +116,25 @@ async fn tcp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     write_frame(&mut stream, query).await?;
     let answer = read_frame(&mut stream).await?;
     if answer.len() < 12 || answer[..2] != query[..2] {
-        return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, "an answer to another query"));
+        return Err(std::io::Error::new(
+            std::io::ErrorKind::InvalidData,
+            "the response does not match the query",
+        ));
     }
     Ok(answer)
 }
 
-/// A message with its length before it (RFC 1035, 4.2.2).
+/// Writes a length-prefixed message (RFC 1035, 4.2.2).
 pub async fn write_frame(stream: &mut TcpStream, message: &[u8]) -> std::io::Result<()> {
     let length = u16::try_from(message.len())
-        .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, "a message over 64 KiB"))?;
+        .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, "DNS message exceeds 64 KiB"))?;
     let mut frame = Vec::with_capacity(message.len() + 2);
     frame.extend_from_slice(&length.to_be_bytes());
     frame.extend_from_slice(message);
     stream.write_all(&frame).await
 }
 
-/// Reads a message with its length before it.
+/// Reads a length-prefixed message.
 pub async fn read_frame(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = vec![0; usize::from(length)];

@@ -9,7 +9,6 @@ pub mod forward;
 pub mod server;
 pub mod zone;
 
-use std::net::SocketAddr;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
@@ -21,37 +20,11 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use tokio::sync::Notify;
 
-use zone::Zone;
+pub use server::{Config, Error};
+use zone::{SharedZone, Zone};
 
-/// Where the server listens and what it is authoritative for.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// UDP and TCP address.
-    pub listen: SocketAddr,
-    /// The cluster domain, `cluster.local`.
-    pub domain: String,
-    /// Who knows outside names.
-    pub upstreams: forward::Upstreams,
-}
-
-/// Why the server cannot run.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The address is taken or not ours.
-    #[error("cannot listen on {address}: {source}")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// What the kernel said.
-        source: std::io::Error,
-    },
-}
-
-/// Changes are gathered this long before the zone is made anew.
-const GATHER: Duration = Duration::from_millis(20);
-
-/// The zone in force. Read for each query, replaced whole.
-pub type SharedZone = Arc<RwLock<Arc<Zone>>>;
+/// Changes within this interval cause one rebuild of the zone.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs until shutdown.
 pub async fn run(context: Context, config: Config) -> Result<(), Error> {
@@ -74,7 +47,7 @@ pub async fn run(context: Context, config: Config) -> Result<(), Error> {
     }
     loop {
         tokio::select! {
-            () = changed.notified() => tokio::time::sleep(GATHER).await,
+            () = changed.notified() => tokio::time::sleep(BATCH_INTERVAL).await,
             () = context.shutdown.cancelled() => return Ok(()),
         }
         let new = Arc::new(Zone::build(&config.domain, &services.list(), &slices.list()));

@@ -1,4 +1,4 @@
-//! The sockets: UDP datagrams and TCP connections in, answers out. Bounded: queries in flight, connections, idle time.
+//! The UDP and TCP listeners. Forwarded queries, connections and idle time are limited.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,16 +10,41 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::accept::ConnectionLimit;
 
 use crate::answer::{Transport, Verdict, answer, followed, server_failure};
 use crate::forward::{Upstreams, forward, read_frame, write_frame};
-use crate::{Config, Error, SharedZone};
+use crate::zone::{SharedZone, Zone};
 
-const FORWARDS_AT_ONCE: usize = 256;
-const CONNECTIONS: usize = 128;
-const IDLE: Duration = Duration::from_secs(10);
-/// No query is larger.
-const QUERY: usize = 4096;
+const MAX_FORWARDS: usize = 256;
+const MAX_CONNECTIONS: usize = 128;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Limit on the size of a UDP query.
+const MAX_QUERY_BYTES: usize = 4096;
+
+/// Where the server listens and what it is authoritative for.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// UDP and TCP address.
+    pub listen: SocketAddr,
+    /// The cluster domain, `cluster.local`.
+    pub domain: String,
+    /// Name servers for external names.
+    pub upstreams: Upstreams,
+}
+
+/// Why the server cannot run.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The address is in use or not local.
+    #[error("failed to listen for DNS on {address}: {error}")]
+    Listen {
+        /// The address.
+        address: SocketAddr,
+        /// The cause.
+        error: std::io::Error,
+    },
+}
 
 /// Bound sockets, not yet served.
 pub struct Server {
@@ -34,26 +59,24 @@ struct Shared {
     upstreams: Upstreams,
     entropy: Entropy,
     forwards: Arc<Semaphore>,
-    connections: Arc<Semaphore>,
 }
 
 impl Server {
-    /// Takes the address, both UDP and TCP.
+    /// Binds the address for UDP and TCP.
     pub async fn bind(config: &Config, zone: SharedZone, entropy: Entropy) -> Result<Self, Error> {
-        let failed = |source| Error::Listen { address: config.listen, source };
+        let failed = |error| Error::Listen { address: config.listen, error };
         let tcp = TcpListener::bind(config.listen).await.map_err(failed)?;
         let udp = UdpSocket::bind(tcp.local_addr().map_err(failed)?).await.map_err(failed)?;
         let shared = Shared {
             zone,
             upstreams: config.upstreams.clone(),
             entropy,
-            forwards: Arc::new(Semaphore::new(FORWARDS_AT_ONCE)),
-            connections: Arc::new(Semaphore::new(CONNECTIONS)),
+            forwards: Arc::new(Semaphore::new(MAX_FORWARDS)),
         };
         Ok(Self { udp, tcp, shared })
     }
 
-    /// The address that was taken, for a port that was left open.
+    /// The bound address, with the port chosen by the kernel if it was 0.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
         self.udp.local_addr()
     }
@@ -69,13 +92,13 @@ impl Server {
 }
 
 async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
-    let mut buffer = vec![0; QUERY];
+    let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         let (length, client) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                // An earlier answer met a closed port; the socket itself is fine.
-                tracing::debug!(%error, "no datagram");
+                // An earlier response hit a closed port; the socket itself is fine.
+                tracing::debug!(%error, "failed to receive a DNS query");
                 continue;
             }
         };
@@ -87,7 +110,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
             verdict @ (Verdict::Forward | Verdict::Follow(_)) => {
                 let (socket, shared, query) = (socket.clone(), shared.clone(), query.to_vec());
                 tasks.spawn(async move {
-                    if let Some(bytes) = shared.with_help(verdict, &query, Transport::Udp).await {
+                    if let Some(bytes) = shared.respond(verdict, &query, Transport::Udp).await {
                         send(&socket, &bytes, client).await;
                     }
                 });
@@ -98,38 +121,30 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
 
 async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
     if let Err(error) = socket.send_to(bytes, client).await {
-        tracing::debug!(%client, %error, "an answer was not sent");
+        tracing::debug!(%client, %error, "failed to send a DNS response");
     }
 }
 
 async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
-    let mut backoff = retry::ACCEPT;
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
-        let Ok(permit) = shared.connections.clone().acquire_owned().await else { return };
-        match listener.accept().await {
-            Ok((stream, client)) => {
-                let shared = shared.clone();
-                tasks.spawn(async move {
-                    if let Err(error) = converse(stream, &shared).await {
-                        tracing::debug!(%client, %error, "connection closed");
-                    }
-                    drop(permit);
-                });
+        let (stream, client, permit) = limit.accept(&listener).await;
+        let shared = shared.clone();
+        tasks.spawn(async move {
+            if let Err(error) = serve_connection(stream, &shared).await {
+                tracing::debug!(%client, %error, "connection closed");
             }
-            Err(error) => {
-                tracing::warn!(%error, "cannot accept; waiting for descriptors");
-                backoff.wait().await;
-            }
-        }
+            drop(permit);
+        });
     }
 }
 
-/// Queries one after the other until the client closes or falls silent.
-async fn converse(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
-    while let Ok(query) = timeout(IDLE, read_frame(&mut stream)).await {
+/// Serves queries until the client closes the connection or is idle.
+async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
+    while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
         let query = query?;
         let verdict = answer(&shared.zone(), &query, Transport::Tcp);
-        if let Some(bytes) = shared.with_help(verdict, &query, Transport::Tcp).await {
+        if let Some(bytes) = shared.respond(verdict, &query, Transport::Tcp).await {
             write_frame(&mut stream, &bytes).await?;
         }
     }
@@ -137,29 +152,30 @@ async fn converse(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()>
 }
 
 impl Shared {
-    fn zone(&self) -> Arc<crate::zone::Zone> {
+    fn zone(&self) -> Arc<Zone> {
         self.zone.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
-    /// The answer that a verdict asks for. Without an upstream's help where it is needed, or when too many wait for it
-    /// already, it is SERVFAIL.
-    async fn with_help(&self, verdict: Verdict, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        let answer =
-            match verdict {
-                Verdict::Answer(bytes) => return Some(bytes),
-                Verdict::Ignore => return None,
-                Verdict::Forward => self.outside(query, transport).await,
-                Verdict::Follow(other) => self.outside(&other, transport).await.and_then(|outside| {
-                    match followed(&self.zone(), query, &outside, transport) {
+    /// The response for a verdict. SERVFAIL if an upstream is needed and none responds, or too many queries are in
+    /// flight.
+    async fn respond(&self, verdict: Verdict, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let answer = match verdict {
+            Verdict::Answer(bytes) => return Some(bytes),
+            Verdict::Ignore => return None,
+            Verdict::Forward => self.query_upstream(query, transport).await,
+            Verdict::Follow(other) => {
+                self.query_upstream(&other, transport).await.and_then(|query_upstream| {
+                    match followed(&self.zone(), query, &query_upstream, transport) {
                         Verdict::Answer(bytes) => Some(bytes),
                         Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
                     }
-                }),
-            };
+                })
+            }
+        };
         answer.or_else(|| server_failure(query))
     }
 
-    async fn outside(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn query_upstream(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
         let _permit = self.forwards.try_acquire().ok()?;
         forward(&self.upstreams.now(), query, transport, &self.entropy).await
     }

@@ -3,39 +3,43 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Deref;
+use std::sync::{Arc, RwLock};
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-/// What a name leads to.
+/// The current zone. It is read for each query and replaced as a whole.
+pub type SharedZone = Arc<RwLock<Arc<Zone>>>;
+
+/// The data of a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Data {
-    /// An address, of either family.
+pub enum RecordData {
+    /// A or AAAA.
     Address(IpAddr),
-    /// Another name (ExternalName).
+    /// CNAME, for an ExternalName Service.
     Cname(String),
-    /// The name of an address.
+    /// PTR.
     Ptr(String),
-    /// A named port: port and the name that answers there.
+    /// SRV: port and target.
     Srv(u16, String),
-    /// Text.
+    /// TXT.
     Txt(String),
 }
 
-/// What a zone says of a name.
+/// The result of a lookup.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Lookup<'a> {
     /// The name exists; it may have no record of the type asked for.
-    Found(&'a BTreeSet<Data>),
-    /// The name of a pod, which follows from its own text.
+    Found(&'a BTreeSet<RecordData>),
+    /// A pod name, which encodes its address.
     Pod(IpAddr),
     /// The name exists only as the parent of others.
     Parent,
-    /// Ours to know, and there is none.
+    /// The name is in the zone and does not exist.
     Missing,
-    /// Ours to know, and not known yet: the API has not been read.
+    /// The name is in the zone, but the informers have not synced.
     NotYet,
-    /// Somebody else's.
+    /// The name is outside the zone.
     Outside,
 }
 
@@ -44,12 +48,12 @@ pub enum Lookup<'a> {
 pub struct Zone {
     domain: String,
     known: bool,
-    names: BTreeMap<String, BTreeSet<Data>>,
+    names: BTreeMap<String, BTreeSet<RecordData>>,
     parents: BTreeSet<String>,
 }
 
 impl Zone {
-    /// The zone before anything is known: to say that a name does not exist would be a guess, and clients keep it.
+    /// The zone before the informers have synced. It never returns NXDOMAIN, which clients would cache.
     pub fn not_yet(domain: &str) -> Self {
         Self { domain: domain.to_owned(), known: false, names: BTreeMap::new(), parents: BTreeSet::new() }
     }
@@ -61,7 +65,7 @@ impl Zone {
         slices: &[impl Deref<Target = EndpointSlice>],
     ) -> Self {
         let mut zone = Self { known: true, ..Self::not_yet(domain) };
-        zone.add(format!("dns-version.{domain}"), Data::Txt("1.1.0".to_owned()));
+        zone.add(format!("dns-version.{domain}"), RecordData::Txt("1.1.0".to_owned()));
         zone.add_parents(&format!("x.svc.{domain}"));
         zone.add_parents(&format!("x.pod.{domain}"));
         let mut by_service: BTreeMap<(&str, &str), Vec<&EndpointSlice>> = BTreeMap::new();
@@ -106,7 +110,7 @@ impl Zone {
         }
     }
 
-    fn add(&mut self, name: String, data: Data) {
+    fn add(&mut self, name: String, data: RecordData) {
         let name = name.to_ascii_lowercase();
         self.add_parents(&name);
         self.names.entry(name).or_default().insert(data);
@@ -130,7 +134,10 @@ impl Zone {
         let Some(spec) = &service.spec else { return };
         if spec.type_.as_deref() == Some("ExternalName") {
             if let Some(target) = &spec.external_name {
-                self.add(name.to_owned(), Data::Cname(target.trim_end_matches('.').to_ascii_lowercase()));
+                self.add(
+                    name.to_owned(),
+                    RecordData::Cname(target.trim_end_matches('.').to_ascii_lowercase()),
+                );
             }
             return;
         }
@@ -143,8 +150,8 @@ impl Zone {
             return;
         }
         for address in addresses {
-            self.add(name.to_owned(), Data::Address(address));
-            self.names.insert(reverse(address), BTreeSet::from([Data::Ptr(name.to_owned())]));
+            self.add(name.to_owned(), RecordData::Address(address));
+            self.names.insert(reverse(address), BTreeSet::from([RecordData::Ptr(name.to_owned())]));
         }
         for port in spec.ports.as_deref().unwrap_or_default() {
             let Ok(number) = u16::try_from(port.port) else { continue };
@@ -164,9 +171,9 @@ impl Zone {
                 let host =
                     endpoint.hostname.clone().unwrap_or_else(|| address.to_string().replace(['.', ':'], "-"));
                 let host = format!("{host}.{name}");
-                self.add(name.to_owned(), Data::Address(address));
-                self.add(host.clone(), Data::Address(address));
-                self.names.insert(reverse(address), BTreeSet::from([Data::Ptr(host.clone())]));
+                self.add(name.to_owned(), RecordData::Address(address));
+                self.add(host.clone(), RecordData::Address(address));
+                self.names.insert(reverse(address), BTreeSet::from([RecordData::Ptr(host.clone())]));
                 for port in slice.ports.as_deref().unwrap_or_default() {
                     let Some(number) = port.port.and_then(|port| u16::try_from(port).ok()) else { continue };
                     self.add_port(name, port.name.as_deref(), port.protocol.as_deref(), number, &host);
@@ -185,7 +192,7 @@ impl Zone {
     ) {
         if let Some(name) = name.filter(|name| !name.is_empty()) {
             let protocol = protocol.unwrap_or("TCP").to_ascii_lowercase();
-            self.add(format!("_{name}._{protocol}.{service}"), Data::Srv(port, target.to_owned()));
+            self.add(format!("_{name}._{protocol}.{service}"), RecordData::Srv(port, target.to_owned()));
         }
     }
 }
@@ -227,11 +234,11 @@ mod tests {
         Zone::build("cluster.local", &services, &slices)
     }
 
-    fn address(text: &str) -> Data {
-        Data::Address(text.parse().unwrap())
+    fn address(text: &str) -> RecordData {
+        RecordData::Address(text.parse().unwrap())
     }
 
-    fn found(zone: &Zone, name: &str) -> Vec<Data> {
+    fn found(zone: &Zone, name: &str) -> Vec<RecordData> {
         match zone.look_up(name) {
             Lookup::Found(data) => data.iter().cloned().collect(),
             other => panic!("{name}: {other:?}"),
@@ -247,8 +254,8 @@ mod tests {
         );
         let name = "web.shop.svc.cluster.local";
         assert_eq!(found(&zone, name), [address("10.43.0.9")]);
-        assert_eq!(found(&zone, "9.0.43.10.in-addr.arpa"), [Data::Ptr(name.to_owned())]);
-        assert_eq!(found(&zone, &format!("_http._tcp.{name}")), [Data::Srv(80, name.to_owned())]);
+        assert_eq!(found(&zone, "9.0.43.10.in-addr.arpa"), [RecordData::Ptr(name.to_owned())]);
+        assert_eq!(found(&zone, &format!("_http._tcp.{name}")), [RecordData::Srv(80, name.to_owned())]);
         assert_eq!(zone.look_up("shop.svc.cluster.local"), Lookup::Parent);
         assert_eq!(zone.look_up("other.shop.svc.cluster.local"), Lookup::Missing);
         assert_eq!(zone.look_up("example.org"), Lookup::Outside);
@@ -276,7 +283,7 @@ mod tests {
         let name = "web.shop.svc.cluster.local";
         assert_eq!(found(&zone, name), ["10.43.0.9", "fd00::9"].map(address));
         let reversed = format!("9.{}0.0.d.f.ip6.arpa", "0.".repeat(27));
-        assert_eq!(found(&zone, &reversed), [Data::Ptr(name.to_owned())]);
+        assert_eq!(found(&zone, &reversed), [RecordData::Ptr(name.to_owned())]);
         assert_eq!(found(&zone, "db.shop.svc.cluster.local"), ["10.42.0.7", "fd00:1::7"].map(address));
         assert_eq!(found(&zone, "fd00-1--7.db.shop.svc.cluster.local"), [address("fd00:1::7")]);
     }
@@ -308,7 +315,10 @@ mod tests {
                      "spec": {"type": "ExternalName", "externalName": "mx.example.org"}})],
             &[],
         );
-        assert_eq!(found(&zone, "mail.shop.svc.cluster.local"), [Data::Cname("mx.example.org".to_owned())]);
+        assert_eq!(
+            found(&zone, "mail.shop.svc.cluster.local"),
+            [RecordData::Cname("mx.example.org".to_owned())]
+        );
         for (name, address) in [("10-42-0-7", "10.42.0.7"), ("fd00--7", "fd00::7")] {
             let found = Lookup::Pod(address.parse().unwrap());
             assert_eq!(zone.look_up(&format!("{name}.shop.pod.cluster.local")), found);

@@ -1,6 +1,6 @@
-//! A unix socket has no host, and clients differ in what they call it: many send the socket's path, which is no authority
-//! by the letter of the RFC, and hyper refuses such requests. So that they are understood all the same, the value is
-//! replaced on its way in. Header blocks are walked for that, not decoded: their compression stays as it is.
+//! Rewrites `:authority` in incoming HTTP/2 requests. Many clients of a unix socket send its path, which is not a valid
+//! authority, and hyper rejects such requests. Header blocks are scanned, not decoded, so their HPACK compression is
+//! preserved.
 
 use std::io;
 
@@ -11,26 +11,26 @@ use tokio_util::codec::{Decoder, FramedRead};
 use tokio_util::io::StreamReader;
 
 const PREFACE: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
-const FRAME_HEAD: usize = 9;
-/// The largest payload of a frame that a server takes unless it says otherwise.
-const LARGEST: usize = 16 << 10;
+const FRAME_HEADER_BYTES: usize = 9;
+/// The default `SETTINGS_MAX_FRAME_SIZE`.
+const MAX_FRAME_BYTES: usize = 16 << 10;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// The field's number in HPACK's static table, and its name as it is and in Huffman's code.
+/// The field's index in HPACK's static table, and its name, literal and Huffman-coded.
 const AUTHORITY: usize = 1;
 const NAMES: [&[u8]; 2] = [b":authority", &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]];
-/// The new value, with its length. Both sides keep a table of what was sent, and what the server keeps must not be larger
-/// than what the client believes: hence one letter.
+/// The replacement value, with its length. It is one letter because the server's dynamic table must not grow larger
+/// than the client's copy.
 const VALUE: &[u8] = b"\x01u";
 
-/// The stream, with requests that name an authority that anybody understands.
+/// Wraps a stream so that its requests have a valid authority.
 pub(crate) fn localized(stream: UnixStream) -> impl AsyncRead + AsyncWrite + Unpin {
     let (read, write) = stream.into_split();
     tokio::io::join(StreamReader::new(FramedRead::new(read, Frames::default())), write)
 }
 
-/// A client's half of an HTTP/2 connection, frame by frame, with an authority that anybody understands.
+/// Splits a client's half of an HTTP/2 connection into frames, and rewrites the authority.
 #[derive(Debug, Default)]
 pub struct Frames {
     begun: bool,
@@ -45,24 +45,26 @@ impl Decoder for Frames {
             self.begun = bytes.len() >= PREFACE;
             return Ok(self.begun.then(|| bytes.split_to(PREFACE).freeze()));
         }
-        let Some(&[a, b, c, kind, flags, ..]) = bytes.first_chunk::<FRAME_HEAD>() else { return Ok(None) };
+        let Some(&[a, b, c, kind, flags, ..]) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
+            return Ok(None);
+        };
         let length = u32::from_be_bytes([0, a, b, c]) as usize;
-        if length > LARGEST {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame is too large"));
+        if length > MAX_FRAME_BYTES {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "HTTP/2 frame too large"));
         }
-        if bytes.len() < FRAME_HEAD + length {
-            bytes.reserve(FRAME_HEAD + length - bytes.len());
+        if bytes.len() < FRAME_HEADER_BYTES + length {
+            bytes.reserve(FRAME_HEADER_BYTES + length - bytes.len());
             return Ok(None);
         }
-        let frame = bytes.split_to(FRAME_HEAD + length).freeze();
+        let frame = bytes.split_to(FRAME_HEADER_BYTES + length).freeze();
         let changed = if kind == HEADERS { renamed(&frame, flags) } else { None };
         Ok(Some(changed.unwrap_or(frame)))
     }
 }
 
-/// The same HEADERS frame with our authority; `None` when it names none, or is broken: the server has words for that.
+/// The HEADERS frame with the authority replaced; `None` if it has none or is malformed, which the server reports.
 fn renamed(frame: &[u8], flags: u8) -> Option<Bytes> {
-    let (head, mut rest) = frame.split_at_checked(FRAME_HEAD)?;
+    let (head, mut rest) = frame.split_at_checked(FRAME_HEADER_BYTES)?;
     if flags & PADDED != 0 {
         let (padding, payload) = rest.split_first()?;
         rest = payload.get(..payload.len().checked_sub(usize::from(*padding))?)?;
@@ -73,7 +75,7 @@ fn renamed(frame: &[u8], flags: u8) -> Option<Bytes> {
     changed.extend_from_slice(head);
     changed[4] &= !PADDED;
     changed.extend([priority, &block[..begin], VALUE, &block[end..]].concat());
-    let length = u32::try_from(changed.len() - FRAME_HEAD).ok()?.to_be_bytes();
+    let length = u32::try_from(changed.len() - FRAME_HEADER_BYTES).ok()?.to_be_bytes();
     changed[..3].copy_from_slice(&length[1..]);
     Some(changed.into())
 }
@@ -96,14 +98,14 @@ fn value(block: &[u8]) -> Option<(usize, usize)> {
         let begin = block.len() - rest.len();
         let old = text(&mut rest)?;
         if is_named || index == AUTHORITY {
-            // In place of nothing, ours would be the longer one.
+            // The replacement would be longer than an empty value.
             return (!old.is_empty()).then(|| (begin, block.len() - rest.len()));
         }
     }
     None
 }
 
-/// HPACK's integer, which begins in the last `bits` of a byte.
+/// Reads an HPACK integer with a prefix of `bits` bits.
 fn number(rest: &mut &[u8], bits: u32) -> Option<usize> {
     let most = (1_usize << bits) - 1;
     let mut value = usize::from(rest.try_get_u8().ok()?) & most;
@@ -120,7 +122,7 @@ fn number(rest: &mut &[u8], bits: u32) -> Option<usize> {
     None
 }
 
-/// HPACK's string, still in its code.
+/// Reads an HPACK string without decoding it.
 fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = number(rest, 7)?;
     let (text, after) = rest.split_at_checked(length)?;

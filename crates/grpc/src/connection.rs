@@ -1,5 +1,5 @@
-//! A client of one unix socket. Each call has its own deadline; a lost connection is made anew by the next call, so one
-//! client lives as long as its owner does, across restarts of the other side.
+//! A gRPC client for one unix socket. Each call has its own deadline and reconnects if needed, so a client survives
+//! restarts of the server.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,14 +14,14 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic_prost::ProstCodec;
 
-use crate::Error;
+use crate::error::Error;
 
-/// Answers up to this size are taken; a node's full list of containers fits many times over.
-const ANSWER_LIMIT: usize = 16 << 20;
+/// Limit on a response. A node's full container list fits many times over.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// For errors of streams, which have no deadline.
-const NO_TIME: Duration = Duration::ZERO;
+const NO_DEADLINE: Duration = Duration::ZERO;
 
-/// A connection to whoever listens at a socket. Clones share it.
+/// A connection to a gRPC server. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Connection {
     channel: Channel,
@@ -29,17 +29,14 @@ pub struct Connection {
     metadata: Option<(&'static str, &'static str)>,
 }
 
-/// A stream of messages from the other side.
+/// A stream of responses.
 #[derive(Debug)]
 pub struct Streaming<T>(tonic::Streaming<T>);
 
 impl<T> Streaming<T> {
-    /// The next message; `None` when the other side closed the stream.
-    ///
-    /// # Errors
-    /// The connection broke, or the other side gave up the stream.
+    /// The next message; `None` when the server closed the stream.
     pub async fn next(&mut self) -> Result<Option<T>, Error> {
-        self.0.message().await.map_err(|status| Error::from_status(&status, NO_TIME))
+        self.0.message().await.map_err(|status| Error::from_status(&status, NO_DEADLINE))
     }
 }
 
@@ -57,7 +54,7 @@ impl Connection {
         Self { channel, socket: socket.to_owned(), metadata: None }
     }
 
-    /// Says this with every question.
+    /// Adds metadata to every request.
     #[must_use]
     pub fn with_metadata(self, key: &'static str, value: &'static str) -> Self {
         Self { metadata: Some((key, value)), ..self }
@@ -70,7 +67,7 @@ impl Connection {
     }
 
     async fn ready(&self) -> Result<Grpc<Channel>, Error> {
-        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(ANSWER_LIMIT);
+        let mut grpc = Grpc::new(self.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
         grpc.ready().await.map_err(|error| Error::Unavailable(chain(&error)))?;
         Ok(grpc)
     }
@@ -83,10 +80,7 @@ impl Connection {
         request
     }
 
-    /// One question, one answer. `path` is `/package.Service/Method`.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// A unary call. `path` is `/package.Service/Method`.
     pub async fn unary<Q, A>(&self, path: &'static str, question: Q, deadline: Duration) -> Result<A, Error>
     where
         Q: prost::Message + 'static,
@@ -105,10 +99,7 @@ impl Connection {
         timeout(deadline, call).await.map_err(|_| Error::Deadline(deadline))?
     }
 
-    /// One question, and answers until either side ends the stream.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// A server-streaming call.
     pub async fn stream<Q, A>(&self, path: &'static str, question: Q) -> Result<Streaming<A>, Error>
     where
         Q: prost::Message + 'static,
@@ -119,13 +110,10 @@ impl Connection {
         grpc.server_streaming(self.request(question), PathAndQuery::from_static(path), codec)
             .await
             .map(|response| Streaming(response.into_inner()))
-            .map_err(|status| Error::from_status(&status, NO_TIME))
+            .map_err(|status| Error::from_status(&status, NO_DEADLINE))
     }
 
-    /// One question, and all answers of a stream that ends soon.
-    ///
-    /// # Errors
-    /// See [`Error`].
+    /// A server-streaming call whose few responses are collected.
     pub async fn gather<Q, A>(
         &self,
         path: &'static str,
@@ -148,7 +136,7 @@ impl Connection {
     }
 }
 
-/// An error with its causes: tonic's own words are only "transport error".
+/// An error with its causes, since tonic itself only says "transport error".
 fn chain(error: &dyn std::error::Error) -> String {
     let mut words = error.to_string();
     let mut cause = error.source();

@@ -1,48 +1,48 @@
-//! What can go wrong with a call, told apart as far as callers act differently.
+//! Call errors, distinguished as far as callers handle them differently.
 
 use std::time::Duration;
 
 use tonic::{Code, Status};
 
-/// A failed call, in the words that gRPC's own clients have for it.
+/// A failed call, formatted as grpc-go does.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
-    /// Nobody answers at the socket: the other side is down or restarting.
+    /// The server is down or restarting.
     #[error("rpc error: code = Unavailable desc = {0}")]
     Unavailable(String),
-    /// What the call named does not exist.
+    /// The requested object does not exist.
     #[error("rpc error: code = NotFound desc = {0}")]
     NotFound(String),
-    /// The other side is too old for this call.
+    /// The server does not implement the method.
     #[error("rpc error: code = Unimplemented desc = {0}")]
     Unimplemented(String),
-    /// No answer within the deadline; the other side may still be at it.
-    #[error("rpc error: code = DeadlineExceeded desc = no answer within {0:?}")]
+    /// The deadline passed; the server may still be working on the call.
+    #[error("rpc error: code = DeadlineExceeded desc = no response within {0:?}")]
     Deadline(Duration),
-    /// The other side tried and failed.
+    /// Any other status.
     #[error("rpc error: code = {code} desc = {message}")]
     Failed {
         /// gRPC's name of the code.
         code: &'static str,
-        /// The other side's own words.
+        /// The server's message.
         message: String,
     },
 }
 
 impl Error {
-    /// Whether the thing that was asked about is gone.
+    /// Whether the requested object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::NotFound(_))
     }
 
-    /// Whether the other side itself, not the request, is the trouble.
+    /// Whether the server could not be reached.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable(_))
     }
 
-    /// Whether the call does not exist on the other side.
+    /// Whether the server does not implement the method.
     #[must_use]
     pub fn is_unimplemented(&self) -> bool {
         matches!(self, Self::Unimplemented(_))

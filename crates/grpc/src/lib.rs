@@ -1,7 +1,6 @@
-//! gRPC over unix sockets, as the programs of one node speak it: a connection that calls, and a server that answers.
+//! A gRPC client and server over unix sockets, for the runtime and plugins of a node.
 //!
-//! What is said is for others to know: there is no message here, no code generation, no retry and no policy. What a failed
-//! call means is for the caller to decide.
+//! There are no messages here, no code generation and no retries. The caller decides what a failed call means.
 
 mod authority;
 mod connection;

@@ -1,4 +1,4 @@
-//! The answering side: methods by their paths, on a unix socket.
+//! A gRPC server on a unix socket, which routes by method path.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,24 +16,25 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
+use transport::accept::ConnectionLimit;
 
 use crate::authority::localized;
 
-/// Questions are small; gRPC's own servers take as much.
-const QUESTION_LIMIT: usize = 4 << 20;
-/// Connections at a time; others wait until one ends.
-const CONNECTIONS: usize = 128;
+/// Limit on a request, the same as in grpc-go.
+const MAX_REQUEST_BYTES: usize = 4 << 20;
+/// Limit on concurrent connections; further clients wait.
+const MAX_CONNECTIONS: usize = 128;
 
 type Method = Box<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
-/// What a server answers to.
+/// The methods that a server implements.
 #[derive(Default)]
 pub struct Service {
     methods: BTreeMap<&'static str, Method>,
 }
 
 impl Service {
-    /// Adds a method with one answer. `path` is `/package.Service/Method`.
+    /// Adds a unary method. `path` is `/package.Service/Method`.
     #[must_use]
     pub fn unary<Q, A, F>(
         mut self,
@@ -56,7 +57,7 @@ impl Service {
         self
     }
 
-    /// Adds a method with any number of answers.
+    /// Adds a server-streaming method.
     #[must_use]
     pub fn stream<Q, A, S>(
         mut self,
@@ -92,25 +93,21 @@ where
     Q: prost::Message + Default + 'static,
     A: prost::Message + 'static,
 {
-    Grpc::new(ProstCodec::default()).max_decoding_message_size(QUESTION_LIMIT)
+    Grpc::new(ProstCodec::default()).max_decoding_message_size(MAX_REQUEST_BYTES)
 }
 
-/// Answers at a socket for as long as the future lives.
+/// Serves until the future is dropped.
 pub async fn serve(listener: UnixListener, service: Service) {
     let service = Arc::new(service);
     let mut connections = JoinSet::new();
-    let mut backoff = retry::ACCEPT;
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(connection(stream, service.clone()))),
-                Err(error) => {
-                    tracing::debug!(%error, "a connection was not accepted");
-                    backoff.wait().await;
-                }
-            },
+            (stream, _, permit) = limit.accept(&listener) => {
+                connections.spawn(connection(stream, service.clone()).map(|()| drop(permit)));
+            }
             Some(ended) = connections.join_next() => if let Err(error) = ended {
-                tracing::error!(%error, "a connection's task failed");
+                tracing::error!(%error, "gRPC connection task failed");
             },
         }
     }
@@ -124,7 +121,7 @@ async fn connection(stream: UnixStream, service: Arc<Service>) {
     let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
     builder.timer(TokioTimer::new());
     if let Err(error) = builder.serve_connection(TokioIo::new(localized(stream)), service).await {
-        tracing::debug!(%error, "a connection broke");
+        tracing::debug!(%error, "gRPC connection failed");
     }
 }
 

@@ -394,7 +394,7 @@ pub struct ReopenContainerLogRequest {
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReopenContainerLogResponse {}
 
-/// Asks for the address at which a command can be run with its streams.
+/// Requests the streaming URL for exec.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ExecRequest {
     #[prost(string, tag = "1")]
@@ -411,7 +411,7 @@ pub struct ExecRequest {
     pub stderr: bool,
 }
 
-/// Asks for the address at which the streams of a container's own process are.
+/// Requests the streaming URL for attach.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct AttachRequest {
     #[prost(string, tag = "1")]
@@ -426,7 +426,7 @@ pub struct AttachRequest {
     pub stderr: bool,
 }
 
-/// Asks for the address at which ports of a sandbox can be reached.
+/// Requests the streaming URL for port forwarding.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PortForwardRequest {
     #[prost(string, tag = "1")]
@@ -435,7 +435,7 @@ pub struct PortForwardRequest {
     pub port: Vec<i32>,
 }
 
-/// Where the runtime serves a stream.
+/// A streaming URL.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct StreamResponse {
     #[prost(string, tag = "1")]

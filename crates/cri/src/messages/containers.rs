@@ -1,5 +1,4 @@
-//! containerd's own `containers.v1`: what it was asked to run, sandboxes among it. The CRI tells of a sandbox only once it is
-//! ready.
+//! containerd's `containers.v1`, which includes sandboxes. The CRI reports a sandbox only once it is ready.
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct GetContainerRequest {

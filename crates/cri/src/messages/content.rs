@@ -1,5 +1,5 @@
-//! What containerd keeps of images, in short: manifests and layers, and those that are on their way. It is no part of the
-//! CRI, which does not say how far a pull is.
+//! Part of containerd's `content.v1`: manifests, layers and downloads in progress. The CRI does not report pull
+//! progress.
 
 use super::StringMap;
 
@@ -17,13 +17,13 @@ pub struct ListIngestsResponse {
     pub statuses: Vec<Ingest>,
 }
 
-/// containerd's `content.v1.Status`: something that is being fetched.
+/// containerd's `content.v1.Status`: a download in progress.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Ingest {
     /// Its kind and digest, such as `layer-sha256:…`.
     #[prost(string, tag = "3")]
     pub r#ref: String,
-    /// How many bytes are there.
+    /// Bytes downloaded.
     #[prost(int64, tag = "4")]
     pub offset: i64,
 }
@@ -31,7 +31,7 @@ pub struct Ingest {
 /// containerd's `content.v1.ListContentRequest`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ListContentRequest {
-    /// One of them must fit.
+    /// Any one of them must match.
     #[prost(string, repeated, tag = "1")]
     pub filters: Vec<String>,
 }

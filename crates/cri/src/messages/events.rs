@@ -1,4 +1,4 @@
-//! Streams that tell that something changed: CRI's own, and containerd's for versions that lack it.
+//! Event streams: the CRI's, and containerd's for versions that lack it.
 
 use super::{ContainerStatus, PodSandboxStatus};
 
@@ -55,8 +55,7 @@ pub struct AnyEvent {
     pub value: Vec<u8>,
 }
 
-/// containerd's `events.TaskExit`, in short. `id` differs from `container_id` for what was run beside the container's
-/// own process.
+/// Part of containerd's `events.TaskExit`. For an exec process `id` differs from `container_id`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TaskExit {
     #[prost(string, tag = "1")]
@@ -66,7 +65,7 @@ pub struct TaskExit {
 }
 
 impl Envelope {
-    /// The process that ended, if that is what happened.
+    /// The exited process, if this is an exit event.
     #[must_use]
     pub fn exit(&self) -> Option<TaskExit> {
         if self.topic != "/tasks/exit" {
@@ -75,7 +74,7 @@ impl Envelope {
         <TaskExit as prost::Message>::decode(self.event.as_ref()?.value.as_slice()).ok()
     }
 
-    /// The container whose own process ended, if that is what happened.
+    /// The container ID, if a container's main process exited.
     #[must_use]
     pub fn ended(&self) -> Option<String> {
         let exit = self.exit()?;

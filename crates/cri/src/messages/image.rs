@@ -1,4 +1,4 @@
-//! Images: what is there, pulling, removing, and the disk that they fill.
+//! Images: listing, pulling, removal and file system usage.
 
 use super::{Int64Value, PodSandboxConfig, StringMap, UInt64Value};
 

@@ -1,5 +1,5 @@
-//! Messages of `runtime.v1`, one module per subject. Names and field numbers are the published ones; fields that
-//! nobody here reads or sets are left out, which protobuf allows in both directions.
+//! Messages of `runtime.v1`, one module per subject. Names and field numbers are the published ones. Unused fields are
+//! left out, which protobuf allows in both directions.
 #![expect(missing_docs, reason = "the names are the CRI's own and are documented there")]
 
 mod container;

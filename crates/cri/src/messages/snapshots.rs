@@ -1,5 +1,4 @@
-//! containerd's own `snapshots.v1`: what images consist of on disk. The CRI of containerd before 2.1 mounts no images into
-//! containers.
+//! containerd's `snapshots.v1`: image contents on disk. Before 2.1 its CRI cannot mount image volumes.
 
 use super::StringMap;
 
@@ -23,7 +22,7 @@ pub struct SnapshotMountsRequest {
     pub key: String,
 }
 
-/// The answer to both requests above.
+/// The response to both requests above.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SnapshotMountsResponse {
     #[prost(message, repeated, tag = "1")]

@@ -1,4 +1,4 @@
-//! What containers use.
+//! Container resource usage.
 
 use super::{ContainerMetadata, FilesystemUsage, StringMap, UInt64Value};
 

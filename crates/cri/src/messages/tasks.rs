@@ -1,6 +1,6 @@
-//! containerd's own `tasks.v1`: processes in containers, as far as the CRI does not tell of them.
+//! containerd's `tasks.v1`: container processes, where the CRI does not expose them.
 
-/// Asks for a process that was run beside the container's own, or for its removal.
+/// Identifies an exec process to get or delete.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ProcessRequest {
     #[prost(string, tag = "1")]

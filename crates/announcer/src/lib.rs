@@ -1,15 +1,15 @@
-//! Load balancers without a cloud: a Service's address, given from a pool, is answered for by one node, which tells the
-//! others on its link by ARP. Nodes elect who; the service proxy, which knows the address on every node, does the rest.
+//! Layer 2 load balancers without a cloud. The nodes elect one of themselves to announce each LoadBalancer address by
+//! ARP; kube-proxy, which has rules for the address on every node, forwards the traffic.
 //!
-//! An address moves when its node dies (within the times of [`campaign::TIMING`]), when it must not or need not answer any
-//! more, and never otherwise. While the API server is away all stays as it is.
+//! An address moves only when its node dies (see [`election::TIMING`]) or is no longer eligible. Nothing changes while
+//! the API server is down.
 //!
-//! Deliberately absent: giving addresses (the cloud controller manager's), IPv6, and routing protocols.
+//! Deliberately absent: address allocation (the cloud controller manager's job), IPv6, and routing protocols.
 
-pub mod answer;
-pub mod board;
-pub mod campaign;
+pub mod announcements;
+pub mod election;
 pub mod plan;
+pub mod responder;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +23,7 @@ use component::events::Recorder;
 use component::informer::{Informer, Selection};
 use component::lease::Candidate;
 use component::{Api, Context, ObjectKey};
-use host::arp::{Packet, Wire};
+use host::arp::{ArpSocket, Packet};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use retry::Backoff;
@@ -32,25 +32,25 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use answer::Reaction;
-use board::Board;
-use campaign::{Campaign, TIMING};
+use announcements::AnnouncementTable;
+use election::{Election, TIMING};
+use responder::Reaction;
 
-/// The namespace of the Leases, one for each address and of its name. Nothing else is there, so that the right to write them is
-/// no right to others.
+/// The namespace of the Leases, each named after its address. It holds nothing else, so write access to it grants no
+/// other Lease.
 pub const NAMESPACE: &str = "skiff-load-balancers";
-/// How soon a link that failed is tried again.
-const RETRY: Backoff = Backoff::from_millis(500, 5_000);
+/// Backoff after a link failure.
+const LINK_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 
-/// What the announcer needs to know of its node.
+/// The announcer's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The node's name.
     pub node_name: String,
 }
 
-/// Runs until shutdown, and then gives all addresses up. `open` opens the link.
-pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result<Arc<dyn Wire>>) {
+/// Runs until shutdown, then releases all addresses. `open` opens the ARP socket.
+pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result<Arc<dyn ArpSocket>>) {
     let changed = Arc::new(Notify::new());
     let selection = Selection { fields: Some("spec.type=LoadBalancer".to_owned()), ..Selection::default() };
     let services = follow(&context, &context.shutdown, Api::all(context.client.clone()), selection, &changed);
@@ -63,12 +63,12 @@ pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result
         slices: BTreeMap::new(),
         changed,
         recorder,
-        board: Board::default(),
+        table: AnnouncementTable::default(),
     };
-    let mut backoff = RETRY;
+    let mut backoff = LINK_BACKOFF;
     while !announcer.context.shutdown.is_cancelled() {
         let Err(error) = announcer.serve(&open).await else { return };
-        tracing::warn!(%error, "the link cannot be used; no address is announced meanwhile");
+        tracing::warn!(%error, "the network interface failed; no address is announced until it recovers");
         announcer.context.shutdown.run_until_cancelled(backoff.wait()).await;
     }
 }
@@ -77,63 +77,63 @@ struct Announcer {
     context: Context,
     node_name: String,
     services: Informer<Service>,
-    /// All nodes, once there is an address to stand for: most clusters have none.
+    /// Started with the first address to announce, since most clusters have none.
     nodes: Option<Informer<Node>>,
-    /// Of Services that only nodes with endpoints answer for.
+    /// For Services with `externalTrafficPolicy: Local`.
     slices: BTreeMap<ObjectKey, (Informer<EndpointSlice>, CancellationToken)>,
     changed: Arc<Notify>,
     recorder: Recorder,
-    board: Board,
+    table: AnnouncementTable,
 }
 
 /// The elections that this node takes part in.
 #[derive(Default)]
-struct Campaigns {
+struct Elections {
     running: BTreeMap<Ipv4Addr, CancellationToken>,
     tasks: JoinSet<()>,
 }
 
 impl Announcer {
     /// Serves a link until shutdown, or until it fails.
-    async fn serve(&mut self, open: impl Fn() -> io::Result<Arc<dyn Wire>>) -> io::Result<()> {
+    async fn serve(&mut self, open: impl Fn() -> io::Result<Arc<dyn ArpSocket>>) -> io::Result<()> {
         let wire = open()?;
-        let mut campaigns = Campaigns::default();
-        self.reconcile(&mut campaigns, &wire);
+        let mut elections = Elections::default();
+        self.reconcile(&mut elections, &wire);
         let outcome = loop {
             tokio::select! {
                 () = self.context.shutdown.cancelled() => break Ok(()),
-                () = self.changed.notified() => self.reconcile(&mut campaigns, &wire),
-                Some(_) = campaigns.tasks.join_next() => {}
+                () = self.changed.notified() => self.reconcile(&mut elections, &wire),
+                Some(_) = elections.tasks.join_next() => {}
                 packet = wire.receive() => {
-                    if let Err(error) = packet.and_then(|packet| self.heard(&packet, &*wire)) {
+                    if let Err(error) = packet.and_then(|packet| self.handle_packet(&packet, &*wire)) {
                         break Err(error);
                     }
                 }
             }
         };
-        for (address, stop) in std::mem::take(&mut campaigns.running) {
-            self.board.leave(address);
+        for (address, stop) in std::mem::take(&mut elections.running) {
+            self.table.leave(address);
             stop.cancel();
         }
-        while campaigns.tasks.join_next().await.is_some() {}
+        while elections.tasks.join_next().await.is_some() {}
         outcome
     }
 
-    fn heard(&self, packet: &Packet, wire: &dyn Wire) -> io::Result<()> {
-        match answer::react(packet, wire.hardware_address()?, |address| self.board.answers(address)) {
+    fn handle_packet(&self, packet: &Packet, wire: &dyn ArpSocket) -> io::Result<()> {
+        match responder::react(packet, wire.hardware_address()?, |address| self.table.answers(address)) {
             Reaction::None => {}
-            Reaction::Contested(address) => self.board.contest(address, packet.sender.mac, Instant::now()),
+            Reaction::Contested(address) => self.table.contest(address, packet.sender.mac, Instant::now()),
             Reaction::Answer(reply) => {
                 if let Err(error) = wire.send(packet.sender.mac, &reply) {
-                    tracing::debug!(%error, "an answer was not sent; whoever asked will ask again");
+                    tracing::warn!(%error, "failed to send an ARP reply");
                 }
             }
         }
         Ok(())
     }
 
-    /// Begins and ends elections.
-    fn reconcile(&mut self, campaigns: &mut Campaigns, wire: &Arc<dyn Wire>) {
+    /// Starts and stops elections.
+    fn reconcile(&mut self, elections: &mut Elections, wire: &Arc<dyn ArpSocket>) {
         let services = self.services.list();
         self.follow_slices(&services);
         let nodes = match services.iter().any(|service| plan::is_announced(service)) {
@@ -142,12 +142,12 @@ impl Announcer {
         };
         let slices =
             |key: &ObjectKey| self.slices.get(key).map(|(slices, _)| slices.list()).unwrap_or_default();
-        let held = |address| self.board.answers(address);
+        let held = |address| self.table.answers(address);
         let mut plan = plan::plan(&services, slices, &nodes, &self.node_name, held);
-        campaigns.running.retain(|address, stop| {
+        elections.running.retain(|address, stop| {
             let stays = plan.remove(address).is_some();
             if !stays {
-                self.board.leave(*address);
+                self.table.leave(*address);
                 stop.cancel();
             }
             stays
@@ -155,22 +155,22 @@ impl Announcer {
         for (address, candidacy) in plan {
             let (name, own) = (address.to_string(), self.node_name.clone());
             let candidate = Candidate::new(self.context.clone(), NAMESPACE, &name, own).timing(TIMING);
-            let campaign = Campaign {
+            let election = Election {
                 address,
                 candidacy,
                 candidate,
-                board: self.board.clone(),
+                table: self.table.clone(),
                 wire: wire.clone(),
                 recorder: self.recorder.clone(),
                 node_name: self.node_name.clone(),
             };
             let stop = CancellationToken::new();
-            campaigns.tasks.spawn(campaign.run(self.board.enter(address), stop.clone()));
-            campaigns.running.insert(address, stop);
+            elections.tasks.spawn(election.run(self.table.enter(address), stop.clone()));
+            elections.running.insert(address, stop);
         }
     }
 
-    /// Follows the endpoints that matter, and no others.
+    /// Watches the EndpointSlices of only those Services that need them.
     fn follow_slices(&mut self, services: &[Arc<Service>]) {
         let wanted = |service: &&Arc<Service>| plan::is_announced(service) && plan::is_local(service);
         let mut before = std::mem::take(&mut self.slices);
@@ -198,7 +198,7 @@ impl Announcer {
     }
 }
 
-/// Follows objects, and tells of changes.
+/// Starts an informer that notifies of changes.
 fn follow<K: Object>(
     context: &Context,
     stop: &CancellationToken,

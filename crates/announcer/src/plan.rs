@@ -1,4 +1,4 @@
-//! From Services, their endpoints and the nodes to the addresses that this node stands for. Pure.
+//! Computes the addresses that this node is a candidate for from Services, EndpointSlices and Nodes. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -9,24 +9,24 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use sha2::{Digest, Sha256};
 
-/// Nodes with this label take no connections from outside.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Services whose addresses a cloud controller manager gave, ours or another, carry it. Addresses of other implementations are
-/// theirs to announce.
+/// The label that excludes a node from load balancers.
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The finalizer of Services whose addresses come from a cloud controller manager, Skiff's or another. Other
+/// implementations announce their own addresses.
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// So many nodes stand for an address, the ones in line first: when one dies the others know within seconds, and the API
-/// server is not asked by every node of a large cluster.
-const CANDIDATES: usize = 3;
+/// Only this many top-ranked nodes run for an address: enough for failover within seconds, without every node of a
+/// large cluster polling the API server.
+const MAX_CANDIDATES: usize = 3;
 
-/// An address that this node stands for.
+/// This node's candidacy for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidacy {
-    /// Whose address it is.
+    /// The Service that has the address.
     pub service: ObjectKey,
     /// Its UID.
     pub uid: String,
-    /// This node's place among those who stand, from 0: who is first waits for nobody.
-    pub place: usize,
+    /// This node's rank among the candidates. Rank 0 attempts without delay.
+    pub rank: usize,
 }
 
 /// Whether the Service has addresses that nodes announce.
@@ -39,13 +39,13 @@ pub fn is_announced(service: &Service) -> bool {
     plain && !leaves && service.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
 }
 
-/// Whether only nodes with an endpoint of the Service may answer for it.
+/// Whether the Service has `externalTrafficPolicy: Local`.
 #[must_use]
 pub fn is_local(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) == Some("Local")
 }
 
-/// The addresses of a Service, where packets come as they were sent.
+/// The Service's ingress IPs with `ipMode: VIP`.
 fn addresses(service: &Service) -> impl Iterator<Item = Ipv4Addr> {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let all = balancer.into_iter().flat_map(|balancer| balancer.ingress.iter().flatten());
@@ -53,8 +53,8 @@ fn addresses(service: &Service) -> impl Iterator<Item = Ipv4Addr> {
     direct.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok())
 }
 
-/// What the node `own` stands for. `slices` gives those of a Service, and is asked only where they matter. Where the node
-/// answers already (`held`) it goes on, however many are before it in line: nothing moves without need.
+/// The candidacies of the node `own`. `slices` is called only for Services that need endpoints. A node stays a
+/// candidate for an address that it announces (`held`) whatever its rank, so addresses do not move needlessly.
 pub fn plan<S: Deref<Target = EndpointSlice>>(
     services: &[impl Deref<Target = Service>],
     slices: impl Fn(&ObjectKey) -> Vec<S>,
@@ -70,33 +70,32 @@ pub fn plan<S: Deref<Target = EndpointSlice>>(
         let with_endpoints = is_local(service).then(|| hosts(&slices(&key)));
         for address in addresses(service) {
             if taken.contains(&address) {
-                tracing::warn!(%address, service = %key, "not announced: it is the address of a node");
+                tracing::warn!(%address, service = %key, "ignoring a load balancer address that is a node's own address");
                 continue;
             }
-            let line = in_line(address, &nodes, with_endpoints.as_ref());
-            let place = line.iter().position(|name| *name == own);
-            let Some(place) = place.filter(|place| *place < CANDIDATES || held(address)) else { continue };
+            let line = ranked(address, &nodes, with_endpoints.as_ref());
+            let rank = line.iter().position(|name| *name == own);
+            let Some(rank) = rank.filter(|rank| *rank < MAX_CANDIDATES || held(address)) else { continue };
             let uid = service.metadata.uid.clone().unwrap_or_default();
-            // Of two Services with one address the first has it, as in the proxy's rules.
-            plan.entry(address).or_insert_with(|| Candidacy { service: key.clone(), uid, place });
+            // If two Services have one address the first wins, as in kube-proxy.
+            plan.entry(address).or_insert_with(|| Candidacy { service: key.clone(), uid, rank });
         }
     }
     plan
 }
 
-/// Addresses that nodes have themselves.
+/// The nodes' own addresses.
 fn taken(nodes: &[&Node]) -> BTreeSet<Ipv4Addr> {
     let all = nodes.iter().filter_map(|node| node.status.as_ref()?.addresses.as_ref());
     all.flatten().filter_map(|address| address.address.parse().ok()).collect()
 }
 
-/// The nodes that may answer for an address: ready ones first, and in an order that differs from address to address, so that
-/// addresses spread over nodes.
-fn in_line<'a>(address: Ipv4Addr, nodes: &[&'a Node], within: Option<&BTreeSet<String>>) -> Vec<&'a str> {
+/// Ranks the eligible nodes: ready ones first, in an order that depends on the address, to spread addresses over nodes.
+fn ranked<'a>(address: Ipv4Addr, nodes: &[&'a Node], within: Option<&BTreeSet<String>>) -> Vec<&'a str> {
     let mut line = Vec::new();
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDED));
+        let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
         if !excluded && within.is_none_or(|within| within.contains(name)) {
             let order = Sha256::digest(format!("{address} {name}"));
             line.push((!is_ready(node), order, name));

@@ -38,7 +38,7 @@ fn slices(endpoints: &Value) -> Vec<Arc<EndpointSlice>> {
     vec![Arc::new(serde_json::from_value(slice).expect("a slice"))]
 }
 
-/// Who stands for the address, in line.
+/// The candidates for the address, by rank.
 fn line(service: &Arc<Service>, endpoints: &Value, nodes: &[Arc<Node>]) -> Vec<String> {
     let mut line = Vec::new();
     for node in nodes {
@@ -48,10 +48,10 @@ fn line(service: &Arc<Service>, endpoints: &Value, nodes: &[Arc<Node>]) -> Vec<S
             slices(endpoints)
         };
         let plan = plan(std::slice::from_ref(service), of, nodes, &own, |_| false);
-        line.extend(plan.get(&ADDRESS).map(|candidacy| (candidacy.place, own)));
+        line.extend(plan.get(&ADDRESS).map(|candidacy| (candidacy.rank, own)));
     }
     line.sort();
-    assert!(line.iter().enumerate().all(|(place, (said, _))| place == *said), "{line:?}");
+    assert!(line.iter().enumerate().all(|(rank, (said, _))| rank == *said), "{line:?}");
     line.into_iter().map(|(_, name)| name).collect()
 }
 
@@ -94,7 +94,7 @@ fn three_nodes_stand_and_ready_ones_first() {
     let after = line(&web, &json!([]), &lost);
     assert_eq!(after[..2], before[1..]);
     assert!(after.len() == 3 && !after.contains(&before[0]), "{after:?}");
-    // Nobody is ready: somebody stands all the same.
+    // With no ready node there are still candidates.
     let unready = json!({"status": {"conditions": []}});
     let silent: Vec<_> = ["a", "b"].iter().map(|name| node(name, &unready)).collect();
     assert_eq!(line(&web, &json!([]), &silent).len(), 2);
@@ -157,7 +157,7 @@ fn addresses_spread_over_nodes() {
         let services = [service(&ingress)];
         for node in ["a", "b", "c", "d"] {
             let plan = plan(&services, |_| slices(&json!([])), &nodes, node, |_| false);
-            first.extend(plan.get(&address).filter(|candidacy| candidacy.place == 0).map(|_| node));
+            first.extend(plan.get(&address).filter(|candidacy| candidacy.rank == 0).map(|_| node));
         }
     }
     assert_eq!(first.len(), 4, "{first:?}");

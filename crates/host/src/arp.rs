@@ -1,5 +1,5 @@
-//! ARP on one Ethernet link: packets as values, their encoding and decoding (pure and bounded), and a packet socket behind
-//! a trait. What is asked, answered or announced is decided elsewhere; no table of neighbours is kept.
+//! ARP on one Ethernet link: a pure, bounded packet codec and a packet socket behind a trait. No neighbour table is
+//! kept.
 
 use std::fmt;
 use std::io;
@@ -13,15 +13,23 @@ use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrAny, Sock
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// A hardware address of Ethernet.
+/// An Ethernet MAC address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MacAddress(pub [u8; 6]);
 
 impl MacAddress {
-    /// Everybody on the link.
+    /// The broadcast address.
     pub const BROADCAST: Self = Self([0xff; 6]);
-    /// In a question, the hardware address that is asked for.
+    /// The target MAC address in a request.
     pub const UNKNOWN: Self = Self([0; 6]);
+
+    /// Parses six pairs of hex digits separated by colons.
+    pub fn parse(text: &str) -> Option<Self> {
+        let byte = |part: &str| {
+            u8::from_str_radix(part, 16).ok().filter(|_| part.len() == 2 && !part.starts_with('+'))
+        };
+        text.split(':').map(byte).collect::<Option<Vec<u8>>>()?.try_into().ok().map(Self)
+    }
 }
 
 impl fmt::Display for MacAddress {
@@ -31,44 +39,44 @@ impl fmt::Display for MacAddress {
     }
 }
 
-/// What a packet is.
+/// The ARP operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Who has the target's address?
+    /// Asks for the MAC address of the target's IP address.
     Request,
-    /// The sender has the sender's address.
+    /// States the sender's MAC address.
     Reply,
 }
 
-/// A machine, or what is known of it.
+/// The sender or target of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Station {
-    /// Its hardware address.
+pub struct ArpEndpoint {
+    /// MAC address.
     pub mac: MacAddress,
-    /// Its address.
+    /// IP address.
     pub address: Ipv4Addr,
 }
 
 /// One ARP packet for IPv4 on Ethernet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// What it is.
+    /// Request or reply.
     pub operation: Operation,
-    /// Who says so.
-    pub sender: Station,
-    /// Whom it is about, or for.
-    pub target: Station,
+    /// Sender addresses.
+    pub sender: ArpEndpoint,
+    /// Target addresses.
+    pub target: ArpEndpoint,
 }
 
-/// An Ethernet header and a packet.
-const FRAME: usize = 42;
+/// Size of an Ethernet header and an ARP packet.
+const FRAME_BYTES: usize = 42;
 const ETHERTYPE: [u8; 2] = [0x08, 0x06];
-/// Ethernet and IPv4, with addresses of 6 and 4 bytes.
-const KINDS: [u8; 6] = [0, 1, 0x08, 0x00, 6, 4];
+/// Hardware type Ethernet, protocol type IPv4, and their address lengths.
+const ADDRESS_TYPES: [u8; 6] = [0, 1, 0x08, 0x00, 6, 4];
 
-/// The frame that carries a packet to a station, or to all.
+/// Encodes a packet in an Ethernet frame.
 #[must_use]
-pub fn encode(to: MacAddress, packet: &Packet) -> [u8; FRAME] {
+pub fn encode(to: MacAddress, packet: &Packet) -> [u8; FRAME_BYTES] {
     let Packet { operation, sender, target } = packet;
     let operation: [u8; 2] = match operation {
         Operation::Request => [0, 1],
@@ -78,14 +86,14 @@ pub fn encode(to: MacAddress, packet: &Packet) -> [u8; FRAME] {
         &to.0,
         &sender.mac.0,
         &ETHERTYPE,
-        &KINDS,
+        &ADDRESS_TYPES,
         &operation,
         &sender.mac.0,
         &sender.address.octets(),
         &target.mac.0,
         &target.address.octets(),
     ];
-    let mut frame = [0; FRAME];
+    let mut frame = [0; FRAME_BYTES];
     let mut rest = &mut frame[..];
     for part in parts {
         let (place, after) = rest.split_at_mut(part.len());
@@ -95,11 +103,11 @@ pub fn encode(to: MacAddress, packet: &Packet) -> [u8; FRAME] {
     frame
 }
 
-/// The packet in a frame; `None` for anything else, and for what was cut off. Padding is allowed behind it.
+/// Decodes a frame, which may be padded; `None` if it is truncated or not ARP for IPv4.
 #[must_use]
 pub fn decode(frame: &[u8]) -> Option<Packet> {
-    let frame: &[u8; FRAME] = frame.first_chunk()?;
-    if frame[12..14] != ETHERTYPE || frame[14..20] != KINDS {
+    let frame: &[u8; FRAME_BYTES] = frame.first_chunk()?;
+    if frame[12..14] != ETHERTYPE || frame[14..20] != ADDRESS_TYPES {
         return None;
     }
     let operation = match frame[20..22] {
@@ -110,77 +118,65 @@ pub fn decode(frame: &[u8]) -> Option<Packet> {
     let station = |at: usize| {
         let mac = *frame[at..].first_chunk()?;
         let address: [u8; 4] = *frame[at + 6..].first_chunk()?;
-        Some(Station { mac: MacAddress(mac), address: address.into() })
+        Some(ArpEndpoint { mac: MacAddress(mac), address: address.into() })
     };
     Some(Packet { operation, sender: station(22)?, target: station(32)? })
 }
 
-/// A link on which ARP is spoken.
+/// Sends and receives ARP packets on one link.
 #[async_trait]
-pub trait Wire: Send + Sync {
-    /// Our own hardware address on it, as it is now.
-    ///
-    /// # Errors
-    /// The link is gone.
+pub trait ArpSocket: Send + Sync {
+    /// The link's current MAC address. Fails if the link was deleted.
     fn hardware_address(&self) -> io::Result<MacAddress>;
 
-    /// Sends to a station, or to all.
-    ///
-    /// # Errors
-    /// The link is down or gone, or has no room for the moment.
+    /// Sends a packet. Fails if the link is down or deleted, or its queue is full.
     fn send(&self, to: MacAddress, packet: &Packet) -> io::Result<()>;
 
-    /// The next packet of somebody else. May be dropped while it waits; nothing gets lost.
-    ///
-    /// # Errors
-    /// The link went down or is gone.
+    /// Receives the next packet from another host. Cancel safe. Fails if the link goes down or is deleted.
     async fn receive(&self) -> io::Result<Packet>;
 }
 
-/// A link of this machine.
+/// An `AF_PACKET` socket bound to one link.
 #[derive(Debug)]
 pub struct PacketSocket {
     socket: AsyncFd<OwnedFd>,
 }
 
-/// `struct sockaddr_ll`: family, protocol, link, kind of link, kind of packet, length of the hardware address, the address.
-const SOCKADDR: usize = 20;
+/// Size of `struct sockaddr_ll`: family, protocol, index, hardware type, packet type, address length, address.
+const SOCKADDR_BYTES: usize = 20;
 const HARDWARE_LENGTH: usize = 11;
-/// A link that goes down is an error without anything to read.
-const HEARD: Interest = Interest::READABLE.add(Interest::ERROR);
+/// A link going down is reported as an error, with nothing to read.
+const RECEIVE_INTEREST: Interest = Interest::READABLE.add(Interest::ERROR);
 
 impl PacketSocket {
-    /// A socket on a link of the network namespace that this thread is in, by the link's name.
-    ///
-    /// # Errors
-    /// There is no such link, or the rights to it are missing.
+    /// Opens a socket on a link in this thread's network namespace. Needs `CAP_NET_RAW`.
     pub fn open(link: &str) -> io::Result<Self> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        // Without a protocol it receives nothing before it is bound, whatever other links bring.
+        // Without a protocol the socket receives nothing, from any link, until it is bound.
         let socket = net::socket_with(AddressFamily::PACKET, SocketType::RAW, flags, None)?;
         let index = net::netdevice::name_to_index(&socket, link)?;
         net::bind(&socket, &link_address(index))?;
-        Ok(Self { socket: crate::process::watch_for(socket, HEARD)? })
+        Ok(Self { socket: crate::process::watch_for(socket, RECEIVE_INTEREST)? })
     }
 }
 
-/// All ARP packets of a link.
+/// The `sockaddr_ll` that selects a link's ARP packets.
 fn link_address(index: u32) -> SocketAddrAny {
-    let mut bytes = [0_u8; SOCKADDR];
+    let mut bytes = [0_u8; SOCKADDR_BYTES];
     bytes[..2].copy_from_slice(&AddressFamily::PACKET.as_raw().to_ne_bytes());
     bytes[2..4].copy_from_slice(&ETHERTYPE);
     bytes[4..8].copy_from_slice(&index.to_ne_bytes());
     let mut storage = MaybeUninit::<SocketAddrStorage>::zeroed();
-    let length = u32::try_from(SOCKADDR).expect("a small number");
-    // SAFETY: the storage has more room than that, for every kind of address, and the bytes are one of a link.
+    let length = u32::try_from(SOCKADDR_BYTES).expect("a small number");
+    // SAFETY: the storage is large enough for any socket address, and the bytes are a valid `sockaddr_ll`.
     #[expect(unsafe_code, reason = "rustix has no type for addresses of links")]
     unsafe {
-        storage.as_mut_ptr().cast::<[u8; SOCKADDR]>().write_unaligned(bytes);
+        storage.as_mut_ptr().cast::<[u8; SOCKADDR_BYTES]>().write_unaligned(bytes);
         SocketAddrAny::new(storage, length)
     }
 }
 
-/// The hardware address in the address of a link.
+/// The MAC address in a `sockaddr_ll`.
 fn hardware(address: &SocketAddrAny) -> Option<MacAddress> {
     let length = usize::try_from(address.addr_len()).ok()?;
     // SAFETY: rustix promises that so many bytes are there, and they live as long as the address that is borrowed.
@@ -192,46 +188,57 @@ fn hardware(address: &SocketAddrAny) -> Option<MacAddress> {
 }
 
 #[async_trait]
-impl Wire for PacketSocket {
+impl ArpSocket for PacketSocket {
     fn hardware_address(&self) -> io::Result<MacAddress> {
         let address = net::getsockname(self.socket.get_ref())?;
-        hardware(&address)
-            .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the link is gone, or no Ethernet"))
+        hardware(&address).ok_or_else(|| {
+            io::Error::new(io::ErrorKind::NotFound, "the network interface was deleted or is not Ethernet")
+        })
     }
 
     fn send(&self, to: MacAddress, packet: &Packet) -> io::Result<()> {
         let frame = encode(to, packet);
         match net::send(self.socket.get_ref(), &frame, SendFlags::DONTWAIT)? {
-            FRAME => Ok(()),
+            FRAME_BYTES => Ok(()),
             _ => Err(io::ErrorKind::WriteZero.into()),
         }
     }
 
     async fn receive(&self) -> io::Result<Packet> {
         let read = |socket: &OwnedFd| {
-            // What does not fit is padding, or no packet.
+            // Anything beyond this is padding, or not ARP.
             let mut frame = [0; 64];
             let (length, _) = net::recv(socket, &mut frame, RecvFlags::DONTWAIT)?;
             Ok(decode(&frame[..length.min(frame.len())]))
         };
         loop {
-            if let Some(packet) = self.socket.async_io(HEARD, read).await? {
+            if let Some(packet) = self.socket.async_io(RECEIVE_INTEREST, read).await? {
                 return Ok(packet);
             }
         }
     }
 }
 
+pub use ArpSocket as Wire; // COMPAT
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn station(last: u8) -> Station {
-        Station { mac: MacAddress([2, 0, 0, 0, 0, last]), address: Ipv4Addr::new(192, 0, 2, last) }
+    fn station(last: u8) -> ArpEndpoint {
+        ArpEndpoint { mac: MacAddress([2, 0, 0, 0, 0, last]), address: Ipv4Addr::new(192, 0, 2, last) }
     }
 
     fn packet(operation: Operation) -> Packet {
         Packet { operation, sender: station(1), target: station(2) }
+    }
+
+    #[test]
+    fn only_six_hex_pairs_are_a_mac_address() {
+        assert_eq!(MacAddress::parse("0E:53:ac:00:00:01"), Some(MacAddress([0x0e, 0x53, 0xac, 0, 0, 1])));
+        for text in ["", "0e:53:ac:00:00", "0e:53:ac:00:00:01:02", "e:53:ac:00:00:001", "+e:53:ac:00:00:01"] {
+            assert_eq!(MacAddress::parse(text), None, "{text}");
+        }
     }
 
     #[test]
@@ -262,7 +269,7 @@ mod tests {
     #[test]
     fn everything_else_is_no_packet() {
         let fine = encode(MacAddress::BROADCAST, &packet(Operation::Reply));
-        for length in 0..FRAME {
+        for length in 0..FRAME_BYTES {
             assert_eq!(decode(&fine[..length]), None, "cut off at {length}");
         }
         for (at, byte) in

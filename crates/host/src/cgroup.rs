@@ -1,5 +1,5 @@
-//! Control groups, version 1 and 2 alike: make one, set its limits, remove it, in the kernel's files or through systemd.
-//! Names and sizes are the kubelet's; what a container itself gets is the runtime's.
+//! cgroups v1 and v2: create, limit and remove them, through cgroupfs or systemd. The kubelet chooses names and limits;
+//! container cgroups belong to the runtime.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,11 +14,10 @@ mod usage;
 pub use groups::{Driver, Groups};
 pub use usage::{Cpu, Io, Memory, Usage};
 
-/// Controllers that the kubelet's own groups are limited or measured by. A runtime makes the others itself where it needs
-/// them.
+/// Controllers that limit or measure the kubelet's cgroups. The runtime creates cgroups under the others.
 const CONTROLLERS: [&str; 5] = ["blkio", "cpu", "cpuacct", "memory", "pids"];
 
-/// Limits of one group. What is `None` is left as it is.
+/// Resource limits of a cgroup. `None` leaves a limit unchanged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Limits {
     /// Relative weight, in version 1's unit (1024 is one CPU).
@@ -31,20 +30,17 @@ pub struct Limits {
     pub memory: Option<i64>,
 }
 
-/// The hierarchy of this machine.
+/// The host's cgroup hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hierarchy {
-    /// One mount a controller (also when version 2 is mounted beside it without controllers).
+    /// One mount per controller. Includes hybrid mode, where v2 is mounted without controllers.
     V1(BTreeMap<String, PathBuf>),
-    /// One mount for all.
+    /// The unified hierarchy.
     V2(PathBuf),
 }
 
 impl Hierarchy {
-    /// Finds out what is mounted.
-    ///
-    /// # Errors
-    /// The mount table cannot be read, or no hierarchy is mounted.
+    /// Detects the hierarchy from the mount table.
     pub fn detect() -> io::Result<Self> {
         Self::from_table(&mount::table()?).ok_or_else(|| io::Error::other("no cgroup hierarchy is mounted"))
     }
@@ -65,10 +61,7 @@ impl Hierarchy {
         Some(Self::V2(unified.at.clone()))
     }
 
-    /// Makes the group (and its parents) if needed and sets its limits. `group` is absolute: `/kubepods/...`.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Creates the cgroup and its parents if needed, and sets its limits. `group` is absolute: `/kubepods/...`.
     pub fn apply(&self, group: &str, limits: &Limits) -> io::Result<()> {
         match self {
             Self::V1(controllers) => {
@@ -81,7 +74,7 @@ impl Hierarchy {
         self.limit(group, limits)
     }
 
-    /// Sets the limits of a group that is there.
+    /// Sets the limits of an existing cgroup.
     fn limit(&self, group: &str, limits: &Limits) -> io::Result<()> {
         match self {
             Self::V1(controllers) => controllers
@@ -91,7 +84,7 @@ impl Hierarchy {
         }
     }
 
-    /// Whether something runs in the group or in those in it.
+    /// Whether the cgroup or a descendant has a process.
     fn has_processes(&self, group: &str) -> io::Result<bool> {
         for root in self.roots()? {
             if !processes(&inside(&root, group)?)?.is_empty() {
@@ -101,23 +94,17 @@ impl Hierarchy {
         Ok(false)
     }
 
-    /// Removes the group and those in it. What still holds processes stays, and is an error.
-    ///
-    /// # Errors
-    /// The system refuses, mostly because a process is left.
+    /// Removes the cgroup and its descendants. One that still has processes stays, and is an error.
     pub fn remove(&self, group: &str) -> io::Result<()> {
         self.roots()?.iter().try_for_each(|root| remove_tree(&inside(root, group)?))
     }
 
-    /// Kills what runs in the group and those in it. It may take a moment until it is gone.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Kills the processes of the cgroup and its descendants, without waiting for them to exit.
     pub fn kill(&self, group: &str) -> io::Result<()> {
         self.roots()?.iter().try_for_each(|root| kill_tree(&inside(root, group)?))
     }
 
-    /// Where groups are. The runtime makes some under controllers that we do not use, too.
+    /// All hierarchy roots. The runtime also creates cgroups under controllers that Skiff does not use.
     fn roots(&self) -> io::Result<Vec<PathBuf>> {
         Ok(match self {
             Self::V1(_) => {
@@ -133,7 +120,7 @@ impl Hierarchy {
 fn inside(root: &Path, group: &str) -> io::Result<PathBuf> {
     let relative = group.trim_start_matches('/');
     if relative.is_empty() || relative.split('/').any(|part| part.is_empty() || part == "." || part == "..") {
-        return Err(io::Error::other(format!("not a cgroup name: {group}")));
+        return Err(io::Error::other(format!("invalid cgroup name: {group}")));
     }
     Ok(root.join(relative))
 }
@@ -158,7 +145,7 @@ fn set_v1(controller: &str, directory: &Path, limits: &Limits) -> io::Result<()>
     }
 }
 
-/// Makes the path level by level and hands the controllers down to it.
+/// Creates each level of the path and enables the controllers in its parent.
 fn create_v2(root: &Path, directory: &Path) -> io::Result<()> {
     let relative = directory.strip_prefix(root).map_err(io::Error::other)?;
     let available = std::fs::read_to_string(root.join("cgroup.controllers"))?;
@@ -198,7 +185,7 @@ fn weight(shares: u64) -> u64 {
     1 + ((shares.clamp(2, 262_144) - 2) * 9999) / 262_142
 }
 
-/// Groups are removed leaves first; their files go with them.
+/// Removes cgroups, leaves first; the kernel removes their files.
 fn remove_tree(directory: &Path) -> io::Result<()> {
     below(directory)?.iter().try_for_each(|group| remove_tree(group))?;
     match std::fs::remove_dir(directory) {
@@ -211,7 +198,7 @@ fn kill_tree(directory: &Path) -> io::Result<()> {
     processes(directory)?.into_iter().filter_map(Identity::of).try_for_each(|process| process.kill())
 }
 
-/// Those of a group and of all in it; none if that is gone.
+/// The processes of a cgroup and its descendants; empty if it does not exist.
 fn processes(directory: &Path) -> io::Result<Vec<i32>> {
     let listed = match std::fs::read_to_string(directory.join("cgroup.procs")) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -224,7 +211,7 @@ fn processes(directory: &Path) -> io::Result<Vec<i32>> {
     Ok(found)
 }
 
-/// The groups right in one; none if that is gone.
+/// The children of a cgroup; empty if it does not exist.
 fn below(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -295,8 +282,8 @@ mod tests {
         assert_eq!(read("memory/kubepods/pod1/memory.limit_in_bytes"), "1048576");
     }
 
-    /// A group of this machine's own hierarchy, whichever version that is, and its folders of CPU and memory; `None`,
-    /// loudly, where that is impossible and nobody insists on it.
+    /// A cgroup in the host's hierarchy, of either version. Where none can be created the test reports a skip, unless
+    /// real components are required.
     struct Real {
         hierarchy: Hierarchy,
         top: String,
@@ -327,7 +314,7 @@ mod tests {
             inside(root, &self.group).expect("a name").join(file)
         }
 
-        /// What the kernel says, in the words of either version.
+        /// Reads a file by its v1 or v2 name.
         fn read(&self, controller: &str, [v1, v2]: [&str; 2]) -> String {
             let file = if matches!(self.hierarchy, Hierarchy::V1(_)) { v1 } else { v2 };
             std::fs::read_to_string(self.file(controller, file)).expect("the kernel's file").trim().to_owned()

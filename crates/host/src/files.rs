@@ -1,4 +1,4 @@
-//! Files that readers never see half-written: single files, and directories of projected files as kubelets make them.
+//! Atomic writes of single files and of projected volume directories, and path access confined to a root.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -13,13 +13,10 @@ use rustix::io::Errno;
 const CURRENT: &str = "..data";
 const NEXT: &str = "..data_tmp";
 
-/// Writes a file so that after a crash it holds the old bytes or the new ones, and both are on disk when it returns.
-///
-/// # Errors
-/// The system refuses.
+/// Writes a file atomically and durably: after a crash it has the old contents or the new.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let directory = path.parent().ok_or_else(|| io::Error::other("a file needs a directory"))?;
-    let name = path.file_name().ok_or_else(|| io::Error::other("a file needs a name"))?;
+    let directory = path.parent().ok_or_else(|| io::Error::other("the file path has no parent directory"))?;
+    let name = path.file_name().ok_or_else(|| io::Error::other("the file path has no file name"))?;
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
     temporary.push(".new");
@@ -32,19 +29,13 @@ pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Makes a directory and its parents; the last one gets exactly this mode.
-///
-/// # Errors
-/// The system refuses.
+/// Creates a directory and its parents; the last one gets exactly this mode.
 pub fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(mode).create(path)?;
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Like [`make_dir`], but an existing directory keeps the mode that its owner chose, and missing parents get 0755.
-///
-/// # Errors
-/// The system refuses.
+/// Like [`make_dir`], but an existing directory keeps its mode, and missing parents get 0755.
 pub fn make_dir_if_missing(path: &Path, mode: u32) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -58,21 +49,18 @@ pub fn make_dir_if_missing(path: &Path, mode: u32) -> io::Result<()> {
 /// One file of a projected directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Projected {
-    /// Its bytes.
+    /// Contents.
     pub bytes: Vec<u8>,
-    /// Its permissions.
+    /// Permissions.
     pub mode: u32,
-    /// Its owner, when not ours.
+    /// Owner, if not this process's user.
     pub user: Option<u32>,
 }
 
-/// Makes `directory` show exactly `files` (relative paths), switching from the old set to the new in one step: the
-/// files are in a directory of their own, `..data` links to it, and the visible names link through `..data`.
-/// Returns whether anything changed. `generation` names the new directory and must not have been used before.
-/// If `directory` has the set-group-ID bit, everything in it inherits its group.
-///
-/// # Errors
-/// A path leads out of the directory, or the system refuses.
+/// Atomically makes `directory` contain exactly `files` (relative paths), like upstream's AtomicWriter: the files live
+/// in a generation directory, `..data` links to it, and the visible names link through `..data`. Returns whether
+/// anything changed. `generation` must be an unused name. If `directory` has the set-group-ID bit, everything in it
+/// inherits its group. A path that escapes the directory is an error.
 pub fn project(directory: &Path, files: &BTreeMap<String, Projected>, generation: &str) -> io::Result<bool> {
     for path in files.keys() {
         check_relative(path)?;
@@ -202,9 +190,9 @@ fn check_relative(path: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens `relative` under `root` without ever leaving it, whatever links a container put there, making missing
-/// directories on the way: who may write to `root` may write to them. The open file is what to mount: a path could change
-/// its meaning in between.
+/// Opens `relative` under `root` without escaping it, whatever symlinks a container created. Missing directories are
+/// created with the permissions of `root`. Mount the returned descriptor, not the path, which could be redirected in
+/// between.
 pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<rustix::fd::OwnedFd> {
     let plain = |part| matches!(part, Component::Normal(_) | Component::CurDir);
     if !relative.components().all(plain) {
@@ -212,7 +200,7 @@ pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<rustix::f
     }
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let base = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
-    // The bit for the group is what makes files in a volume its group's.
+    // The set-group-ID bit gives a volume's files its fsGroup.
     let mode = Mode::from_raw_mode(rustix::fs::fstat(&base)?.st_mode & 0o2777);
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     let mut walked = PathBuf::new();
@@ -234,23 +222,17 @@ pub(crate) fn open_beneath(root: &Path, relative: &Path) -> io::Result<rustix::f
     rustix::fs::openat2(&base, last, flags, Mode::empty(), resolve).map_err(io::Error::from)
 }
 
-/// Opens `relative` under `root` for reading. Links may lead from one place under it to another, and never out of it.
-///
-/// # Errors
-/// The path leads out of `root`, or the system refuses.
+/// Opens `relative` under `root` for reading. Symlinks may be followed within `root`; escaping it is an error.
 pub fn read_beneath(root: &Path, relative: &Path) -> io::Result<File> {
     let base = rustix::fs::open(root, OFlags::PATH | OFlags::CLOEXEC | OFlags::DIRECTORY, Mode::empty())?;
     let relative = if relative.as_os_str().is_empty() { Path::new(".") } else { relative };
-    // What is no file may answer when it likes.
+    // Opening a pipe or device could block.
     let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     Ok(rustix::fs::openat2(&base, relative, flags, Mode::empty(), resolve)?.into())
 }
 
-/// Like [`read_beneath`], but never opens a device or a pipe: opening one can have side effects.
-///
-/// # Errors
-/// The path leads out of `root` or not to a regular file, or the system refuses.
+/// Like [`read_beneath`], but only for a regular file: opening a device or a pipe can have side effects.
 pub fn read_regular_beneath(root: &Path, relative: &Path) -> io::Result<File> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let base = rustix::fs::open(root, flags | OFlags::DIRECTORY, Mode::empty())?;
@@ -263,10 +245,7 @@ pub fn read_regular_beneath(root: &Path, relative: &Path) -> io::Result<File> {
     if path.metadata()?.is_file() { File::open(path) } else { Err(io::Error::other("not a regular file")) }
 }
 
-/// Names in an open directory, in order; those of directories end with a slash.
-///
-/// # Errors
-/// It is no directory, or the system refuses.
+/// The sorted names in an open directory. Names of directories end with a slash.
 pub fn names(directory: &File) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in rustix::fs::Dir::read_from(directory)? {
@@ -287,8 +266,8 @@ pub(crate) fn descriptor_path(file: &rustix::fd::OwnedFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
-/// Makes something that `file` can be mounted on: a directory for a directory, else an empty file. What was made for a file of
-/// the other kind goes.
+/// Creates a mount point for `file`: a directory for a directory, otherwise an empty file. One of the wrong kind is
+/// replaced.
 pub(crate) fn make_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::Result<()> {
     let kind = rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(file)?.st_mode);
     let wants_dir = kind == rustix::fs::FileType::Directory;
@@ -309,14 +288,11 @@ pub(crate) fn make_mount_point(file: &rustix::fd::OwnedFd, at: &Path) -> io::Res
 }
 
 /// Sets a file's permissions.
-///
-/// # Errors
-/// The system refuses.
 pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Whether somebody reads from a named pipe; also when that cannot be told.
+/// Whether a named pipe has a reader; also true if that cannot be determined.
 pub fn is_read(pipe: &Path) -> bool {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     !matches!(rustix::fs::open(pipe, flags, Mode::empty()), Err(Errno::NXIO))

@@ -1,5 +1,4 @@
-//! The `iptables` programs of this machine: rules are listed and changed as text, a table at a time. Knows nothing of
-//! what the rules mean.
+//! Runs `iptables-save` and `iptables-restore`. Rules are opaque text here.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -9,23 +8,23 @@ use tokio::io::AsyncWriteExt;
 
 use crate::process::{Command, LinuxRunner, ProcessError, Runner};
 
-/// Output of a listing beyond this is not read: some million rules.
-const LIST_LIMIT: usize = 256 << 20;
+/// Limit on a listing: a few million rules.
+const MAX_LISTING_BYTES: usize = 256 << 20;
 
 /// All tables, as `iptables-save` prints them.
 pub async fn save() -> Result<String, ProcessError> {
-    let command = Command { output_limit: LIST_LIMIT, ..Command::new("iptables-save") };
+    let command = Command { output_limit: MAX_LISTING_BYTES, ..Command::new("iptables-save") };
     let output = LinuxRunner.run(&command).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Applies a script of `iptables-restore`: each of its tables in one transaction. Chains that it does not name stay.
-/// `started` is told the number of the process before it can have changed anything.
+/// Applies an `iptables-restore` script, one transaction per table. Chains that it does not name are kept. `started`
+/// gets the PID before the process can change anything.
 #[expect(clippy::disallowed_methods, reason = "the host crate is where processes are started")]
 pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), ProcessError> {
     const PROGRAM: &str = "iptables-restore";
     let fail = |source| ProcessError::Io { program: PROGRAM.to_owned(), source };
-    // `--wait`: another program may hold the lock of the older kind of iptables.
+    // `--wait`: another program may hold the lock of iptables-legacy.
     let mut child = tokio::process::Command::new(PROGRAM)
         .args(["--wait", "5", "--noflush"])
         .stdin(Stdio::piped())
@@ -37,7 +36,7 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
     if let Some(process) = child.id() {
         started(process);
     }
-    let mut stdin = child.stdin.take().expect("stdin was asked for as a pipe");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
     let feed = async move { stdin.write_all(script.as_bytes()).await };
     let (fed, output) = tokio::join!(feed, child.wait_with_output());
     let output = output.map_err(fail)?;
@@ -49,7 +48,7 @@ pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), Proc
     fed.map_err(fail)
 }
 
-/// The script that removes chains and every rule that leads to one, from a listing; `None` when there are none.
+/// The script that deletes the selected chains of a listing and every jump to them; `None` if there are none.
 pub fn removal(saved: &str, ours: impl Fn(&str) -> bool) -> Option<String> {
     let (mut script, mut any) = (String::new(), false);
     for table in saved.split_inclusive("COMMIT\n") {
@@ -73,7 +72,7 @@ pub fn removal(saved: &str, ours: impl Fn(&str) -> bool) -> Option<String> {
                 line(&format!("-D {rule}"));
             }
         }
-        // Emptied first, since they lead to each other.
+        // Flushed first, since they refer to each other.
         chains.iter().for_each(|chain| line(&format!("-F {chain}")));
         chains.iter().for_each(|chain| line(&format!("-X {chain}")));
         line("COMMIT");

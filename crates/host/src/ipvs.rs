@@ -1,78 +1,70 @@
-//! The kernel's virtual server behind a trait: virtual services and their destinations, and the link that holds their
-//! addresses, so that packets to them are this machine's. All of it over netlink, since a cluster has thousands of each.
-//! Knows nothing of what they are for, and decides nothing.
+//! IPVS behind a trait: virtual services, their destinations (real servers), and the link that makes their addresses
+//! local. Everything uses netlink, since a cluster has thousands of each.
 
-mod address;
 mod kernel;
 mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::Ipv4Addr;
+use std::{fmt, io};
 
 use async_trait::async_trait;
 use tokio::sync::mpsc;
 
 pub use kernel::{Kernel, clear};
 
-use crate::process::ProcessError;
+use crate::links::LinkError;
+use crate::network::SysctlError;
 
-/// The link that holds addresses of virtual services, named as upstream names it. It is never up: an address needs no
-/// more to be this machine's.
+/// The link that carries the addresses of virtual services, named as upstream. It stays down: its addresses are local
+/// regardless.
 pub const LINK: &str = "kube-ipvs0";
 
-/// Why a request to the virtual server failed.
+/// A failed IPVS request.
 #[derive(Debug, thiserror::Error)]
 pub enum IpvsError {
-    /// The kernel cannot do it at all.
+    /// The kernel has no IPVS.
     #[error(
         "the kernel {release} has no IPVS: its module ip_vs is missing ({reason}). Install the modules of this kernel, or \
          use --proxy-mode nftables"
     )]
     Absent {
-        /// Which kernel.
+        /// Kernel release.
         release: String,
-        /// Why the module could not be had.
+        /// Why the module could not be loaded.
         reason: String,
     },
-    /// The kernel cannot choose destinations in this way.
+    /// The kernel lacks a scheduler.
     #[error("the kernel has no IPVS scheduler {scheduler:?}: its module ip_vs_{scheduler} is missing")]
     Scheduler {
-        /// Which.
+        /// Scheduler name.
         scheduler: String,
     },
-    /// The kernel refused to be spoken to.
-    #[error("cannot speak to the virtual server: {0}")]
-    Connection(#[source] io::Error),
-    /// The kernel refused a change; others may have been made.
-    #[error("the virtual server refused {change}: {source}")]
+    /// A netlink request failed.
+    #[error("IPVS netlink request failed: {0}")]
+    Connection(io::Error),
+    /// The kernel rejected a change; others may have been applied.
+    #[error("IPVS rejected {change}: {error}")]
     Refused {
-        /// Which.
+        /// The change.
         change: String,
-        /// What the kernel said.
-        source: io::Error,
+        /// The kernel's error.
+        error: io::Error,
     },
-    /// A switch of the kernel is missing or refuses its value.
-    #[error("cannot set {switch} to {value}: {source}")]
-    Switch {
-        /// Path below /proc/sys.
-        switch: &'static str,
-        /// The value it should have.
-        value: &'static str,
-        /// What the kernel said.
-        source: io::Error,
-    },
-    /// The link could not be made or removed.
+    /// A sysctl could not be set.
     #[error(transparent)]
-    Program(#[from] ProcessError),
+    Sysctl(#[from] SysctlError),
+    /// The link or its addresses could not be read or changed.
+    #[error(transparent)]
+    Link(#[from] LinkError),
 }
 
 /// An address that clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct VirtualService {
-    /// The address.
+    /// Virtual IP.
     pub address: Ipv4Addr,
-    /// The protocol's number in a packet's header.
+    /// IP protocol number.
     pub protocol: u8,
     /// The port.
     pub port: u16,
@@ -81,87 +73,108 @@ pub struct VirtualService {
 /// How a virtual service chooses a destination for a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scheduling {
-    /// The kernel's name of the way to choose.
+    /// IPVS scheduler name.
     pub scheduler: String,
-    /// For how many seconds a client comes back to its destination.
+    /// Session affinity timeout in seconds.
     pub persistence: Option<u32>,
 }
 
-/// Who answers.
+/// Address and port of a real server.
 pub type Destination = (Ipv4Addr, u16);
 
-/// What the kernel knows of a destination.
+/// Weight and connection count of a destination.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Its share of new connections; none at zero.
+    /// Share of new connections; zero gets none.
     pub weight: u32,
-    /// Connections that it has, those that are ending included.
+    /// Active and inactive connections.
     pub connections: u32,
 }
 
-/// A virtual service as the kernel has it.
+/// The kernel's state of a virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
-    /// How it chooses.
+pub struct ServiceState {
+    /// Scheduler and persistence.
     pub scheduling: Scheduling,
-    /// Among whom.
+    /// Real servers.
     pub destinations: BTreeMap<Destination, Load>,
 }
 
-/// Everything that the virtual server has, by address.
-pub type Services = BTreeMap<VirtualService, Held>;
+/// All virtual services.
+pub type Services = BTreeMap<VirtualService, ServiceState>;
 
-/// A change of the virtual server.
+/// A change to the IPVS table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A service comes.
+    /// Adds a service.
     AddService(VirtualService, Scheduling),
-    /// A service chooses in another way.
+    /// Changes a service's scheduling.
     SetService(VirtualService, Scheduling),
-    /// A service goes, with its destinations.
+    /// Deletes a service and its destinations.
     RemoveService(VirtualService),
-    /// A destination comes, with a weight.
+    /// Adds a destination with a weight.
     AddDestination(VirtualService, Destination, u32),
-    /// A destination has another weight.
+    /// Changes a destination's weight.
     SetDestination(VirtualService, Destination, u32),
-    /// A destination goes; its connections are cut.
+    /// Deletes a destination, which cuts its connections.
     RemoveDestination(VirtualService, Destination),
 }
 
-/// Addresses of this machine but those of loopback.
+impl fmt::Display for Change {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (verb, service, destination) = match self {
+            Self::AddService(service, _) => ("adding", service, None),
+            Self::SetService(service, _) => ("updating", service, None),
+            Self::RemoveService(service) => ("deleting", service, None),
+            Self::AddDestination(service, destination, _) => ("adding", service, Some(destination)),
+            Self::SetDestination(service, destination, _) => ("updating", service, Some(destination)),
+            Self::RemoveDestination(service, destination) => ("deleting", service, Some(destination)),
+        };
+        let VirtualService { address, protocol, port } = service;
+        let part = destination.map(|(address, port)| format!("real server {address}:{port} of "));
+        write!(
+            formatter,
+            "{verb} {}virtual service {address}:{port} (IP protocol {protocol})",
+            part.unwrap_or_default()
+        )
+    }
+}
+
+/// The host's IPv4 addresses, except loopback.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses {
     /// On [`LINK`].
     pub held: BTreeSet<Ipv4Addr>,
-    /// On links that Skiff does not hold addresses with.
+    /// On links other than Skiff's Service links.
     pub own: BTreeSet<Ipv4Addr>,
 }
 
-/// A virtual server.
+/// The kernel's IPVS.
 #[async_trait]
 pub trait Ipvs: Send + Sync {
-    /// Makes it ready to be used, by its module, switches and link; safe to repeat. With `strict_arp`, only the link that
-    /// has an address answers for it, so that somebody else may announce those that are held here.
+    /// Loads the module, sets sysctls and creates the link. Idempotent. With `strict_arp`, only the link that has an
+    /// address answers ARP for it, so that another node can announce the addresses on [`LINK`].
     async fn prepare(&self, strict_arp: bool) -> Result<(), IpvsError>;
 
     /// All services.
     async fn services(&self) -> Result<Services, IpvsError>;
 
-    /// The destinations of some services; none of one that is not there.
+    /// The destinations of some services; empty for a service that does not exist.
     async fn destinations(
         &self,
         of: Vec<VirtualService>,
     ) -> Result<BTreeMap<VirtualService, BTreeMap<Destination, Load>>, IpvsError>;
 
-    /// Makes changes in the given order; the first refusal is the error.
+    /// Applies changes in order and returns the first error.
     async fn change(&self, changes: Vec<Change>) -> Result<(), IpvsError>;
 
     /// This machine's addresses.
     async fn addresses(&self) -> Result<Addresses, IpvsError>;
 
-    /// Addresses that come to the link, and such that go. One that is there already, or gone, is as good.
-    async fn hold(&self, come: Vec<Ipv4Addr>, gone: Vec<Ipv4Addr>) -> Result<(), IpvsError>;
+    /// Adds addresses to [`LINK`] and removes others. Idempotent.
+    async fn hold(&self, add: Vec<Ipv4Addr>, remove: Vec<Ipv4Addr>) -> Result<(), IpvsError>;
 
-    /// A message whenever somebody else changed addresses of this machine. Of changes of services the kernel tells nobody.
+    /// Signals whenever another process changes the host's addresses. The kernel has no notifications for IPVS
+    /// services.
     fn monitor(&self) -> Result<mpsc::Receiver<()>, IpvsError>;
 }

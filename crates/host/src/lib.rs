@@ -1,13 +1,14 @@
-//! Linux, as far as Skiff touches it: processes, mounts, cgroups, files and facts about the machine.
+//! Skiff's interface to Linux: processes, mounts, cgroups, networking, files and machine information.
 //!
-//! This is the only crate that may hold `unsafe` or start a process. It decides nothing: no Kubernetes object is
-//! known here, and what callers must be able to fake is behind a trait.
+//! This is the only crate that may use `unsafe` or start a process. It makes no decisions and knows no Kubernetes
+//! object. Whatever callers need to fake is behind a trait.
 
 pub mod arp;
 pub mod cgroup;
 pub mod dbus;
+pub mod directory_watch;
+pub mod disk_usage;
 pub mod files;
-pub mod folder;
 pub mod fs_group;
 pub mod iptables;
 pub mod ipvs;
@@ -17,14 +18,19 @@ pub mod logind;
 pub mod machines;
 pub mod memory;
 pub mod mount;
-pub mod names;
 mod netlink;
 pub mod network;
 pub mod nft;
 pub mod notify;
+pub mod nss;
 pub mod paths;
 pub mod pause;
 pub mod process;
 pub mod remove;
-pub mod space;
 pub mod system;
+
+pub use directory_watch as folder; // COMPAT
+
+pub use nss as names; // COMPAT
+
+pub use disk_usage as space; // COMPAT

@@ -1,341 +1,262 @@
-//! What the pod network between nodes needs of the kernel: one VXLAN device, routes of our own, neighbours and forwarding
-//! entries. Read as facts, changed by batches of the `ip` and `bridge` programs, and watched for changes by others.
-//! What should be there is decided elsewhere.
+//! Links, addresses, routes, neighbours and FDB entries over rtnetlink: read, changed and monitored. Unless a function
+//! names another, it acts in the network namespace of the calling thread.
 
+mod change;
+mod socket;
+
+use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd;
+use std::{fmt, io};
 
+use ipnet::IpNet;
+use rtnetlink::packet_route::link::InfoVxlan;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType};
-use serde::Deserialize;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use tokio::io::unix::AsyncFd;
 
-use crate::process::{Command, LinuxRunner, ProcessError, Runner};
+pub use change::{Change, PROTOCOL_BOOT};
+pub(crate) use socket::RouteSocket;
+use socket::{LinkAddress, LinkDetails};
 
-/// Why links could not be read or changed.
+use crate::arp::MacAddress;
+use crate::process::Identity;
+
+/// A failure to read or change the network configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
-    /// A program failed.
-    #[error(transparent)]
-    Program(#[from] ProcessError),
-    /// A listing was not understood.
-    #[error("{program} printed something unexpected: {source}")]
-    Listing {
-        /// Which program.
-        program: &'static str,
-        /// What is wrong with it.
-        source: serde_json::Error,
+    /// The kernel rejected a change.
+    #[error("failed to apply \"{change}\": {error}")]
+    Rejected {
+        /// The change, in the syntax of `ip`.
+        change: String,
+        /// The kernel's error.
+        error: io::Error,
+    },
+    /// Another operation failed.
+    #[error("failed to {operation}: {error}")]
+    Io {
+        /// The operation.
+        operation: &'static str,
+        /// The cause.
+        error: io::Error,
     },
     /// No link has the address.
-    #[error("no link of this machine has the address {0}")]
+    #[error("no network interface has the address {0}")]
     NoSuchAddress(IpAddr),
-    /// Watching could not begin.
-    #[error("cannot watch links: {0}")]
-    Monitor(std::io::Error),
 }
 
-/// What is to be known of any link.
+impl LinkError {
+    fn during(operation: &'static str) -> impl Fn(io::Error) -> Self + Copy {
+        move |error| Self::Io { operation, error }
+    }
+}
+
+/// A network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its name.
+    /// Link name.
     pub name: String,
-    /// Whether it is switched on.
+    /// Whether it is administratively up.
     pub up: bool,
-    /// Its addresses of version 4.
+    /// IPv4 addresses.
     pub addresses: Vec<Ipv4Addr>,
 }
 
-/// The link by which a node reaches others.
+/// The link through which a node reaches other nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Underlay {
-    /// Its name.
+    /// Link name.
     pub link: String,
-    /// The most bytes of one packet.
+    /// MTU.
     pub mtu: u32,
-    /// The node's address on it.
+    /// The node's address on the link.
     pub address: IpAddr,
-    /// The bits of the address that neighbours share.
+    /// Prefix length of that address.
     pub prefix: u8,
 }
 
 /// A VXLAN device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vxlan {
-    /// Its hardware address.
-    pub mac: String,
-    /// The most bytes of one packet.
+    /// MAC address.
+    pub mac: MacAddress,
+    /// MTU.
     pub mtu: u32,
-    /// Whether it is switched on.
+    /// Whether it is administratively up.
     pub up: bool,
-    /// The network's number.
+    /// VNI.
     pub id: u32,
-    /// Where packets are sent to and received at.
+    /// UDP port.
     pub port: u16,
-    /// The address that packets are sent from.
+    /// Source address of encapsulated packets.
     pub local: Option<IpAddr>,
-    /// The addresses that it has, without those that the kernel gives itself.
+    /// Addresses of global scope.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A route of ours.
+/// A route through a gateway, in the main table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// CIDR.
-    pub destination: String,
-    /// The next machine.
+    /// Destination network.
+    pub destination: IpNet,
+    /// Next hop.
     pub gateway: IpAddr,
-    /// The link.
+    /// Outgoing link.
     pub link: String,
 }
 
-/// A pair of an address and what it stands for.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Entry {
-    /// Hardware address.
-    pub mac: String,
-    /// A neighbour's address, or for a forwarding entry the node behind which it is.
+impl fmt::Display for Route {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} via {} dev {}", self.destination, self.gateway, self.link)
+    }
+}
+
+/// An ARP, NDP or FDB entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Neighbour {
+    /// MAC address.
+    pub mac: MacAddress,
+    /// The neighbour's address; in an FDB entry, the remote VTEP's.
     pub address: IpAddr,
 }
 
-/// Everything of the pod network that the kernel holds.
+/// The kernel's state of an overlay network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Holdings {
-    /// The device, if it is there.
+pub struct OverlayState {
+    /// The VXLAN device, if it exists.
     pub vxlan: Option<Vxlan>,
-    /// Routes that carry our protocol number.
+    /// Routes with the overlay's routing protocol number.
     pub routes: Vec<Route>,
     /// Permanent neighbours on the device.
-    pub neighbours: Vec<Entry>,
-    /// Forwarding entries of the device.
-    pub forwarding: Vec<Entry>,
+    pub neighbours: Vec<Neighbour>,
+    /// FDB entries of the device.
+    pub forwarding: Vec<Neighbour>,
 }
 
-#[derive(Deserialize)]
-struct LinkRow {
-    ifname: String,
-    mtu: u32,
-    #[serde(default)]
-    address: String,
-    #[serde(default)]
-    flags: Vec<String>,
-    linkinfo: Option<LinkInfo>,
-    #[serde(default)]
-    addr_info: Vec<AddressRow>,
+/// Runs requests on a blocking thread, since they wait for the kernel's RTNL lock. That thread may be in any network
+/// namespace: the socket's counts.
+async fn blocking<T: Send + 'static>(
+    socket: RouteSocket,
+    work: impl FnOnce(&RouteSocket) -> Result<T, LinkError> + Send + 'static,
+) -> Result<T, LinkError> {
+    let done = tokio::task::spawn_blocking(move || work(&socket)).await;
+    done.map_err(io::Error::from).map_err(LinkError::during("run an rtnetlink request"))?
 }
 
-impl LinkRow {
-    fn is_up(&self) -> bool {
-        self.flags.iter().any(|flag| flag == "UP")
-    }
+/// Lists all links.
+pub async fn all() -> Result<Vec<Link>, LinkError> {
+    blocking(RouteSocket::open()?, |socket| {
+        let (links, addresses) = (socket.links()?, socket.addresses(None)?);
+        let link = |LinkDetails { index, name, up, .. }| {
+            let own = addresses.iter().filter(|address| address.link == index);
+            Link { name, up, addresses: own.filter_map(LinkAddress::ipv4).collect() }
+        };
+        Ok(links.into_iter().map(link).collect())
+    })
+    .await
 }
 
-#[derive(Deserialize)]
-struct LinkInfo {
-    info_kind: Option<String>,
-    info_data: Option<LinkData>,
+/// Finds the link that has an address.
+pub async fn underlay(address: IpAddr) -> Result<Underlay, LinkError> {
+    blocking(RouteSocket::open()?, move |socket| {
+        let addresses = socket.addresses(None)?;
+        let found = socket.links()?.into_iter().find_map(|LinkDetails { index, name, mtu, .. }| {
+            let own = addresses.iter().find(|own| own.link == index && own.net.addr() == address)?;
+            Some(Underlay { link: name, mtu, address, prefix: own.net.prefix_len() })
+        });
+        found.ok_or(LinkError::NoSuchAddress(address))
+    })
+    .await
 }
 
-#[derive(Deserialize)]
-struct LinkData {
-    id: Option<u32>,
-    port: Option<u16>,
-    local: Option<IpAddr>,
-    local6: Option<IpAddr>,
+/// Reads a VXLAN device, its entries, and the routes that have a routing protocol number.
+pub async fn overlay_state(device: &'static str, protocol: u8) -> Result<OverlayState, LinkError> {
+    blocking(RouteSocket::open()?, move |socket| {
+        let links = socket.links()?;
+        let mut state = OverlayState { routes: socket.routes(protocol, &links)?, ..OverlayState::default() };
+        if let Some(link) = links.iter().find(|link| link.name == device) {
+            state.vxlan = vxlan(link, &socket.addresses(Some(link.index))?);
+            state.neighbours = socket.neighbours(link.index)?;
+            state.forwarding = socket.fdb(link.index)?;
+        }
+        Ok(state)
+    })
+    .await
 }
 
-#[derive(Deserialize)]
-struct AddressRow {
-    local: Option<IpAddr>,
-    prefixlen: u8,
-    scope: String,
-}
-
-impl AddressRow {
-    fn version_4(&self) -> Option<Ipv4Addr> {
-        match self.local {
-            Some(IpAddr::V4(address)) => Some(address),
-            _ => None,
+fn vxlan(link: &LinkDetails, addresses: &[LinkAddress]) -> Option<Vxlan> {
+    let (mut id, mut port, mut local) = (None, None, None);
+    for setting in &link.vxlan {
+        match *setting {
+            InfoVxlan::Id(value) => id = Some(value),
+            InfoVxlan::Port(value) => port = Some(value),
+            InfoVxlan::Local(address) => local = Some(address.into()),
+            InfoVxlan::Local6(address) => local = Some(address.into()),
+            _ => {}
         }
     }
+    let addresses = addresses.iter().filter(|own| own.global).map(|own| own.net.addr()).collect();
+    Some(Vxlan { mac: link.mac?, mtu: link.mtu, up: link.up, id: id?, port: port?, local, addresses })
 }
 
-#[derive(Deserialize)]
-struct RouteRow {
-    dst: String,
-    gateway: Option<IpAddr>,
-    dev: Option<String>,
+/// Tries every change, in order, and returns the first error.
+pub async fn apply(changes: impl Into<Vec<Change>>) -> Result<(), LinkError> {
+    let changes = changes.into();
+    blocking(RouteSocket::open()?, move |socket| socket.apply(&changes)).await
 }
 
-#[derive(Deserialize)]
-struct NeighbourRow {
-    dst: IpAddr,
-    lladdr: Option<String>,
-    #[serde(default)]
-    state: Vec<String>,
-}
-
-#[derive(Deserialize)]
-struct ForwardingRow {
-    mac: String,
-    dst: Option<IpAddr>,
-}
-
-/// Every link in the network of this thread.
-///
-/// # Errors
-/// A program fails.
-pub async fn all() -> Result<Vec<Link>, LinkError> {
-    let rows: Vec<LinkRow> = listed("ip", &["-json", "address", "show"]).await?;
-    let link = |row: LinkRow| Link {
-        up: row.is_up(),
-        addresses: row.addr_info.iter().filter_map(AddressRow::version_4).collect(),
-        name: row.ifname,
+/// Like [`apply`], in the network namespace of a process.
+pub async fn apply_in(process: Identity, changes: impl Into<Vec<Change>>) -> Result<(), LinkError> {
+    let failed = LinkError::during("enter the network namespace of a process");
+    let namespace = File::open(format!("/proc/{}/ns/net", process.pid)).map_err(failed)?;
+    let open = move || {
+        let entered = move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network));
+        entered.map_err(|errno| failed(errno.into()))?;
+        RouteSocket::open()
     };
-    Ok(rows.into_iter().map(link).collect())
+    // A thread of its own, so that no other work runs in that namespace.
+    let thread = std::thread::Builder::new().spawn(open).map_err(failed)?;
+    let socket = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    let changes = changes.into();
+    blocking(socket, move |socket| socket.apply(&changes)).await
 }
 
-/// The link that has the address.
-///
-/// # Errors
-/// None has.
-pub async fn underlay(address: IpAddr) -> Result<Underlay, LinkError> {
-    let rows: Vec<LinkRow> = listed("ip", &["-json", "address", "show"]).await?;
-    let found = rows.iter().find_map(|row| {
-        let own = row.addr_info.iter().find(|own| own.local == Some(address))?;
-        Some(Underlay { link: row.ifname.clone(), mtu: row.mtu, address, prefix: own.prefixlen })
-    });
-    found.ok_or(LinkError::NoSuchAddress(address))
+/// Runs lines as one batch of `ip`.
+pub async fn ip(lines: &[String]) -> Result<(), crate::process::ProcessError> {
+    // COMPAT
+    use crate::process::{Command, LinuxRunner, Runner};
+    LinuxRunner.run(&Command::new("ip").args(["-batch", "-"]).stdin(lines.join("\n") + "\n")).await.map(drop)
 }
 
-/// What the kernel holds for a device and a routing protocol number.
-///
-/// # Errors
-/// A program fails.
-pub async fn holdings(device: &str, protocol: u8) -> Result<Holdings, LinkError> {
-    let all: Vec<LinkRow> = listed("ip", &["-json", "-details", "address", "show"]).await?;
-    let Some(row) = all.into_iter().find(|row| row.ifname == device) else {
-        return Ok(Holdings { routes: routes(protocol).await?, ..Holdings::default() });
-    };
-    let neighbours: Vec<NeighbourRow> = listed("ip", &["-json", "neighbour", "show", "dev", device]).await?;
-    let forwarding: Vec<ForwardingRow> = listed("bridge", &["-json", "fdb", "show", "dev", device]).await?;
-    let permanent = |row: NeighbourRow| {
-        let mac = row.lladdr.filter(|_| row.state.iter().any(|state| state == "PERMANENT"))?;
-        Some(Entry { mac, address: row.dst })
-    };
-    Ok(Holdings {
-        vxlan: vxlan(row),
-        routes: routes(protocol).await?,
-        neighbours: neighbours.into_iter().filter_map(permanent).collect(),
-        forwarding: forwarding
-            .into_iter()
-            .filter_map(|row| Some(Entry { mac: row.mac, address: row.dst? }))
-            .collect(),
-    })
-}
-
-fn vxlan(row: LinkRow) -> Option<Vxlan> {
-    let up = row.is_up();
-    let info = row.linkinfo.filter(|info| info.info_kind.as_deref() == Some("vxlan"))?;
-    let data = info.info_data?;
-    let given = row.addr_info.iter().filter(|address| address.scope == "global");
-    Some(Vxlan {
-        addresses: given.filter_map(|address| address.local).collect(),
-        mac: row.address,
-        mtu: row.mtu,
-        up,
-        id: data.id?,
-        port: data.port?,
-        local: data.local.or(data.local6),
-    })
-}
-
-async fn routes(protocol: u8) -> Result<Vec<Route>, LinkError> {
-    let protocol = protocol.to_string();
-    let mut found = Vec::new();
-    for family in ["-4", "-6"] {
-        let rows: Vec<RouteRow> =
-            listed("ip", &["-json", family, "route", "show", "protocol", &protocol]).await?;
-        found.extend(
-            rows.into_iter().filter_map(|row| {
-                Some(Route { destination: row.dst, gateway: row.gateway?, link: row.dev? })
-            }),
-        );
-    }
-    Ok(found)
-}
-
-/// An empty list is printed as nothing at all by some versions.
-async fn listed<T: for<'a> Deserialize<'a>>(
-    program: &'static str,
-    arguments: &[&str],
-) -> Result<Vec<T>, LinkError> {
-    let mut command = Command::new(program).args(arguments.iter().copied());
-    command.output_limit = 64 << 20;
-    let output = LinuxRunner.run(&command).await?;
-    if output.stdout.trim_ascii().is_empty() {
-        return Ok(Vec::new());
-    }
-    serde_json::from_slice(&output.stdout).map_err(|source| LinkError::Listing { program, source })
-}
-
-/// Runs lines as one batch of `ip`; all lines are tried, and the first refusal is the error.
-///
-/// # Errors
-/// A line is refused.
-pub async fn ip(lines: &[String]) -> Result<(), LinkError> {
-    batch("ip", lines).await
-}
-
-/// Runs lines as one batch of `bridge`; all lines are tried, and the first refusal is the error.
-///
-/// # Errors
-/// A line is refused.
-pub async fn bridge(lines: &[String]) -> Result<(), LinkError> {
-    batch("bridge", lines).await
-}
-
-async fn batch(program: &str, lines: &[String]) -> Result<(), LinkError> {
-    if lines.is_empty() {
-        return Ok(());
-    }
-    let text = format!("{}\n", lines.join("\n"));
-    let command = Command::new(program).args(["-force", "-batch", "-"]).stdin(text);
-    LinuxRunner.run(&command).await?;
-    Ok(())
-}
-
-/// Tells when links, addresses, routes, neighbours or forwarding entries change, by whomever.
+/// Reports changes to links, addresses, routes, neighbours and FDB entries, including this process's own.
 #[derive(Debug)]
 pub struct Monitor {
     socket: AsyncFd<rustix::fd::OwnedFd>,
 }
 
-/// What the kernel calls the groups of links, neighbours, and addresses and routes of both versions.
+/// Multicast groups: links, neighbours, and addresses and routes of both IP families.
 const GROUPS: u32 = 0x1 | 0x4 | 0x10 | 0x40 | 0x100 | 0x400;
 
 impl Monitor {
-    /// Changes from now on are noticed, in the network namespace of this thread.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Starts monitoring this thread's network namespace.
     pub fn start() -> Result<Self, LinkError> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let open = || -> std::io::Result<_> {
-            // The first protocol of netlink is about links and routes.
+        let open = || -> io::Result<_> {
+            // The default protocol is `NETLINK_ROUTE`.
             let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
             net::bind(&socket, &SocketAddrNetlink::new(0, GROUPS))?;
             crate::process::watch(socket)
         };
-        Ok(Self { socket: open().map_err(LinkError::Monitor)? })
+        Ok(Self { socket: open().map_err(LinkError::during("monitor links"))? })
     }
 
-    /// Returns when something changed since the last return. Several changes are told as one; none is lost.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Waits for a change since the last call. Changes are coalesced; none is lost.
     pub async fn changed(&mut self) -> Result<(), LinkError> {
         loop {
-            let mut ready = self.socket.readable().await.map_err(LinkError::Monitor)?;
-            if drain(ready.get_inner()).map_err(LinkError::Monitor)? {
+            let mut ready = self.socket.readable().await.map_err(LinkError::during("monitor links"))?;
+            if drain(ready.get_inner()).map_err(LinkError::during("monitor links"))? {
                 return Ok(());
             }
             ready.clear_ready();
@@ -343,14 +264,14 @@ impl Monitor {
     }
 }
 
-/// Reads all messages that wait; whether there was one. What they say is not looked at: the caller reads the facts.
-fn drain(socket: &rustix::fd::OwnedFd) -> std::io::Result<bool> {
+/// Discards all queued messages and returns whether there were any. The caller reads the state itself.
+fn drain(socket: &rustix::fd::OwnedFd) -> io::Result<bool> {
     let mut buffer = [0_u8; 8192];
     let mut any = false;
     loop {
         match net::recv(socket, &mut buffer, RecvFlags::empty()) {
             Ok(_) => any = true,
-            // More happened than the kernel could keep.
+            // The receive buffer overflowed.
             Err(rustix::io::Errno::NOBUFS) => any = true,
             Err(rustix::io::Errno::AGAIN) => return Ok(any),
             Err(error) => return Err(error.into()),

@@ -1,5 +1,4 @@
-//! The machine's shutdown, as systemd-logind tells of it, and the lock that makes it wait for us. What is done meanwhile is
-//! the caller's business.
+//! systemd-logind's shutdown signal and delay inhibitor lock, for graceful node shutdown.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,32 +21,32 @@ const SYSTEMD: Target<'_> = Target {
 };
 const SIGNAL: &str = "PrepareForShutdown";
 const HANGUP: i32 = 1;
-/// How often, and after which time each, the delay is looked at again that logind was told to read anew.
-const LOOKS: (u32, Duration) = (20, Duration::from_millis(100));
+/// Attempts and interval when polling for logind to reload `InhibitDelayMaxSec`.
+const RELOAD_POLLING: (u32, Duration) = (20, Duration::from_millis(100));
 
-/// Tells of the machine's shutdown, and can make it wait.
+/// Reports and delays a shutdown of the host.
 #[async_trait]
 pub trait Inhibitor: Send {
-    /// Makes a shutdown wait from now on.
+    /// Takes the inhibitor lock.
     async fn hold(&mut self) -> io::Result<()>;
 
-    /// Lets the machine go.
+    /// Releases the lock, so that the shutdown proceeds.
     fn release(&mut self);
 
-    /// Returns when the machine begins to shut down (true), or gave that up. Nothing is lost when the wait is given up.
+    /// Waits until a shutdown starts (true) or is cancelled (false). Cancel safe.
     async fn next(&mut self) -> io::Result<bool>;
 }
 
-/// Where logind is.
+/// Paths for reaching and configuring logind.
 #[derive(Clone, Debug)]
-pub struct Places {
-    /// The system's message bus.
+pub struct LogindPaths {
+    /// The system bus socket.
     pub bus: PathBuf,
-    /// Where our part of its configuration goes.
+    /// The configuration drop-in to write.
     pub config: PathBuf,
 }
 
-impl Default for Places {
+impl Default for LogindPaths {
     fn default() -> Self {
         Self {
             bus: "/run/dbus/system_bus_socket".into(),
@@ -56,7 +55,7 @@ impl Default for Places {
     }
 }
 
-/// The machine's logind.
+/// A connection to systemd-logind.
 #[derive(Debug)]
 pub struct Logind {
     bus: Bus,
@@ -64,20 +63,18 @@ pub struct Logind {
 }
 
 impl Logind {
-    /// Follows the machine's logind, and sees to it that a shutdown can wait for as long as `wanted`. Nothing is held yet.
-    ///
-    /// # Errors
-    /// There is no logind, or it lets nobody wait for so long.
-    pub async fn follow(places: &Places, wanted: Duration) -> io::Result<Self> {
-        let mut logind = Self { bus: Bus::connect(&places.bus).await?, lock: None };
+    /// Subscribes to logind and raises its maximum delay to `wanted`, without taking the lock. Fails if logind is
+    /// absent or does not accept the delay.
+    pub async fn follow(paths: &LogindPaths, wanted: Duration) -> io::Result<Self> {
+        let mut logind = Self { bus: Bus::connect(&paths.bus).await?, lock: None };
         if logind.longest_delay().await? < wanted {
-            logind.extend_delay(places, wanted).await?;
+            logind.extend_delay(paths, wanted).await?;
         }
         logind.bus.listen(MANAGER, SIGNAL).await?;
         Ok(logind)
     }
 
-    /// The longest time that logind lets a shutdown wait.
+    /// The current `InhibitDelayMaxSec`.
     async fn longest_delay(&mut self) -> io::Result<Duration> {
         let properties = Target { interface: "org.freedesktop.DBus.Properties", ..MANAGER };
         let name = [MANAGER.interface, "InhibitDelayMaxUSec"].map(|text| Value::Text(text.to_owned()));
@@ -85,27 +82,27 @@ impl Logind {
         match answer.values.first() {
             Some(Value::Variant(value)) => match value.as_ref() {
                 Value::U64(micros) => Ok(Duration::from_micros(*micros)),
-                other => Err(strange(other)),
+                _ => Err(unexpected_reply()),
             },
-            other => Err(strange(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 
-    async fn extend_delay(&mut self, places: &Places, wanted: Duration) -> io::Result<()> {
-        if let Some(parent) = places.config.parent() {
+    async fn extend_delay(&mut self, paths: &LogindPaths, wanted: Duration) -> io::Result<()> {
+        if let Some(parent) = paths.config.parent() {
             std::fs::create_dir_all(parent)?;
         }
         let seconds = wanted.as_secs_f64().ceil();
         let text =
             format!("# The kubelet's: pods get this time to end\n[Login]\nInhibitDelayMaxSec={seconds}\n");
-        crate::files::write_atomic(&places.config, text.as_bytes(), 0o644)?;
+        crate::files::write_atomic(&paths.config, text.as_bytes(), 0o644)?;
         let reload = vec![
             Value::Text("systemd-logind.service".to_owned()),
             Value::Text("all".to_owned()),
             Value::I32(HANGUP),
         ];
         self.bus.call(SYSTEMD, "KillUnit", reload).await?;
-        let (times, pause) = LOOKS;
+        let (times, pause) = RELOAD_POLLING;
         let mut longest = Duration::ZERO;
         for _ in 0..times {
             longest = self.longest_delay().await?;
@@ -116,13 +113,13 @@ impl Logind {
         }
         Err(io::Error::other(format!(
             "logind's InhibitDelayMaxSec is {longest:?} although {} asks for {wanted:?}",
-            places.config.display()
+            paths.config.display()
         )))
     }
 }
 
-fn strange(answer: &impl std::fmt::Debug) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("logind answers {answer:?}"))
+fn unexpected_reply() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "logind sent a reply with unexpected argument types")
 }
 
 #[async_trait]
@@ -132,7 +129,7 @@ impl Inhibitor for Logind {
         let words = words.map(|text| Value::Text(text.to_owned()));
         let answer = self.bus.call(MANAGER, "Inhibit", words.into()).await?;
         let lock = answer.descriptors.into_iter().next();
-        self.lock = Some(lock.ok_or_else(|| strange(&answer.values))?);
+        self.lock = Some(lock.ok_or_else(unexpected_reply)?);
         Ok(())
     }
 
@@ -143,10 +140,12 @@ impl Inhibitor for Logind {
     async fn next(&mut self) -> io::Result<bool> {
         match self.bus.signal(SIGNAL).await?.first() {
             Some(Value::Bool(begins)) => Ok(*begins),
-            other => Err(strange(&other)),
+            _ => Err(unexpected_reply()),
         }
     }
 }
+
+pub use LogindPaths as Places; // COMPAT
 
 #[cfg(test)]
 mod tests {
@@ -157,13 +156,14 @@ mod tests {
     async fn a_shutdown_waits_until_it_is_let_go() {
         let directory = tempfile::tempdir().expect("a directory");
         let daemon = Daemon::start(directory.path());
-        let places = Places { bus: daemon.socket.clone(), config: directory.path().join("conf.d/99.conf") };
-        let missing = Logind::follow(&places, Duration::ZERO).await.expect_err("nobody is there yet");
+        let paths =
+            LogindPaths { bus: daemon.socket.clone(), config: directory.path().join("conf.d/99.conf") };
+        let missing = Logind::follow(&paths, Duration::ZERO).await.expect_err("nobody is there yet");
         assert!(missing.to_string().contains("org.freedesktop.DBus.Error.ServiceUnknown"), "{missing}");
-        let mut theirs = FakeLogind::start(&daemon.socket, places.config.clone()).await;
-        drop(Logind::follow(&places, Duration::from_secs(5)).await.expect("5 s are what it has"));
-        assert!(!places.config.exists(), "nothing had to change");
-        let mut logind = Logind::follow(&places, Duration::from_secs(90)).await.expect("followed");
+        let mut theirs = FakeLogind::start(&daemon.socket, paths.config.clone()).await;
+        drop(Logind::follow(&paths, Duration::from_secs(5)).await.expect("5 s are what it has"));
+        assert!(!paths.config.exists(), "nothing had to change");
+        let mut logind = Logind::follow(&paths, Duration::from_secs(90)).await.expect("followed");
         assert_eq!(logind.longest_delay().await.expect("told"), Duration::from_secs(90));
         logind.hold().await.expect("held");
         let first = theirs.locks.recv().await.expect("a lock");

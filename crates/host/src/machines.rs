@@ -1,5 +1,5 @@
-//! Machines made of namespaces: started, entered, found again by their first process, and ended with it. What runs in one
-//! and how it is wired to others is the caller's business.
+//! Lightweight machines built from Linux namespaces, identified by their init process. The caller decides what runs in
+//! them and how they are connected.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -10,30 +10,27 @@ use rustix::process::{WaitOptions, wait};
 
 use crate::process::{Command, Daemon, Identity, ProcessError};
 
-/// The namespaces that a machine has of its own.
-const OWN: [&str; 5] = ["--net", "--mount", "--uts", "--pid", "--ipc"];
+/// The namespaces that a machine unshares.
+const NAMESPACE_FLAGS: [&str; 5] = ["--net", "--mount", "--uts", "--pid", "--ipc"];
 
-/// Starts a machine whose first process is `program`. It ends when that process ends, or when the process that this
-/// returns does.
-///
-/// # Errors
-/// `unshare` cannot be started. Whether it succeeded, the first process tells.
+/// Starts a machine with `program` as its init process. It stops when init or the returned process exits. Success only
+/// means that `unshare` was started.
 pub fn start<A: Into<OsString>>(
     program: &Path,
     arguments: impl IntoIterator<Item = A>,
     log: &Path,
 ) -> Result<Identity, ProcessError> {
     let how = ["--fork", "--kill-child", "--mount-proc", "--propagation", "private", "--"];
-    let words = OWN.into_iter().chain(how).map(OsString::from);
+    let words = NAMESPACE_FLAGS.into_iter().chain(how).map(OsString::from);
     let words = words.chain([program.into()]).chain(arguments.into_iter().map(Into::into));
     Daemon::new("unshare", log).args(words).spawn()
 }
 
-/// A command that runs inside a machine, from the root folder.
+/// A command that runs inside a machine, in its root directory.
 #[must_use]
 pub fn inside<A: Into<OsString>>(first: Identity, words: impl IntoIterator<Item = A>) -> Command {
     let target = format!("--target={}", first.pid);
-    let how = [target.as_str(), "--wd=/"].into_iter().chain(OWN).chain(["--"]);
+    let how = [target.as_str(), "--wd=/"].into_iter().chain(NAMESPACE_FLAGS).chain(["--"]);
     Command::new("nsenter").args(how).args(words)
 }
 
@@ -44,7 +41,7 @@ pub fn in_network_of<A: Into<OsString>>(process: Identity, words: impl IntoItera
     Command::new("nsenter").args([namespace.as_str(), "--"]).args(words)
 }
 
-/// This process becomes the command, with the terminal that it has. Returns only when that fails.
+/// Replaces this process with the command, keeping the terminal. Returns only on failure.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "this is the crate that starts programs")]
 pub fn become_command(command: &Command) -> io::Error {
@@ -52,10 +49,7 @@ pub fn become_command(command: &Command) -> io::Error {
     std::process::Command::new(&command.program).args(&command.args).envs(&command.env).exec()
 }
 
-/// The processes whose arguments, program included, satisfy `is`. Ended ones that nobody waited for have none.
-///
-/// # Errors
-/// `/proc` cannot be read.
+/// The processes whose arguments, program included, satisfy `is`. Zombies have no arguments.
 pub fn find(is: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -66,10 +60,7 @@ pub fn find(is: impl Fn(&[String]) -> bool) -> io::Result<Vec<Identity>> {
     Ok(found)
 }
 
-/// The other processes of a machine.
-///
-/// # Errors
-/// `/proc` cannot be read.
+/// The processes of a machine other than its init.
 pub fn others_of(first: Identity) -> io::Result<Vec<Identity>> {
     let own = namespace(first, "pid");
     let mut all = find(|_| true)?;
@@ -77,7 +68,7 @@ pub fn others_of(first: Identity) -> io::Result<Vec<Identity>> {
     Ok(all)
 }
 
-/// Networks of machines: those of these processes, without this machine's.
+/// The network namespaces of these processes, except the host's.
 #[must_use]
 pub fn networks_of(processes: &[Identity]) -> BTreeSet<PathBuf> {
     let mut networks: BTreeSet<PathBuf> =
@@ -88,10 +79,7 @@ pub fn networks_of(processes: &[Identity]) -> BTreeSet<PathBuf> {
     networks
 }
 
-/// The processes that are in these networks, whatever else of a machine they have.
-///
-/// # Errors
-/// `/proc` cannot be read.
+/// The processes in these network namespaces.
 pub fn in_networks(networks: &BTreeSet<PathBuf>) -> io::Result<Vec<Identity>> {
     let mut all = find(|_| true)?;
     all.retain(|process| namespace(*process, "net").is_some_and(|network| networks.contains(&network)));
@@ -102,19 +90,12 @@ fn namespace(process: Identity, kind: &str) -> Option<PathBuf> {
     std::fs::read_link(format!("/proc/{}/ns/{kind}", process.pid)).ok()
 }
 
-/// Names the machine.
-///
-/// # Errors
-/// The system refuses.
+/// Sets the hostname.
 pub fn set_hostname(name: &str) -> io::Result<()> {
     rustix::system::sethostname(name.as_bytes()).map_err(io::Error::from)
 }
 
-/// Takes note of every child that has ended, so that nothing is left of it. (Of any session: what runs in a machine has
-/// one of its own.)
-///
-/// # Errors
-/// The system refuses.
+/// Reaps every exited child, of any session: processes in a machine have their own.
 pub fn reap() -> io::Result<()> {
     loop {
         match wait(WaitOptions::NOHANG) {

@@ -1,8 +1,7 @@
-//! The allocator, and what of a process's memory goes back to the system.
+//! The allocator, and returning free memory to the kernel.
 //!
-//! The API server's work is done on trees of many small pieces, which the C library's allocator is a fifth slower with. What is
-//! freed goes back within seconds: after thousands of clients have come and gone, a process is not as large as it was at its
-//! largest.
+//! The API server allocates trees of many small objects, for which libc's allocator is a fifth slower. Freed memory is
+//! returned within seconds, so a process shrinks again after a peak of clients.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -17,42 +16,42 @@ use rustix::mm::Advice;
 /// For `#[global_allocator]` of the program.
 pub use mimalloc::MiMalloc as Allocator;
 
-/// Mappings from this size on are the allocator's.
-const ARENA: usize = 64 << 20;
+/// Mappings of at least this size are the allocator's arenas.
+const MIN_ARENA_BYTES: usize = 64 << 20;
 
 #[expect(unsafe_code, reason = "the allocator's own functions, as mimalloc.h declares them")]
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
-/// Settles how the allocator deals with the system, for the life of this process. To be called before threads begin.
+/// Configures the allocator. Call it before starting threads.
 pub fn settle() {
-    // Where the system gives everybody huge pages, a few small pieces would take two megabytes.
+    // With transparent huge pages always on, a few small allocations would occupy 2 MiB.
     if let Err(error) = disable_huge_pages() {
-        tracing::debug!(%error, "the allocator may get huge pages");
+        tracing::debug!(%error, "failed to disable transparent huge pages for the allocator");
     }
 }
 
-/// How often a thread gives back what it keeps. Free pages are kept for the next request, which would pay for new ones, but the
-/// allocator looks at them only when a thread asks for more.
-const ROUND: Duration = Duration::from_secs(5);
-/// The round that it is. Nobody reads anything else because of it.
-static ROUNDS: AtomicU32 = AtomicU32::new(0);
+/// How often a thread releases its free pages. They are cached for the next request, but the allocator itself only
+/// purges them when the thread allocates again.
+const PURGE_INTERVAL: Duration = Duration::from_secs(5);
+/// The current purge round. It orders no other memory access.
+static PURGE_ROUND: AtomicU32 = AtomicU32::new(0);
 
-/// Gives back what a thread keeps free, once a round. To be called when a thread has nothing to do.
+/// Releases this thread's free pages, at most once a round. Call it when the thread is idle.
 pub fn rest() {
     thread_local!(static DONE: Cell<u32> = const { Cell::new(0) });
-    let round = ROUNDS.load(Ordering::Relaxed);
+    let round = PURGE_ROUND.load(Ordering::Relaxed);
     if DONE.replace(round) != round {
         mi_collect(true);
     }
 }
 
-/// Begins a round every few seconds. Runs on the main thread, which no runtime tells when to [`rest`].
+/// Starts a round every few seconds. Runs on the main thread, for which no runtime calls [`rest`].
 pub async fn give_back() -> Infallible {
     loop {
-        tokio::time::sleep(ROUND).await;
-        ROUNDS.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(PURGE_INTERVAL).await;
+        PURGE_ROUND.fetch_add(1, Ordering::Relaxed);
         rest();
     }
 }
@@ -80,7 +79,7 @@ fn arena(line: &str) -> Option<(usize, usize)> {
     let (start, end) = range.split_once('-')?;
     let start = usize::from_str_radix(start, 16).ok()?;
     let length = usize::from_str_radix(end, 16).ok()?.checked_sub(start)?;
-    (length >= ARENA).then_some((start, length))
+    (length >= MIN_ARENA_BYTES).then_some((start, length))
 }
 
 #[cfg(test)]
@@ -118,7 +117,7 @@ mod tests {
         }
         assert!(resident() - before > 50 << 10, "60 MB are in use");
         drop(small);
-        ROUNDS.fetch_add(1, Ordering::Relaxed);
+        PURGE_ROUND.fetch_add(1, Ordering::Relaxed);
         rest();
         let after = resident().saturating_sub(before);
         assert!(after < 12 << 10, "{after} KiB are kept");

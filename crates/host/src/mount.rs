@@ -9,41 +9,23 @@ use rustix::mount::{MountFlags, UnmountFlags};
 
 /// Mounts on this node.
 pub trait Mounts: Send + Sync {
-    /// Mounts an empty memory file system, of at most `size` bytes when given.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Mounts a tmpfs, of at most `size` bytes if given.
     fn tmpfs(&self, at: &Path, size: Option<u64>) -> io::Result<()>;
 
-    /// Mounts an empty huge page file system of at most `size` bytes.
-    ///
-    /// # Errors
-    /// The kernel has no pages of `page_size` bytes, or the system refuses.
+    /// Mounts a hugetlbfs of at most `size` bytes. Fails if the kernel has no pages of `page_size` bytes.
     fn hugetlbfs(&self, at: &Path, page_size: u64, size: u64) -> io::Result<()>;
 
-    /// Makes `source` appear at `at` too.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Bind-mounts `source` at `at`.
     fn bind(&self, source: &Path, at: &Path) -> io::Result<()>;
 
-    /// Makes directories appear at `at` as one, the first hiding the others: read only, and with nothing to be run.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Mounts a read-only, noexec overlay of directories, topmost first.
     fn layers(&self, layers: &[PathBuf], at: &Path) -> io::Result<()>;
 
-    /// Takes away what is mounted at `at`, even while in use.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Unmounts `at`, even while in use.
     fn unmount(&self, at: &Path) -> io::Result<()>;
 
-    /// What is mounted at or under `directory`, innermost last. The paths begin with `directory` as it was given, even
-    /// if its parents are symlinks.
-    ///
-    /// # Errors
-    /// The mount table cannot be read.
+    /// The mount points at or under `directory`, innermost last. They start with `directory` as given, even if its
+    /// parents are symlinks.
     fn under(&self, directory: &Path) -> io::Result<Vec<PathBuf>>;
 }
 
@@ -76,9 +58,9 @@ impl Mounts for LinuxMounts {
         let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
         let [only] = layers else { return overlay(layers, at, flags) };
         self.bind(only, at)?;
-        // The first mount of a bind takes no flags.
+        // A bind mount takes flags only on remount.
         rustix::mount::mount_remount(at, MountFlags::BIND | flags, "").map_err(|error| {
-            // Rather nothing than something that can be written to.
+            // No mount is safer than a writable one.
             self.unmount(at).err().unwrap_or_else(|| error.into())
         })
     }
@@ -96,8 +78,8 @@ impl Mounts for LinuxMounts {
     }
 }
 
-/// Layers are named from the directory that they share: the options of a mount are a page at most, and an image may have more
-/// than a hundred.
+/// Layers are named relative to their common directory: mount options are limited to a page, and an image may have over
+/// a hundred layers.
 fn overlay(layers: &[PathBuf], at: &Path, flags: MountFlags) -> io::Result<()> {
     let first = layers.first().ok_or(io::ErrorKind::InvalidInput)?;
     let is_shared = |above: &&Path| layers.iter().all(|layer| layer.starts_with(above));
@@ -111,10 +93,7 @@ fn overlay(layers: &[PathBuf], at: &Path, flags: MountFlags) -> io::Result<()> {
     rustix::mount::mount("overlay", at, "overlay", flags, options.as_c_str()).map_err(io::Error::from)
 }
 
-/// Unmounts everything at and under `directory`, so that it can be removed.
-///
-/// # Errors
-/// The first refusal.
+/// Unmounts everything at and under `directory`, so that it can be removed. Returns the first error.
 pub fn unmount_under(mounts: &dyn Mounts, directory: &Path) -> io::Result<()> {
     let mut found = mounts.under(directory)?;
     while let Some(at) = found.pop() {
@@ -123,11 +102,8 @@ pub fn unmount_under(mounts: &dyn Mounts, directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes what is at `relative` under `root` appear at `place`, instead of what was there: never anything from outside `root`,
-/// whatever links there are, or come while this runs. Directories that are missing on the way are made.
-///
-/// # Errors
-/// The path leads out of `root`, or the system refuses.
+/// Bind-mounts `relative` under `root` at `place`, replacing any mount there, as for a subPath. Symlinks, even ones
+/// created concurrently, cannot lead outside `root`. Missing directories are created.
 pub fn bind_beneath(mounts: &dyn Mounts, root: &Path, relative: &Path, place: &Path) -> io::Result<()> {
     let target = crate::files::open_beneath(root, relative)?;
     if mounts.under(place)?.iter().any(|at| at == place) {
@@ -140,7 +116,7 @@ pub fn bind_beneath(mounts: &dyn Mounts, root: &Path, relative: &Path, place: &P
 /// One line of the mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
-    /// Where.
+    /// Mount point.
     pub at: PathBuf,
     /// File system type.
     pub kind: String,
@@ -149,23 +125,17 @@ pub struct Mount {
 }
 
 /// The mount table of this process.
-///
-/// # Errors
-/// `/proc` cannot be read.
 pub fn table() -> io::Result<Vec<Mount>> {
     // One mount point whose name is not UTF-8 must not hide all others.
     let table = std::fs::read("/proc/self/mountinfo")?;
     Ok(String::from_utf8_lossy(&table).lines().filter_map(parse_line).collect())
 }
 
-/// The type of the file system that holds `path`, from the mount table.
-///
-/// # Errors
-/// The path does not exist, or `/proc` cannot be read.
+/// The type of the file system that contains `path`.
 pub fn filesystem_of(path: &Path) -> io::Result<String> {
     let path = path.canonicalize()?;
     let holder = table()?.into_iter().filter(|mount| path.starts_with(&mount.at));
-    // Of mounts at the same place the last one counts.
+    // Of several mounts on one mount point, the last is visible.
     let best = holder.enumerate().max_by_key(|(order, mount)| (mount.at.as_os_str().len(), *order));
     best.map(|(_, mount)| mount.kind).ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
 }

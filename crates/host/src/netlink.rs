@@ -1,40 +1,41 @@
-//! What all conversations with the kernel over netlink share: a socket, frames and attributes. Which families there are
-//! and what their messages mean is the business of those who use this.
+//! A blocking netlink socket, message framing and attributes, independent of the netlink family.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, sockopt};
 
-/// The kernel says how a request went.
+/// `NLMSG_ERROR`: an error or an acknowledgement.
 pub(crate) const ERROR: u16 = 2;
-/// The kernel has said all.
+/// `NLMSG_DONE`.
 const DONE: u16 = 3;
-/// A message asks the kernel for something.
+/// `NLM_F_REQUEST`.
 pub(crate) const REQUEST: u16 = 1;
-/// The kernel shall say how it went.
+/// `NLM_F_ACK`.
 pub(crate) const ACK: u16 = 4;
-/// The kernel shall list everything.
+/// `NLM_F_DUMP`.
 pub(crate) const DUMP: u16 = 0x300;
-/// What is not there shall be made.
+/// `NLM_F_CREATE`.
 pub(crate) const CREATE: u16 = 0x400;
-/// An attribute holds attributes.
+/// `NLA_F_NESTED`.
 pub(crate) const NESTED: u16 = 0x8000;
 /// `NLM_F_DUMP_INTR`: the table changed during the dump, which may have skipped or repeated entries.
 const DUMP_INTERRUPTED: u16 = 0x10;
 /// How often an inconsistent dump is tried before it is an error.
 pub(crate) const MAX_DUMP_ATTEMPTS: usize = 10;
-const HEADER: usize = 16;
-/// Room for what the kernel says while nobody listens.
-const BUFFER: usize = 32 << 20;
+const HEADER_BYTES: usize = 16;
+/// Fits into any send buffer. Enlarging the buffer needs `CAP_NET_ADMIN`.
+const SMALL_REQUEST_BYTES: usize = 2048;
+/// Receive buffer size, for bursts of notifications and acknowledgements.
+const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
 
-/// A request of several that the kernel refused.
+/// A rejected request of a batch.
 #[derive(Debug)]
 pub(crate) struct Refused {
-    /// The request's number.
+    /// Its sequence number.
     pub(crate) sequence: u32,
-    /// Why.
+    /// The kernel's error.
     pub(crate) source: io::Error,
 }
 
@@ -44,40 +45,52 @@ pub(crate) struct Socket {
     port: u32,
 }
 
-/// A descriptor that listens to groups of a family.
+/// Opens a socket subscribed to multicast groups.
 pub(crate) fn bound(protocol: Option<Protocol>, groups: u32, flags: SocketFlags) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC | flags;
     let fd = rustix::net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
-    sockopt::set_socket_recv_buffer_size_force(&fd, BUFFER)?;
+    sockopt::set_socket_recv_buffer_size_force(&fd, RECEIVE_BUFFER_BYTES)?;
     rustix::net::bind(&fd, &netlink::SocketAddrNetlink::new(0, groups))?;
     Ok(fd)
 }
 
+impl AsFd for Socket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.fd.as_fd()
+    }
+}
+
 impl Socket {
-    /// Opens one for requests.
+    /// Opens a socket for requests.
     pub(crate) fn open(protocol: Option<Protocol>) -> io::Result<Self> {
-        let fd = bound(protocol, 0, SocketFlags::empty())?;
+        Self::from_bound(bound(protocol, 0, SocketFlags::empty())?)
+    }
+
+    /// Takes over a socket that is already bound.
+    pub(crate) fn from_bound(fd: OwnedFd) -> io::Result<Self> {
         let address = SocketAddrNetlink::try_from(rustix::net::getsockname(&fd)?)?;
         Ok(Self { fd, port: address.pid() })
     }
 
-    /// By what name the kernel tells others of our changes.
+    /// The port ID, which identifies this socket's changes in notifications.
     pub(crate) fn port(&self) -> u32 {
         self.port
     }
 
-    /// Sends requests, which the kernel carries out while this call lasts.
+    /// Sends requests. The kernel executes them during this call.
     pub(crate) fn send(&self, requests: &[u8]) -> io::Result<()> {
-        sockopt::set_socket_send_buffer_size_force(&self.fd, requests.len() * 2 + (1 << 16))?;
+        if requests.len() > SMALL_REQUEST_BYTES {
+            sockopt::set_socket_send_buffer_size_force(&self.fd, requests.len() * 2 + (1 << 16))?;
+        }
         match rustix::net::send(&self.fd, requests, SendFlags::empty())? {
             sent if sent == requests.len() => Ok(()),
             _ => Err(io::ErrorKind::WriteZero.into()),
         }
     }
 
-    /// What the kernel said to requests up to the one with the number `last`. Every request was answered before the call
-    /// that sent it returned; the first bad answer counts.
-    pub(crate) fn answers(&self, last: u32) -> Result<(), Refused> {
+    /// Reads the acknowledgements up to sequence number `last` and returns the first error. All of them are queued by
+    /// the time [`Self::send`] returns.
+    pub(crate) fn acknowledgements(&self, last: u32) -> Result<(), Refused> {
         let (mut outcome, mut complete) = (Ok(()), false);
         self.receive(|message| {
             if message.kind == ERROR {
@@ -93,7 +106,10 @@ impl Socket {
         .map_err(|source| Refused { sequence: last, source })?;
         match complete {
             true => outcome,
-            false => Err(Refused { sequence: last, source: io::Error::other("the kernel did not answer") }),
+            false => Err(Refused {
+                sequence: last,
+                source: io::Error::other("no netlink acknowledgement from the kernel"),
+            }),
         }
     }
 
@@ -110,7 +126,7 @@ impl Socket {
         })
     }
 
-    /// Hands on what is there, message by message, while `each` says so.
+    /// Passes queued messages to `each` until it returns false.
     fn receive(&self, mut each: impl FnMut(&Message<'_>) -> bool) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 17];
         loop {
@@ -119,7 +135,7 @@ impl Socket {
                 Err(rustix::io::Errno::AGAIN) => return Ok(()),
                 Err(error) => return Err(error.into()),
             };
-            // What came with the last message of interest is looked at, too.
+            // The rest of the datagram is passed on too.
             let mut wanted = true;
             for message in messages(&buffer[..length]) {
                 wanted &= each(&message);
@@ -191,47 +207,47 @@ pub(crate) fn attribute(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
-/// Writes a text with the zero that ends it.
+/// Writes a NUL-terminated string.
 pub(crate) fn text(out: &mut Vec<u8>, text: &str) {
     out.extend(text.bytes().chain([0]));
 }
 
 /// A message from the kernel.
 pub(crate) struct Message<'a> {
-    /// What it is about.
+    /// Message type.
     pub(crate) kind: u16,
     flags: u16,
-    /// The number of the request that it answers.
+    /// Sequence number of the request.
     pub(crate) sequence: u32,
-    /// Who caused it.
+    /// Port ID of the socket that caused it.
     pub(crate) port: u32,
     /// The family's own header, and attributes.
     pub(crate) body: &'a [u8],
 }
 
 impl Message<'_> {
-    /// What an answer says: nothing wrong, or a negative number.
+    /// The status of an acknowledgement: zero or a negative errno.
     fn code(&self) -> i32 {
         self.body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code))
     }
 }
 
-/// The messages in what was received; one that was cut off ends at its cut.
+/// Splits a datagram into messages. A truncated one ends where the datagram does.
 pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
-        let header: &[u8; HEADER] = bytes.first_chunk()?;
+        let header: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
         let word =
             |at: usize| u32::from_ne_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-        let length = usize::try_from(word(0)).ok().filter(|length| *length >= HEADER)?;
+        let length = usize::try_from(word(0)).ok().filter(|length| *length >= HEADER_BYTES)?;
         let (kind, sequence, port) = (u16::from_ne_bytes([header[4], header[5]]), word(8), word(12));
         let end = length.min(bytes.len());
-        let body = &bytes[HEADER..end];
+        let body = &bytes[HEADER_BYTES..end];
         bytes = &bytes[length.next_multiple_of(4).min(bytes.len())..];
         Some(Message { kind, flags: u16::from_ne_bytes([header[6], header[7]]), sequence, port, body })
     })
 }
 
-/// Attributes: kinds without flags, and values. What is cut off is not told.
+/// Splits attributes into types, without flags, and values. A truncated one is omitted.
 pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let [length_low, length_high, kind_low, kind_high] = *bytes.first_chunk::<4>()?;

@@ -1,6 +1,5 @@
-//! The packet filter behind a trait: apply a script atomically, change elements of maps atomically and fast, list a
-//! table, be told when somebody touches one. The real one runs the `nft` program, and speaks to the kernel itself where
-//! that is too slow. Knows nothing of what the rules mean.
+//! nftables behind a trait: atomic scripts, fast atomic element updates, listing and monitoring. The implementation
+//! runs `nft`, and uses netlink where that is too slow. Rules are opaque here.
 
 pub mod netlink;
 
@@ -16,27 +15,27 @@ use tokio_util::task::TaskTracker;
 
 use self::netlink::{Connection, ElementChange, Monitor};
 
-/// Why a request to the packet filter failed.
+/// A failed nftables request.
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
     /// The program is missing or could not be started.
-    #[error("cannot run nft: {0}")]
-    Start(#[from] std::io::Error),
-    /// The kernel or the program refused; nothing was applied.
-    #[error("nft refused: {0}")]
+    #[error("failed to run nft: {0}")]
+    Start(std::io::Error),
+    /// `nft` or the kernel rejected the request; nothing was applied.
+    #[error("nft failed: {0}")]
     Refused(String),
     /// The listing was not JSON.
-    #[error("nft printed something that is not JSON: {0}")]
-    Listing(#[from] serde_json::Error),
-    /// The kernel refused to be spoken to.
-    #[error("cannot speak to the packet filter: {0}")]
-    Connection(#[source] std::io::Error),
-    /// The kernel refused changes of elements; none was made.
-    #[error("the packet filter refused elements: {0}")]
-    Elements(#[source] std::io::Error),
+    #[error("failed to parse the JSON output of nft: {0}")]
+    Listing(serde_json::Error),
+    /// The netlink socket failed.
+    #[error("failed to open an nftables netlink socket: {0}")]
+    Connection(std::io::Error),
+    /// The kernel rejected element changes; none was applied.
+    #[error("failed to update nftables set elements: {0}")]
+    Elements(std::io::Error),
 }
 
-/// A packet filter.
+/// The kernel's nftables.
 #[async_trait]
 pub trait Nft: Send + Sync {
     /// Applies a script in one transaction: all of it or nothing.
@@ -48,18 +47,17 @@ pub trait Nft: Send + Sync {
     /// The table of the `ip` family as `nft --json` prints it, or `None` if there is no such table.
     async fn list(&self, table: &str) -> Result<Option<Value>, NftError>;
 
-    /// A message whenever somebody else changed one of these tables of the `ip` or `inet` family. Bursts are merged; none is
-    /// lost. When this method returns, the monitor listens.
+    /// Signals whenever another process changes one of these `ip` or `inet` tables. Bursts are coalesced; none is lost.
+    /// Monitoring has started when this returns.
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError>;
 }
 
-/// The packet filter of this machine, in the network namespace of the thread that made this value and of the threads
-/// that use it.
+/// The host's nftables, in the network namespace of the threads that create and use this value.
 pub struct NftProgram {
     tasks: TaskTracker,
     stop: CancellationToken,
     connection: Mutex<Option<Arc<Connection>>>,
-    /// The programs that we ran last, and our connection: what they change is no news.
+    /// PIDs of the most recent `nft` runs, whose changes monitors ignore.
     own: Arc<Mutex<VecDeque<u32>>>,
     _stop_on_drop: DropGuard,
 }
@@ -72,7 +70,7 @@ impl NftProgram {
         Self { tasks, stop: stop.clone(), connection, own: Arc::default(), _stop_on_drop: stop.drop_guard() }
     }
 
-    /// Notes a program that changes the packet filter for us (`iptables-restore`): what it does is no news either.
+    /// Makes monitors ignore the changes of a child process such as `iptables-restore`.
     pub fn disregard(&self, process: u32) {
         remember(&self.own, Some(process));
     }
@@ -96,12 +94,12 @@ fn nft(arguments: &[&str]) -> tokio::process::Command {
     command
 }
 
-const REMEMBERED: usize = 64;
+const MAX_OWN_PIDS: usize = 64;
 
 fn remember(own: &Mutex<VecDeque<u32>>, process: Option<u32>) {
     let mut own = lock(own);
     own.extend(process);
-    while own.len() > REMEMBERED {
+    while own.len() > MAX_OWN_PIDS {
         own.pop_front();
     }
 }
@@ -113,12 +111,13 @@ fn lock<T>(what: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 #[async_trait]
 impl Nft for NftProgram {
     async fn apply(&self, script: &str) -> Result<(), NftError> {
-        let mut child = nft(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn()?;
+        let mut child =
+            nft(&["-f", "-"]).stdin(std::process::Stdio::piped()).spawn().map_err(NftError::Start)?;
         remember(&self.own, child.id());
         if let Some(mut stdin) = child.stdin.take() {
-            stdin.write_all(script.as_bytes()).await?;
+            stdin.write_all(script.as_bytes()).await.map_err(NftError::Start)?;
         }
-        let output = child.wait_with_output().await?;
+        let output = child.wait_with_output().await.map_err(NftError::Start)?;
         match output.status.success() {
             true => Ok(()),
             false => Err(NftError::Refused(String::from_utf8_lossy(&output.stderr).into_owned())),
@@ -126,9 +125,10 @@ impl Nft for NftProgram {
     }
 
     async fn list(&self, table: &str) -> Result<Option<Value>, NftError> {
-        let output = nft(&["--json", "list", "table", "ip", table]).output().await?;
+        let output =
+            nft(&["--json", "list", "table", "ip", table]).output().await.map_err(NftError::Start)?;
         if output.status.success() {
-            return Ok(Some(serde_json::from_slice(&output.stdout)?));
+            return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);
         }
         let complaint = String::from_utf8_lossy(&output.stderr).into_owned();
         match complaint.contains("No such file or directory") {
@@ -152,7 +152,7 @@ impl Nft for NftProgram {
         self.tasks.spawn(async move {
             let follow = async {
                 loop {
-                    let news = match monitor.next().await {
+                    let external = match monitor.next().await {
                         Ok(None) => true,
                         Ok(Some(touches)) => touches.iter().any(|touch| {
                             tables.contains(&touch.table)
@@ -160,12 +160,12 @@ impl Nft for NftProgram {
                                 && !lock(&own).contains(&touch.by)
                         }),
                         Err(error) => {
-                            tracing::warn!(%error, "changes of the packet filter are no longer seen");
+                            tracing::warn!(%error, "failed to monitor nftables changes");
                             break;
                         }
                     };
-                    // A full channel already says what this says.
-                    if news && let Err(mpsc::error::TrySendError::Closed(())) = sender.try_send(()) {
+                    // A full channel already has a pending signal.
+                    if external && let Err(mpsc::error::TrySendError::Closed(())) = sender.try_send(()) {
                         break;
                     }
                 }

@@ -1,5 +1,4 @@
-//! Waiting for a file to grow or a directory to get new files, without looking again and again. Says that something
-//! happened, not what: the caller looks.
+//! inotify watches for a growing file or for new files in a directory. They report that something changed, not what.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -8,17 +7,15 @@ use std::path::Path;
 use rustix::fs::inotify::{CreateFlags, Reader, WatchFlags, add_watch, init};
 use tokio::io::unix::AsyncFd;
 
-/// A watched file or directory. Changes from its making on are noticed.
+/// An inotify watch. It reports changes from its creation on.
 #[derive(Debug)]
 pub struct Watch {
     handle: AsyncFd<rustix::fd::OwnedFd>,
 }
 
 impl Watch {
-    /// Watches a file for being written to, or a directory for files that were written or moved into it.
-    ///
-    /// # Errors
-    /// The path does not exist, or the system has no watch left.
+    /// Watches a file for writes, or a directory for files written or moved into it. Fails if the path does not exist
+    /// or the inotify limit is reached.
     pub fn new(path: &Path) -> io::Result<Self> {
         let handle = init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         let flags = if path.is_dir() {
@@ -30,10 +27,7 @@ impl Watch {
         Ok(Self { handle: crate::process::watch(handle)? })
     }
 
-    /// Watches a file for being written to, and its directory for another file that takes its place.
-    ///
-    /// # Errors
-    /// The path does not exist, or the system has no watch left.
+    /// Watches a log file for writes, and its directory for rotation. Fails like [`Self::new`].
     pub fn of_log(path: &Path) -> io::Result<Self> {
         let watch = Self::new(path)?;
         if let Some(directory) = path.parent() {
@@ -42,10 +36,7 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Returns when something happened since the last return.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Waits for a change since the last call.
     pub async fn changed(&mut self) -> io::Result<()> {
         loop {
             let mut ready = self.handle.readable().await?;
@@ -57,7 +48,7 @@ impl Watch {
     }
 }
 
-/// Reads all messages that wait; whether there was one.
+/// Discards all queued events and returns whether there were any.
 fn drain(handle: &rustix::fd::OwnedFd) -> io::Result<bool> {
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut reader = Reader::new(handle, &mut buffer);

@@ -1,5 +1,5 @@
-//! Starting programs: ones that are waited for (with a deadline and bounded output) and ones that outlive us.
-//! Which program and when is the caller's business; nothing is retried here.
+//! Child processes: commands, with a timeout and bounded output, and daemons that outlive Skiff. Nothing is retried
+//! here.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -21,56 +21,56 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 /// Holds a secret that containerd, CNI plugins and other children must not inherit.
 const JOIN_TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
 
-/// Why a program could not be run to its end.
+/// A failure to run a program.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
-    /// It could not be started, fed or read from.
+    /// Starting it or using its pipes failed.
     #[error("{program}: {source}")]
     Io {
         /// The program.
         program: String,
-        /// What the system said.
-        source: io::Error,
+        /// The cause. The raw identifier keeps `thiserror` from also reporting it as `source()`.
+        r#source: io::Error,
     },
-    /// It ran longer than allowed and was killed.
-    #[error("{program}: still running after {limit:?}, killed")]
+    /// It timed out and was killed.
+    #[error("{program}: timed out after {limit:?} and was killed")]
     Timeout {
         /// The program.
         program: String,
-        /// What it was allowed.
+        /// The timeout.
         limit: Duration,
     },
-    /// It ended with a failure.
+    /// It exited with a failure.
     #[error("{program}: exit status {status}: {stderr}")]
     Failed {
         /// The program.
         program: String,
-        /// Its exit code, or 128 and the signal that ended it.
+        /// Exit code, or 128 plus the signal number.
         status: i32,
-        /// What it said, shortened.
+        /// Standard error, truncated.
         stderr: String,
     },
 }
 
-/// A program to run to its end.
+/// A program to run to completion.
 #[derive(Debug, Clone)]
 pub struct Command {
     /// Path or name of the program.
     pub program: PathBuf,
     /// Its arguments.
     pub args: Vec<OsString>,
-    /// Variables added to ours.
+    /// Additional environment variables.
     pub env: BTreeMap<OsString, OsString>,
-    /// What it reads from standard input.
+    /// Standard input.
     pub stdin: Vec<u8>,
     /// It is killed after this time.
     pub limit: Duration,
-    /// Output beyond this many bytes a stream is read and dropped.
+    /// Output beyond this many bytes per stream is discarded.
     pub output_limit: usize,
 }
 
 impl Command {
-    /// A command without arguments, with 30 seconds and 1 MiB of output.
+    /// A command without arguments, limited to 30 seconds and 1 MiB of output.
     #[must_use]
     pub fn new(program: impl Into<PathBuf>) -> Self {
         Self {
@@ -90,14 +90,14 @@ impl Command {
         self
     }
 
-    /// Sets what it reads.
+    /// Sets standard input.
     #[must_use]
     pub fn stdin(mut self, bytes: impl Into<Vec<u8>>) -> Self {
         self.stdin = bytes.into();
         self
     }
 
-    /// Sets its deadline.
+    /// Sets the timeout.
     #[must_use]
     pub fn limit(mut self, limit: Duration) -> Self {
         self.limit = limit;
@@ -109,10 +109,10 @@ impl Command {
     }
 }
 
-/// How a program ended and what it said.
+/// Exit status and output of a program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Output {
-    /// Exit code, or 128 and the signal that ended it.
+    /// Exit code, or 128 plus the signal number.
     pub status: i32,
     /// Standard output, up to the limit.
     pub stdout: Vec<u8>,
@@ -128,13 +128,13 @@ impl Output {
     }
 }
 
-/// Runs programs; a trait so that tests can answer in their place.
+/// Runs programs. Tests substitute a fake.
 #[async_trait]
 pub trait Runner: Send + Sync {
-    /// Runs `command` to its end, whatever its exit code.
+    /// Runs `command` to completion, whatever its exit code.
     async fn output(&self, command: &Command) -> Result<Output, ProcessError>;
 
-    /// Runs `command` and demands exit code zero.
+    /// Runs `command`; a non-zero exit code is an error.
     async fn run(&self, command: &Command) -> Result<Output, ProcessError> {
         let output = self.output(command).await?;
         if output.success() {
@@ -162,10 +162,7 @@ impl Runner for LinuxRunner {
     }
 }
 
-/// Runs `program` on this machine to its end and demands exit code zero.
-///
-/// # Errors
-/// See [`ProcessError`].
+/// Runs `program` on this host; a non-zero exit code is an error.
 pub async fn run(program: &str, args: &[&str]) -> Result<Output, ProcessError> {
     LinuxRunner.run(&Command::new(program).args(args.iter().copied())).await
 }
@@ -181,11 +178,11 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let mut stdin = child.stdin.take().expect("stdin was asked for as a pipe");
-    let mut stdout = child.stdout.take().expect("stdout was asked for as a pipe");
-    let mut stderr = child.stderr.take().expect("stderr was asked for as a pipe");
+    let mut stdin = child.stdin.take().expect("stdin is piped");
+    let mut stdout = child.stdout.take().expect("stdout is piped");
+    let mut stderr = child.stderr.take().expect("stderr is piped");
     let feed = async move {
-        // A program that ends without reading everything is judged by its exit code.
+        // A program may exit without reading all its input; its exit code decides.
         match stdin.write_all(&command.stdin).await {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
             _ => Ok(()),
@@ -220,7 +217,7 @@ async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io
     }
 }
 
-/// A program that outlives us: in its own session, without our terminal, its output appended to a file.
+/// A program that outlives this process: it has its own session, no terminal, and appends its output to a file.
 #[derive(Debug, Clone)]
 pub struct Daemon {
     program: PathBuf,
@@ -243,29 +240,26 @@ impl Daemon {
         self
     }
 
-    /// Adds a variable to our environment.
+    /// Adds an environment variable.
     #[must_use]
     pub fn env(mut self, name: impl Into<OsString>, value: impl Into<OsString>) -> Self {
         self.env.insert(name.into(), value.into());
         self
     }
 
-    /// Gives it an open file as its standard input, locks included: they last as long as it does.
+    /// Passes a file as standard input. Locks on the file last as long as the daemon.
     #[must_use]
     pub fn stdin(mut self, file: File) -> Self {
         self.stdin = Some(Arc::new(file));
         self
     }
 
-    /// Starts it.
-    ///
-    /// # Errors
-    /// Its log cannot be opened, or the program cannot be started.
+    /// Opens the log and starts the daemon.
     pub fn spawn(&self) -> Result<Identity, ProcessError> {
         let fail = |source| ProcessError::Io { program: self.program.display().to_string(), source };
         let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&self.log).map_err(fail)?;
         let pid = self.start(&log).map_err(fail)?;
-        Identity::of(pid).ok_or_else(|| fail(io::Error::other("ended at once")))
+        Identity::of(pid).ok_or_else(|| fail(io::Error::other("exited immediately")))
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
@@ -282,15 +276,12 @@ impl Daemon {
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };
         // Dropping the handle neither kills nor leaks: tokio reaps the child when it ends.
         let child = command.spawn()?;
-        let pid = child.id().ok_or_else(|| io::Error::other("ended at once"))?;
+        let pid = child.id().ok_or_else(|| io::Error::other("exited immediately"))?;
         i32::try_from(pid).map_err(io::Error::other)
     }
 }
 
-/// Every process that runs now, as far as this one can see.
-///
-/// # Errors
-/// `/proc` cannot be read.
+/// All running processes that are visible in `/proc`.
 pub fn all() -> io::Result<Vec<Identity>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
@@ -300,7 +291,7 @@ pub fn all() -> io::Result<Vec<Identity>> {
     Ok(found)
 }
 
-/// One process and no other: a PID together with its start, since PIDs are reused.
+/// Identifies a process by PID and start time, since PIDs are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// The process id.
@@ -324,7 +315,7 @@ impl Identity {
         Self::of(self.pid) == Some(*self)
     }
 
-    /// The program that it runs, when that can be seen.
+    /// Its executable, if readable.
     #[must_use]
     pub fn program(&self) -> Option<PathBuf> {
         std::fs::read_link(format!("/proc/{}/exe", self.pid)).ok()
@@ -338,24 +329,18 @@ impl Identity {
         words.map(|word| String::from_utf8_lossy(word).into_owned()).collect()
     }
 
-    /// Asks it to end (SIGTERM). Nothing happens when it is already gone.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Sends SIGTERM, unless it has exited.
     pub fn terminate(&self) -> io::Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Ends it (SIGKILL). Nothing happens when it is already gone.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Sends SIGKILL, unless it has exited.
     pub fn kill(&self) -> io::Result<()> {
         self.signal(Signal::KILL)
     }
 
     fn signal(&self, signal: Signal) -> io::Result<()> {
-        // The handle pins the process before its identity is compared, so a reused PID is never hit.
+        // The pidfd pins the process before its identity is compared, so a reused PID is never signalled.
         let Some(handle) = self.handle()? else { return Ok(()) };
         match rustix::process::pidfd_send_signal(&handle, signal) {
             Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -373,13 +358,10 @@ impl Identity {
         Ok(self.alive().then_some(handle))
     }
 
-    /// Waits until it has ended; at once when it already has.
-    ///
-    /// # Errors
-    /// The system refuses a handle on it.
+    /// Waits until it has exited.
     pub async fn exited(&self) -> io::Result<()> {
         let Some(handle) = self.handle()? else { return Ok(()) };
-        // A handle on a process becomes readable when the process ends.
+        // A pidfd becomes readable when the process exits.
         let handle = watch(handle)?;
         handle.readable().await.map(|_| ())
     }
@@ -411,9 +393,9 @@ pub(crate) fn watch_for(
         .map_err(|error| io::Error::other(error.to_string()))
 }
 
-/// A text that is not an identity.
+/// A malformed [`Identity`].
 #[derive(Debug, thiserror::Error)]
-#[error("not a process identity")]
+#[error("invalid process identity")]
 pub struct ParseIdentityError;
 
 impl FromStr for Identity {

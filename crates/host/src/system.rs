@@ -1,4 +1,4 @@
-//! Facts about this machine, read from the kernel. They are read when asked for and never cached here.
+//! Machine information, read from the kernel on every call.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -6,25 +6,25 @@ use std::path::Path;
 
 /// `CAP_SYS_RESOURCE`: without it no process may lower its own OOM score.
 pub const CAP_SYS_RESOURCE: u32 = 24;
-/// Nanoseconds in the unit of CPU time in `/proc`, which is the same on all machines.
+/// Nanoseconds per `USER_HZ` tick, the unit of CPU time in `/proc` on all architectures.
 const TICK: u64 = 10_000_000;
 
-/// What a node says about its machine.
+/// The machine information in a Node's status.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Machine {
     /// The host name.
     pub hostname: String,
     /// The kernel's release.
     pub kernel: String,
-    /// Architecture in Kubernetes' (Go's) words.
+    /// Architecture, as `GOARCH` names it.
     pub architecture: String,
-    /// The distribution's own name of itself.
+    /// The distribution's name.
     pub os_image: String,
     /// `/etc/machine-id`.
     pub machine_id: String,
     /// Changes with each boot.
     pub boot_id: String,
-    /// The firmware's identity of the machine.
+    /// The firmware's product UUID.
     pub system_uuid: String,
     /// Processors that this process may use.
     pub cpus: usize,
@@ -34,25 +34,22 @@ pub struct Machine {
     pub huge_pages: std::collections::BTreeMap<u64, u64>,
 }
 
-/// Room on a file system.
+/// Capacity of a file system.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// Bytes in all.
+    /// Total bytes.
     pub total: u64,
-    /// Bytes that anybody may still write.
+    /// Bytes available to unprivileged users.
     pub available: u64,
-    /// Bytes that are free but kept for the system's administrator; of some machines' disks that is the greatest part.
+    /// Free bytes reserved for root, which on some disks is most of them.
     pub reserved: u64,
-    /// Inodes in all; 0 where the file system does not count them.
+    /// Total inodes; 0 if the file system does not count them.
     pub inodes: u64,
     /// Inodes left.
     pub inodes_free: u64,
 }
 
-/// Reads the facts. What cannot be read is left empty, as on machines that do not have it.
-///
-/// # Errors
-/// The kernel does not say how much memory there is.
+/// Reads the machine information. Unreadable fields stay empty, but the memory size is required.
 pub fn machine() -> io::Result<Machine> {
     let names = rustix::system::uname();
     let text = |bytes: &std::ffi::CStr| bytes.to_string_lossy().into_owned();
@@ -72,45 +69,39 @@ pub fn machine() -> io::Result<Machine> {
     })
 }
 
-/// Bytes of memory that can be had without swapping.
-///
-/// # Errors
-/// The kernel does not say.
+/// Bytes of memory available without swapping.
 pub fn memory_available() -> io::Result<u64> {
     memory("MemAvailable")
 }
 
-/// What the machine's memory is used for, in bytes.
+/// The machine's memory usage, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemoryUse {
-    /// All of it.
+    /// Total memory.
     pub total: u64,
-    /// Used for nothing.
+    /// Unused memory.
     pub free: u64,
-    /// Files in memory that nobody looked at for a while.
+    /// Inactive page cache.
     pub inactive_file: u64,
-    /// What belongs to no file.
+    /// Anonymous memory.
     pub anonymous: u64,
-    /// Page faults since the machine began.
+    /// Page faults since boot.
     pub faults: u64,
-    /// Page faults that had to wait for a disk.
+    /// Major page faults since boot.
     pub major_faults: u64,
-    /// Room for what is swapped out, and what of it is free.
+    /// Total and free swap.
     pub swap: (u64, u64),
 }
 
 impl MemoryUse {
-    /// What cannot be had back at once.
+    /// Memory that cannot be reclaimed at once.
     #[must_use]
     pub fn working_set(&self) -> u64 {
         self.total.saturating_sub(self.free).saturating_sub(self.inactive_file)
     }
 }
 
-/// Reads what memory is used for.
-///
-/// # Errors
-/// The kernel does not say how much there is.
+/// Reads the machine's memory usage.
 pub fn memory_use() -> io::Result<MemoryUse> {
     let text = std::fs::read_to_string("/proc/meminfo")?;
     let of = |field: &str| meminfo(&text, field).unwrap_or(0);
@@ -131,19 +122,16 @@ pub fn memory_use() -> io::Result<MemoryUse> {
     })
 }
 
-/// What this process uses.
+/// Resource usage of this process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OwnProcess {
     /// Nanoseconds of CPU time so far.
     pub cpu: u64,
-    /// Bytes in memory.
+    /// Resident bytes.
     pub resident: u64,
 }
 
-/// Reads what this process uses.
-///
-/// # Errors
-/// `/proc` cannot be read.
+/// Reads this process's resource usage.
 pub fn own_process() -> io::Result<OwnProcess> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let status = std::fs::read_to_string("/proc/self/status")?;
@@ -153,13 +141,10 @@ pub fn own_process() -> io::Result<OwnProcess> {
         let ticks = |at: usize| fields.get(at)?.parse::<u64>().ok();
         Some(OwnProcess { cpu: (ticks(11)? + ticks(12)?) * TICK, resident: meminfo(&status, "VmRSS")? })
     })();
-    found.ok_or_else(|| io::Error::other("/proc/self has another form than expected"))
+    found.ok_or_else(|| io::Error::other("unexpected format of /proc/self"))
 }
 
-/// When the machine began, in seconds since 1970.
-///
-/// # Errors
-/// The kernel does not say.
+/// Boot time, in seconds since the Unix epoch.
 pub fn began() -> io::Result<i64> {
     let text = std::fs::read_to_string("/proc/stat")?;
     let line = text.lines().find_map(|line| line.strip_prefix("btime "));
@@ -178,10 +163,7 @@ fn meminfo(text: &str, field: &str) -> Option<u64> {
     Some(kibibytes * 1024)
 }
 
-/// Room on the file system that holds `path`.
-///
-/// # Errors
-/// The path does not exist.
+/// Capacity of the file system that contains `path`.
 pub fn disk(path: &Path) -> io::Result<Disk> {
     let found = rustix::fs::statvfs(path)?;
     let block = found.f_frsize;
@@ -194,10 +176,7 @@ pub fn disk(path: &Path) -> io::Result<Disk> {
     })
 }
 
-/// Process ids in use and the most that there may be.
-///
-/// # Errors
-/// `/proc` cannot be read.
+/// The number of PIDs in use, and their limit.
 pub fn processes() -> io::Result<(u64, u64)> {
     let load = std::fs::read_to_string("/proc/loadavg")?;
     let running = load.split(' ').nth(3).and_then(|field| field.split_once('/')?.1.parse().ok());
@@ -217,8 +196,8 @@ pub fn has_capability(number: u32) -> bool {
     mask >> number & 1 == 1
 }
 
-/// The address that this machine would be reached at: the source of its default route, else its first address that
-/// is not loopback, else loopback. Nothing is sent.
+/// The host's primary address: the source of its default route, else its first non-loopback address, else loopback. No
+/// packet is sent.
 #[must_use]
 pub fn primary_address() -> IpAddr {
     default_source().or_else(first_local).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
@@ -236,7 +215,7 @@ fn first_local() -> Option<IpAddr> {
     local_addresses(&std::fs::read_to_string("/proc/net/fib_trie").ok()?).into_iter().next().map(IpAddr::V4)
 }
 
-/// This machine's own addresses in the kernel's routing trie: a line with the address, then one that says it is ours.
+/// The local addresses in `/proc/net/fib_trie`: a line with the address, then one that marks it as local.
 fn local_addresses(trie: &str) -> Vec<Ipv4Addr> {
     let mut found = Vec::new();
     let mut last = None;

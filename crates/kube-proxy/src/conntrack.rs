@@ -1,5 +1,5 @@
-//! Makes the kernel forget translations of datagrams that outlived their rules, by the `conntrack` program. (A TCP client
-//! notices by itself, and may still be served.)
+//! Clears stale UDP conntrack entries with the `conntrack` program. TCP entries stay: those clients notice by
+//! themselves, and may still be served.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,23 +7,23 @@ use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
 
 use crate::plan::{Backend, Changes, Frontend, Plan, PortPlan, Protocol};
 
-/// What the program says when there was no such flow, which is as good.
-const NONE: &str = "0 flow entries";
-/// At most so much of the list of flows is read: some 400,000 of them.
-const LIST_LIMIT: usize = 64 << 20;
+/// The output of `conntrack` when nothing matched, which is not a failure.
+const NO_MATCH: &str = "0 flow entries";
+/// Limit on the conntrack listing: about 400,000 entries.
+const MAX_LISTING_BYTES: usize = 64 << 20;
 
-/// A flow of datagrams that should find its way anew. Its translation, or that it has none, would otherwise outlive the
-/// rules that made it for as long as the client sends.
+/// Selects UDP conntrack entries to delete. Their NAT, or lack of it, would otherwise outlive the rules for as long as
+/// the client keeps sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stale {
-    /// Where the client sends.
+pub struct StaleFlow {
+    /// The original destination.
     pub frontend: Frontend,
-    /// Where that goes; `None` for wherever.
+    /// The translated destination; `None` matches any.
     pub backend: Option<Backend>,
 }
 
-/// What became stale by changes: flows to backends that are none any more, and all flows of what had no backends.
-pub fn stale(changes: &Changes) -> BTreeSet<Stale> {
+/// The entries that changes make stale: those to removed backends, and all of a port that had no backends.
+pub fn stale(changes: &Changes) -> BTreeSet<StaleFlow> {
     let mut stale = BTreeSet::new();
     let none = PortPlan::default();
     for (_, change) in changes.iter().filter(|(name, _)| name.protocol == Protocol::Udp) {
@@ -31,11 +31,11 @@ pub fn stale(changes: &Changes) -> BTreeSet<Stale> {
         for frontend in old.frontends.keys() {
             let now = reachable(new, frontend);
             let lost = reachable(old, frontend).into_iter().filter(|backend| !now.contains(backend));
-            stale.extend(lost.map(|backend| Stale { frontend: *frontend, backend: Some(backend) }));
+            stale.extend(lost.map(|backend| StaleFlow { frontend: *frontend, backend: Some(backend) }));
         }
         for frontend in new.frontends.keys() {
             if reachable(old, frontend).is_empty() && !reachable(new, frontend).is_empty() {
-                stale.insert(Stale { frontend: *frontend, backend: None });
+                stale.insert(StaleFlow { frontend: *frontend, backend: None });
             }
         }
     }
@@ -49,12 +49,12 @@ fn reachable(plan: &PortPlan, frontend: &Frontend) -> BTreeSet<Backend> {
     }
 }
 
-/// A flow as the kernel holds it.
+/// A conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Where the client sends.
+    /// The original destination.
     pub to: Backend,
-    /// Who answers; the same when nothing is translated.
+    /// The source of replies; the same without NAT.
     pub answered_by: Backend,
 }
 
@@ -73,8 +73,8 @@ pub fn read(listing: &str) -> Vec<Flow> {
     listing.lines().filter_map(flow).collect()
 }
 
-/// Which flows a plan does not allow, after an absence: those of its frontends that go elsewhere than to a backend.
-pub fn left_over(flows: &[Flow], plan: &Plan) -> BTreeSet<Stale> {
+/// The entries that became stale while kube-proxy was down: those from a plan's frontend to anything but its backends.
+pub fn left_over(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
     let mut allowed: BTreeMap<Frontend, BTreeSet<Backend>> = BTreeMap::new();
     for (_, port) in plan.ports.iter().filter(|(name, _)| name.protocol == Protocol::Udp) {
         for frontend in port.frontends.keys() {
@@ -87,22 +87,23 @@ pub fn left_over(flows: &[Flow], plan: &Plan) -> BTreeSet<Stale> {
             [Frontend::Address(*address, Protocol::Udp, *port), Frontend::NodePort(Protocol::Udp, *port)];
         for frontend in frontends {
             if allowed.get(&frontend).is_some_and(|backends| !backends.contains(answered_by)) {
-                stale.insert(Stale { frontend, backend: Some(*answered_by) });
+                stale.insert(StaleFlow { frontend, backend: Some(*answered_by) });
             }
         }
     }
     stale
 }
 
-/// Lists the flows of datagrams that the kernel holds.
+/// Lists the UDP conntrack entries.
 pub async fn list() -> Result<Vec<Flow>, ProcessError> {
-    let command = Command { output_limit: LIST_LIMIT, ..Command::new("conntrack").args(["-L", "-p", "udp"]) };
+    let command =
+        Command { output_limit: MAX_LISTING_BYTES, ..Command::new("conntrack").args(["-L", "-p", "udp"]) };
     let output = LinuxRunner.run(&command).await?;
     Ok(read(&String::from_utf8_lossy(&output.stdout)))
 }
 
-/// Forgets all flows that are such.
-pub async fn forget(flow: &Stale) -> Result<(), ProcessError> {
+/// Deletes the matching conntrack entries.
+pub async fn forget(flow: &StaleFlow) -> Result<(), ProcessError> {
     let (address, port) = match flow.frontend {
         Frontend::Address(address, _, port) => (Some(address), port),
         Frontend::NodePort(_, port) => (None, port),
@@ -119,7 +120,7 @@ pub async fn forget(flow: &Stale) -> Result<(), ProcessError> {
     }
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match process::run("conntrack", &arguments).await {
-        Err(ProcessError::Failed { stderr, .. }) if stderr.contains(NONE) => Ok(()),
+        Err(ProcessError::Failed { stderr, .. }) if stderr.contains(NO_MATCH) => Ok(()),
         outcome => outcome.map(drop),
     }
 }
@@ -127,7 +128,7 @@ pub async fn forget(flow: &Stale) -> Result<(), ProcessError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Access, PortChange, PortName, Reach};
+    use crate::plan::{Access, FrontendType, PortChange, PortName};
     use std::net::Ipv4Addr;
 
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 9);
@@ -144,8 +145,8 @@ mod tests {
         let access = |reach| Access { reach, local_only: false, sources: Vec::new() };
         PortPlan {
             frontends: BTreeMap::from([
-                (Frontend::Address(ADDRESS, protocol, 53), access(Reach::ClusterIp)),
-                (Frontend::NodePort(protocol, 30053), access(Reach::External)),
+                (Frontend::Address(ADDRESS, protocol, 53), access(FrontendType::ClusterIp)),
+                (Frontend::NodePort(protocol, 30053), access(FrontendType::External)),
             ]),
             cluster: pods.iter().map(|number| pod(*number)).collect(),
             ..PortPlan::default()
@@ -160,7 +161,7 @@ mod tests {
         };
         let both = |backend| {
             [Frontend::Address(ADDRESS, Protocol::Udp, 53), Frontend::NodePort(Protocol::Udp, 30053)]
-                .map(|frontend| Stale { frontend, backend })
+                .map(|frontend| StaleFlow { frontend, backend })
         };
         assert_eq!(of(Protocol::Udp, &[1, 2, 3], &[2, 3, 4]), both(Some(pod(1))));
         assert_eq!(of(Protocol::Udp, &[], &[1]), both(None));
@@ -185,8 +186,8 @@ udp      17 29 src=192.0.2.9 dst=192.0.2.1 sport=4000 dport=123 src=192.0.2.1 ds
         assert_eq!(
             left_over(&flows, &plan).into_iter().collect::<Vec<_>>(),
             [
-                Stale { frontend: address, backend: Some(pod(1)) },
-                Stale { frontend: Frontend::NodePort(Protocol::Udp, 30053), backend: Some(untranslated) },
+                StaleFlow { frontend: address, backend: Some(pod(1)) },
+                StaleFlow { frontend: Frontend::NodePort(Protocol::Udp, 30053), backend: Some(untranslated) },
             ]
         );
         assert!(left_over(&flows, &Plan::default()).is_empty());

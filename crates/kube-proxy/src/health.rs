@@ -1,5 +1,5 @@
-//! Health-check node ports: a load balancer asks a node whether it has ready endpoints of a Service whose external
-//! traffic stays on the node. Answers as upstream's proxy does.
+//! Serves `healthCheckNodePort`, at which load balancers check whether the node has ready endpoints of a Service with
+//! `externalTrafficPolicy: Local`. Responses match upstream's.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -13,32 +13,33 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use k8s_openapi::serde_json::json;
 use retry::Backoff;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use transport::accept::ConnectionLimit;
 
 use crate::plan::{HealthCheck, ServiceName};
 
-/// Connections to one port at the same time; more wait.
-const CONNECTIONS: usize = 64;
-/// A client that has not asked by then is let go.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// How soon a port that was taken is tried again.
-const RETRY: Backoff = Backoff::from_millis(500, 5_000);
+/// Limit on concurrent connections per port; further clients wait.
+const MAX_CONNECTIONS: usize = 64;
+/// Timeout for reading a request's header.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Backoff for binding a port that is in use.
+const BIND_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 
-/// What is answered.
+/// The contents of a health check response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Answer {
+struct HealthStatus {
     service: ServiceName,
     endpoints: usize,
 }
 
 struct Port {
-    answer: watch::Sender<Answer>,
+    answer: watch::Sender<HealthStatus>,
     stop: CancellationToken,
 }
 
-/// Serves the ports that Services ask for.
+/// Serves the health check node ports of all Services.
 pub struct Server {
     tasks: TaskTracker,
     shutdown: CancellationToken,
@@ -51,12 +52,12 @@ impl Server {
         Self { tasks, shutdown, ports: BTreeMap::new() }
     }
 
-    /// From now on just these ports are served, with these answers.
+    /// Serves exactly these health checks from now on.
     pub fn serve(&mut self, wanted: &BTreeMap<ServiceName, HealthCheck>) {
-        let wanted: BTreeMap<u16, Answer> = wanted
+        let wanted: BTreeMap<u16, HealthStatus> = wanted
             .iter()
             .map(|(service, check)| {
-                (check.port, Answer { service: service.clone(), endpoints: check.endpoints })
+                (check.port, HealthStatus { service: service.clone(), endpoints: check.endpoints })
             })
             .collect();
         self.ports.retain(|number, port| {
@@ -71,12 +72,12 @@ impl Server {
                 port.answer.send_replace(answer);
                 continue;
             }
-            let (answer, answers) = watch::channel(answer);
+            let (answer, statuses) = watch::channel(answer);
             let stop = self.shutdown.child_token();
             let tasks = self.tasks.clone();
             let serving = stop.clone();
             self.tasks.spawn(async move {
-                serving.run_until_cancelled(listen(number, answers, &tasks, &serving)).await;
+                serving.run_until_cancelled(listen(number, statuses, &tasks, &serving)).await;
             });
             self.ports.insert(number, Port { answer, stop });
         }
@@ -85,55 +86,48 @@ impl Server {
 
 async fn listen(
     number: u16,
-    answers: watch::Receiver<Answer>,
+    statuses: watch::Receiver<HealthStatus>,
     tasks: &TaskTracker,
     stop: &CancellationToken,
 ) {
     let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, number));
-    let mut backoff = RETRY;
+    let mut backoff = BIND_BACKOFF;
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
-            Err(error) => tracing::warn!(%error, port = number, "a health-check node port cannot be served"),
+            Err(error) => {
+                tracing::warn!(%error, port = number, "failed to listen on a health check node port; retrying")
+            }
         }
         backoff.wait().await;
     };
-    let places = std::sync::Arc::new(Semaphore::new(CONNECTIONS));
-    let mut backoff = retry::ACCEPT;
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
-        let place = places.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                tracing::debug!(%error, port = number, "a health check did not arrive");
-                backoff.wait().await;
-                continue;
-            }
-        };
-        let (answers, stop) = (answers.clone(), stop.clone());
+        let (stream, _, permit) = limit.accept(&listener).await;
+        let (statuses, stop) = (statuses.clone(), stop.clone());
         tasks.spawn(async move {
-            stop.run_until_cancelled(converse(stream, answers)).await;
-            drop(place);
+            stop.run_until_cancelled(serve_connection(stream, statuses)).await;
+            drop(permit);
         });
     }
 }
 
-async fn converse(stream: TcpStream, answers: watch::Receiver<Answer>) {
+async fn serve_connection(stream: TcpStream, statuses: watch::Receiver<HealthStatus>) {
     let service = hyper::service::service_fn(|_: Request<hyper::body::Incoming>| {
-        let response = response(&answers.borrow());
+        let response = response(&statuses.borrow());
         async move { Ok::<_, Infallible>(response) }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(PATIENCE)
+        .header_read_timeout(READ_TIMEOUT)
         .keep_alive(false)
         .serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "a health check broke off");
+        tracing::debug!(%error, "health check connection failed");
     }
 }
 
-fn response(Answer { service: (namespace, name), endpoints }: &Answer) -> Response<Full<Bytes>> {
+fn response(HealthStatus { service: (namespace, name), endpoints }: &HealthStatus) -> Response<Full<Bytes>> {
     let body = json!({
         "service": {"namespace": namespace, "name": name},
         "localEndpoints": endpoints,

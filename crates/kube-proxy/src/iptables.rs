@@ -1,5 +1,5 @@
-//! The mode for hosts that expect upstream's layout: KUBE-* chains of iptables. A change rewrites the chains that it
-//! changes, in one transaction a table, through `iptables-restore --noflush`.
+//! iptables mode, with upstream's KUBE-* chains. A sync rewrites only the changed chains, in one transaction per table,
+//! through `iptables-restore --noflush`.
 
 mod layout;
 pub mod names;
@@ -14,32 +14,32 @@ use tokio::sync::mpsc;
 
 pub use layout::{Part, Shared, Table, fixed, jumps, part};
 
-use crate::apply::{ApplyError, Mode};
 use crate::plan::{Changes, Plan, PortName, Ranges};
+use crate::proxier::{ApplyError, Proxier};
 
 /// Chains by table and name, with their rules.
 pub type Chains = BTreeMap<(Table, String), Vec<String>>;
 
-/// How the chains that are ours begin.
-const OURS: [&str; 2] = ["KUBE-", "SKIFF-"];
+/// Name prefixes of the chains that this mode owns.
+const CHAIN_PREFIXES: [&str; 2] = ["KUBE-", "SKIFF-"];
 
-/// Brings the chains to a plan.
+/// The iptables proxy mode.
 pub struct Iptables {
-    /// Tells when somebody touches the tables: today's iptables keeps them in nftables.
+    /// Monitors the tables, which iptables-nft keeps in nftables.
     nft: Arc<NftProgram>,
     ranges: Ranges,
     parts: BTreeMap<PortName, Part>,
-    /// The kernel holds what the parts say.
-    sure: bool,
+    /// Whether the kernel is known to match the cached chains.
+    in_sync: bool,
 }
 
 impl Iptables {
     /// Nothing is read or written yet.
     pub fn new(nft: Arc<NftProgram>, ranges: Ranges) -> Self {
-        Self { nft, ranges, parts: BTreeMap::new(), sure: false }
+        Self { nft, ranges, parts: BTreeMap::new(), in_sync: false }
     }
 
-    /// Takes changes in, and says what they are for the kernel.
+    /// Records changes and returns the resulting edit.
     fn take(&mut self, changes: &Changes) -> Edit {
         let mut edit = Edit::default();
         for (name, change) in changes {
@@ -64,7 +64,7 @@ impl Iptables {
         ((table, name.to_owned()), rules)
     }
 
-    /// Everything that the kernel should hold.
+    /// All desired chains.
     fn wanted(&self) -> Chains {
         let mut chains = fixed(&self.ranges);
         chains.extend(Shared::ALL.map(|shared| self.shared(shared)));
@@ -84,24 +84,24 @@ impl Iptables {
     async fn reread(&mut self) -> Result<(), ApplyError> {
         let listing = host::iptables::save().await?;
         self.restore(&repair(&read(&listing), &self.wanted())).await?;
-        self.sure = true;
+        self.in_sync = true;
         Ok(())
     }
 }
 
 #[async_trait]
-impl Mode for Iptables {
+impl Proxier for Iptables {
     fn monitor(&self) -> Result<mpsc::Receiver<()>, ApplyError> {
         Ok(self.nft.monitor(&["nat", "filter"])?)
     }
 
-    fn doubt(&mut self) {
-        self.sure = false;
+    fn invalidate(&mut self) {
+        self.in_sync = false;
     }
 
     async fn establish(&mut self) -> Result<(), ApplyError> {
         let have = read(&host::iptables::save().await?);
-        if have.chains.keys().any(|(_, name)| OURS.iter().any(|ours| name.starts_with(ours))) {
+        if have.chains.keys().any(|(_, name)| CHAIN_PREFIXES.iter().any(|ours| name.starts_with(ours))) {
             return Ok(());
         }
         let nothing = Self::new(self.nft.clone(), self.ranges.clone());
@@ -110,20 +110,22 @@ impl Mode for Iptables {
 
     async fn reconcile(&mut self, _plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
         let edit = self.take(changes);
-        if std::mem::take(&mut self.sure) {
+        if std::mem::take(&mut self.in_sync) {
             match self.restore(&edit.script()).await {
                 Ok(()) => {
-                    self.sure = true;
+                    self.in_sync = true;
                     return Ok(());
                 }
-                Err(error) => tracing::debug!(%error, "the kernel holds something else than was believed"),
+                Err(error) => {
+                    tracing::debug!(%error, "incremental iptables sync failed; falling back to a full sync")
+                }
             }
         }
         self.reread().await
     }
 }
 
-/// Chains to write anew and chains to delete.
+/// Chains to rewrite and chains to delete.
 #[derive(Debug, Default)]
 struct Edit {
     written: Chains,
@@ -144,7 +146,7 @@ impl Edit {
         );
     }
 
-    /// A line that names a chain makes it if need be, and empties it: all come first, since rules refer to chains.
+    /// Declaring a chain creates or flushes it. Declarations come first, since rules refer to chains.
     fn script(&self) -> String {
         let mut script = String::new();
         for table in [Table::Filter, Table::Nat] {
@@ -179,15 +181,15 @@ impl Edit {
     }
 }
 
-/// What the kernel holds: how many rules each chain has, and which chains are jumped to from which.
+/// A summary of `iptables-save`: the rule count of each chain, and the jumps between chains.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Held {
+struct SavedRules {
     chains: BTreeMap<(Table, String), usize>,
     jumps: BTreeSet<(Table, String, String)>,
 }
 
-fn read(listing: &str) -> Held {
-    let mut held = Held::default();
+fn read(listing: &str) -> SavedRules {
+    let mut held = SavedRules::default();
     let mut table = None;
     for line in listing.lines() {
         if let Some(name) = line.strip_prefix('*') {
@@ -208,9 +210,9 @@ fn read(listing: &str) -> Held {
     held
 }
 
-/// What brings the kernel to what is wanted: chains whose number of rules is another, jumps that are missing, and chains
-/// of an earlier proxy that nobody needs. Nothing when all is there.
-fn repair(held: &Held, wanted: &Chains) -> String {
+/// The script that repairs chains with a wrong rule count, missing jumps, and stale chains of an earlier run. Empty if
+/// all is in order.
+fn repair(held: &SavedRules, wanted: &Chains) -> String {
     let mut edit = Edit::default();
     for (table, chain, to, matches) in jumps() {
         if !held.jumps.contains(&(table, chain.to_owned(), to.to_owned())) {
@@ -228,7 +230,7 @@ fn repair(held: &Held, wanted: &Chains) -> String {
 
 /// Whether a chain is this mode's.
 pub fn ours(name: &str) -> bool {
-    OURS.iter().any(|ours| name.starts_with(ours)) && !layout::others(name)
+    CHAIN_PREFIXES.iter().any(|ours| name.starts_with(ours)) && !layout::others(name)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! The mode for those who want the kernel's virtual server (IPVS): a virtual service for every address of a port, on a
-//! link that holds the addresses; the packet filter does the rest (`rules::Translator::VirtualServer`).
+//! IPVS mode: a virtual service for each frontend, and a link that carries their addresses. nftables does the rest
+//! (`rules::Translator::VirtualServer`).
 //!
-//! The kernel tells nobody of changes of virtual services, nor when the last connection of a destination ends: both are
-//! looked for from time to time (`--ipvs-sync-period`), unlike everything else.
+//! The kernel reports neither changes to virtual services nor the end of a destination's last connection, so both are
+//! polled (`--ipvs-sync-period`).
 
 mod table;
 
@@ -23,22 +23,22 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use crate::apply::{ApplyError, Mode};
 use crate::nftables::Nftables;
 use crate::plan::{Changes, Frontend, Network, Plan, PortChange, Ranges};
+use crate::proxier::{ApplyError, Proxier};
 use crate::rules::Translator;
 use table::Table;
 
-/// What upstream has flags for.
+/// The `--ipvs-*` flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// How a backend is chosen, by the kernel's name.
+    /// IPVS scheduler name.
     pub scheduler: String,
-    /// Only the link that has an address answers for it, so that a load balancer may announce those of Services.
+    /// Only the link that has an address answers ARP for it, so that a load balancer can announce Service addresses.
     pub strict_arp: bool,
-    /// How often the kernel is looked at although nothing is known to have changed.
+    /// Interval of full resyncs.
     pub sync_period: Duration,
-    /// Virtual services at such addresses are somebody else's.
+    /// Virtual services in these CIDRs are never deleted.
     pub exclude: Vec<Network>,
 }
 
@@ -53,7 +53,7 @@ impl Default for Settings {
     }
 }
 
-/// Brings virtual server and packet filter to a plan.
+/// The IPVS proxy mode.
 pub struct Ipvs {
     kernel: Arc<dyn VirtualServer>,
     nft: Arc<dyn Nft>,
@@ -62,17 +62,17 @@ pub struct Ipvs {
     settings: Settings,
     filter: Nftables,
     table: Table,
-    /// What the kernel is believed to have.
+    /// The cached IPVS table.
     services: Services,
     addresses: Addresses,
-    /// It is more than a belief.
-    sure: bool,
+    /// Whether the kernel is known to match the cache.
+    in_sync: bool,
     looked: Option<Instant>,
 }
 
-/// What goes when the packet filter no longer leads to it.
+/// Virtual services and addresses to delete once nftables no longer refers to them.
 #[derive(Debug, Default)]
-struct Gone {
+struct PendingRemovals {
     addresses: Vec<Ipv4Addr>,
     services: Vec<Change>,
 }
@@ -99,7 +99,7 @@ impl Ipvs {
             table,
             services,
             addresses,
-            sure: false,
+            in_sync: false,
             looked: None,
         }
     }
@@ -108,7 +108,7 @@ impl Ipvs {
         !self.settings.exclude.iter().any(|network| network.contains(service.address))
     }
 
-    /// Reads what the kernel has. Whether the node's own addresses are others than before.
+    /// Reads the kernel's state and returns whether the node's own addresses changed.
     async fn look(&mut self) -> Result<bool, ApplyError> {
         self.kernel.prepare(self.settings.strict_arp).await?;
         let mut services = self.kernel.services().await?;
@@ -121,8 +121,8 @@ impl Ipvs {
         Ok(moved)
     }
 
-    /// What comes, for some frontends; and what shall go.
-    async fn advance(&mut self, frontends: &BTreeSet<Frontend>) -> Result<Gone, ApplyError> {
+    /// Applies the additions for some frontends, and returns the pending deletions.
+    async fn advance(&mut self, frontends: &BTreeSet<Frontend>) -> Result<PendingRemovals, ApplyError> {
         let own = &self.addresses.own;
         let services = table::services(frontends, own);
         let losing = services.iter().filter(|service| {
@@ -137,7 +137,7 @@ impl Ipvs {
                 }
             }
         }
-        let (mut come, mut gone) = (Vec::new(), Gone::default());
+        let (mut come, mut gone) = (Vec::new(), PendingRemovals::default());
         for service in services.into_iter().filter(|service| self.ours(service)) {
             let want = self.table.wanted(&service, &self.addresses.own);
             let changes = table::difference(service, self.services.get(&service), want);
@@ -159,7 +159,7 @@ impl Ipvs {
         Ok(gone)
     }
 
-    /// Everything that is wanted or there.
+    /// All frontends, desired or existing.
     fn all(&self) -> BTreeSet<Frontend> {
         let mut all = self.table.frontends();
         all.extend(self.addresses.held.iter().map(|address| {
@@ -182,8 +182,8 @@ impl Ipvs {
         Ok(())
     }
 
-    /// The addresses first: a service without its address gets no packets, an address without its service the node's.
-    async fn retire(&mut self, gone: Gone) -> Result<(), ApplyError> {
+    /// Addresses are deleted first: packets to an address without a virtual service would reach the node itself.
+    async fn retire(&mut self, gone: PendingRemovals) -> Result<(), ApplyError> {
         for address in &gone.addresses {
             self.addresses.held.remove(address);
         }
@@ -191,7 +191,7 @@ impl Ipvs {
         self.change(gone.services).await
     }
 
-    /// The packet filter's part with the node's own addresses of now.
+    /// Rebuilds the nftables part for the node's current addresses.
     fn renew_filter(&mut self, plan: &Plan) -> Changes {
         let translator = Translator::VirtualServer(self.addresses.own.clone());
         self.filter = Nftables::with(self.nft.clone(), translator, &self.ranges);
@@ -208,7 +208,7 @@ fn address(frontend: &Frontend) -> Option<Ipv4Addr> {
 }
 
 #[async_trait]
-impl Mode for Ipvs {
+impl Proxier for Ipvs {
     fn monitor(&self) -> Result<mpsc::Receiver<()>, ApplyError> {
         let mut rules = self.filter.monitor()?;
         let mut addresses = self.kernel.monitor()?;
@@ -220,7 +220,7 @@ impl Mode for Ipvs {
                     news = addresses.recv() => news,
                     () = sender.closed() => None,
                 };
-                // A full channel already says what this says.
+                // A full channel already has a pending signal.
                 let closed = matches!(sender.try_send(()), Err(mpsc::error::TrySendError::Closed(())));
                 if news.is_none() || closed {
                     break;
@@ -230,12 +230,12 @@ impl Mode for Ipvs {
         Ok(receiver)
     }
 
-    fn doubt(&mut self) {
-        self.sure = false;
-        self.filter.doubt();
+    fn invalidate(&mut self) {
+        self.in_sync = false;
+        self.filter.invalidate();
     }
 
-    fn next_look(&self) -> Option<Instant> {
+    fn next_resync(&self) -> Option<Instant> {
         self.looked.map(|looked| looked + self.settings.sync_period)
     }
 
@@ -247,10 +247,12 @@ impl Mode for Ipvs {
     async fn reconcile(&mut self, plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
         let touched = self.table.take(changes);
         let mut come = None;
-        if std::mem::take(&mut self.sure) {
+        if std::mem::take(&mut self.in_sync) {
             match self.advance(&touched).await {
                 Ok(gone) => come = Some(Ok(gone)),
-                Err(error) => tracing::debug!(%error, "the kernel holds something else than was believed"),
+                Err(error) => {
+                    tracing::debug!(%error, "incremental IPVS sync failed; falling back to a full sync")
+                }
             }
         }
         let mut renewed = None;
@@ -265,12 +267,12 @@ impl Mode for Ipvs {
                 Err(error) => Err(error),
             },
         };
-        // Taken in even when the virtual server fails.
+        // The changes are recorded even if IPVS fails.
         let filtered = self.filter.reconcile(plan, renewed.as_ref().unwrap_or(changes)).await;
         let gone = come?;
         filtered?;
         self.retire(gone).await?;
-        self.sure = true;
+        self.in_sync = true;
         Ok(())
     }
 }

@@ -1,19 +1,18 @@
-//! The service proxy: Services and EndpointSlices become a plan (pure), the plan becomes packet rules (pure), and only
-//! the difference to what the kernel holds is applied. What others delete is put back.
+//! kube-proxy. Services and EndpointSlices become a plan (pure), the plan becomes packet rules (pure), and only the
+//! difference to the kernel's state is applied. Rules that others delete are restored.
 //!
-//! Deliberately absent: knowledge of pods (an EndpointSlice says all that matters) and of how packets reach a pod
-//! (the pod network's work).
+//! Deliberately absent: pods (EndpointSlices have all that matters) and routing to pods (the pod network's job).
 
-pub mod apply;
-pub mod clean;
+pub mod change_tracker;
+pub mod cleanup;
 pub mod conntrack;
 pub mod health;
-pub mod inputs;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
 pub mod options;
 pub mod plan;
+pub mod proxier;
 pub mod rules;
 
 use std::collections::BTreeSet;
@@ -31,78 +30,54 @@ use retry::Backoff;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use apply::{ApplyError, Mode};
-use conntrack::Stale;
-use inputs::Inputs;
+use change_tracker::ChangeTracker;
+use conntrack::StaleFlow;
 use plan::{Changes, Node, Plan, Ranges, ServicePlan};
+pub use proxier::ProxyMode;
+use proxier::{ApplyError, Proxier};
 
-/// How the kernel is told (`--proxy-mode`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ProxyMode {
-    /// Maps of nftables: a packet costs the same however many Services there are.
-    #[default]
-    Nftables,
-    /// Chains of iptables, laid out as upstream's proxy does, for hosts that expect them.
-    Iptables,
-    /// The kernel's virtual server, for hosts that know it: `ipvsadm` shows what it does.
-    Ipvs,
-}
-
-impl std::str::FromStr for ProxyMode {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "nftables" | "" => Ok(Self::Nftables),
-            "iptables" => Ok(Self::Iptables),
-            "ipvs" => Ok(Self::Ipvs),
-            other => Err(format!("unknown proxy mode {other:?}: must be nftables, iptables or ipvs")),
-        }
-    }
-}
-
-/// What the proxy needs to know of its node and cluster.
+/// kube-proxy's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The node's name: which endpoints are local.
+    /// The node's name, which determines the local endpoints.
     pub node_name: String,
     /// Pod and service ranges.
     pub ranges: Ranges,
-    /// Cluster IPs that a process on this node answers itself (the cluster DNS).
+    /// ClusterIPs that a process on this node serves (the cluster DNS).
     pub local_addresses: Vec<Ipv4Addr>,
-    /// How the kernel is told.
+    /// The proxy mode.
     pub mode: ProxyMode,
-    /// What the mode `ipvs` must know.
+    /// Settings for IPVS mode.
     pub ipvs: ipvs::Settings,
 }
 
-/// Why the proxy cannot go on. A single failed application is retried, not returned.
+/// A fatal error. A failed sync is retried instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The packet filter cannot be watched.
-    #[error("cannot watch the packet filter: {0}")]
-    Monitor(#[source] ApplyError),
-    /// This kernel has no virtual server.
+    /// The rules cannot be monitored.
+    #[error("failed to monitor the proxy rules: {0}")]
+    Monitor(ApplyError),
+    /// IPVS cannot be set up.
     #[error("--proxy-mode ipvs: {0}")]
-    Ipvs(#[source] IpvsError),
-    /// Watching it came to an end.
-    #[error("changes of the packet filter are no longer told")]
+    Ipvs(IpvsError),
+    /// The monitor stopped.
+    #[error("the monitor of the proxy rules stopped")]
     MonitorEnded,
 }
 
-/// How soon a failed application is tried again.
-const RETRY: Backoff = Backoff::from_millis(500, 5000);
+/// Backoff after a failed sync.
+const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
-/// Runs until shutdown. Rules stay behind: services go on when the proxy does not.
+/// Runs until shutdown. The rules stay, so Services keep working without kube-proxy.
 pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Result<(), Error> {
     let ranges = config.ranges.clone();
-    let mode: Box<dyn Mode> = match config.mode {
+    let mode: Box<dyn Proxier> = match config.mode {
         ProxyMode::Nftables => Box::new(nftables::Nftables::new(nft, &ranges)),
         ProxyMode::Iptables => Box::new(iptables::Iptables::new(nft, ranges)),
         ProxyMode::Ipvs => {
             let (tasks, settings) = (context.tasks.clone(), config.ipvs.clone());
             let kernel = Arc::new(Kernel::new(tasks.clone()));
-            // Without it every try would fail: that is no reason to try again.
+            // Without IPVS every sync would fail, so this error is fatal.
             kernel.prepare(settings.strict_arp).await.map_err(Error::Ipvs)?;
             Box::new(ipvs::Ipvs::new(kernel, nft, tasks, ranges, settings))
         }
@@ -110,11 +85,11 @@ pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Resu
     run_with(context, config, mode).await
 }
 
-/// The same with a mode of the caller's.
-pub async fn run_with(context: Context, config: Config, mode: Box<dyn Mode>) -> Result<(), Error> {
+/// Like [`run`], with a given mode implementation.
+pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) -> Result<(), Error> {
     let services: Informer<Service> = start(&context, Selection::default());
     let slices: Informer<EndpointSlice> = start(&context, Selection::default());
-    let inputs = Inputs::default();
+    let inputs = ChangeTracker::default();
     inputs.follow(&services, &slices);
     // Rules do not wait for the Node: without its zone, traffic goes to every zone.
     let fields = Some(format!("metadata.name={}", config.node_name));
@@ -129,9 +104,9 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Mode>) -> 
         node,
         plan: Plan::default(),
         stale: BTreeSet::new(),
-        backoff: RETRY,
-        known: false,
-        looked: false,
+        backoff: SYNC_BACKOFF,
+        synced: false,
+        conntrack_checked: false,
         others: Some(config.mode),
         health,
     };
@@ -144,68 +119,70 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Mode>) -> 
     loop {
         tokio::select! {
             () = context.shutdown.cancelled() => return Ok(()),
-            () = &mut synced, if !proxy.known => proxy.known = true,
-            // What changes while changes are applied is gathered meanwhile.
-            () = inputs.changed(), if proxy.known => {}
+            () = &mut synced, if !proxy.synced => proxy.synced = true,
+            // Changes that arrive during a sync are batched into the next.
+            () = inputs.changed(), if proxy.synced => {}
             touched = monitor.recv() => match touched {
-                Some(()) => { proxy.mode.doubt(); drain(&mut monitor); }
+                Some(()) => { proxy.mode.invalidate(); drain(&mut monitor); }
                 None => return Err(Error::MonitorEnded),
             },
-            () = until(retry) => proxy.mode.doubt(),
+            () = until(retry) => proxy.mode.invalidate(),
         }
         retry = proxy.reconcile(&inputs).await;
     }
 }
 
 struct Proxy {
-    mode: Box<dyn Mode>,
+    mode: Box<dyn Proxier>,
     node: Node,
     plan: Plan,
-    /// Flows to forget as soon as the kernel has the rules.
-    stale: BTreeSet<Stale>,
+    /// Conntrack entries to clear once the rules are applied.
+    stale: BTreeSet<StaleFlow>,
     backoff: Backoff,
-    /// All Services are known.
-    known: bool,
-    /// Flows of before have been looked for.
-    looked: bool,
-    /// What other modes than this left is still there.
+    /// The informers have synced.
+    synced: bool,
+    /// Conntrack entries from before startup have been checked.
+    conntrack_checked: bool,
+    /// The current mode, until the rules of other modes are removed.
     others: Option<ProxyMode>,
     health: health::Server,
 }
 
 impl Proxy {
-    /// Brings the kernel to what is known; a failure is logged here. When to look again is returned.
-    async fn reconcile(&mut self, inputs: &Inputs) -> Option<Instant> {
-        let outcome = match self.known {
+    /// Syncs the kernel, logging any failure, and returns when to sync again.
+    async fn reconcile(&mut self, inputs: &ChangeTracker) -> Option<Instant> {
+        let outcome = match self.synced {
             false => self.mode.establish().await,
             true => {
                 let changes = self.take(inputs);
                 self.stale.extend(conntrack::stale(&changes));
-                if !std::mem::replace(&mut self.looked, true) {
-                    self.look_for_left_over().await;
+                if !std::mem::replace(&mut self.conntrack_checked, true) {
+                    self.find_stale_flows().await;
                 }
                 self.mode.reconcile(&self.plan, &changes).await
             }
         };
         if let Err(error) = outcome {
-            tracing::warn!(%error, "packet rules were not applied; trying again");
+            tracing::warn!(%error, "failed to sync proxy rules; retrying");
             return Some(Instant::now() + self.backoff.next_delay());
         }
         for flow in std::mem::take(&mut self.stale) {
             if let Err(error) = conntrack::forget(&flow).await {
-                tracing::warn!(%error, ?flow, "datagrams may still be sent to a backend that is gone");
+                tracing::warn!(%error, frontend = %flow.frontend, "failed to clear UDP conntrack entries");
             }
         }
-        if let Some(mode) = self.others.filter(|_| self.known) {
-            match clean::others(mode).await {
+        if let Some(mode) = self.others.filter(|_| self.synced) {
+            match cleanup::others(mode).await {
                 Ok(()) => self.others = None,
-                Err(error) => tracing::warn!(%error, "rules of another mode may be left; trying again"),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to remove the rules of other proxy modes; retrying")
+                }
             }
         }
-        self.mode.next_look()
+        self.mode.next_resync()
     }
 
-    fn take(&mut self, inputs: &Inputs) -> Changes {
+    fn take(&mut self, inputs: &ChangeTracker) -> Changes {
         let mut all = Changes::new();
         let services = inputs.take();
         self.node.zone = inputs.zone();
@@ -220,11 +197,13 @@ impl Proxy {
         all
     }
 
-    /// Flows of datagrams that went astray while no proxy was there.
-    async fn look_for_left_over(&mut self) {
+    /// Finds UDP conntrack entries that became stale while kube-proxy was down.
+    async fn find_stale_flows(&mut self) {
         match conntrack::list().await {
             Ok(flows) => self.stale.extend(conntrack::left_over(&flows, &self.plan)),
-            Err(error) => tracing::warn!(%error, "datagrams may still be sent to backends of before"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to list UDP conntrack entries; stale ones may remain")
+            }
         }
     }
 }
@@ -236,7 +215,7 @@ async fn until(deadline: Option<Instant>) {
     }
 }
 
-/// Several touches in a row are one reason to look.
+/// Coalesces pending notifications into one sync.
 fn drain(monitor: &mut mpsc::Receiver<()>) {
     while monitor.try_recv().is_ok() {}
 }

@@ -1,5 +1,5 @@
-//! The mode that is the default: one table of nftables. Chains and maps are made by the `nft` program; elements, which
-//! is all that most changes are, go to the kernel directly.
+//! nftables mode, the default, with one table. `nft` creates chains and maps; elements, which are all that most changes
+//! touch, are updated over netlink.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use host::nft::{Nft, NftError};
 use k8s_openapi::serde_json::Value as Json;
 use tokio::sync::mpsc;
 
-use crate::apply::{ApplyError, Mode};
 use crate::plan::{Changes, Plan, Ranges};
+use crate::proxier::{ApplyError, Proxier};
 use crate::rules::{
-    self, CLIENTS, Chain, Key, Ledger, Map, Rule, Ruleset, TABLE, Transaction, Translator, Value,
+    self, AFFINITY_SET_PREFIX, Chain, Key, Ledger, Map, Rule, Ruleset, TABLE, Transaction, Translator, Value,
 };
 
-/// Brings the table to a plan.
+/// The nftables proxy mode.
 pub struct Nftables {
     nft: Arc<dyn Nft>,
     base: Ruleset,
     ledger: Ledger,
-    /// The kernel holds what the ledger says.
-    sure: bool,
+    /// Whether the kernel is known to match the ledger.
+    in_sync: bool,
 }
 
 impl Nftables {
@@ -31,13 +31,13 @@ impl Nftables {
         Self::with(nft, Translator::Maps, ranges)
     }
 
-    /// The same, with somebody else who translates.
+    /// Like [`Self::new`], with a given translator.
     pub fn with(nft: Arc<dyn Nft>, translator: Translator, ranges: &Ranges) -> Self {
         let base = translator.base(ranges);
-        Self { nft, base, ledger: Ledger::new(translator, ranges), sure: false }
+        Self { nft, base, ledger: Ledger::new(translator, ranges), in_sync: false }
     }
 
-    /// What the kernel should hold.
+    /// The desired ruleset.
     pub fn wanted(&self) -> Ruleset {
         self.ledger.ruleset()
     }
@@ -62,7 +62,7 @@ impl Nftables {
             None => rules::difference(None, &wanted),
             Some(listing) => match read(&listing) {
                 Some(have) => rules::difference(Some(&have), &wanted),
-                // Nothing of ours looks like this: from the start, in one transaction as far as chains go.
+                // The table has foreign contents: replace it, with all chains in one transaction.
                 None => {
                     let anew = rules::difference(None, &wanted);
                     Transaction { before: format!("delete table ip {TABLE}\n{}", anew.before), ..anew }
@@ -70,19 +70,19 @@ impl Nftables {
             },
         };
         self.apply(&transaction).await?;
-        self.sure = true;
+        self.in_sync = true;
         Ok(())
     }
 }
 
 #[async_trait]
-impl Mode for Nftables {
+impl Proxier for Nftables {
     fn monitor(&self) -> Result<mpsc::Receiver<()>, ApplyError> {
         Ok(self.nft.monitor(&[TABLE])?)
     }
 
-    fn doubt(&mut self) {
-        self.sure = false;
+    fn invalidate(&mut self) {
+        self.in_sync = false;
     }
 
     async fn establish(&mut self) -> Result<(), ApplyError> {
@@ -94,13 +94,15 @@ impl Mode for Nftables {
 
     async fn reconcile(&mut self, _plan: &Plan, changes: &Changes) -> Result<(), ApplyError> {
         let transaction = self.ledger.apply(changes);
-        if std::mem::take(&mut self.sure) {
+        if std::mem::take(&mut self.in_sync) {
             match self.apply(&transaction).await {
                 Ok(()) => {
-                    self.sure = true;
+                    self.in_sync = true;
                     return Ok(());
                 }
-                Err(error) => tracing::debug!(%error, "the kernel holds something else than was believed"),
+                Err(error) => {
+                    tracing::debug!(%error, "incremental nftables sync failed; falling back to a full sync")
+                }
             }
         }
         Ok(self.reread().await?)
@@ -134,7 +136,7 @@ fn change(value: &Value) -> Change {
     }
 }
 
-/// The rule set in a listing of `nft --json list table`; `None` when there is something in it that we never write.
+/// Parses `nft --json list table`; `None` if it contains something that kube-proxy never writes.
 pub fn read(listing: &Json) -> Option<Ruleset> {
     let mut ruleset = Ruleset::default();
     for item in listing["nftables"].as_array().map(Vec::as_slice).unwrap_or_default() {
@@ -144,7 +146,7 @@ pub fn read(listing: &Json) -> Option<Ruleset> {
             "map" | "set" => {
                 let name = text("name");
                 let listed = body["elem"].as_array().or(body["elements"].as_array());
-                let listed = listed.filter(|_| !name.starts_with(CLIENTS));
+                let listed = listed.filter(|_| !name.starts_with(AFFINITY_SET_PREFIX));
                 let elements: Option<BTreeMap<Key, Value>> =
                     listed.map(Vec::as_slice).unwrap_or_default().iter().map(element).collect();
                 ruleset.maps.insert(name, Map { kind: String::new(), elements: elements? });

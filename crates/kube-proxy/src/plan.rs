@@ -1,5 +1,5 @@
-//! What each service address leads to: a pure function of Services and EndpointSlices, one Service at a time, so that a
-//! change costs what it changes. Knows nothing of packet rules.
+//! The backends of every Service address, as a pure function of Services and EndpointSlices. It is computed per
+//! Service, so the cost of a change is proportional to it. Independent of the proxy mode.
 
 mod service;
 #[cfg(test)]
@@ -11,25 +11,27 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use ipnet::{IpNet, Ipv4Net};
+
 pub use service::plan;
 
 /// The cluster's address ranges, in CIDR notation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ranges {
-    /// Every pod of the cluster.
+    /// The pod CIDR.
     pub pods: String,
-    /// Every ClusterIP.
+    /// The Service CIDR.
     pub services: String,
 }
 
-/// What a plan must know of the node that it is for.
+/// The node that a plan is for.
 #[derive(Clone, Debug, Default)]
 pub struct Node {
-    /// Its name, by which endpoints say that they are on it.
+    /// Its name, matched against the `nodeName` of endpoints.
     pub name: String,
     /// Its `topology.kubernetes.io/zone` label, which zone hints are matched against.
     pub zone: Option<String>,
-    /// Cluster IPs that are answered on the node itself and get no rules.
+    /// ClusterIPs that the node serves itself, which get no rules.
     pub answered: Vec<Ipv4Addr>,
 }
 
@@ -45,7 +47,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// As the API names it; TCP when it does not.
+    /// Parses a `protocol` field, which defaults to TCP.
     pub fn parse(name: Option<&str>) -> Option<Self> {
         match name.unwrap_or("TCP") {
             "TCP" => Some(Self::Tcp),
@@ -73,7 +75,7 @@ impl Protocol {
         }
     }
 
-    /// The protocol that a packet filter calls so. On a machine without `/etc/protocols` it calls it by its number.
+    /// Parses a name as nft prints it. Without `/etc/protocols` that is the number.
     pub fn named(name: &str) -> Option<Self> {
         let is = |protocol: &Self| protocol.name() == name || Ok(protocol.number()) == name.parse();
         [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(is)
@@ -112,74 +114,77 @@ pub enum Frontend {
     NodePort(Protocol, u16),
 }
 
-/// What kind of address a frontend is.
+impl fmt::Display for Frontend {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address, protocol, port) => {
+                write!(formatter, "{address}:{port}/{}", protocol.name())
+            }
+            Self::NodePort(protocol, port) => write!(formatter, "node port {port}/{}", protocol.name()),
+        }
+    }
+}
+
+/// The type of a frontend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    /// The cluster's own address of the Service.
+pub enum FrontendType {
+    /// A ClusterIP.
     ClusterIp,
     /// A node port or an external IP.
     External,
-    /// An address that a load balancer gave.
+    /// A load balancer's ingress IP.
     LoadBalancer,
 }
 
-/// An IPv4 network.
+/// An IPv4 network without host bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Network {
-    address: Ipv4Addr,
-    length: u8,
-}
+pub struct Network(Ipv4Net);
 
 impl Network {
     /// Matches no client: the broadcast address is never a valid source.
-    const NO_CLIENT: Self = Self { address: Ipv4Addr::BROADCAST, length: 32 };
+    const NO_CLIENT: Self = Self(Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32));
 
-    /// From CIDR notation; bits of the host are cleared. `None` for anything else, IPv6 included.
+    /// Parses an IPv4 CIDR and clears its host bits.
     pub fn parse(text: &str) -> Option<Self> {
-        let (address, length) = text.trim().split_once('/')?;
-        let (address, length): (Ipv4Addr, u8) = (address.parse().ok()?, length.parse().ok()?);
-        let mask = match length {
-            0 => 0,
-            1..=32 => u32::MAX << (32 - u32::from(length)),
-            _ => return None,
-        };
-        Some(Self { address: Ipv4Addr::from(u32::from(address) & mask), length })
+        match host::network::parse_cidr(text.trim())? {
+            IpNet::V4(network) => Some(Self(network.trunc())),
+            IpNet::V6(_) => None,
+        }
     }
 
-    /// Whether it is the whole internet.
+    /// Whether it is `0.0.0.0/0`.
     pub fn is_everything(self) -> bool {
-        self.length == 0
+        self.0.prefix_len() == 0
     }
 
-    /// Whether an address is in it.
+    /// Whether it contains an address.
     pub fn contains(self, address: Ipv4Addr) -> bool {
-        self.length == 0
-            || (u32::from(address) ^ u32::from(self.address)) >> (32 - u32::from(self.length)) == 0
+        self.0.contains(&address)
     }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.address, self.length)
+        self.0.fmt(formatter)
     }
 }
 
-/// How a frontend may be used.
+/// A frontend's type, traffic policy and allowed sources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Access {
-    /// What kind of address it is.
-    pub reach: Reach,
-    /// Traffic policy Local: only backends on this node answer. For frontends that are not cluster IPs this binds
-    /// clients outside of the cluster alone; pods and the node itself reach every backend.
+    /// The frontend's type.
+    pub reach: FrontendType,
+    /// Traffic policy Local: only backends on this node are used. Except for ClusterIPs this applies only to external
+    /// clients; pods and the node itself reach every backend.
     pub local_only: bool,
-    /// Whom a load balancer's address answers; empty for everybody.
+    /// `loadBalancerSourceRanges`; empty allows all.
     pub sources: Vec<Network>,
 }
 
 /// A pod's address and port.
 pub type Backend = (Ipv4Addr, u16);
 
-/// What one port of a Service leads to. A port without backends stays in the plan: its addresses refuse.
+/// The frontends and backends of one Service port. A port without backends stays in the plan, and rejects connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortPlan {
     /// Its addresses.
@@ -193,13 +198,13 @@ pub struct PortPlan {
 }
 
 impl PortPlan {
-    /// The backends that a frontend reaches for clients outside of the cluster (cluster IPs: for all).
+    /// The backends that external clients reach through a frontend; for a ClusterIP, all clients.
     pub fn backends(&self, access: &Access) -> &[Backend] {
         if access.local_only { &self.local } else { &self.cluster }
     }
 }
 
-/// What a load balancer learns at a Service's health-check node port.
+/// The state of a Service's health check node port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The node port.
@@ -220,7 +225,7 @@ pub struct ServicePlan {
 /// Namespace and name of a Service.
 pub type ServiceName = (String, String);
 
-/// What changed in a port: before and after. Absent means that there is no such port.
+/// A port before and after a change. `None` means that it does not exist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortChange {
     /// Before.
@@ -229,7 +234,7 @@ pub struct PortChange {
     pub new: Option<PortPlan>,
 }
 
-/// Changed ports, each with what it was and what it is.
+/// The changed ports.
 pub type Changes = BTreeMap<PortName, PortChange>;
 
 /// Every port of every Service.
@@ -242,7 +247,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Replaces one Service's part and says which ports are different now.
+    /// Replaces one Service's part and returns the ports that changed.
     pub fn replace(&mut self, (namespace, service): &ServiceName, part: ServicePlan) -> Changes {
         let first = PortName {
             namespace: namespace.clone(),
@@ -275,7 +280,7 @@ impl Plan {
     }
 }
 
-/// Two changes of the same ports, one after the other, as one.
+/// Merges later changes into earlier ones.
 pub fn merge(changes: &mut Changes, later: Changes) {
     for (name, PortChange { old, new }) in later {
         changes.entry(name).and_modify(|change| change.new = new.clone()).or_insert(PortChange { old, new });

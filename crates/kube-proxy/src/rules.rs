@@ -1,11 +1,11 @@
-//! The plan as nftables rules, and the difference between two rule sets as a transaction. Pure: nothing is executed here.
+//! The plan as nftables rules, and the difference between two rulesets as a transaction. Pure.
 //!
-//! The cost of a packet does not depend on the number of services. One map leads from a service address to the chain
-//! `pick-N` for its N backends; that chain draws a slot, and the map of slot K holds the K-th backend of every service
-//! that has more than K. Chains are shared by all services; a service is only map elements. A Service with affinity is
-//! the exception: it remembers its clients in one set for each backend, and has chains of its own that look there first.
+//! The cost per packet is independent of the number of Services. One map leads from a Service address to the chain
+//! `pick-N` for its N backends; that chain picks a random slot, and the map of slot K holds the K-th backend of every
+//! Service that has more than K. Chains are shared, so a Service is only map elements. The exception is session
+//! affinity: such a Service records its clients in one set per backend, and has its own chains that look there first.
 //!
-//! Whatever is sent to the service range and was not translated is refused: no service, no such port, or no backend.
+//! Untranslated packets to the Service CIDR are rejected: the Service, port or backend does not exist.
 
 mod build;
 mod element;
@@ -25,21 +25,20 @@ use crate::plan::{Plan, PortChange, PortName, PortPlan, Ranges};
 /// Name of our table in the `ip` family.
 pub const TABLE: &str = "skiff-proxy";
 
-/// Sets that the kernel fills: clients and how long they stay with a backend. What is in them is not compared.
-pub const CLIENTS: &str = "client-";
+/// Name prefix of the affinity sets. The kernel fills them, so their elements are not compared.
+pub const AFFINITY_SET_PREFIX: &str = "client-";
 
-/// Who translates the addresses of connections.
+/// The mechanism that performs DNAT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Translator {
-    /// Maps of the packet filter.
+    /// nftables maps.
     Maps,
-    /// The kernel's virtual server; the packet filter does what that one cannot. The addresses are the node's own, which
-    /// answer for more than Services.
+    /// IPVS; nftables does the rest. Holds the node's own addresses, which serve more than Services.
     VirtualServer(BTreeSet<Ipv4Addr>),
 }
 
 impl Translator {
-    /// What is there without any Service.
+    /// The ruleset without any Service.
     pub fn base(&self, ranges: &Ranges) -> Ruleset {
         match self {
             Self::Maps => base(ranges),
@@ -47,7 +46,7 @@ impl Translator {
         }
     }
 
-    /// What a port needs.
+    /// The rules of one port.
     pub fn fragment(&self, name: &PortName, plan: &PortPlan) -> Fragment {
         match self {
             Self::Maps => fragment(name, plan),
@@ -56,10 +55,10 @@ impl Translator {
     }
 }
 
-/// Sets that another translator does not need.
+/// Sets that only this translator needs.
 const SETS: [MapName; 3] = [MapName::Refused, MapName::Held, MapName::Served];
 
-/// A rule set: what the kernel holds, or what it should.
+/// An actual or desired ruleset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
     /// Maps by name.
@@ -92,8 +91,8 @@ impl Chain {
     }
 }
 
-/// A rule, told apart by a fingerprint of its text that travels in its comment: the kernel gives rules back in other
-/// words than it was given them.
+/// A rule, identified by a fingerprint of its text in its comment, because nft does not list rules as they were
+/// written.
 #[derive(Clone, Debug, Eq)]
 pub struct Rule {
     /// The rule's text; empty when read back.
@@ -132,15 +131,15 @@ pub fn build(plan: &Plan, ranges: &Ranges) -> Ruleset {
     ledger.ruleset()
 }
 
-/// A transaction: what is added first, then elements, then what nothing refers to any more. Each of the three is
-/// atomic, and every state between them is a working one.
+/// An update in three steps: additions, element changes, then deletion of what is no longer referenced. Each step is
+/// atomic and leaves a working ruleset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction {
     /// Script that adds maps and chains and rewrites rules; may be empty.
     pub before: String,
-    /// Elements that go, by map.
+    /// Elements to delete, by map.
     pub gone: BTreeMap<String, Vec<Key>>,
-    /// Elements that come, by map. A changed value is in both: the kernel refuses to overwrite.
+    /// Elements to add, by map. A changed value is deleted and added, since the kernel does not overwrite.
     pub come: BTreeMap<String, Vec<(Key, Value)>>,
     /// Script that deletes chains and maps; may be empty.
     pub after: String,
@@ -185,7 +184,8 @@ impl Transaction {
             }
         }
         for map in maps {
-            let is_set = map.starts_with(CLIENTS) || SETS.iter().any(|set| set.to_string() == map);
+            let is_set =
+                map.starts_with(AFFINITY_SET_PREFIX) || SETS.iter().any(|set| set.to_string() == map);
             let what = if is_set { "set" } else { "map" };
             line(&mut self.after, format_args!("delete {what} ip {TABLE} {map}"));
         }
@@ -204,8 +204,8 @@ impl Transaction {
     }
 }
 
-/// What turns `have` into `want`. Without a table (`have` is `None`) it makes everything. References exist before they
-/// are used, and go after: maps, chains, rules, elements; then the reverse.
+/// The transaction that turns `have` into `want`; `None` means that there is no table. Objects are added before
+/// references to them (maps, chains, rules, elements) and deleted in reverse order.
 pub fn difference(have: Option<&Ruleset>, want: &Ruleset) -> Transaction {
     let (empty, none) = (Ruleset::default(), Map::default());
     let mut transaction = Transaction::default();
@@ -231,7 +231,7 @@ pub fn difference(have: Option<&Ruleset>, want: &Ruleset) -> Transaction {
             transaction.element(name, *key, None, Some(value.clone()));
         }
     }
-    // What goes takes its elements along, but a chain goes only when no element leads to it.
+    // Deleting a map deletes its elements, but a chain can be deleted only once no element refers to it.
     for (name, map) in have.maps.iter().filter(|(name, _)| !want.maps.contains_key(*name)) {
         for (key, value) in &map.elements {
             transaction.element(name, *key, Some(value.clone()), None);

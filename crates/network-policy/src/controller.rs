@@ -162,7 +162,8 @@ impl Controller {
         if self.needs_plan
             && let Some(snapshot) = peers.snapshot(node, policies)
         {
-            self.plan = Some((revision, tokio::task::spawn_blocking(move || plan::plan(&snapshot)).await?));
+            let plan = tokio::task::spawn_blocking(move || plan::plan(&snapshot)).await;
+            self.plan = Some((revision, plan.map_err(Error::Plan)?));
             self.needs_plan = false;
         }
         self.apply().await.and(repaired)

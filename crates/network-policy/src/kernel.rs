@@ -29,7 +29,7 @@ pub enum Error {
     Marker(PathBuf, io::Error),
     /// Computing the rules panicked.
     #[error("failed to compute the rules: {0}")]
-    Plan(#[from] tokio::task::JoinError),
+    Plan(tokio::task::JoinError),
 }
 
 /// Runs `nft list`; `None` if the object does not exist, which includes machines without nftables.

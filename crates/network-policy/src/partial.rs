@@ -46,15 +46,3 @@ macro_rules! partial_object {
 
 partial_object!(Policy, NetworkPolicy, serde_json::from_str);
 partial_object!(PolicyPod, Pod, Pod::decode);
-
-/// The metadata that partial objects keep.
-pub(crate) fn metadata(whole: &ObjectMeta) -> ObjectMeta {
-    ObjectMeta {
-        name: whole.name.clone(),
-        namespace: whole.namespace.clone(),
-        uid: whole.uid.clone(),
-        resource_version: whole.resource_version.clone(),
-        labels: whole.labels.clone(),
-        ..ObjectMeta::default()
-    }
-}

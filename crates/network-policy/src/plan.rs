@@ -5,8 +5,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use crate::intervals::Intervals;
-use crate::pod::{DNS_PORT, PolicyPod};
-use crate::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol, Rule};
+use crate::pod::{DNS_PORT, PolicyPod, Protocol};
+use crate::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Rule};
 
 /// Limits for one namespace and direction on a node, so that one tenant cannot keep the table from loading.
 const MAX_RULES: usize = 10_000;

@@ -8,8 +8,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::status;
 use sha2::{Digest, Sha256};
 
-use crate::policy::Protocol;
-
 /// Namespace of the cluster DNS Service.
 pub const DNS_NAMESPACE: &str = "kube-system";
 /// Name of the cluster DNS Service, and the `k8s-app` label of its pods upstream.
@@ -18,6 +16,34 @@ pub const DNS_NAME: &str = "kube-dns";
 pub const DNS_PORT: u16 = 53;
 /// A static pod and its mirror pod have different UIDs, but share this annotation.
 const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+
+/// A protocol that has ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+}
+
+impl Protocol {
+    /// Parses a `protocol` field, which defaults to TCP.
+    pub fn parse(name: Option<&str>) -> Option<Self> {
+        let name = name.unwrap_or("TCP");
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| protocol.name() == name)
+    }
+
+    /// Its name in the API.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "TCP",
+            Self::Udp => "UDP",
+            Self::Sctp => "SCTP",
+        }
+    }
+}
 
 /// A pod's labels, addresses and named ports.
 #[derive(Clone, Debug, Default)]
@@ -73,9 +99,21 @@ fn named_ports(pod: &Pod) -> Vec<(String, Protocol, u16)> {
     named.collect()
 }
 
+/// The metadata that partial objects keep.
+pub(crate) fn partial_metadata(whole: &ObjectMeta) -> ObjectMeta {
+    ObjectMeta {
+        name: whole.name.clone(),
+        namespace: whole.namespace.clone(),
+        uid: whole.uid.clone(),
+        resource_version: whole.resource_version.clone(),
+        labels: whole.labels.clone(),
+        ..ObjectMeta::default()
+    }
+}
+
 impl From<&Pod> for PolicyPod {
     fn from(pod: &Pod) -> Self {
-        let metadata = crate::partial::metadata(&pod.metadata);
+        let metadata = partial_metadata(&pod.metadata);
         let on_pod_network = !is_host_network(pod) && !status::is_terminal(pod);
         let Some(state) = pod.status.as_ref().filter(|_| on_pod_network) else {
             return Self { metadata, ..Self::default() };

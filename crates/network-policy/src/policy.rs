@@ -11,7 +11,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::labels::{self, Labels};
 
 use crate::intervals::Intervals;
-use crate::pod::PolicyPod;
+pub use crate::pod::Protocol;
+use crate::pod::{PolicyPod, partial_metadata};
 
 /// Labels by namespace name.
 pub type NamespaceLabels = BTreeMap<String, Labels>;
@@ -23,34 +24,6 @@ pub enum Direction {
     Ingress,
     /// Connections from a selected pod.
     Egress,
-}
-
-/// A protocol that has ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protocol {
-    /// TCP.
-    Tcp,
-    /// UDP.
-    Udp,
-    /// SCTP.
-    Sctp,
-}
-
-impl Protocol {
-    /// Parses a `protocol` field, which defaults to TCP.
-    pub fn parse(name: Option<&str>) -> Option<Self> {
-        let name = name.unwrap_or("TCP");
-        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| protocol.name() == name)
-    }
-
-    /// Its name in the API.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "TCP",
-            Self::Udp => "UDP",
-            Self::Sctp => "SCTP",
-        }
-    }
 }
 
 /// A compiled NetworkPolicy.
@@ -132,7 +105,7 @@ impl From<&NetworkPolicy> for Policy {
             ingress.iter_mut().chain(&mut egress).for_each(Vec::clear);
             LabelSelector::everything()
         });
-        Self { metadata: crate::partial::metadata(&policy.metadata), pods, ingress, egress }
+        Self { metadata: partial_metadata(&policy.metadata), pods, ingress, egress }
     }
 }
 

@@ -1,7 +1,7 @@
-//! The pod network between nodes: Node objects become a plan (pure), and the difference to what the kernel holds is
-//! applied. What others delete is put back; what a removed node needed is taken away.
+//! The pod network between nodes. Node objects become a plan (pure), and the difference to the kernel's state is
+//! applied. Entries that others delete are restored; those of a deleted Node are removed.
 //!
-//! Deliberately absent: addresses of pods and the bridge of one node (the kubelet's), and all translation (the proxy's).
+//! Deliberately absent: pod addresses and the node's bridge (the kubelet's job), and NAT (kube-proxy's).
 
 pub mod difference;
 pub mod plan;
@@ -25,23 +25,23 @@ use tokio::time::Instant;
 use plan::{DEVICE, MAC_ANNOTATION, PROTOCOL};
 pub use plan::{Mode, pod_mtu};
 
-/// Changes are gathered this long before they are applied together.
-const GATHER: Duration = Duration::from_millis(20);
-/// How soon a failed application is tried again.
-const RETRY: Backoff = Backoff::from_millis(500, 5000);
+/// Changes within this interval are applied together.
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Backoff after a failed sync.
+const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
-/// What the network needs to know of its node.
+/// The pod network's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The node's name.
     pub node_name: String,
     /// How packets get to other nodes.
     pub mode: Mode,
-    /// The link by which they do.
+    /// The link to other nodes.
     pub underlay: Underlay,
 }
 
-/// Why the network cannot go on. A single failed application is retried, not returned.
+/// A fatal error. A failed sync is retried instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Links cannot be watched.
@@ -49,11 +49,8 @@ pub enum Error {
     Monitor(#[from] LinkError),
 }
 
-/// Runs until shutdown; routes and device stay, since pods go on. `context` may read all nodes, `own` may annotate this
-/// one.
-///
-/// # Errors
-/// See [`Error`].
+/// Runs until shutdown. Routes and device stay, since pods keep running. `context` may read all Nodes; `own` may
+/// annotate this one.
 pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<(), Error> {
     let nodes: Informer<Node> = Informer::start(
         &context.tasks,
@@ -70,7 +67,7 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
         return Ok(());
     }
     let network = Network { nodes, own: Api::all(own), config };
-    let mut backoff = RETRY;
+    let mut backoff = SYNC_BACKOFF;
     loop {
         let retry = network.reconcile().await.then(|| Instant::now() + backoff.next_delay());
         tokio::select! {
@@ -79,7 +76,7 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
             seen = monitor.changed() => seen?,
             () = until(retry) => {}
         }
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_INTERVAL).await;
     }
 }
 
@@ -90,50 +87,45 @@ struct Network {
 }
 
 impl Network {
-    /// Makes the kernel and our own Node say what they should; whether that has to be tried again.
+    /// Syncs the kernel and this Node's annotation. Returns whether to retry.
     async fn reconcile(&self) -> bool {
         let nodes = self.nodes.list();
         let Config { node_name, mode, underlay } = &self.config;
         let plan = plan::plan(nodes.iter().map(|node| &**node), node_name, *mode, underlay);
         let applied = apply(&plan).await;
         if let Err(error) = &applied {
-            tracing::warn!(%error, "the pod network was not brought up to date; trying again");
+            tracing::warn!(%error, "failed to sync the pod network; retrying");
         }
-        // Others send here only when we are ready to receive.
+        // The MAC address is published only once this node can receive.
         applied.is_err()
-            || !self.publish(&nodes, plan.device.as_ref().map(|device| device.mac.as_str())).await
+            || !self.publish(&nodes, plan.device.as_ref().map(|device| device.mac.to_string())).await
     }
 
-    async fn publish(&self, nodes: &[Arc<Node>], mac: Option<&str>) -> bool {
+    async fn publish(&self, nodes: &[Arc<Node>], mac: Option<String>) -> bool {
         let name = self.config.node_name.as_str();
         let Some(node) = nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name)) else {
             return true;
         };
-        let said = node.metadata.annotations.as_ref().and_then(|all| all.get(MAC_ANNOTATION));
-        if said.map(String::as_str) == mac {
+        let published = node.metadata.annotations.as_ref().and_then(|all| all.get(MAC_ANNOTATION));
+        if published == mac.as_ref() {
             return true;
         }
         let patch = json!({"metadata": {"annotations": {MAC_ANNOTATION: mac}}});
         let written = self.own.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await;
         if let Err(error) = &written {
-            tracing::debug!(%error, "the node does not say yet how its pods are reached");
+            tracing::warn!(%error, node = name, "failed to annotate the Node with its VTEP MAC address; retrying");
         }
         written.is_ok()
     }
 }
 
 /// Applies a plan.
-///
-/// # Errors
-/// The kernel cannot be read, or refuses.
 pub async fn apply(plan: &plan::Plan) -> Result<(), LinkError> {
-    let held = links::holdings(DEVICE, PROTOCOL).await?;
-    let lines = difference::difference(plan, &held);
-    if !lines.is_empty() {
-        tracing::debug!(?lines, "changing the pod network");
+    let changes = difference::difference(plan, &links::overlay_state(DEVICE, PROTOCOL).await?);
+    for change in &changes {
+        tracing::debug!(%change, "updating the pod network");
     }
-    let links = links::ip(&lines.ip).await;
-    links::bridge(&lines.bridge).await.and(links)
+    links::apply(changes).await
 }
 
 async fn until(deadline: Option<Instant>) {

@@ -1,54 +1,57 @@
-//! From the nodes of the cluster to what this node's kernel should hold. Pure.
+//! Computes this node's desired overlay state from the cluster's Nodes. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use host::links::{Entry, Route, Underlay};
+use host::arp::MacAddress;
+use host::links::{Neighbour, Route, Underlay};
+use host::network::parse_cidr;
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 
-/// The device between nodes.
+/// Name of the VXLAN device.
 pub const DEVICE: &str = "skiff-vxlan";
-/// By this number routes are known as ours.
+/// The routing protocol number that marks Skiff's routes.
 pub const PROTOCOL: u8 = 83;
-/// The network's number.
+/// The VNI.
 pub const VXLAN_ID: u32 = 1;
-/// The port that other pod networks on Linux use too; the standard's own collides with a cloud's.
+/// Linux's default VXLAN port, which other pod networks use too. The IANA port conflicts with some clouds.
 pub const VXLAN_PORT: u16 = 8472;
-/// A node's annotation that says to which hardware address packets for its pods are sent.
+/// The Node annotation with the MAC address of its VXLAN device.
 pub const MAC_ANNOTATION: &str = "skiff.local/vtep-mac";
 
 /// Bytes that VXLAN adds to a packet: an outer IP, UDP and VXLAN header, and the inner Ethernet header.
 const OVERHEAD: (u32, u32) = (50, 70);
-/// The least that IPv6 allows.
-const LEAST_MTU: u32 = 1280;
+/// The minimum MTU of IPv6.
+const MIN_MTU: u32 = 1280;
 
 /// How packets get to other nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// Wrapped, to every node.
+    /// VXLAN to every node.
     #[default]
     Vxlan,
-    /// As they are, to nodes on the same link; others are not reached.
+    /// Plain routes to nodes on the same subnet; others are unreachable.
     Direct,
-    /// As they are to nodes on the same link, wrapped to all others.
+    /// Plain routes to nodes on the same subnet, VXLAN to the others.
     Auto,
 }
 
-/// The most bytes of a pod's packet.
+/// The MTU of pod interfaces.
 #[must_use]
 pub fn pod_mtu(mode: Mode, underlay: &Underlay) -> u32 {
-    // A loopback's size says nothing of other nodes.
+    // The MTU of loopback says nothing about the path to other nodes.
     let link = if underlay.mtu > 9500 { 1500 } else { underlay.mtu };
     let overhead = if underlay.address.is_ipv4() { OVERHEAD.0 } else { OVERHEAD.1 };
     match mode {
         Mode::Direct => link,
-        Mode::Vxlan | Mode::Auto => link.saturating_sub(overhead).max(LEAST_MTU.min(link)),
+        Mode::Vxlan | Mode::Auto => link.saturating_sub(overhead).max(MIN_MTU.min(link)),
     }
 }
 
-/// The hardware address of a node's device: a local one, made of the address that no other node has.
+/// The MAC address of a node's device: locally administered, and derived from the node's unique IP address.
 #[must_use]
-pub fn mac(address: IpAddr) -> String {
+pub fn mac(address: IpAddr) -> MacAddress {
     let bytes = match address {
         IpAddr::V4(address) => address.octets(),
         IpAddr::V6(address) => {
@@ -57,37 +60,37 @@ pub fn mac(address: IpAddr) -> String {
         }
     };
     let [a, b, c, d] = bytes;
-    format!("0e:53:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+    MacAddress([0x0e, 0x53, a, b, c, d])
 }
 
-/// The device as it should be.
+/// The desired state of the VXLAN device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Device {
-    /// Its hardware address.
-    pub mac: String,
-    /// The most bytes of one packet.
+    /// MAC address.
+    pub mac: MacAddress,
+    /// MTU.
     pub mtu: u32,
     /// The node's address.
     pub local: IpAddr,
-    /// What the node itself is to pods of other nodes: the first addresses of its own ranges, which no pod has. Answers
-    /// to them come the way that the questions went.
+    /// The node's source addresses towards pods of other nodes: the first address of each of its pod CIDRs, which no
+    /// pod gets. Replies to them return through the overlay.
     pub addresses: BTreeSet<IpAddr>,
 }
 
-/// What the kernel should hold.
+/// The desired overlay state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// The device; none where nothing is wrapped.
+    /// The device; `None` in direct mode.
     pub device: Option<Device>,
-    /// A route for each range of another node.
+    /// A route for each pod CIDR of another node.
     pub routes: BTreeSet<Route>,
-    /// Whose hardware address a gateway on the device has.
-    pub neighbours: BTreeSet<Entry>,
-    /// Which node has a hardware address.
-    pub forwarding: BTreeSet<Entry>,
+    /// The MAC address of each gateway on the device.
+    pub neighbours: BTreeSet<Neighbour>,
+    /// FDB entries: the node behind each MAC address.
+    pub forwarding: BTreeSet<Neighbour>,
 }
 
-/// The plan of the node `own`. Nodes without a range, or that cannot be reached, are left out until they can.
+/// The plan for the node `own`. Nodes that have no pod CIDR or are not reachable yet are left out.
 #[must_use]
 pub fn plan<'a>(
     nodes: impl IntoIterator<Item = &'a Node>,
@@ -102,43 +105,39 @@ pub fn plan<'a>(
         addresses: BTreeSet::new(),
     });
     let mut plan = Plan { device, ..Plan::default() };
-    let mut owners: BTreeMap<String, String> = BTreeMap::new();
+    let mut owners: BTreeMap<IpNet, String> = BTreeMap::new();
     let mut others = Vec::new();
     for node in nodes {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         if name == own {
-            let bases = ranges(node).into_iter().map(|(_, base)| base);
+            let bases = ranges(node).into_iter().map(|range| range.addr());
             if let Some(device) = &mut plan.device {
                 device.addresses.extend(bases);
             }
-            ranges(node).into_iter().for_each(|(range, _)| drop(owners.insert(range, name.to_owned())));
+            ranges(node).into_iter().for_each(|range| drop(owners.insert(range, name.to_owned())));
         } else {
             others.push((name, node));
         }
     }
     for (name, node) in others {
         let Some(address) = address(node, underlay.address.is_ipv4()) else { continue };
-        for (range, base) in ranges(node) {
-            // A range belongs to one node: our own first, then the first by name.
-            if owners.entry(range.clone()).or_insert_with(|| name.to_owned()) != name {
+        for range in ranges(node) {
+            // A CIDR belongs to one node: this one if it has it, otherwise the first by name.
+            if owners.entry(range).or_insert_with(|| name.to_owned()) != name {
                 continue;
             }
-            plan.reach(node, address, (range, base), mode, underlay);
+            plan.reach(node, address, range, mode, underlay);
         }
     }
     plan
 }
 
 impl Plan {
-    fn reach(
-        &mut self,
-        node: &Node,
-        address: IpAddr,
-        (range, base): (String, IpAddr),
-        mode: Mode,
-        underlay: &Underlay,
-    ) {
-        let near = same_link(underlay, address) && address.is_ipv4() == base.is_ipv4();
+    fn reach(&mut self, node: &Node, address: IpAddr, range: IpNet, mode: Mode, underlay: &Underlay) {
+        let base = range.addr();
+        let near = IpNet::new(underlay.address, underlay.prefix)
+            .is_ok_and(|subnet| subnet.contains(&address))
+            && address.is_ipv4() == base.is_ipv4();
         if mode != Mode::Vxlan && near {
             let link = underlay.link.clone();
             self.routes.insert(Route { destination: range, gateway: address, link });
@@ -146,17 +145,17 @@ impl Plan {
         }
         let annotations = node.metadata.annotations.as_ref();
         let mac = annotations.and_then(|annotations| annotations.get(MAC_ANNOTATION));
-        let Some(mac) = mac.map(|mac| mac.to_ascii_lowercase()).filter(|mac| is_mac(mac)) else { return };
+        let Some(mac) = mac.and_then(|mac| MacAddress::parse(mac)) else { return };
         if mode == Mode::Direct {
             return;
         }
         self.routes.insert(Route { destination: range, gateway: base, link: DEVICE.to_owned() });
-        self.neighbours.insert(Entry { mac: mac.clone(), address: base });
-        self.forwarding.insert(Entry { mac, address });
+        self.neighbours.insert(Neighbour { mac, address: base });
+        self.forwarding.insert(Neighbour { mac, address });
     }
 }
 
-/// The node's address in the family of ours.
+/// The node's InternalIP in the given family.
 fn address(node: &Node, v4: bool) -> Option<IpAddr> {
     let all = node.status.as_ref()?.addresses.as_ref()?;
     let internal = all.iter().filter(|address| address.type_ == "InternalIP");
@@ -165,35 +164,12 @@ fn address(node: &Node, v4: bool) -> Option<IpAddr> {
         .find(|address: &IpAddr| address.is_ipv4() == v4)
 }
 
-/// The node's ranges, each with its first address.
-fn ranges(node: &Node) -> Vec<(String, IpAddr)> {
+/// The node's pod CIDRs.
+fn ranges(node: &Node) -> Vec<IpNet> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let all: Vec<&String> = match &spec.pod_cidrs {
         Some(all) if !all.is_empty() => all.iter().collect(),
         _ => spec.pod_cidr.iter().collect(),
     };
-    let parsed = |text: &&String| {
-        let (base, prefix) = text.split_once('/')?;
-        let base: IpAddr = base.parse().ok()?;
-        let prefix: u8 = prefix.parse().ok()?;
-        (prefix <= if base.is_ipv4() { 32 } else { 128 }).then(|| (format!("{base}/{prefix}"), base))
-    };
-    all.iter().filter_map(parsed).collect()
-}
-
-fn same_link(underlay: &Underlay, other: IpAddr) -> bool {
-    let bits = |address: IpAddr| match address {
-        IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
-        IpAddr::V6(address) => address.to_bits(),
-    };
-    let shift = 128_u32.saturating_sub(u32::from(underlay.prefix));
-    let top = |address| bits(address).checked_shr(shift).unwrap_or(0);
-    underlay.address.is_ipv4() == other.is_ipv4() && top(underlay.address) == top(other)
-}
-
-/// What others write into annotations becomes part of a command: nothing but a hardware address may.
-fn is_mac(text: &str) -> bool {
-    let mut parts = text.split(':');
-    let byte = |part: &str| part.len() == 2 && part.bytes().all(|digit| digit.is_ascii_hexdigit());
-    text.len() == 17 && parts.all(byte)
+    all.into_iter().filter_map(|text| parse_cidr(text)).collect()
 }

@@ -1,12 +1,12 @@
-//! What follows from nodes, and which lines bring a kernel there: tables.
+//! Table tests of plans, and of the changes that bring the kernel to them.
 
 use std::net::IpAddr;
 
-use host::links::{Entry, Holdings, Route, Underlay, Vxlan};
+use host::links::{Change, Neighbour, OverlayState, Route, Underlay, Vxlan};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use crate::difference::{Difference, difference};
+use crate::difference::difference;
 use crate::plan::{DEVICE, Mode, Plan, mac, plan, pod_mtu};
 
 fn ip(text: &str) -> IpAddr {
@@ -83,7 +83,7 @@ fn wrapped_packets_have_a_route_a_neighbour_and_a_node() {
     ];
     assert_eq!(said(&plan), expected);
     let device = plan.device.expect("a device");
-    assert_eq!((device.mac.as_str(), device.mtu), ("0e:53:ac:1e:00:02", 1450));
+    assert_eq!((device.mac.to_string().as_str(), device.mtu), ("0e:53:ac:1e:00:02", 1450));
     assert_eq!(device.addresses.into_iter().collect::<Vec<_>>(), [ip("10.42.0.0")]);
 }
 
@@ -114,15 +114,19 @@ fn both_families_are_planned_alike() {
 
 #[test]
 fn hardware_addresses_are_local_and_of_one_machine() {
-    assert_eq!(mac(ip("172.30.0.2")), "0e:53:ac:1e:00:02");
-    assert_eq!(mac(ip("fd00::1:2")), "0e:53:00:01:00:02");
+    assert_eq!(mac(ip("172.30.0.2")).to_string(), "0e:53:ac:1e:00:02");
+    assert_eq!(mac(ip("fd00::1:2")).to_string(), "0e:53:00:01:00:02");
 }
 
-/// What a kernel holds when the plan was applied.
-fn applied(plan: &Plan) -> Holdings {
-    Holdings {
+fn lines(plan: &Plan, current: &OverlayState) -> Vec<String> {
+    difference(plan, current).iter().map(Change::to_string).collect()
+}
+
+/// The kernel's state after the plan was applied.
+fn applied(plan: &Plan) -> OverlayState {
+    OverlayState {
         vxlan: plan.device.as_ref().map(|device| Vxlan {
-            mac: device.mac.clone(),
+            mac: device.mac,
             mtu: device.mtu,
             up: true,
             id: 1,
@@ -131,8 +135,8 @@ fn applied(plan: &Plan) -> Holdings {
             addresses: device.addresses.iter().copied().collect(),
         }),
         routes: plan.routes.iter().cloned().collect(),
-        neighbours: plan.neighbours.iter().cloned().collect(),
-        forwarding: plan.forwarding.iter().cloned().collect(),
+        neighbours: plan.neighbours.iter().copied().collect(),
+        forwarding: plan.forwarding.iter().copied().collect(),
     }
 }
 
@@ -140,13 +144,13 @@ fn applied(plan: &Plan) -> Holdings {
 fn what_is_right_is_left_alone() {
     for mode in [Mode::Vxlan, Mode::Direct, Mode::Auto] {
         let plan = planned(mode);
-        assert_eq!(difference(&plan, &applied(&plan)), Difference::default(), "{mode:?}");
-        assert!(!difference(&plan, &Holdings::default()).is_empty(), "{mode:?}");
+        assert_eq!(difference(&plan, &applied(&plan)), [], "{mode:?}");
+        assert!(!difference(&plan, &OverlayState::default()).is_empty(), "{mode:?}");
     }
 }
 
-/// A change of what is held, and the lines that undo it.
-type Damage = (&'static str, fn(&mut Holdings), &'static [&'static str]);
+/// A change to the kernel's state, and the changes that undo it.
+type Damage = (&'static str, fn(&mut OverlayState), &'static [&'static str]);
 
 const DAMAGES: &[Damage] = &[
     (
@@ -156,12 +160,12 @@ const DAMAGES: &[Damage] = &[
     ),
     (
         "a neighbour is gone",
-        |held| drop(held.neighbours.remove(0)),
+        |held| _ = held.neighbours.remove(0),
         &["neighbour replace 10.42.1.0 lladdr 0e:53:ac:1e:00:03 dev skiff-vxlan nud permanent"],
     ),
     (
         "a forwarding entry is gone",
-        |held| drop(held.forwarding.remove(0)),
+        |held| _ = held.forwarding.remove(0),
         &["fdb replace 0e:53:ac:1e:00:03 dev skiff-vxlan dst 172.30.0.3 self permanent"],
     ),
     (
@@ -183,12 +187,12 @@ const DAMAGES: &[Damage] = &[
         "a node that is gone",
         |held| {
             held.routes.push(Route {
-                destination: "10.42.9.0/24".to_owned(),
+                destination: "10.42.9.0/24".parse().expect("a CIDR"),
                 gateway: ip("10.42.9.0"),
                 link: DEVICE.to_owned(),
             });
-            held.neighbours.push(Entry { mac: "0e:53:00:00:00:09".to_owned(), address: ip("10.42.9.0") });
-            held.forwarding.push(Entry { mac: "0e:53:00:00:00:09".to_owned(), address: ip("172.30.0.9") });
+            held.neighbours.push(Neighbour { mac: mac(ip("0.0.0.9")), address: ip("10.42.9.0") });
+            held.forwarding.push(Neighbour { mac: mac(ip("0.0.0.9")), address: ip("172.30.0.9") });
         },
         &[
             "neighbour delete 10.42.9.0 dev skiff-vxlan",
@@ -212,9 +216,7 @@ fn what_is_wrong_is_put_right_and_nothing_else_is_touched() {
     for (what, damage, expected) in DAMAGES {
         let mut held = applied(&plan);
         damage(&mut held);
-        let lines = difference(&plan, &held);
-        let all: Vec<&String> = lines.ip.iter().chain(&lines.bridge).collect();
-        assert_eq!(all, *expected, "{what}");
+        assert_eq!(lines(&plan, &held), *expected, "{what}");
     }
 }
 
@@ -223,19 +225,16 @@ fn a_device_of_another_network_is_made_anew_with_everything_on_it() {
     let plan = planned(Mode::Vxlan);
     let mut held = applied(&plan);
     held.vxlan.as_mut().expect("a device").local = Some(ip("172.30.0.200"));
-    let lines = difference(&plan, &held);
-    assert_eq!(lines.ip[0], "link delete skiff-vxlan");
-    assert!(lines.ip[1].starts_with("link add skiff-vxlan "), "{lines:?}");
-    let fresh = difference(&plan, &Holdings::default());
-    assert_eq!((&lines.ip[1..], &lines.bridge), (&fresh.ip[..], &fresh.bridge));
+    let changes = lines(&plan, &held);
+    assert_eq!(changes[0], "link delete skiff-vxlan");
+    assert!(changes[1].starts_with("link add skiff-vxlan "), "{changes:?}");
+    assert_eq!(changes[1..], lines(&plan, &OverlayState::default()));
 }
 
 #[test]
 fn nothing_stays_when_packets_are_no_longer_wrapped() {
-    let lines = difference(&planned(Mode::Direct), &applied(&planned(Mode::Vxlan)));
-    assert_eq!(lines.bridge, Vec::<String>::new());
     assert_eq!(
-        lines.ip,
+        lines(&planned(Mode::Direct), &applied(&planned(Mode::Vxlan))),
         [
             "link delete skiff-vxlan",
             "route replace 10.42.1.0/24 via 172.30.0.3 dev eth0 protocol 83",

@@ -14,8 +14,7 @@ use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
 use component::{Api, Context};
-use host::arp::{MacAddress, Operation, Packet, PacketSocket, Station, Wire};
-use host::links;
+use host::arp::{ArpEndpoint, ArpSocket, MacAddress, Operation, Packet, PacketSocket};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
@@ -56,6 +55,10 @@ pub struct Lan {
     pub client: PacketSocket,
 }
 
+async fn ip(line: &str) {
+    host::process::run("ip", &line.split(' ').collect::<Vec<_>>()).await.expect("ip succeeds");
+}
+
 /// Runs a scenario on this thread, which has moved into a namespace of its own.
 pub fn isolated(scenario: impl AsyncFnOnce(Lan)) {
     if let Err(error) = host::network::isolate() {
@@ -77,7 +80,9 @@ pub fn isolated(scenario: impl AsyncFnOnce(Lan)) {
             lines.push(format!("link set {name}-port master lan up"));
             lines.push(format!("link set {name} up"));
         }
-        links::ip(&lines).await.expect("links");
+        for line in &lines {
+            ip(line).await;
+        }
         scenario(Lan::start_server().await).await;
     });
 }
@@ -125,8 +130,9 @@ impl Lan {
     }
 
     pub async fn ip(&self, lines: &[&str]) {
-        let lines: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
-        links::ip(&lines).await.expect("allowed");
+        for line in lines {
+            ip(line).await;
+        }
     }
 
     /// A node's hardware address.
@@ -149,7 +155,7 @@ impl Lan {
         };
         let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
         let (config, link) = (Config { node_name: node.to_owned() }, node.to_owned());
-        let open = move || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn Wire>);
+        let open = move || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn ArpSocket>);
         let task = self.owner.spawn(announcer::run(context, config, open));
         self.running.insert(node.to_owned(), Running { task, tasks, shutdown });
     }
@@ -236,8 +242,8 @@ impl Lan {
 
     /// Who says that the address is his, asked once.
     pub async fn answers(&self) -> Vec<MacAddress> {
-        let asker = Station { mac: self.client.hardware_address().expect("a link"), address: CLIENT };
-        let target = Station { mac: MacAddress::UNKNOWN, address: ADDRESS };
+        let asker = ArpEndpoint { mac: self.client.hardware_address().expect("a link"), address: CLIENT };
+        let target = ArpEndpoint { mac: MacAddress::UNKNOWN, address: ADDRESS };
         let question = Packet { operation: Operation::Request, sender: asker, target };
         self.client.send(MacAddress::BROADCAST, &question).expect("sent");
         let mut found = Vec::new();
@@ -256,7 +262,7 @@ impl Lan {
 
     /// A machine says to all that the address is its own.
     pub fn claim(&self, node: &str) {
-        for packet in announcer::answer::announcements(ADDRESS, self.mac(node)) {
+        for packet in announcer::responder::announcements(ADDRESS, self.mac(node)) {
             self.wires[node].send(MacAddress::BROADCAST, &packet).expect("sent");
         }
     }
@@ -266,7 +272,7 @@ impl Lan {
         let listening = async {
             loop {
                 let packet = self.client.receive().await.expect("a link");
-                if packet.sender == (Station { mac: self.mac(node), address: ADDRESS })
+                if packet.sender == (ArpEndpoint { mac: self.mac(node), address: ADDRESS })
                     && packet.target.address == ADDRESS
                 {
                     return;

@@ -4,8 +4,8 @@
 
 mod lan;
 
-use announcer::campaign::TIMING;
-use host::arp::Wire;
+use announcer::election::TIMING;
+use host::arp::ArpSocket;
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -1,44 +1,43 @@
-//! Groups as their maker wants them: names, and who is asked to make, limit and remove them. On a machine that systemd runs,
-//! groups that it did not make are gone or changed when it tidies up; those that a kubelet asks it for are slices, and what
-//! the runtime asks it for in them are scopes.
+//! The cgroupfs and systemd cgroup drivers. systemd may remove or change cgroups that it did not create, so with its
+//! driver the kubelet's cgroups are slices, and the runtime's are scopes within them.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{Hierarchy, Limits};
-use crate::dbus::{Bus, Refusal, Target, Value};
+use crate::dbus::{Bus, MethodError, Target, Value};
 
 const MANAGER: Target<'_> = Target {
     name: "org.freedesktop.systemd1",
     path: "/org/freedesktop/systemd1",
     interface: "org.freedesktop.systemd1.Manager",
 };
-/// What systemd measures and limits; named as version 2 and as version 1 have it.
+/// systemd's accounting properties, for cgroup v2 and v1.
 const ACCOUNTING: [[&str; 4]; 2] = [
     ["CPUAccounting", "MemoryAccounting", "TasksAccounting", "IOAccounting"],
     ["CPUAccounting", "MemoryAccounting", "TasksAccounting", "BlockIOAccounting"],
 ];
 const SECOND: u64 = 1_000_000;
-/// systemd counts hundredths of a CPU: a quota between two of them is the larger, or containers could not have theirs.
+/// systemd counts CPU quota in hundredths. Quotas are rounded up, or those of containers would not fit.
 const QUOTA_STEP: u64 = SECOND / 100;
-/// Slices have nothing to wait for.
-const JOB_LIMIT: Duration = Duration::from_secs(30);
-/// The kernel's period, in microseconds.
+/// Timeout of a systemd job. Jobs for slices have nothing to wait for.
+const JOB_TIMEOUT: Duration = Duration::from_secs(30);
+/// The kernel's default CFS period, in microseconds.
 const PERIOD: u64 = 100_000;
 
-/// Who makes groups.
+/// The cgroup driver.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Driver {
-    /// We do, in the kernel's file system.
+    /// Writes to cgroupfs directly.
     #[default]
     Cgroupfs,
-    /// The machine's systemd.
+    /// Asks systemd to create slices.
     Systemd,
 }
 
 impl Driver {
-    /// Where a group is. The name of a slice says all that it is in, and has its dashes for that.
+    /// The path of a cgroup. A slice's name includes its ancestors, separated by dashes.
     #[must_use]
     pub fn place(self, group: &str) -> String {
         if self == Self::Cgroupfs {
@@ -55,7 +54,7 @@ impl Driver {
         place
     }
 
-    /// Where containerd has a container of a group that is at `place`. Other runtimes have names of their own.
+    /// The path of containerd's cgroup for a container under `place`. Other runtimes use other names.
     #[must_use]
     pub fn container(self, place: &str, id: &str) -> String {
         match self {
@@ -65,7 +64,7 @@ impl Driver {
     }
 }
 
-/// This machine's groups.
+/// Manages the host's cgroups through a driver.
 #[derive(Clone, Debug)]
 pub struct Groups {
     hierarchy: Hierarchy,
@@ -74,16 +73,13 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Those that `driver` makes.
+    /// Uses `driver` on `hierarchy`.
     #[must_use]
     pub fn new(hierarchy: Hierarchy, driver: Driver) -> Self {
         Self { hierarchy, driver, systemd: "/run/systemd/private".into() }
     }
 
-    /// Makes the group at `place` and those that it is in, where they are missing, and sets its limits.
-    ///
-    /// # Errors
-    /// The system refuses, or there is no systemd to ask.
+    /// Creates the cgroup at `place` and its parents if needed, and sets its limits.
     pub async fn apply(&self, place: &str, limits: &Limits) -> io::Result<()> {
         if self.driver == Driver::Cgroupfs {
             return self.hierarchy.apply(place, limits);
@@ -96,30 +92,24 @@ impl Groups {
             let call = vec![Value::Text(name.to_owned()), Value::Bool(true), properties];
             systemd.0.call(MANAGER, "SetUnitProperties", call).await?;
         }
-        // systemd does so a moment later, and a container may begin before.
+        // systemd applies limits asynchronously, and a container may start before that.
         self.hierarchy.limit(place, limits)
     }
 
-    /// Removes the group and those in it. What still holds processes stays, and is an error.
-    ///
-    /// # Errors
-    /// The system refuses, mostly because a process is left.
+    /// Removes the cgroup and its descendants. One that still has processes stays, and is an error.
     pub async fn remove(&self, place: &str) -> io::Result<()> {
         if self.driver == Driver::Systemd {
             if self.hierarchy.has_processes(place)? {
-                // systemd would end them, in its own time.
+                // systemd would kill them asynchronously.
                 return Err(io::ErrorKind::ResourceBusy.into());
             }
             Systemd::connect(&self.systemd).await?.stop(slice(place)?).await?;
         }
-        // The runtime makes some where systemd does not.
+        // The runtime creates cgroups under controllers that systemd does not manage.
         self.hierarchy.remove(place)
     }
 
-    /// Kills what runs in the group and those in it. It may take a moment until it is gone.
-    ///
-    /// # Errors
-    /// The system refuses.
+    /// Kills the processes of the cgroup and its descendants, without waiting for them to exit.
     pub fn kill(&self, place: &str) -> io::Result<()> {
         self.hierarchy.kill(place)
     }
@@ -129,10 +119,10 @@ impl Groups {
 fn slice(place: &str) -> io::Result<&str> {
     let name =
         place.rsplit('/').next().filter(|name| name.len() > ".slice".len() && name.ends_with(".slice"));
-    name.ok_or_else(|| io::Error::other(format!("not a slice: {place}")))
+    name.ok_or_else(|| io::Error::other(format!("not a systemd slice: {place}")))
 }
 
-/// A connection to the machine's systemd, which answers root without a message bus.
+/// A connection to systemd's private socket, which serves root without a message bus.
 struct Systemd(Bus);
 
 impl Systemd {
@@ -141,7 +131,7 @@ impl Systemd {
         connected.map(Self).map_err(|error| io::Error::new(error.kind(), format!("systemd: {error}")))
     }
 
-    /// Whether there was no such slice yet.
+    /// Starts a slice and returns whether it is new.
     async fn start(&mut self, name: &str, unified: bool, limits: &Limits) -> io::Result<bool> {
         let mut wanted = properties(unified, limits);
         wanted.push(property("Description", Value::Text(format!("Kubernetes pods: {name}"))));
@@ -151,13 +141,13 @@ impl Systemd {
         self.job("StartTransientUnit", words.into_iter().chain(lists).collect(), "UnitExists").await
     }
 
-    /// Ends a slice; one that is not there has ended.
+    /// Stops a slice, if it exists.
     async fn stop(&mut self, name: &str) -> io::Result<()> {
         let words = [name, "replace"].map(|word| Value::Text(word.to_owned()));
         self.job("StopUnit", words.into(), "NoSuchUnit").await.map(drop)
     }
 
-    /// Waits until what was asked for is done; false if systemd refuses it for the reason `unless`.
+    /// Starts a job and waits for it. Returns false if systemd responds with the error `unless`.
     async fn job(&mut self, method: &str, call: Vec<Value>, unless: &str) -> io::Result<bool> {
         let answer = match self.0.call(MANAGER, method, call).await {
             Err(error) if is_refusal(&error, unless) => return Ok(false),
@@ -172,15 +162,17 @@ impl Systemd {
                 }
             }
         };
-        match tokio::time::timeout(JOB_LIMIT, done).await?? {
+        match tokio::time::timeout(JOB_TIMEOUT, done).await?? {
             Some(Value::Text(result)) if result == "done" => Ok(true),
-            result => Err(io::Error::other(format!("{method}: systemd's job ended with {result:?}"))),
+            result => {
+                Err(io::Error::other(format!("systemd job for {method} finished with result {result:?}")))
+            }
         }
     }
 }
 
 fn is_refusal(error: &io::Error, name: &str) -> bool {
-    let refusal = error.get_ref().and_then(|error| error.downcast_ref::<Refusal>());
+    let refusal = error.get_ref().and_then(|error| error.downcast_ref::<MethodError>());
     refusal.is_some_and(|refusal| refusal.name.rsplit('.').next() == Some(name))
 }
 
@@ -188,7 +180,7 @@ fn property(name: &str, value: Value) -> Vec<Value> {
     vec![Value::Text(name.to_owned()), Value::Variant(Box::new(value))]
 }
 
-/// Limits in systemd's words; what is not limited is its largest number.
+/// Limits as systemd properties; unlimited is the maximum value.
 fn properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
     let mut found: Vec<_> =
         ACCOUNTING[usize::from(!unified)].map(|name| property(name, Value::Bool(true))).into();

@@ -1,23 +1,23 @@
-//! What groups use, in the same words for both versions.
+//! cgroup resource usage, in one form for v1 and v2.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::{Hierarchy, inside};
 
-/// Limits from here on are version 1's way of saying that there is none.
+/// In cgroup v1, a limit at or above this means unlimited.
 const UNLIMITED: u64 = 1 << 62;
-/// What the kernel says of a group that goes away while it is read.
+/// `ENODEV`: the cgroup was removed while being read.
 const NO_DEVICE: i32 = 19;
 
-/// What a group and those in it use.
+/// Resource usage of a cgroup and its descendants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// CPU time so far.
     pub cpu: Cpu,
     /// Memory at this moment.
     pub memory: Memory,
-    /// Reads and writes of disks so far. Version 1 counts those of the group's own processes only.
+    /// Cumulative block I/O. v1 counts only the cgroup's own processes.
     pub io: Io,
     /// Processes and threads.
     pub processes: u64,
@@ -26,54 +26,54 @@ pub struct Usage {
 /// CPU time, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Cpu {
-    /// All of it.
+    /// Total usage.
     pub total: u64,
-    /// Periods in which the group had something to do, while it has a quota.
+    /// CFS periods in which the cgroup ran under a quota.
     pub periods: u64,
-    /// Those in which it was held up.
+    /// Throttled periods.
     pub throttled_periods: u64,
-    /// For how long it was held up.
+    /// Throttled time.
     pub throttled: u64,
 }
 
 /// Memory, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// What is charged to the group, files in memory included.
+    /// Charged memory, including page cache.
     pub usage: u64,
-    /// Files in memory that nobody looked at for a while: the first that the kernel gives up.
+    /// Inactive page cache, which the kernel reclaims first.
     pub inactive_file: u64,
-    /// What belongs to no file.
+    /// Anonymous memory.
     pub anonymous: u64,
-    /// Files in memory.
+    /// Page cache.
     pub file: u64,
-    /// Those among them that are nowhere else, such as in volumes in memory.
+    /// Page cache without a backing disk, such as tmpfs volumes.
     pub shared: u64,
     /// Swapped out.
     pub swap: u64,
     /// Page faults so far.
     pub faults: u64,
-    /// Page faults so far that had to wait for a disk.
+    /// Major page faults so far.
     pub major_faults: u64,
     /// The group's own limit.
     pub limit: Option<u64>,
 }
 
 impl Memory {
-    /// What is in use: all but the files that nobody looked at for a while.
+    /// Usage minus inactive page cache.
     #[must_use]
     pub fn working_set(&self) -> u64 {
         self.usage.saturating_sub(self.inactive_file)
     }
 
-    /// What the kernel cannot take back: all but files that are on a disk as well.
+    /// Unreclaimable memory: usage minus disk-backed page cache.
     #[must_use]
     pub fn held(&self) -> u64 {
         self.usage.saturating_sub(self.file.saturating_sub(self.shared))
     }
 }
 
-/// Reads and writes of disks.
+/// Block I/O counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Io {
     /// Bytes read.
@@ -87,11 +87,7 @@ pub struct Io {
 }
 
 impl Hierarchy {
-    /// What a group uses; `None` when there is no such group. `/` is the whole machine, of which version 2 counts no
-    /// memory.
-    ///
-    /// # Errors
-    /// The kernel's files cannot be read.
+    /// The usage of a cgroup; `None` if it does not exist. `/` is the whole machine, for which v2 reports no memory.
     pub fn usage(&self, group: &str) -> io::Result<Option<Usage>> {
         let files = Files { hierarchy: self, group };
         let Some(accounted) = files.read("cpuacct", ["cpuacct.usage", "cpu.stat"])? else { return Ok(None) };
@@ -101,10 +97,7 @@ impl Hierarchy {
         }))
     }
 
-    /// One of the processes in the group itself; `None` when it has none.
-    ///
-    /// # Errors
-    /// The kernel's file cannot be read.
+    /// Any process of the cgroup itself; `None` if it has none.
     pub fn first_process(&self, group: &str) -> io::Result<Option<u32>> {
         let files = Files { hierarchy: self, group };
         let text = files.read("memory", ["cgroup.procs", "cgroup.procs"])?.unwrap_or_default();
@@ -112,14 +105,14 @@ impl Hierarchy {
     }
 }
 
-/// The kernel's files about one group.
+/// The files of one cgroup.
 struct Files<'a> {
     hierarchy: &'a Hierarchy,
     group: &'a str,
 }
 
 impl Files<'_> {
-    /// The file of this name, by version; `None` where it is not.
+    /// Reads a file by its v1 or v2 name; `None` if it does not exist.
     fn read(&self, controller: &str, [v1, v2]: [&str; 2]) -> io::Result<Option<String>> {
         let (root, file) = match self.hierarchy {
             Hierarchy::V1(controllers) => match controllers.get(controller) {
@@ -136,7 +129,7 @@ impl Files<'_> {
         }
     }
 
-    /// The same, empty where it is not.
+    /// Reads a file; empty if it does not exist.
     fn text(&self, controller: &str, file: &str) -> io::Result<String> {
         Ok(self.read(controller, [file, file])?.unwrap_or_default())
     }

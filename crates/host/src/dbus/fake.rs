@@ -1,4 +1,4 @@
-//! A message bus of a test's own, which is Debian's, and something on it that answers as systemd-logind does.
+//! A private dbus-daemon and a fake systemd-logind, for tests.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// A bus that ends with the test.
+/// A dbus-daemon that is stopped with the test.
 pub(crate) struct Daemon {
     process: Child,
     pub socket: PathBuf,
@@ -46,16 +46,16 @@ impl Drop for Daemon {
     }
 }
 
-/// Answers as logind and systemd do.
+/// A fake of logind and systemd.
 pub(crate) struct FakeLogind {
-    /// Says that the machine shuts down, or does not any more.
+    /// Announces or cancels a shutdown.
     pub shutdown: mpsc::UnboundedSender<bool>,
-    /// The other ends of the locks that were given out: they can be read to their end once a lock is released.
+    /// The peer ends of granted locks. Each reaches EOF when its lock is released.
     pub locks: mpsc::UnboundedReceiver<File>,
 }
 
 impl FakeLogind {
-    /// `config` is what it reads when told to, and where its delay is from then on.
+    /// On reload it reads its maximum delay from `config`.
     #[expect(clippy::disallowed_methods, reason = "it ends with the test's runtime")]
     pub async fn start(socket: &Path, config: PathBuf) -> Self {
         let mut bus = Bus::connect(socket).await.expect("a bus");
@@ -122,7 +122,7 @@ impl Bus {
                 give.send(File::from(OwnedFd::from(ours))).expect("the test waits");
                 vec![Value::Descriptor(0)]
             }
-            other => panic!("{other} is nothing that logind is asked for"),
+            other => panic!("unexpected logind call {other}"),
         };
         let sender = call.fields[&7].clone();
         let fields = [(REPLY, Value::U32(call.serial)), (DESTINATION, sender)];
@@ -131,7 +131,7 @@ impl Bus {
     }
 }
 
-/// Returns once nobody holds a lock any more.
+/// Waits until a lock is released.
 pub(crate) async fn released(mut lock: File) {
     let read = move || lock.read(&mut [0]).expect("readable");
     assert_eq!(tokio::task::spawn_blocking(read).await.expect("no panic"), 0);

@@ -1,7 +1,7 @@
-//! A client of the system's message bus, D-Bus, or of a program that speaks like one: calls with their answers, open files
-//! among them, and signals. As much as [`crate::logind`] and [`crate::cgroup`] need.
+//! A minimal D-Bus client, for a bus or a direct peer: method calls, file descriptors and signals, as far as
+//! [`crate::logind`] and [`crate::cgroup`] need them.
 //!
-//! Deliberately absent: lists and structures in answers, services of our own, other buses.
+//! Deliberately absent: arrays and structs in replies, exported services, other buses.
 
 #[cfg(test)]
 pub(crate) mod fake;
@@ -24,23 +24,23 @@ use tokio::net::UnixStream;
 use wire::{DESTINATION, ERROR, INTERFACE, MEMBER, PATH, REPLY};
 pub use wire::{Kind, Message, Value};
 
-/// No answer within this time is no answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(25);
-/// The longest line before the first message.
-const LINE_LIMIT: usize = 1024;
-/// Signals that came while an answer was waited for.
-const WAITING: usize = 64;
-/// Open files that one message brings.
+/// Timeout of a method call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+/// Limit on a line of the authentication handshake.
+const MAX_LINE_BYTES: usize = 1024;
+/// Limit on signals queued while waiting for a reply.
+const MAX_QUEUED_SIGNALS: usize = 64;
+/// Limit on file descriptors per message.
 const DESCRIPTORS: usize = 8;
 
-/// What is called.
+/// The target of a method call.
 #[derive(Clone, Copy, Debug)]
 pub struct Target<'a> {
-    /// Whom.
+    /// Bus name.
     pub name: &'a str,
-    /// Which object of theirs.
+    /// Object path.
     pub path: &'a str,
-    /// Which interface of it.
+    /// Interface.
     pub interface: &'a str,
 }
 
@@ -48,23 +48,23 @@ pub struct Target<'a> {
 const BUS: Target<'_> =
     Target { name: "org.freedesktop.DBus", path: "/org/freedesktop/DBus", interface: "org.freedesktop.DBus" };
 
-/// What was answered.
+/// A method's reply.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Reply {
     /// Values.
     pub values: Vec<Value>,
-    /// Open files.
+    /// File descriptors.
     pub descriptors: Vec<OwnedFd>,
 }
 
-/// An answer that is an error.
+/// An error reply.
 #[derive(Debug, thiserror::Error)]
-#[error("{method}: {name}: {words}")]
-pub struct Refusal {
+#[error("{method}: {name}: {detail}")]
+pub struct MethodError {
     method: String,
-    /// What went wrong, such as `org.freedesktop.systemd1.NoSuchUnit`.
+    /// Error name, such as `org.freedesktop.systemd1.NoSuchUnit`.
     pub name: String,
-    words: String,
+    detail: String,
 }
 
 /// A connection to a bus.
@@ -72,27 +72,21 @@ pub struct Refusal {
 pub struct Bus {
     stream: UnixStream,
     serial: u32,
-    /// What was read and is no whole message yet.
+    /// Received bytes of an incomplete message.
     read: Vec<u8>,
     descriptors: VecDeque<OwnedFd>,
     signals: VecDeque<Message>,
 }
 
 impl Bus {
-    /// Connects as the user that this process runs as.
-    ///
-    /// # Errors
-    /// Nobody listens at `socket`, or it is no bus that lets us in.
+    /// Connects to a bus and authenticates as this process's user.
     pub async fn connect(socket: &Path) -> io::Result<Self> {
         let mut bus = Self::direct(socket).await?;
         bus.call(BUS, "Hello", Vec::new()).await?;
         Ok(bus)
     }
 
-    /// Connects to a program with no bus between. All of its signals come unasked.
-    ///
-    /// # Errors
-    /// See [`Bus::connect`].
+    /// Connects to a peer without a bus. Its signals arrive without a subscription.
     pub async fn direct(socket: &Path) -> io::Result<Self> {
         let connect = async {
             let stream = UnixStream::connect(socket).await?;
@@ -110,7 +104,7 @@ impl Bus {
             bus.write(b"BEGIN\r\n", &[]).await?;
             Ok(bus)
         };
-        tokio::time::timeout(ANSWER_LIMIT, connect).await?
+        tokio::time::timeout(CALL_TIMEOUT, connect).await?
     }
 
     async fn negotiate(&mut self, line: &str, wanted: &str) -> io::Result<()> {
@@ -119,8 +113,8 @@ impl Bus {
             if let Some(end) = self.read.windows(2).position(|pair| pair == b"\r\n") {
                 break end;
             }
-            if self.read.len() > LINE_LIMIT {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "no message bus"));
+            if self.read.len() > MAX_LINE_BYTES {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer is not a D-Bus server"));
             }
             self.fill().await?;
         };
@@ -129,15 +123,12 @@ impl Bus {
         if answer.starts_with(wanted) {
             return Ok(());
         }
-        let words = format!("the message bus says {:?} and not {wanted}", answer.trim_end());
-        Err(io::Error::new(io::ErrorKind::PermissionDenied, words))
+        let detail = format!("D-Bus authentication failed: got {:?}, expected {wanted}", answer.trim_end());
+        Err(io::Error::new(io::ErrorKind::PermissionDenied, detail))
     }
 
-    /// Calls a method and waits for its answer.
-    ///
-    /// # Errors
-    /// The connection broke, nobody answered in time, or the answer is an error.
-    pub async fn call(&mut self, target: Target<'_>, method: &str, body: Vec<Value>) -> io::Result<Answer> {
+    /// Calls a method and waits for the reply. A timeout or an error reply is an error.
+    pub async fn call(&mut self, target: Target<'_>, method: &str, body: Vec<Value>) -> io::Result<Reply> {
         self.serial += 1;
         let serial = self.serial;
         let text = |text: &str| Value::Text(text.to_owned());
@@ -157,24 +148,24 @@ impl Bus {
                     Kind::Return | Kind::Error if message.number(REPLY) == serial => {
                         return Ok::<_, io::Error>(message);
                     }
-                    Kind::Signal if self.signals.len() < WAITING => self.signals.push_back(message),
+                    Kind::Signal if self.signals.len() < MAX_QUEUED_SIGNALS => {
+                        self.signals.push_back(message)
+                    }
                     _ => {}
                 }
             }
         };
-        let message: Message = tokio::time::timeout(ANSWER_LIMIT, answer).await??;
+        let message: Message = tokio::time::timeout(CALL_TIMEOUT, answer).await??;
         if message.kind == Kind::Error {
-            let words = if let Some(Value::Text(words)) = message.body.first() { words } else { "" };
-            let (method, name, words) = (method.to_owned(), message.text(ERROR).to_owned(), words.to_owned());
-            return Err(io::Error::other(Refusal { method, name, words }));
+            let detail = if let Some(Value::Text(detail)) = message.body.first() { detail } else { "" };
+            let (method, name, detail) =
+                (method.to_owned(), message.text(ERROR).to_owned(), detail.to_owned());
+            return Err(io::Error::other(MethodError { method, name, detail }));
         }
-        Ok(Answer { values: message.body, descriptors: message.descriptors })
+        Ok(Reply { values: message.body, descriptors: message.descriptors })
     }
 
-    /// Asks for signals.
-    ///
-    /// # Errors
-    /// See [`Bus::call`].
+    /// Subscribes to signals.
     pub async fn listen(&mut self, source: Target<'_>, signal: &str) -> io::Result<()> {
         let Target { name, path, interface } = source;
         let rule =
@@ -182,10 +173,7 @@ impl Bus {
         self.call(BUS, "AddMatch", vec![Value::Text(rule)]).await.map(drop)
     }
 
-    /// What the next signal of this name says. May be given up at any moment without losing one.
-    ///
-    /// # Errors
-    /// The connection broke.
+    /// Waits for the next signal of this name and returns its arguments. Cancel safe.
     pub async fn signal(&mut self, name: &str) -> io::Result<Vec<Value>> {
         loop {
             let message = match self.signals.pop_front() {
@@ -214,7 +202,7 @@ impl Bus {
         }
     }
 
-    /// Writes all of it; open files go with the first byte.
+    /// Writes all bytes; file descriptors accompany the first.
     async fn write(&mut self, mut bytes: &[u8], descriptors: &[OwnedFd]) -> io::Result<()> {
         let borrowed: Vec<_> = descriptors.iter().map(AsFd::as_fd).collect();
         let mut first = true;
@@ -237,7 +225,7 @@ impl Bus {
         Ok(())
     }
 
-    /// Reads what there is, at least one byte.
+    /// Reads at least one byte.
     async fn fill(&mut self) -> io::Result<()> {
         let Self { stream, read, descriptors, .. } = self;
         let receive = || {

@@ -1,4 +1,4 @@
-//! Messages of D-Bus as bytes. Pure and bounded; of the types those that the few calls here are made of.
+//! The D-Bus wire format, for the few types that Skiff uses. Pure and bounded.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,12 +6,12 @@ use std::io;
 
 use rustix::fd::OwnedFd;
 
-/// The longest message that is taken.
-const LIMIT: usize = 64 << 10;
+/// Limit on the size of a message.
+const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// Bytes before the list of header fields.
-const HEAD: usize = 16;
-/// Types that are read.
-const READ: &str = "sogbiuhtv";
+const FIXED_HEADER_BYTES: usize = 16;
+/// Type codes that can be decoded.
+const DECODABLE_TYPES: &str = "sogbiuhtv";
 
 pub(super) const PATH: u8 = 1;
 pub(super) const INTERFACE: u8 = 2;
@@ -25,25 +25,25 @@ const DESCRIPTORS: u8 = 9;
 /// One value in a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// Words.
+    /// `STRING`.
     Text(String),
-    /// An object.
+    /// `OBJECT_PATH`.
     Path(String),
-    /// Types.
+    /// `SIGNATURE`.
     Signature(String),
-    /// Yes or no.
+    /// `BOOLEAN`.
     Bool(bool),
-    /// A signed number.
+    /// `INT32`.
     I32(i32),
-    /// A number.
+    /// `UINT32`.
     U32(u32),
-    /// A large number.
+    /// `UINT64`.
     U64(u64),
-    /// The place of an open file in the list that comes with the message.
+    /// `UNIX_FD`: an index into the message's file descriptors.
     Descriptor(u32),
-    /// A value that tells its type.
+    /// `VARIANT`.
     Variant(Box<Value>),
-    /// A list of structures of these types. Written only: nobody that is asked here answers with one.
+    /// An array of structs with this signature. Encoded only: no reply that Skiff reads contains one.
     Structures(&'static str, Vec<Vec<Value>>),
 }
 
@@ -65,39 +65,36 @@ impl Value {
     }
 }
 
-/// What a message is.
+/// The message type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Of a method.
+    /// A method call.
     Call = 1,
-    /// What it answered.
+    /// A method's reply.
     Return = 2,
-    /// Why it did not.
+    /// An error reply.
     Error = 3,
-    /// News for whoever listens.
+    /// A signal.
     Signal = 4,
 }
 
 /// One message.
 #[derive(Debug)]
 pub struct Message {
-    /// What it is.
+    /// Message type.
     pub kind: Kind,
-    /// Its number, which answers name.
+    /// Serial number, to which replies refer.
     pub serial: u32,
-    /// Whom it is for and the like, by the protocol's numbers.
+    /// Header fields by code.
     pub fields: BTreeMap<u8, Value>,
-    /// What it says.
+    /// Arguments.
     pub body: Vec<Value>,
-    /// Open files that come with it.
+    /// Attached file descriptors.
     pub descriptors: Vec<OwnedFd>,
 }
 
 impl Message {
-    /// The message that begins here and its length, once it is whole.
-    ///
-    /// # Errors
-    /// It is none that is understood here.
+    /// Decodes the first message and returns it with its length; `None` until it is complete.
     pub fn first(bytes: &[u8]) -> io::Result<Option<(Self, usize)>> {
         match size(bytes)?.and_then(|size| Some((bytes.get(..size)?, size))) {
             Some((whole, size)) => Ok(Some((Self::decode(whole)?, size))),
@@ -105,7 +102,7 @@ impl Message {
         }
     }
 
-    /// A field that is words of some kind; empty when it is not there.
+    /// A string-like header field; empty if absent.
     pub(super) fn text(&self, field: u8) -> &str {
         match self.fields.get(&field) {
             Some(Value::Text(text) | Value::Path(text)) => text,
@@ -113,12 +110,12 @@ impl Message {
         }
     }
 
-    /// A field that is a number.
+    /// A numeric header field.
     pub(super) fn number(&self, field: u8) -> u32 {
         if let Some(Value::U32(number)) = self.fields.get(&field) { *number } else { 0 }
     }
 
-    /// As bytes.
+    /// Encodes the message.
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::new();
         self.body.iter().for_each(|value| put(&mut body, value));
@@ -138,8 +135,8 @@ impl Message {
             bytes.push(field);
             put(&mut bytes, &Value::Variant(Box::new(value)));
         }
-        let listed = length(bytes.len() - HEAD).to_le_bytes();
-        bytes[HEAD - 4..HEAD].copy_from_slice(&listed);
+        let listed = length(bytes.len() - FIXED_HEADER_BYTES).to_le_bytes();
+        bytes[FIXED_HEADER_BYTES - 4..FIXED_HEADER_BYTES].copy_from_slice(&listed);
         align(&mut bytes, 8);
         bytes.extend(body);
         bytes
@@ -152,12 +149,12 @@ impl Message {
             Some(2) => Kind::Return,
             Some(3) => Kind::Error,
             Some(4) => Kind::Signal,
-            _ => return Err(broken("of an unknown kind")),
+            _ => return Err(broken("unknown message type")),
         };
         let mut reader = Reader { bytes, at: 4 };
         let body = reader.number()? as usize;
         let serial = reader.number()?;
-        let end = HEAD + reader.number()? as usize;
+        let end = FIXED_HEADER_BYTES + reader.number()? as usize;
         let mut fields = BTreeMap::new();
         while reader.at < end {
             reader.align(8)?;
@@ -171,8 +168,8 @@ impl Message {
             Some(Value::Signature(signature)) => signature.clone(),
             _ => String::new(),
         };
-        // Signals come unasked, and what they say may be of types that nobody here listens to.
-        let said = if kind == Kind::Signal && !signature.chars().all(|code| READ.contains(code)) {
+        // Unsolicited signals may have arguments of unsupported types.
+        let said = if kind == Kind::Signal && !signature.chars().all(|code| DECODABLE_TYPES.contains(code)) {
             ""
         } else {
             &signature
@@ -181,38 +178,38 @@ impl Message {
         Ok(Self { kind, serial, fields, body, descriptors: Vec::new() })
     }
 
-    /// How many open files come with it.
+    /// The number of file descriptors that the header announces.
     pub(super) fn promised_descriptors(&self) -> usize {
         self.number(DESCRIPTORS) as usize
     }
 }
 
-/// How long the message is that begins here, once that can be seen.
+/// The length of the first message, once its header is complete.
 fn size(bytes: &[u8]) -> io::Result<Option<usize>> {
-    if bytes.len() < HEAD {
+    if bytes.len() < FIXED_HEADER_BYTES {
         return Ok(None);
     }
     if bytes[0] != b'l' || bytes[3] != 1 {
-        return Err(broken("in another byte order or version"));
+        return Err(broken("unsupported byte order or version"));
     }
     let mut reader = Reader { bytes, at: 4 };
     let body = reader.number()? as usize;
-    reader.at = HEAD - 4;
+    reader.at = FIXED_HEADER_BYTES - 4;
     let fields = reader.number()? as usize;
-    let size = body.saturating_add(HEAD + fields.saturating_add(7) / 8 * 8);
-    if size > LIMIT { Err(broken("too long")) } else { Ok(Some(size)) }
+    let size = body.saturating_add(FIXED_HEADER_BYTES + fields.saturating_add(7) / 8 * 8);
+    if size > MAX_MESSAGE_BYTES { Err(broken("too long")) } else { Ok(Some(size)) }
 }
 
 fn length(length: usize) -> u32 {
     u32::try_from(length).expect("messages of ours are short")
 }
 
-fn broken(words: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a D-Bus message {words}"))
+fn broken(reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid D-Bus message: {reason}"))
 }
 
 fn cut() -> io::Error {
-    broken("that ends too soon")
+    broken("truncated")
 }
 
 fn align(bytes: &mut Vec<u8>, to: usize) {
@@ -282,7 +279,7 @@ impl<'a> Reader<'a> {
     }
 
     fn text(&mut self, length: usize) -> io::Result<String> {
-        let text = std::str::from_utf8(self.take(length)?).map_err(|_| broken("whose words are none"))?;
+        let text = std::str::from_utf8(self.take(length)?).map_err(|_| broken("malformed string"))?;
         self.take(1)?;
         Ok(text.to_owned())
     }
@@ -296,9 +293,9 @@ impl<'a> Reader<'a> {
         let signature = self.signature()?;
         let mut codes = signature.chars();
         match (codes.next(), codes.next()) {
-            // One in another is nothing that anybody sends, and could go on for ever.
+            // Nested variants are never sent here, and would allow unbounded recursion.
             (Some(code), None) if code != 'v' => self.value(code),
-            _ => Err(broken("with a value of an unknown type")),
+            _ => Err(broken("unsupported value type")),
         }
     }
 
@@ -319,7 +316,7 @@ impl<'a> Reader<'a> {
                 Value::U64(self.take(8)?.try_into().map(u64::from_le_bytes).map_err(|_| cut())?)
             }
             'v' => Value::Variant(Box::new(self.variant()?)),
-            _ => return Err(broken("with a value of an unknown type")),
+            _ => return Err(broken("unsupported value type")),
         })
     }
 }
@@ -382,7 +379,7 @@ mod tests {
             for byte in [0, 1, 0x7f, 0xff] {
                 let mut strange = bytes.clone();
                 strange[at] = byte;
-                // Either is fine; neither may take for ever or end us.
+                // Either result is fine, as long as it neither hangs nor panics.
                 if size(&strange).is_ok() && Message::decode(&strange).is_ok() {
                     continue;
                 }

@@ -1,54 +1,52 @@
-//! The virtual server of this machine. Requests are carried out by the kernel while they are sent, on a thread that may
-//! wait.
+//! The host's IPVS. The kernel executes requests while they are sent, so they run on a blocking thread.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use rustix::net::{RecvFlags, SocketFlags, netdevice, netlink::GENERIC};
+use ipnet::IpNet;
+use rustix::net::{RecvFlags, SocketFlags, netlink::GENERIC};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    Addresses, Change, Destination, Held, Ipvs, IpvsError, LINK, Load, Services, VirtualService, address,
-    wire,
+    Addresses, Change, Destination, Ipvs, IpvsError, LINK, Load, ServiceState, Services, VirtualService, wire,
 };
+use crate::links::{self, RouteSocket};
 use crate::netlink::{self, Socket, messages};
-use crate::network::SERVICE_LINK;
+use crate::network::{SERVICE_LINK, set_sysctl};
 use crate::process;
 
-/// The switches, and what each must be: connections are tracked, so that their sources can be translated and replies find
-/// back; a connection ends with its destination; who comes back to a destination that shall have no new connections is
-/// given another.
-const SWITCHES: [(&str, &str); 3] = [
+/// Required sysctls: conntrack, for masquerading; expiry of connections whose destination was deleted; expiry of
+/// session affinity to a destination of weight zero.
+const SYSCTLS: [(&str, &str); 3] = [
     ("net/ipv4/vs/conntrack", "1"),
     ("net/ipv4/vs/expire_nodest_conn", "1"),
     ("net/ipv4/vs/expire_quiescent_template", "1"),
 ];
-/// Before Linux 5.9 a client port that comes again costs its new connection a second, unless this is off.
-const REUSE: (&str, &str) = ("net/ipv4/vs/conn_reuse_mode", "0");
+/// Before Linux 5.9, reusing a client port delays the new connection by a second unless this is off.
+const CONN_REUSE_MODE: (&str, &str) = ("net/ipv4/vs/conn_reuse_mode", "0");
 const STRICT_ARP: [(&str, &str); 2] =
     [("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")];
-/// Changes that are sent to the kernel at once.
-const BATCH: usize = 256;
-/// The group of those who are told of changes of IPv4 addresses.
+/// Changes per netlink batch.
+const MAX_BATCH: usize = 256;
+/// `RTMGRP_IPV4_IFADDR`.
 const ADDRESS_CHANGES: u32 = 1 << 4;
 
-/// The virtual server of this machine, in the network namespace of the thread that uses this value first.
+/// The host's IPVS, in the network namespace of the thread that first uses this value.
 pub struct Kernel {
     tasks: TaskTracker,
-    virtual_server: Mutex<Option<Arc<Mutex<Server>>>>,
-    routes: Mutex<Option<Arc<Mutex<Socket>>>>,
+    virtual_server: Mutex<Option<Arc<Mutex<IpvsSocket>>>>,
+    routes: Mutex<Option<Arc<Mutex<RouteSocket>>>>,
 }
 
-/// A conversation with the virtual server.
-struct Server {
+/// A generic netlink socket and the ID of the IPVS family.
+struct IpvsSocket {
     socket: Socket,
     family: u16,
 }
@@ -63,8 +61,8 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|error| IpvsError::Connection(error.into()))?
 }
 
-impl Server {
-    /// `None` when the kernel knows no virtual server.
+impl IpvsSocket {
+    /// `None` if the kernel has no IPVS.
     fn open() -> io::Result<Option<Self>> {
         let socket = Socket::open(Some(GENERIC))?;
         match socket.dump(&wire::family_request(), |message| wire::family(message.body)) {
@@ -84,27 +82,30 @@ impl Server {
         let found = stable_dump(|| self.socket.dump(&request, |message| wire::service(message.body)))?;
         let with = |(service, scheduling)| {
             let destinations = self.destinations(service)?;
-            Ok((service, Held { scheduling, destinations }))
+            Ok((service, ServiceState { scheduling, destinations }))
         };
         found.into_iter().map(with).collect()
     }
 
     fn change(&self, changes: &[Change]) -> Result<(), IpvsError> {
-        for batch in changes.chunks(BATCH) {
+        for batch in changes.chunks(MAX_BATCH) {
             let (mut bytes, mut last) = (Vec::new(), 0);
             for (sequence, change) in (0..).zip(batch) {
                 wire::change(&mut bytes, self.family, sequence, change);
                 last = sequence;
             }
             self.socket.send(&bytes).map_err(IpvsError::Connection)?;
-            self.socket.answers(last).map_err(|netlink::Refused { sequence, source }| {
+            self.socket.acknowledgements(last).map_err(|netlink::Refused { sequence, source }| {
                 let change = usize::try_from(sequence).ok().and_then(|place| batch.get(place));
                 match (change, source.kind()) {
                     (
                         Some(Change::AddService(_, scheduling) | Change::SetService(_, scheduling)),
                         io::ErrorKind::NotFound,
                     ) => IpvsError::Scheduler { scheduler: scheduling.scheduler.clone() },
-                    _ => IpvsError::Refused { change: format!("{change:?}"), source },
+                    _ => IpvsError::Refused {
+                        change: change.map_or_else(|| "a request".to_owned(), Change::to_string),
+                        error: source,
+                    },
                 }
             })?;
         }
@@ -130,48 +131,19 @@ fn stable_dump<K: Ord, V: PartialEq>(
     Err(netlink::inconsistent_dump())
 }
 
-/// The number of a link, if there is one of this name.
-fn link(name: &str) -> io::Result<Option<u32>> {
-    let socket = netlink::bound(None, 0, SocketFlags::empty())?;
-    match netdevice::name_to_index(&socket, name) {
-        Ok(number) => Ok(Some(number)),
-        Err(rustix::io::Errno::NODEV) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
-}
-
-fn addresses(routes: &Socket, held: Option<u32>, others: Option<u32>) -> io::Result<Addresses> {
+fn addresses(routes: &RouteSocket) -> Result<Addresses, IpvsError> {
+    let (held, services) = (routes.index(LINK)?, routes.index(SERVICE_LINK)?);
     let mut found = Addresses::default();
-    let read = |message: &netlink::Message<'_>| address::read(message.kind, message.body);
-    for (link, address) in routes.dump(&address::list_request(), read)? {
-        if Some(link) == held {
+    for (link, address) in
+        routes.addresses(None)?.iter().filter_map(|one| Some((Some(one.link), one.ipv4()?)))
+    {
+        if link == held {
             found.held.insert(address);
-        } else if Some(link) != others && !address.is_loopback() {
+        } else if link != services && !address.is_loopback() {
             found.own.insert(address);
         }
     }
     Ok(found)
-}
-
-fn hold(routes: &Socket, link: u32, changes: &[(Ipv4Addr, bool)]) -> Result<(), IpvsError> {
-    for (address, come) in changes {
-        let mut bytes = Vec::new();
-        address::change(&mut bytes, 0, link, *address, *come);
-        routes.send(&bytes).map_err(IpvsError::Connection)?;
-        if let Err(netlink::Refused { source, .. }) = routes.answers(0) {
-            let known = if *come { io::ErrorKind::AlreadyExists } else { io::ErrorKind::AddrNotAvailable };
-            if source.kind() != known {
-                let what = if *come { "address" } else { "end of address" };
-                return Err(IpvsError::Refused { change: format!("{what} {address}"), source });
-            }
-        }
-    }
-    Ok(())
-}
-
-fn switch((switch, value): (&'static str, &'static str)) -> Result<(), IpvsError> {
-    let path = Path::new("/proc/sys").join(switch);
-    std::fs::write(path, value).map_err(|source| IpvsError::Switch { switch, value, source })
 }
 
 /// Whether a kernel is older than 5.9.
@@ -192,29 +164,29 @@ impl Kernel {
         Self { tasks, virtual_server: Mutex::default(), routes: Mutex::default() }
     }
 
-    /// Opened by the calling thread, whose network namespace counts. The module is asked for when it is not there.
-    async fn server(&self) -> Result<Arc<Mutex<Server>>, IpvsError> {
+    /// Opens the socket in the calling thread's network namespace, loading the module if needed.
+    async fn server(&self) -> Result<Arc<Mutex<IpvsSocket>>, IpvsError> {
         if let Some(server) = &*lock(&self.virtual_server) {
             return Ok(server.clone());
         }
-        let mut opened = Server::open().map_err(IpvsError::Connection)?;
+        let mut opened = IpvsSocket::open().map_err(IpvsError::Connection)?;
         let mut reason = "it is not loaded".to_owned();
         if opened.is_none() {
             if let Err(error) = process::run("modprobe", &["ip_vs"]).await {
                 reason = error.to_string();
             }
-            opened = Server::open().map_err(IpvsError::Connection)?;
+            opened = IpvsSocket::open().map_err(IpvsError::Connection)?;
         }
         let server = opened.ok_or_else(|| IpvsError::Absent { release: release(), reason })?;
         Ok(lock(&self.virtual_server).insert(Arc::new(Mutex::new(server))).clone())
     }
 
-    fn routes(&self) -> Result<Arc<Mutex<Socket>>, IpvsError> {
+    fn routes(&self) -> Result<Arc<Mutex<RouteSocket>>, IpvsError> {
         let mut routes = lock(&self.routes);
         if let Some(routes) = &*routes {
             return Ok(routes.clone());
         }
-        let socket = Socket::open(None).map_err(IpvsError::Connection)?;
+        let socket = RouteSocket::open()?;
         Ok(routes.insert(Arc::new(Mutex::new(socket))).clone())
     }
 }
@@ -223,18 +195,16 @@ impl Kernel {
 impl Ipvs for Kernel {
     async fn prepare(&self, strict_arp: bool) -> Result<(), IpvsError> {
         self.server().await?;
-        SWITCHES.into_iter().try_for_each(switch)?;
+        SYSCTLS.into_iter().try_for_each(set_sysctl)?;
         if before_5_9(&release()) {
-            switch(REUSE)?;
+            set_sysctl(CONN_REUSE_MODE)?;
         }
         if strict_arp {
-            STRICT_ARP.into_iter().try_for_each(switch)?;
+            STRICT_ARP.into_iter().try_for_each(set_sysctl)?;
         }
-        if link(LINK).map_err(IpvsError::Connection)?.is_none()
-            && process::run("ip", &["link", "add", LINK, "type", "dummy"]).await.is_err()
-        {
-            // Dummy links are not in every kernel.
-            process::run("ip", &["link", "add", LINK, "type", "bridge"]).await?;
+        if links::apply([links::Change::AddDummy(LINK.to_owned())]).await.is_err() {
+            // Not every kernel has dummy links.
+            links::apply([links::Change::AddBridge(LINK.to_owned())]).await?;
         }
         Ok(())
     }
@@ -264,34 +234,32 @@ impl Ipvs for Kernel {
 
     async fn addresses(&self) -> Result<Addresses, IpvsError> {
         let routes = self.routes()?;
-        let held = link(LINK).map_err(IpvsError::Connection)?;
-        let others = link(SERVICE_LINK).map_err(IpvsError::Connection)?;
-        blocking(move || addresses(&lock(&routes), held, others).map_err(IpvsError::Connection)).await
+        blocking(move || addresses(&lock(&routes))).await
     }
 
-    async fn hold(&self, come: Vec<Ipv4Addr>, gone: Vec<Ipv4Addr>) -> Result<(), IpvsError> {
-        let changes: Vec<_> =
-            come.into_iter().map(|one| (one, true)).chain(gone.into_iter().map(|one| (one, false))).collect();
+    async fn hold(&self, add: Vec<Ipv4Addr>, remove: Vec<Ipv4Addr>) -> Result<(), IpvsError> {
+        let add =
+            add.into_iter().map(|one| links::Change::ReplaceAddress(LINK.to_owned(), IpNet::V4(one.into())));
+        let remove = remove
+            .into_iter()
+            .map(|one| links::Change::DeleteAddress(LINK.to_owned(), IpNet::V4(one.into())));
+        let changes: Vec<_> = add.chain(remove).collect();
         if changes.is_empty() {
             return Ok(());
         }
         let routes = self.routes()?;
-        let link = match link(LINK).map_err(IpvsError::Connection)? {
-            Some(link) => link,
-            None => return Err(IpvsError::Connection(io::Error::other(format!("the link {LINK} is gone")))),
-        };
-        blocking(move || hold(&lock(&routes), link, &changes)).await
+        blocking(move || Ok(lock(&routes).apply(&changes)?)).await
     }
 
     fn monitor(&self) -> Result<mpsc::Receiver<()>, IpvsError> {
-        let own = lock(&*self.routes()?).port();
+        let own = lock(&*self.routes()?).0.port();
         let open = || process::watch(netlink::bound(None, ADDRESS_CHANGES, SocketFlags::NONBLOCK)?);
         let socket = open().map_err(IpvsError::Connection)?;
         let (sender, receiver) = mpsc::channel(1);
         self.tasks.spawn(async move {
             tokio::select! {
-                error = tell(socket, own, &sender) => {
-                    tracing::warn!(%error, "changes of addresses are no longer seen");
+                error = forward_changes(socket, own, &sender) => {
+                    tracing::warn!(%error, "failed to monitor IP address changes");
                 }
                 () = sender.closed() => {}
             }
@@ -300,40 +268,36 @@ impl Ipvs for Kernel {
     }
 }
 
-/// Tells of changes that somebody else made, until the system refuses.
-async fn tell(mut socket: AsyncFd<OwnedFd>, own: u32, news: &mpsc::Sender<()>) -> io::Error {
+/// Signals address changes made by other sockets, until receiving fails.
+async fn forward_changes(mut socket: AsyncFd<OwnedFd>, own: u32, signals: &mpsc::Sender<()>) -> io::Error {
     let mut buffer = vec![0; 1 << 16];
     loop {
         let read =
             |socket: &mut OwnedFd| Ok(rustix::net::recv(&*socket, &mut buffer, RecvFlags::DONTWAIT)?.0);
         let by_others = match socket.async_io_mut(Interest::READABLE, read).await {
-            Ok(length) => messages(&buffer[..length])
-                .any(|message| message.port != own && address::read(message.kind, message.body).is_some()),
-            // More happened than the kernel could keep.
+            Ok(length) => messages(&buffer[..length]).any(|message| message.port != own),
+            // The receive buffer overflowed.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NOBUFS.raw_os_error()) => true,
             Err(error) => return error,
         };
-        // A full channel already says what this says.
-        if by_others && let Err(mpsc::error::TrySendError::Closed(())) = news.try_send(()) {
+        // A full channel already has a pending signal.
+        if by_others && let Err(mpsc::error::TrySendError::Closed(())) = signals.try_send(()) {
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Takes away the link, and with it whatever the virtual server has: without the link nothing there is a proxy's, and
-/// nothing is touched. Whether there was something.
-///
-/// # Errors
-/// The system refuses.
+/// Deletes the link and all virtual services, and returns whether the link existed. Without the link the services are
+/// not kube-proxy's, and are left alone.
 pub async fn clear() -> Result<bool, IpvsError> {
-    if link(LINK).map_err(IpvsError::Connection)?.is_none() {
+    if RouteSocket::open()?.index(LINK)?.is_none() {
         return Ok(false);
     }
-    if let Some(Server { socket, family }) = Server::open().map_err(IpvsError::Connection)? {
+    if let Some(IpvsSocket { socket, family }) = IpvsSocket::open().map_err(IpvsError::Connection)? {
         socket.send(&wire::flush_request(family)).map_err(IpvsError::Connection)?;
-        socket.answers(0).map_err(|refused| IpvsError::Connection(refused.source))?;
+        socket.acknowledgements(0).map_err(|refused| IpvsError::Connection(refused.source))?;
     }
-    process::run("ip", &["link", "delete", LINK]).await?;
+    links::apply([links::Change::DeleteLink(LINK.to_owned())]).await?;
     Ok(true)
 }
 

@@ -1,13 +1,13 @@
-//! Messages of the kernel's virtual server as bytes (linux/ip_vs.h, linux/genetlink.h). Pure.
+//! The IPVS netlink wire format (linux/ip_vs.h, linux/genetlink.h). Pure.
 
 use std::net::Ipv4Addr;
 
 use super::{Change, Destination, Load, Scheduling, VirtualService};
 use crate::netlink::{ACK, DUMP, NESTED, REQUEST, attribute, attributes, message, text};
 
-/// The family's name; its number is the kernel's choice.
+/// The generic netlink family's name; the kernel assigns its ID.
 const NAME: &str = "IPVS";
-/// The family that knows all families.
+/// `GENL_ID_CTRL`, which resolves family names.
 const CONTROL: u16 = 0x10;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
@@ -23,7 +23,7 @@ const DELETE_DESTINATION: u8 = 7;
 const GET_DESTINATION: u8 = 8;
 const FLUSH: u8 = 17;
 
-/// What a message is about.
+/// Top-level attributes.
 const SERVICE: u16 = 1;
 const DESTINATION: u16 = 2;
 
@@ -53,14 +53,14 @@ mod destination {
 }
 
 const IPV4: u16 = 2;
-/// A client stays with its destination.
+/// `IP_VS_SVC_F_PERSISTENT`: session affinity.
 const PERSISTENT: u32 = 1;
-/// Flags that are the caller's to choose; others are the kernel's own.
-const CHOSEN: u32 = PERSISTENT | 4 | 8 | 16;
-/// Destinations are reached by translating addresses.
-const TRANSLATE: u32 = 0;
+/// The flags that user space may set.
+const SETTABLE_FLAGS: u32 = PERSISTENT | 4 | 8 | 16;
+/// `IP_VS_CONN_F_MASQ`: forwarding by NAT.
+const FORWARD_NAT: u32 = 0;
 
-/// Asks for the family's number.
+/// A request for the family's ID.
 pub(super) fn family_request() -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, CONTROL, REQUEST | ACK, 0, GET_FAMILY, |out| {
@@ -69,7 +69,7 @@ pub(super) fn family_request() -> Vec<u8> {
     out
 }
 
-/// The number in the answer.
+/// The family's ID in the response.
 pub(super) fn family(body: &[u8]) -> Option<u16> {
     let (_, value) = attributes(body.get(4..)?).find(|(kind, _)| *kind == FAMILY_ID)?;
     Some(u16::from_ne_bytes(*value.first_chunk()?))
@@ -89,7 +89,7 @@ fn generic(
     });
 }
 
-/// Asks for a change.
+/// Appends the request for a change.
 pub(super) fn change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Change) {
     let (command, service, scheduling) = match change {
         Change::AddService(service, scheduling) => (NEW_SERVICE, service, Some(scheduling)),
@@ -113,14 +113,14 @@ pub(super) fn change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Cha
     });
 }
 
-/// Asks for every service.
+/// A dump request for all services.
 pub(super) fn services_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, family, REQUEST | DUMP, 0, GET_SERVICE, |_| {});
     out
 }
 
-/// Asks for every destination of a service.
+/// A dump request for a service's destinations.
 pub(super) fn destinations_request(family: u16, of: VirtualService) -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, family, REQUEST | DUMP, 0, GET_DESTINATION, |out| {
@@ -129,7 +129,7 @@ pub(super) fn destinations_request(family: u16, of: VirtualService) -> Vec<u8> {
     out
 }
 
-/// Asks that every service goes.
+/// A request to delete all services.
 pub(super) fn flush_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, family, REQUEST | ACK, 0, FLUSH, |_| {});
@@ -146,10 +146,10 @@ fn service_body(out: &mut Vec<u8>, service: VirtualService, scheduling: Option<&
     attribute(out, service::FLAGS, |out| {
         let flags = if persistence.is_some() { PERSISTENT } else { 0 };
         out.extend(flags.to_ne_bytes());
-        out.extend(CHOSEN.to_ne_bytes());
+        out.extend(SETTABLE_FLAGS.to_ne_bytes());
     });
     attribute(out, service::TIMEOUT, |out| out.extend(persistence.unwrap_or(0).to_ne_bytes()));
-    // Every client for itself.
+    // Affinity per client address.
     attribute(out, service::NETMASK, |out| out.extend(u32::MAX.to_ne_bytes()));
 }
 
@@ -160,7 +160,7 @@ fn destination_body(out: &mut Vec<u8>, (address, port): Destination, weight: Opt
     let Some(weight) = weight else { return };
     // No bounds on connections.
     for (kind, value) in [
-        (destination::METHOD, TRANSLATE),
+        (destination::METHOD, FORWARD_NAT),
         (destination::WEIGHT, weight),
         (destination::UPPER, 0),
         (destination::LOWER, 0),
@@ -169,13 +169,13 @@ fn destination_body(out: &mut Vec<u8>, (address, port): Destination, weight: Opt
     }
 }
 
-/// There is room for an address of either version.
+/// The field is large enough for IPv6.
 fn address_body(out: &mut Vec<u8>, address: Ipv4Addr) {
     out.extend(address.octets());
     out.extend([0; 12]);
 }
 
-/// A service in the kernel's list; `None` for what is none of ours: IPv6, and what is chosen by a packet's mark.
+/// Decodes a dumped service; `None` for IPv6 and fwmark services, which are not Skiff's.
 pub(super) fn service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
     let (mut protocol, mut address, mut port, mut flags) = (None, None, None, 0);
     let (mut scheduler, mut timeout) = (String::new(), 0);
@@ -198,7 +198,7 @@ pub(super) fn service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
     Some((VirtualService { address: address?, protocol, port: port? }, Scheduling { scheduler, persistence }))
 }
 
-/// A destination in the kernel's list.
+/// Decodes a dumped destination.
 pub(super) fn destination(body: &[u8]) -> Option<(Destination, Load)> {
     let (mut address, mut port, mut load) = (None, None, Load::default());
     for (kind, value) in inside(body, DESTINATION)? {
@@ -283,7 +283,7 @@ mod tests {
         assert_eq!((short[16], short.len()), (DELETE_DESTINATION, bytes.len() - 32));
     }
 
-    /// Wherever the kernel's answer ends too early, there is nothing, and no panic.
+    /// A response truncated at any point yields nothing, and no panic.
     #[test]
     fn what_was_written_is_read_and_what_is_cut_off_is_nothing() {
         for persistence in [None, Some(60)] {

@@ -1,6 +1,5 @@
-//! The kernel's own interface to the packet filter, as far as speed demands it: elements of maps change in one message
-//! instead of a program that reads everything first, and changes by others are told with the table that they touch.
-//! Tables, chains and rules are left to the program.
+//! nftables over netlink, where speed needs it: element updates in one message, since `nft` reads the whole ruleset
+//! first, and notifications that name the changed table. Tables, chains and rules are left to `nft`.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -14,38 +13,38 @@ use crate::netlink::{
     self, ACK, CREATE, Message, NESTED, REQUEST, Socket, attribute, attributes, messages, text,
 };
 
-/// What happens to an element of a map or set.
+/// A change to an element of a map or set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElementChange {
     /// The map or set.
     pub map: String,
-    /// The key as the kernel holds it.
+    /// The key, in the kernel's encoding.
     pub key: Vec<u8>,
-    /// What becomes of it.
+    /// The operation.
     pub change: Change,
 }
 
-/// What becomes of an element.
+/// An operation on an element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// It is deleted.
+    /// Deletes it.
     Delete,
-    /// It comes, in a set.
+    /// Adds it to a set.
     Member,
-    /// It comes, with a value as the kernel holds it.
+    /// Adds it with a value, in the kernel's encoding.
     Data(Vec<u8>),
-    /// It comes, with a verdict.
+    /// Adds it with a verdict.
     Verdict(Verdict),
 }
 
-/// What a packet that matches does.
+/// An nftables verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing any more.
+    /// `drop`.
     Drop,
-    /// It goes on in a chain.
+    /// `goto` a chain.
     Goto(String),
-    /// It goes through a chain and comes back.
+    /// `jump` to a chain.
     Jump(String),
 }
 
@@ -57,34 +56,33 @@ const BATCH_END: u16 = 0x11;
 const NEW_ELEMENTS: u16 = SUBSYSTEM << 8 | 12;
 const DELETE_ELEMENTS: u16 = SUBSYSTEM << 8 | 14;
 /// Elements in one message: an attribute's length is 16 bits.
-const ELEMENTS: usize = 300;
-/// The group of those who are told of every change of the packet filter.
-const CHANGES: u32 = 1 << 6;
+const MAX_ELEMENTS_PER_MESSAGE: usize = 300;
+/// The multicast group `NFNLGRP_NFTABLES`.
+const NFTABLES_GROUP: u32 = 1 << 6;
 
-/// A connection to the packet filter of the network namespace that it was opened in.
+/// An nftables netlink socket, tied to the network namespace in which it was opened.
 pub struct Connection(Socket);
 
 impl Connection {
-    /// Opens one.
+    /// Opens a socket.
     pub fn open() -> io::Result<Self> {
         Socket::open(Some(NETFILTER)).map(Self)
     }
 
-    /// By what name the kernel tells others of our changes.
+    /// The port ID, which identifies this socket's changes in notifications.
     pub fn port(&self) -> u32 {
         self.0.port()
     }
 
-    /// Changes elements of a table of the `ip` family in the given order, all of them or none. The kernel works while
-    /// this call lasts.
+    /// Changes elements of an `ip` table in order, in one transaction. Blocks while the kernel works.
     pub fn change(&self, table: &str, changes: &[ElementChange]) -> io::Result<()> {
         let (batch, last) = batch(table, changes);
         self.0.send(&batch)?;
-        self.0.answers(last).map_err(|refused| refused.source)
+        self.0.acknowledgements(last).map_err(|refused| refused.source)
     }
 }
 
-/// The messages of a transaction, and the number of the last that is answered.
+/// The messages of a transaction, and the last sequence number that is acknowledged.
 fn batch(table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
     let mut batch = Vec::with_capacity(changes.len() * 96 + 64);
     let mut number = 0;
@@ -92,7 +90,7 @@ fn batch(table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
     let alike = |one: &ElementChange, other: &ElementChange| {
         one.map == other.map && (one.change == Change::Delete) == (other.change == Change::Delete)
     };
-    for group in changes.chunk_by(alike).flat_map(|group| group.chunks(ELEMENTS)) {
+    for group in changes.chunk_by(alike).flat_map(|group| group.chunks(MAX_ELEMENTS_PER_MESSAGE)) {
         let (kind, flags) = match group[0].change {
             Change::Delete => (DELETE_ELEMENTS, REQUEST | ACK),
             _ => (NEW_ELEMENTS, REQUEST | ACK | CREATE),
@@ -152,30 +150,30 @@ fn message(
     });
 }
 
-/// A change that somebody made.
+/// A notification that a table changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Touch {
-    /// Who: a [`Connection::port`], or the number of the process, for a program that opens one connection.
+pub struct TableEvent {
+    /// The sender: a [`Connection::port`], or the PID of a program that opens one socket.
     pub by: u32,
     /// The table of the `ip` or `inet` family.
     pub table: String,
 }
 
-/// Tells of changes.
+/// Receives nftables notifications.
 pub struct Monitor {
     socket: AsyncFd<OwnedFd>,
     buffer: Vec<u8>,
 }
 
 impl Monitor {
-    /// Listens from now on.
+    /// Starts monitoring.
     pub fn open() -> io::Result<Self> {
-        let socket = netlink::bound(Some(NETFILTER), CHANGES, SocketFlags::NONBLOCK)?;
+        let socket = netlink::bound(Some(NETFILTER), NFTABLES_GROUP, SocketFlags::NONBLOCK)?;
         Ok(Self { socket: crate::process::watch(socket)?, buffer: vec![0; 1 << 17] })
     }
 
     /// The next changes of tables of the `ip` or `inet` family; `None` when some were lost.
-    pub async fn next(&mut self) -> io::Result<Option<Vec<Touch>>> {
+    pub async fn next(&mut self) -> io::Result<Option<Vec<TableEvent>>> {
         let Self { socket, buffer } = self;
         let mut read = |socket: &OwnedFd| Ok(rustix::net::recv(socket, &mut *buffer, RecvFlags::DONTWAIT)?.0);
         match socket.async_io_mut(Interest::READABLE, |socket| read(socket)).await {
@@ -187,7 +185,7 @@ impl Monitor {
 }
 
 /// In every message about a table or what is in it, the table's name is the attribute of kind 1.
-fn touches(bytes: &[u8]) -> Vec<Touch> {
+fn touches(bytes: &[u8]) -> Vec<TableEvent> {
     let touch = |message: Message<'_>| {
         let (general, rest) = message.body.split_first_chunk::<4>()?;
         let (kind, name) = attributes(rest).next()?;
@@ -196,7 +194,7 @@ fn touches(bytes: &[u8]) -> Vec<Touch> {
             return None;
         }
         let name = name.split(|byte| *byte == 0).next()?;
-        Some(Touch { by: message.port, table: String::from_utf8_lossy(name).into_owned() })
+        Some(TableEvent { by: message.port, table: String::from_utf8_lossy(name).into_owned() })
     };
     messages(bytes).filter_map(touch).collect()
 }
@@ -216,7 +214,7 @@ mod tests {
             message(&mut bytes, kind, 0, 7, (family, 0), |out| attribute(out, 1, |out| text(out, table)));
         }
         bytes[12..16].copy_from_slice(&4711_u32.to_ne_bytes());
-        assert_eq!(touches(&bytes), [Touch { by: 4711, table: "proxy".to_owned() }]);
+        assert_eq!(touches(&bytes), [TableEvent { by: 4711, table: "proxy".to_owned() }]);
         assert_eq!(touches(&bytes[..9]), [], "cut off");
     }
 

@@ -1,18 +1,17 @@
-//! What one port of a Service is in upstream's layout, and what is there without any. Chains whose names begin with
-//! SKIFF are our own: what this proxy owes its node beyond upstream's (pods leave under the node's address, and nothing
-//! leaves untranslated).
+//! The chains of a Service port in upstream's layout, and the base chains. Chains named SKIFF-* are additions: they
+//! masquerade pod egress and reject untranslated Service traffic.
 
 use std::collections::BTreeMap;
 
 use super::{Chains, names};
-use crate::plan::{Access, Backend, Frontend, PortName, PortPlan, Ranges, Reach};
+use crate::plan::{Access, Backend, Frontend, FrontendType, PortName, PortPlan, Ranges};
 
 /// A table of iptables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
-    /// What is let through.
+    /// `filter`.
     Filter,
-    /// What is translated.
+    /// `nat`.
     Nat,
 }
 
@@ -33,11 +32,11 @@ pub enum Shared {
     Services,
     /// Node ports that lead to backends.
     NodePorts,
-    /// Cluster IPs without backends.
+    /// ClusterIPs without backends.
     Refused,
-    /// Other addresses without backends, or without any here.
+    /// Other addresses without backends, or without local ones.
     ExternalRefused,
-    /// Load balancers' addresses for those whom they do not answer.
+    /// Drops sources outside `loadBalancerSourceRanges`.
     Firewall,
 }
 
@@ -57,7 +56,7 @@ impl Shared {
         }
     }
 
-    /// A rule behind all others.
+    /// The rule that must come last in the chain.
     pub fn last(self) -> Option<&'static str> {
         (self == Self::Services).then_some(
             "-m comment --comment \"kubernetes service nodeports; NOTE: this must be the last rule in this chain\" \
@@ -66,14 +65,14 @@ impl Shared {
     }
 }
 
-/// Chains that others own although their names begin as ours do (the kubelet's).
+/// Whether a chain belongs to the kubelet despite its KUBE- prefix.
 pub fn others(name: &str) -> bool {
     ["KUBE-KUBELET-CANARY", "KUBE-FIREWALL", "KUBE-IPTABLES-HINT", "KUBE-MARK-DROP"].contains(&name)
 }
 
 const MARK: &str = "0x4000";
 
-/// What is jumped to from the kernel's own chains: table, chain, target, matches.
+/// Jumps from built-in chains: table, chain, target, matches.
 pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 14] {
     const PORTALS: &str = "-m comment --comment \"kubernetes service portals\"";
     const NEW: &str = "-m conntrack --ctstate NEW -m comment --comment \"kubernetes service portals\"";
@@ -151,7 +150,7 @@ pub fn fixed(Ranges { pods, services }: &Ranges) -> Chains {
     ])
 }
 
-/// One port's chains, and what it adds to shared ones.
+/// One port's chains, and its rules in shared chains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
     /// Chains of the nat table that only this port has.
@@ -163,7 +162,7 @@ pub struct Part {
 /// Builds one port.
 pub fn part(name: &PortName, plan: &PortPlan, ranges: &Ranges) -> Part {
     let mut builder = Builder { name, plan, part: Part::default() };
-    let external = plan.frontends.values().find(|access| access.reach != Reach::ClusterIp);
+    let external = plan.frontends.values().find(|access| access.reach != FrontendType::ClusterIp);
     builder.backends(external, ranges);
     for (frontend, access) in &plan.frontends {
         builder.frontend(*frontend, access);
@@ -186,8 +185,7 @@ impl Builder<'_> {
         self.part.shared.entry(shared).or_default().push(rule);
     }
 
-    /// The chains that choose among backends, for those who reach all of them, those who reach this node's, and those
-    /// outside.
+    /// The chains that choose a backend: cluster-wide, local, and for external clients.
     fn backends(&mut self, external: Option<&Access>, ranges: &Ranges) {
         let (cluster, local) = (self.chain("KUBE-SVC-"), self.chain("KUBE-SVL-"));
         let internal_local = self.plan.frontends.values().any(|access| self.stays(access));
@@ -226,14 +224,15 @@ impl Builder<'_> {
         self.part.own.insert(self.chain("KUBE-EXT-"), rules);
     }
 
-    /// A cluster IP that leads to this node's backends only.
+    /// Whether this is a ClusterIP with traffic policy Local.
     fn stays(&self, access: &Access) -> bool {
-        access.reach == Reach::ClusterIp && access.local_only
+        access.reach == FrontendType::ClusterIp && access.local_only
     }
 
-    /// Who is no pod reaches a cluster IP under the node's address, so that replies come back.
+    /// Masquerades ClusterIP traffic that is not from a pod, so that replies return through this node.
     fn masquerade_outside(&self, Ranges { pods, .. }: &Ranges) -> Vec<String> {
-        let cluster = self.plan.frontends.iter().filter(|(_, access)| access.reach == Reach::ClusterIp);
+        let cluster =
+            self.plan.frontends.iter().filter(|(_, access)| access.reach == FrontendType::ClusterIp);
         cluster
             .map(|(frontend, _)| {
                 let comment = self.comment("cluster IP");
@@ -246,7 +245,7 @@ impl Builder<'_> {
         comment(self.name, what)
     }
 
-    /// A chain that draws one of `backends`; a client that has one goes back to it.
+    /// A chain that picks a random backend, or the client's previous one under session affinity.
     fn choose(&mut self, chain: String, first: Vec<String>, backends: &[Backend]) {
         let mut rules = first;
         let name = self.name;
@@ -279,7 +278,7 @@ impl Builder<'_> {
             None => String::new(),
         };
         vec![
-            // A pod that meets itself must not see its own address.
+            // Hairpin: a pod that reaches itself must not see its own address as the source.
             format!("{comment} -s {address} -j KUBE-MARK-MASQ"),
             format!(
                 "{comment} {remember}-p {protocol} -m {protocol} -j DNAT --to-destination {address}:{port}"
@@ -289,12 +288,13 @@ impl Builder<'_> {
 
     fn frontend(&mut self, frontend: Frontend, access: &Access) {
         let what = match (access.reach, frontend) {
-            (Reach::ClusterIp, _) => "cluster IP",
-            (Reach::LoadBalancer, _) => "loadbalancer IP",
-            (Reach::External, Frontend::Address(..)) => "external IP",
-            (Reach::External, Frontend::NodePort(..)) => "node port",
+            (FrontendType::ClusterIp, _) => "cluster IP",
+            (FrontendType::LoadBalancer, _) => "loadbalancer IP",
+            (FrontendType::External, Frontend::Address(..)) => "external IP",
+            (FrontendType::External, Frontend::NodePort(..)) => "node port",
         };
-        let (comment, to, outside) = (self.comment(what), to(frontend), access.reach != Reach::ClusterIp);
+        let (comment, to, outside) =
+            (self.comment(what), to(frontend), access.reach != FrontendType::ClusterIp);
         let refused = if outside { Shared::ExternalRefused } else { Shared::Refused };
         let place = match frontend {
             Frontend::Address(..) => "",
@@ -327,7 +327,7 @@ impl Builder<'_> {
         }
     }
 
-    /// Whom a load balancer's address does not answer passes untranslated, and is dropped.
+    /// Sources outside `loadBalancerSourceRanges` pass untranslated and are dropped.
     fn restrict(&mut self, to: &str, access: &Access) -> String {
         let (chain, external) = (self.chain("KUBE-FW-"), self.chain("KUBE-EXT-"));
         let comment = self.comment("loadbalancer IP");

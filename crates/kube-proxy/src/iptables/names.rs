@@ -1,5 +1,5 @@
-//! Names of chains as upstream computes them, so that whoever looks for a Service's chain finds it: sixteen characters of
-//! the base32 of a SHA-256.
+//! Chain names as upstream computes them, so that tools find a Service's chain: the first 16 base32 characters of a
+//! SHA-256.
 
 use sha2::{Digest, Sha256};
 

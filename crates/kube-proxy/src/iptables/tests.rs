@@ -1,7 +1,7 @@
 //! One Service in upstream's layout, and what a change of it rewrites.
 
 use super::*;
-use crate::plan::{Access, Frontend, Network, PortChange, PortPlan, Protocol, Reach};
+use crate::plan::{Access, Frontend, FrontendType, Network, PortChange, PortPlan, Protocol};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
@@ -26,15 +26,15 @@ fn port(pods: &[u8], local: &[u8], affinity: Option<u64>) -> PortPlan {
     let balancer = Access {
         local_only: true,
         sources: vec![Network::parse("203.0.113.0/24").unwrap()],
-        ..access(Reach::LoadBalancer)
+        ..access(FrontendType::LoadBalancer)
     };
     PortPlan {
         frontends: BTreeMap::from([
-            (address(10, 43, 0, 9), access(Reach::ClusterIp)),
+            (address(10, 43, 0, 9), access(FrontendType::ClusterIp)),
             (address(192, 0, 2, 10), balancer),
             (
                 Frontend::NodePort(Protocol::Tcp, 30080),
-                Access { local_only: true, ..access(Reach::External) },
+                Access { local_only: true, ..access(FrontendType::External) },
             ),
         ]),
         cluster: backends(pods),

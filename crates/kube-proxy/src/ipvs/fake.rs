@@ -1,4 +1,4 @@
-//! A virtual server in memory, as strict as the kernel's: what is there already cannot come, what is not there cannot go.
+//! An in-memory IPVS. Like the kernel, it rejects adding what exists and deleting what does not.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -6,16 +6,18 @@ use std::net::Ipv4Addr;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
-use host::ipvs::{Addresses, Change, Destination, Held, Ipvs, IpvsError, Load, Services, VirtualService};
+use host::ipvs::{
+    Addresses, Change, Destination, Ipvs, IpvsError, Load, ServiceState, Services, VirtualService,
+};
 use tokio::sync::mpsc;
 
-/// What it has, and what was asked of it.
+/// The table and the recorded requests.
 #[derive(Default)]
 pub struct State {
     pub services: Services,
     pub addresses: Addresses,
     pub changes: Vec<Change>,
-    /// How often everything was read.
+    /// The number of full reads.
     pub looks: usize,
 }
 
@@ -23,20 +25,20 @@ pub struct State {
 pub struct Fake(Mutex<State>);
 
 impl Fake {
-    /// Looks at it, or does to it what others do.
+    /// Inspects the state, or changes it as another process would.
     pub fn with<T>(&self, look: impl FnOnce(&mut State) -> T) -> T {
         look(&mut self.0.lock().expect("no test panics with it"))
     }
 }
 
 fn refuse(change: &Change) -> IpvsError {
-    IpvsError::Refused { change: format!("{change:?}"), source: io::ErrorKind::AlreadyExists.into() }
+    IpvsError::Refused { change: change.to_string(), error: io::ErrorKind::AlreadyExists.into() }
 }
 
 fn make(services: &mut Services, change: &Change) -> Option<()> {
     match change {
         Change::AddService(service, scheduling) => {
-            let held = Held { scheduling: scheduling.clone(), destinations: BTreeMap::new() };
+            let held = ServiceState { scheduling: scheduling.clone(), destinations: BTreeMap::new() };
             services.insert(*service, held).is_none().then_some(())
         }
         Change::SetService(service, scheduling) => {
@@ -77,7 +79,7 @@ impl Ipvs for Fake {
     ) -> Result<BTreeMap<VirtualService, BTreeMap<Destination, Load>>, IpvsError> {
         let find = |state: &mut State| {
             let found = |service| {
-                let held: Option<&Held> = state.services.get(&service);
+                let held: Option<&ServiceState> = state.services.get(&service);
                 (service, held.map(|held| held.destinations.clone()).unwrap_or_default())
             };
             of.into_iter().map(found).collect()

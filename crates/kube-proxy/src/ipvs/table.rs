@@ -1,26 +1,25 @@
-//! What the virtual server should have: a target for every frontend of every port, and what turns what it has into that.
-//! Pure.
+//! The desired IPVS table, with a target for every frontend, and its difference to the actual one. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use host::ipvs::{Change, Destination, Held, Scheduling, VirtualService};
+use host::ipvs::{Change, Destination, Scheduling, ServiceState, VirtualService};
 
-use crate::plan::{Access, Backend, Changes, Frontend, PortName, PortPlan, Protocol, Reach};
+use crate::plan::{Access, Backend, Changes, Frontend, FrontendType, PortName, PortPlan, Protocol};
 
-/// The weight of a destination that takes new connections. Each takes as many as any other.
+/// The weight of every destination that accepts new connections.
 const WEIGHT: u32 = 1;
 
-/// What a frontend leads to.
+/// The desired state of a virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// How a backend is chosen.
+    /// Scheduler and persistence.
     pub scheduling: Scheduling,
-    /// Among which.
+    /// Real servers.
     pub backends: BTreeSet<Backend>,
 }
 
-/// Targets by frontend. When two ports claim the same frontend (an external IP used twice) the first by name has it.
+/// Targets by frontend. If two ports claim a frontend (an external IP used twice), the first by name wins.
 #[derive(Debug)]
 pub struct Table {
     scheduler: String,
@@ -33,7 +32,7 @@ impl Table {
         Self { scheduler, claims: BTreeMap::new() }
     }
 
-    /// Takes changes in, and says which frontends they touch.
+    /// Records changes and returns the affected frontends.
     pub fn take(&mut self, changes: &Changes) -> BTreeSet<Frontend> {
         let mut touched = BTreeSet::new();
         let none = PortPlan::default();
@@ -59,10 +58,10 @@ impl Table {
 
     fn target_of(&self, plan: &PortPlan, access: &Access) -> Target {
         let persistence = plan.affinity.map(|time| u32::try_from(time.as_secs()).unwrap_or(u32::MAX));
-        // A virtual service is the same for everybody. Where only clients outside are bound to this node's backends, all
-        // are as long as there are such; if there are none, the packet filter keeps those outside away from the others.
+        // A virtual service cannot distinguish clients. With `externalTrafficPolicy: Local` all clients get the local
+        // backends if there are any; otherwise nftables keeps external clients from the remote ones.
         let backends = match (plan.backends(access), access.reach) {
-            ([], reach) if reach != Reach::ClusterIp => &plan.cluster,
+            ([], reach) if reach != FrontendType::ClusterIp => &plan.cluster,
             (backends, _) => backends,
         };
         Target {
@@ -75,7 +74,7 @@ impl Table {
         self.claims.get(frontend)?.values().next()
     }
 
-    /// What a virtual service should be; `own` are the node's addresses, which have the node ports.
+    /// The desired state of a virtual service. Node ports are served on `own`, the node's addresses.
     pub fn wanted(&self, service: &VirtualService, own: &BTreeSet<Ipv4Addr>) -> Option<&Target> {
         let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
             .into_iter()
@@ -100,7 +99,7 @@ impl Table {
     }
 }
 
-/// The virtual services that frontends are.
+/// The virtual services of some frontends.
 pub fn services(frontends: &BTreeSet<Frontend>, own: &BTreeSet<Ipv4Addr>) -> BTreeSet<VirtualService> {
     let mut services = BTreeSet::new();
     for frontend in frontends {
@@ -121,8 +120,12 @@ pub fn services(frontends: &BTreeSet<Frontend>, own: &BTreeSet<Ipv4Addr>) -> BTr
     services
 }
 
-/// What turns a virtual service into what it should be. Who comes is there before who goes.
-pub fn difference(service: VirtualService, have: Option<&Held>, want: Option<&Target>) -> Vec<Change> {
+/// The changes that bring a virtual service to its desired state. Additions precede deletions.
+pub fn difference(
+    service: VirtualService,
+    have: Option<&ServiceState>,
+    want: Option<&Target>,
+) -> Vec<Change> {
     let (have, want) = match (have, want) {
         (None, None) => return Vec::new(),
         (Some(_), None) => return vec![Change::RemoveService(service)],
@@ -148,7 +151,7 @@ pub fn difference(service: VirtualService, have: Option<&Held>, want: Option<&Ta
         }
     }
     for (destination, load) in destinations.iter().filter(|(to, _)| !want.backends.contains(*to)) {
-        // Its connections may come to their end; new ones go elsewhere. Datagrams have no end.
+        // Graceful termination: existing connections finish, new ones go elsewhere. UDP flows never finish.
         let ending = service.protocol != Protocol::Udp.number() && load.connections > 0;
         match (ending, load.weight) {
             (false, _) => changes.push(Change::RemoveDestination(service, *destination)),
@@ -159,18 +162,18 @@ pub fn difference(service: VirtualService, have: Option<&Held>, want: Option<&Ta
     changes
 }
 
-/// Whether some of what a virtual service has is to go, so that its connections count.
-pub fn loses(have: &Held, want: Option<&Target>) -> bool {
+/// Whether a destination is to be removed, so that its connection count matters.
+pub fn loses(have: &ServiceState, want: Option<&Target>) -> bool {
     let kept = |destination: &Destination| want.is_some_and(|want| want.backends.contains(destination));
     have.destinations.keys().any(|destination| !kept(destination))
 }
 
-/// Changes as they are in what is believed that the kernel has.
+/// Applies changes to the cached table.
 pub fn record(held: &mut host::ipvs::Services, changes: &[Change]) {
     for change in changes {
         match change {
             Change::AddService(service, scheduling) => {
-                let empty = Held { scheduling: scheduling.clone(), destinations: BTreeMap::new() };
+                let empty = ServiceState { scheduling: scheduling.clone(), destinations: BTreeMap::new() };
                 held.insert(*service, empty);
             }
             Change::SetService(service, scheduling) => {

@@ -1,18 +1,18 @@
-//! The mode on a virtual server in memory: what it is brought to, by which changes, and what is left alone.
+//! IPVS mode against an in-memory IPVS: the resulting table, the changes made, and what is left alone.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use host::ipvs::{Held, Load, Scheduling};
+use host::ipvs::{Load, Scheduling, ServiceState};
 use host::nft::NftError;
 use host::nft::netlink::ElementChange;
 use k8s_openapi::serde_json::Value;
 
 use super::fake::Fake;
 use super::*;
-use crate::plan::{Access, Backend, PortName, PortPlan, Protocol, Reach};
+use crate::plan::{Access, Backend, FrontendType, PortName, PortPlan, Protocol};
 
-/// A packet filter that takes everything, and remembers scripts.
+/// A fake nftables that accepts and records all scripts.
 #[derive(Default)]
 struct AnyFilter(Mutex<Vec<String>>);
 
@@ -77,7 +77,7 @@ impl World {
     }
 
     async fn look_again(&mut self) -> Vec<Change> {
-        self.mode.doubt();
+        self.mode.invalidate();
         self.mode.reconcile(&self.plan, &Changes::new()).await.expect("the fake takes it");
         self.kernel.with(|state| std::mem::take(&mut state.changes))
     }
@@ -106,14 +106,14 @@ fn rr(persistence: Option<u32>) -> Scheduling {
 fn port(pods: &[u8], local: Option<&[u8]>) -> PortPlan {
     let access = |reach| Access {
         reach,
-        local_only: local.is_some() && reach != Reach::ClusterIp,
+        local_only: local.is_some() && reach != FrontendType::ClusterIp,
         sources: Vec::new(),
     };
     PortPlan {
         frontends: BTreeMap::from([
-            (Frontend::Address(CLUSTER_IP, Protocol::Tcp, 80), access(Reach::ClusterIp)),
-            (Frontend::Address(BALANCER, Protocol::Tcp, 80), access(Reach::LoadBalancer)),
-            (Frontend::NodePort(Protocol::Tcp, 30080), access(Reach::External)),
+            (Frontend::Address(CLUSTER_IP, Protocol::Tcp, 80), access(FrontendType::ClusterIp)),
+            (Frontend::Address(BALANCER, Protocol::Tcp, 80), access(FrontendType::LoadBalancer)),
+            (Frontend::NodePort(Protocol::Tcp, 30080), access(FrontendType::External)),
         ]),
         cluster: pods.iter().map(|pod| backend(*pod)).collect(),
         local: local.unwrap_or_default().iter().map(|pod| backend(*pod)).collect(),
@@ -211,7 +211,7 @@ async fn what_others_delete_add_or_change_is_repaired() {
         let held = state.services.get_mut(&at(BALANCER, 80)).expect("it is there");
         held.destinations.clear();
         held.scheduling = rr(Some(7));
-        state.services.insert(stranger, Held { scheduling: rr(None), destinations: BTreeMap::new() });
+        state.services.insert(stranger, ServiceState { scheduling: rr(None), destinations: BTreeMap::new() });
         state.addresses.held = BTreeSet::from([stranger.address]);
     });
     world.look_again().await;
@@ -224,18 +224,18 @@ async fn what_others_delete_add_or_change_is_repaired() {
 async fn the_kernel_is_looked_at_again_when_the_sync_period_is_over() {
     let sync_period = Duration::from_secs(7);
     let mut world = World::with(Settings { sync_period, ..Settings::default() });
-    assert_eq!(world.mode.next_look(), None, "nothing is known yet");
+    assert_eq!(world.mode.next_resync(), None, "nothing is known yet");
     let began = Instant::now();
     world.apply("web", Some(port(&[1], None))).await;
-    let next = world.mode.next_look().expect("there is something to look for");
+    let next = world.mode.next_resync().expect("there is something to look for");
     assert!((began + sync_period..=Instant::now() + sync_period).contains(&next));
     world.apply("web", Some(port(&[1, 2], None))).await;
-    assert_eq!(world.mode.next_look(), Some(next), "a change is no look");
+    assert_eq!(world.mode.next_resync(), Some(next), "a change is no look");
     world.look_again().await;
-    assert!(world.mode.next_look() > Some(next));
+    assert!(world.mode.next_resync() > Some(next));
 }
 
-/// Nobody told of the damage yet: the change that meets it repairs it too.
+/// No resync has noticed the damage yet: the change that runs into it also repairs it.
 #[tokio::test]
 async fn a_change_that_the_kernel_refuses_reads_it_anew() {
     let mut world = World::new();
@@ -249,7 +249,7 @@ async fn a_change_that_the_kernel_refuses_reads_it_anew() {
 async fn node_ports_follow_the_nodes_addresses_and_those_are_never_held() {
     let mut world = World::new();
     let mut web = port(&[1], None);
-    let access = Access { reach: Reach::External, local_only: false, sources: Vec::new() };
+    let access = Access { reach: FrontendType::External, local_only: false, sources: Vec::new() };
     web.frontends.insert(Frontend::Address(NODE, Protocol::Tcp, 80), access);
     world.apply("web", Some(web)).await;
     assert_eq!(pods(&world, at(NODE, 80)), [(1, 1)]);
@@ -270,7 +270,7 @@ async fn the_first_by_name_has_what_two_claim_and_excluded_addresses_are_somebod
     let exclude = vec![Network::parse("203.0.113.0/24").expect("a network")];
     let mut world = World::with(Settings { exclude, ..Settings::default() });
     let theirs = at(Ipv4Addr::new(203, 0, 113, 5), 443);
-    let held = Held {
+    let held = ServiceState {
         scheduling: rr(None),
         destinations: BTreeMap::from([(backend(9), Load { weight: 5, connections: 0 })]),
     };
@@ -286,12 +286,12 @@ async fn the_first_by_name_has_what_two_claim_and_excluded_addresses_are_somebod
 #[tokio::test]
 async fn it_is_looked_at_from_time_to_time() {
     let mut world = World::new();
-    assert_eq!(world.mode.next_look(), None);
+    assert_eq!(world.mode.next_resync(), None);
     world.apply("web", Some(port(&[1], None))).await;
-    let next = world.mode.next_look().expect("a time");
+    let next = world.mode.next_resync().expect("a time");
     assert!(next > Instant::now() && next <= Instant::now() + Duration::from_secs(30));
     world.apply("web", Some(port(&[2], None))).await;
-    assert_eq!(world.mode.next_look(), Some(next), "changes do not put it off");
+    assert_eq!(world.mode.next_resync(), Some(next), "changes do not put it off");
     world.look_again().await;
-    assert!(world.mode.next_look() > Some(next), "a look does");
+    assert!(world.mode.next_resync() > Some(next), "a look does");
 }

@@ -12,11 +12,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::topology::HintedBackends;
 use super::{
-    Access, Backend, Frontend, HealthCheck, Network, Node, PortName, PortPlan, Protocol, Reach, ServicePlan,
+    Access, Backend, Frontend, FrontendType, HealthCheck, Network, Node, PortName, PortPlan, Protocol,
+    ServicePlan,
 };
 
-/// How long a client stays with its backend when the Service does not say.
-const AFFINITY: i32 = 10_800;
+/// The default session affinity timeout, in seconds.
+const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 
 /// Services and EndpointSlices with one of these labels get no rules, whatever the label's value.
 const SKIP_LABELS: [&str; 2] = ["service.kubernetes.io/service-proxy-name", "service.kubernetes.io/headless"];
@@ -25,8 +26,8 @@ fn is_skipped(metadata: &ObjectMeta) -> bool {
     metadata.labels.as_ref().is_some_and(|labels| SKIP_LABELS.iter().any(|label| labels.contains_key(*label)))
 }
 
-/// Plans one Service. Empty for a Service without addresses (headless, ExternalName) and for one whose address the node
-/// answers itself.
+/// Plans one Service. Empty for a Service without addresses (headless, ExternalName) and for one that the node serves
+/// itself.
 pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], node: &Node) -> ServicePlan {
     let (Some(namespace), Some(name), Some(spec)) =
         (&service.metadata.namespace, &service.metadata.name, &service.spec)
@@ -69,7 +70,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
     ServicePlan { ports, health: health(spec, &slices, &node.name) }
 }
 
-/// Addresses that a load balancer answers by handing packets on as they are.
+/// Load balancer ingress IPs with `ipMode: VIP`.
 fn balancers(service: &Service) -> Vec<Ipv4Addr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
@@ -90,23 +91,24 @@ fn frontends(
     let external = local(&spec.external_traffic_policy);
     let mut frontends = BTreeMap::new();
     if let Some(number) = number(port.node_port) {
-        frontends.insert(Frontend::NodePort(protocol, number), access(Reach::External, external));
+        frontends.insert(Frontend::NodePort(protocol, number), access(FrontendType::External, external));
     }
     let Some(number) = number(Some(port.port)) else { return frontends };
     for balancer in balancers {
-        let access = Access { sources: sources.to_vec(), ..access(Reach::LoadBalancer, external) };
+        let access = Access { sources: sources.to_vec(), ..access(FrontendType::LoadBalancer, external) };
         frontends.insert(Frontend::Address(*balancer, protocol, number), access);
     }
     let others = spec.external_ips.as_deref().unwrap_or_default();
     for other in others.iter().filter_map(|address| address.parse().ok()) {
-        frontends.insert(Frontend::Address(other, protocol, number), access(Reach::External, external));
+        frontends
+            .insert(Frontend::Address(other, protocol, number), access(FrontendType::External, external));
     }
-    let internal = access(Reach::ClusterIp, local(&spec.internal_traffic_policy));
+    let internal = access(FrontendType::ClusterIp, local(&spec.internal_traffic_policy));
     frontends.insert(Frontend::Address(address, protocol, number), internal);
     frontends
 }
 
-/// Whom load balancers' addresses answer. A range that is everything is no restriction, nor are ranges of IPv6 alone.
+/// The allowed sources at load balancer addresses. `0.0.0.0/0` is no restriction, nor are IPv6 ranges alone.
 fn sources(service: &Service) -> Vec<Network> {
     let parse = |text: &str| match text.parse::<Range>() {
         Ok(_) => Network::parse(text),
@@ -125,7 +127,7 @@ fn affinity(spec: &ServiceSpec) -> Option<Duration> {
         return None;
     }
     let config = spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
-    let seconds = config.and_then(|config| config.timeout_seconds).unwrap_or(AFFINITY);
+    let seconds = config.and_then(|config| config.timeout_seconds).unwrap_or(DEFAULT_AFFINITY_SECONDS);
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0).max(1)))
 }
 
@@ -143,7 +145,7 @@ fn number(port: Option<i32>) -> Option<u16> {
     port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0)
 }
 
-/// Endpoints by what they may be used for.
+/// Endpoints grouped by their conditions.
 #[derive(Default)]
 struct Pool {
     ready: BTreeSet<Backend>,

@@ -1,5 +1,5 @@
-//! What one port of a Service needs: elements in shared maps, shared chains, and chains and sets of its own when it has
-//! affinity or restricted sources.
+//! The nftables objects of one Service port: elements in shared maps, shared chains, and its own chains and sets if it
+//! has session affinity or source ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -7,29 +7,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::element::Family;
-use super::{CLIENTS, Chain, Key, MapName, Ruleset, Value, fingerprint};
-use crate::plan::{Access, Backend, Frontend, PortName, PortPlan, Ranges, Reach};
+use super::{AFFINITY_SET_PREFIX, Chain, Key, MapName, Ruleset, Value, fingerprint};
+use crate::plan::{Access, Backend, Frontend, FrontendType, PortName, PortPlan, Ranges};
 
-/// Tells connections through a node port or an external address apart when they leave; a bit of the connection's mark,
-/// other bits are kept.
+/// The conntrack mark bit for connections through a node port or external address, which are masqueraded. Other bits
+/// are kept.
 pub(super) const MARK: &str = "0x4000";
 
-/// Where the chains hang that new connections meet.
+/// Hooks of the NAT chains.
 pub(super) const PREROUTING: &str = "type nat hook prerouting priority -100;";
 pub(super) const OUTPUT: &str = "type nat hook output priority -100;";
 pub(super) const POSTROUTING: &str = "type nat hook postrouting priority 100;";
-/// Where packets are refused.
+/// Hooks of the chains that reject packets.
 pub(super) const FORWARD: &str = "type filter hook forward priority 0;";
 pub(super) const OWN: &str = "type filter hook output priority 0;";
 
-/// A map or chain that Services share: it is there as long as one needs it.
+/// A map or chain that Services share. It exists as long as one of them needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
     /// A map.
     Map(MapName),
     /// Translates to the backend in a slot.
     Slot(Family, u16),
-    /// Draws one of N slots.
+    /// Picks one of N slots at random.
     Pick(Family, u16),
     /// The same after marking the connection.
     MarkedPick(Family, u16),
@@ -69,7 +69,7 @@ fn mark_and_go(chain: &str) -> String {
     format!("ct mark set ct mark or {MARK} goto {chain}")
 }
 
-/// What one port needs.
+/// The nftables objects of one port.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fragment {
     /// Elements in shared maps.
@@ -82,7 +82,7 @@ pub struct Fragment {
     pub sets: BTreeMap<String, String>,
 }
 
-/// Builds what a port needs.
+/// Builds the objects of one port.
 pub fn fragment(name: &PortName, plan: &PortPlan) -> Fragment {
     let mut fragment = Fragment::default();
     let sticky = plan.affinity.map(|timeout| {
@@ -95,7 +95,7 @@ pub fn fragment(name: &PortName, plan: &PortPlan) -> Fragment {
     fragment
 }
 
-/// A port that remembers its clients.
+/// A port with session affinity.
 struct Sticky<'a> {
     identity: String,
     protocol: &'static str,
@@ -105,7 +105,7 @@ struct Sticky<'a> {
 
 impl Sticky<'_> {
     fn set(&self, (address, port): &Backend) -> String {
-        format!("{CLIENTS}{}-{address}-{port}", self.identity)
+        format!("{AFFINITY_SET_PREFIX}{}-{address}-{port}", self.identity)
     }
 
     fn chain(&self, (address, port): &Backend) -> String {
@@ -123,9 +123,9 @@ impl Fragment {
         sticky: Option<&Sticky<'_>>,
     ) {
         let (key, inside, outside) = places(frontend);
-        if access.reach == Reach::ClusterIp {
+        if access.reach == FrontendType::ClusterIp {
             match plan.backends(access) {
-                // Elsewhere there are some: whoever asks here asks in vain, but the Service is not gone.
+                // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
                 [] if !plan.cluster.is_empty() => self.verdict(inside, key, Value::Drop),
                 [] => {}
                 backends => self.lead(inside, key, backends, false, sticky),
@@ -153,7 +153,7 @@ impl Fragment {
         self.elements.insert((MapName::Frontends(family), key), verdict);
     }
 
-    /// One of `backends` answers.
+    /// Directs a frontend to one of `backends`.
     fn lead(
         &mut self,
         family: Family,
@@ -170,14 +170,14 @@ impl Fragment {
         self.verdict(family, key, Value::Goto(chain.into()));
     }
 
-    /// These may meet themselves.
+    /// Marks these backends for hairpin masquerading.
     pub(super) fn hairpin(&mut self, backends: &[Backend]) {
         for (address, _) in backends {
             self.elements.insert((MapName::Hairpin, Key::Pair(*address, *address)), Value::Nothing);
         }
     }
 
-    /// A chain that draws one of `backends`, which are in the slots' maps.
+    /// A chain that picks one of `backends` from the slot maps.
     fn draw(&mut self, family: Family, key: Key, backends: &[Backend], mark: bool) -> String {
         // A Service has at most a few thousand endpoints; the rest of an absurd number gets no connections.
         let count = u16::try_from(backends.len()).unwrap_or(u16::MAX);
@@ -193,8 +193,8 @@ impl Fragment {
         pick(family, count)
     }
 
-    /// A chain that leads a client back to its backend, and draws one for a client that has none. What a client has is
-    /// the same through every address of the port.
+    /// A chain that sends a client to its previous backend, or picks one. Affinity is shared by all frontends of the
+    /// port.
     fn stick(&mut self, sticky: &Sticky<'_>, backends: &[Backend], mark: bool) -> String {
         let Sticky { identity, protocol, timeout, all } = sticky;
         let suffix = if backends == *all { "" } else { "-local" };
@@ -221,7 +221,7 @@ impl Fragment {
         name
     }
 
-    /// Only some clients are answered at a load balancer's address.
+    /// Enforces `loadBalancerSourceRanges`.
     pub(super) fn restrict(&mut self, name: &PortName, key: Key, address: Ipv4Addr, access: &Access) {
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
         let chain = format!("sources-{identity}-{address}");
@@ -231,7 +231,7 @@ impl Fragment {
     }
 }
 
-/// The key of a frontend, and the families of its maps: for who is inside, and for who is outside.
+/// A frontend's key, and its map families for internal and for external clients.
 pub(super) fn places(frontend: Frontend) -> (Key, Family, Family) {
     match frontend {
         Frontend::Address(address, protocol, port) => {
@@ -241,7 +241,7 @@ pub(super) fn places(frontend: Frontend) -> (Key, Family, Family) {
     }
 }
 
-/// What is there without any Service.
+/// The ruleset without any Service.
 pub fn base(ranges: &Ranges) -> Ruleset {
     assemble([MapName::Hairpin, MapName::Refused, MapName::Restricted], chains(ranges))
 }
@@ -262,7 +262,7 @@ pub(super) fn assemble<'a>(
     ruleset
 }
 
-/// What new connections meet: those that come in, and the node's own.
+/// The map lookups for new connections, incoming and locally generated.
 pub(super) fn lookups(Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
     let key = Family::Service.key().1;
     let find = |family: Family, who: &str| {
@@ -287,12 +287,12 @@ pub(super) fn lookups(Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>
     (incoming, own)
 }
 
-/// Pods reach the outside under the node's address.
+/// Masquerades pod egress.
 pub(super) fn leave(Ranges { pods, services }: &Ranges) -> String {
     format!("ip saddr {pods} ip daddr != {pods} ip daddr != {services} fib daddr type != local masquerade")
 }
 
-/// What is in the service range but not on this node.
+/// Rejects addresses in the Service CIDR that this node does not serve.
 pub(super) fn not_here(Ranges { services, .. }: &Ranges) -> String {
     format!("ip daddr {services} fib daddr type != local reject")
 }
@@ -303,7 +303,7 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 5] {
     // Before the connection is translated back, the original destination says whether it came through a service.
     let through_service = format!("ct status dnat ct original ip daddr {services}");
     let masquerade = vec![
-        // A node's own address is no answerable source for a pod's view of a service, nor is the pod itself.
+        // A pod could not reply through the Service to a node's address, or to its own.
         format!("{through_service} ip saddr != {pods} masquerade"),
         format!("ct status dnat ip saddr . ip daddr @{} masquerade", MapName::Hairpin),
         // Replies to a client outside must come back through the node that translated.
@@ -313,7 +313,8 @@ fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 5] {
     let refused = format!("{} @{} fib daddr type != local", Family::Service.key().1, MapName::Refused);
     let refuse = vec![
         not_here(ranges),
-        // The kernel says less by ICMP to a client whose packets come the way that they would go.
+        // A reset, because the kernel limits ICMP errors to a client whose packet would leave by the link it arrived
+        // on.
         format!("meta l4proto tcp {refused} reject with tcp reset"),
         format!("{refused} reject"),
     ];

@@ -1,4 +1,4 @@
-//! Elements of our maps: what the keys and values are, as nft writes them and as the kernel holds them.
+//! Keys and values of map elements, in nft's syntax and in the kernel's encoding.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use crate::plan::Protocol;
 
-/// A map of ours that every Service shares.
+/// A map that all Services share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MapName {
-    /// Pods that may meet themselves through a service.
+    /// Pods that may reach themselves through a Service.
     Hairpin,
-    /// Addresses outside of the service range that refuse, having no backends.
+    /// Addresses outside the Service CIDR that reject connections for lack of backends.
     Refused,
-    /// Addresses that answer only some clients, and the chains that say which.
+    /// Addresses with source ranges, and the chains that check them.
     Restricted,
-    /// Addresses that the node holds for the kernel's virtual server.
+    /// Addresses assigned to the node for IPVS.
     Held,
-    /// What the virtual server answers at them.
+    /// The ports that IPVS serves at those addresses.
     Served,
     /// Addresses or node ports, and the chains that choose their backends.
     Frontends(Family),
@@ -25,8 +25,8 @@ pub enum MapName {
     Slot(Family, u16),
 }
 
-/// Address frontends and node ports have keys of different shapes, and clients outside may reach other backends than
-/// those inside: each has maps and chains of its own.
+/// A group of maps and chains. Addresses and node ports have different key types, and external clients may reach other
+/// backends than internal ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// Addresses.
@@ -121,7 +121,7 @@ impl Key {
         }
     }
 
-    /// As the kernel holds it: every part is filled up to four bytes.
+    /// The kernel's encoding: each part is padded to four bytes.
     pub fn bytes(self) -> Vec<u8> {
         match self {
             Self::Address(address, protocol, port) => {
@@ -141,15 +141,15 @@ impl Key {
 /// The value of an element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// In a set.
+    /// None: the element is in a set.
     Nothing,
-    /// On to a chain.
+    /// `goto` a chain.
     Goto(Arc<str>),
-    /// To a chain and back.
+    /// `jump` to a chain.
     Jump(Arc<str>),
-    /// Not at all, and without a word.
+    /// `drop`.
     Drop,
-    /// Translate to this.
+    /// The DNAT target.
     Backend(Ipv4Addr, u16),
 }
 

@@ -1,6 +1,6 @@
-//! Who needs what: the rule set of all Services, kept so that a change of one costs what it changes. Elements are
-//! claimed by ports; when two claim the same (an external IP used twice) the first by name has it. Shared maps and
-//! chains are counted.
+//! The desired ruleset with the owners of each part, so that the cost of a change is proportional to it. Ports claim
+//! elements; if two claim the same (an external IP used twice), the first by name wins. Shared maps and chains are
+//! reference-counted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::plan::{Changes, PortName, PortPlan, Ranges};
 
 type Element = (MapName, Key);
 
-/// The rule set that is wanted, by who wants it.
+/// The desired ruleset, by owner.
 pub struct Ledger {
     translator: Translator,
     base: Ruleset,
@@ -22,7 +22,7 @@ pub struct Ledger {
     sets: BTreeMap<String, String>,
 }
 
-/// What was there before a change, of all that it touches.
+/// The previous state of everything that a change touches.
 #[derive(Default)]
 struct Touched {
     elements: BTreeMap<Element, Option<Value>>,
@@ -44,7 +44,7 @@ impl Ledger {
         }
     }
 
-    /// Takes changes in, and says what they are for the kernel.
+    /// Records changes and returns the resulting transaction.
     pub fn apply(&mut self, changes: &Changes) -> Transaction {
         let mut touched = Touched::default();
         for (name, change) in changes {
@@ -118,7 +118,7 @@ impl Ledger {
         self.sets.extend(fragment.sets);
     }
 
-    /// All of it.
+    /// The complete ruleset.
     pub fn ruleset(&self) -> Ruleset {
         let mut ruleset = self.base.clone();
         for shared in self.shared.keys() {

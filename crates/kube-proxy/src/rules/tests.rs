@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::plan::{
-    Access, Changes, Frontend, Network, PortChange, PortName, PortPlan, Protocol, Ranges, Reach,
+    Access, Changes, Frontend, FrontendType, Network, PortChange, PortName, PortPlan, Protocol, Ranges,
 };
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -31,11 +31,11 @@ fn port(last: u8, pods: &[u8], local: &[u8], affinity: bool) -> PortPlan {
     let sources = vec![Network::parse("203.0.113.0/24").unwrap()];
     PortPlan {
         frontends: BTreeMap::from([
-            (address(10, 43, 0), access(Reach::ClusterIp, false, Vec::new())),
-            (address(192, 0, 2), access(Reach::LoadBalancer, !local.is_empty(), sources)),
+            (address(10, 43, 0), access(FrontendType::ClusterIp, false, Vec::new())),
+            (address(192, 0, 2), access(FrontendType::LoadBalancer, !local.is_empty(), sources)),
             (
                 Frontend::NodePort(Protocol::Tcp, 30000 + u16::from(last)),
-                access(Reach::External, !local.is_empty(), Vec::new()),
+                access(FrontendType::External, !local.is_empty(), Vec::new()),
             ),
         ]),
         cluster: backends(pods),

@@ -1,10 +1,8 @@
-//! What the packet filter does where the kernel's virtual server translates: whom an address answers, what leaves under
-//! the node's address, and refusal. Upstream does this with sets of ipset and chains of iptables; here sets of nftables
-//! are in the same table, and under the same names, as those of the mode that translates by itself, so that a change of
-//! modes is a difference like any other.
+//! The nftables rules of IPVS mode: source ranges, masquerading and rejection. Upstream uses ipset and iptables for
+//! this. Here the sets have the same table and names as in nftables mode, so switching modes is an ordinary sync.
 //!
-//! The node holds the addresses of Services, so that whatever is sent to them comes in. What is not served at them must
-//! not reach processes of the node that listen on every address: it is refused.
+//! Service addresses are assigned to the node, so all packets to them are delivered locally. Unserved ports are
+//! rejected, or they would reach node processes that listen on all addresses.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -12,14 +10,14 @@ use std::net::Ipv4Addr;
 use super::build::{self, FORWARD, MARK, OUTPUT, OWN, POSTROUTING, PREROUTING, places};
 use super::element::Family;
 use super::{Fragment, Key, MapName, Ruleset, Value};
-use crate::plan::{Access, Frontend, PortName, PortPlan, Ranges, Reach};
+use crate::plan::{Access, Frontend, FrontendType, PortName, PortPlan, Ranges};
 
-/// Leaves a connection to the virtual server as it is.
+/// The chain that passes a connection to IPVS unchanged.
 const SERVED: &str = "serve";
-/// The same, under the node's address unless it comes from a pod.
+/// The chain that also marks it for masquerading, which applies unless it comes from a pod.
 const MARKED: &str = "serve-marked";
 
-/// Builds what a port needs. `own` are addresses that the node has anyway.
+/// Builds the objects of one port. `own` are the node's own addresses.
 pub(super) fn fragment(name: &PortName, plan: &PortPlan, own: &BTreeSet<Ipv4Addr>) -> Fragment {
     let mut fragment = Fragment::default();
     for (frontend, access) in &plan.frontends {
@@ -41,8 +39,8 @@ impl Fragment {
             return;
         }
         let here = if access.local_only { plan.local.as_slice() } else { &plan.cluster };
-        if access.reach == Reach::ClusterIp && here.is_empty() {
-            // Elsewhere there are some: whoever asks here asks in vain, but the Service is not gone.
+        if access.reach == FrontendType::ClusterIp && here.is_empty() {
+            // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
             self.verdict(inside, key, Value::Drop);
         }
         if inside == Family::Service {
@@ -53,7 +51,7 @@ impl Fragment {
         if access.local_only {
             self.hairpin(here);
         }
-        if access.reach == Reach::ClusterIp {
+        if access.reach == FrontendType::ClusterIp {
             return;
         }
         self.verdict(inside, key, Value::Goto(MARKED.into()));
@@ -68,12 +66,12 @@ impl Fragment {
     }
 }
 
-/// What is there without any Service.
+/// The ruleset without any Service.
 pub(super) fn base(ranges: &Ranges) -> Ruleset {
     let Ranges { pods, services } = ranges;
     let (incoming, own) = build::lookups(ranges);
     let masquerade = vec![
-        // The virtual server has translated already; the original destination says whether there was a service.
+        // IPVS has already translated the packet; the original destination shows whether it was a Service.
         format!("ct original ip daddr {services} ip daddr != {services} ip saddr != {pods} masquerade"),
         format!("ip saddr . ip daddr @{} masquerade", MapName::Hairpin),
         format!("ct mark and {MARK} == {MARK} ip saddr != {pods} masquerade"),

@@ -10,10 +10,10 @@ use std::time::Duration;
 use host::ipvs::{Change, Ipvs as _, Kernel, LINK, Services, VirtualService};
 use host::nft::NftProgram;
 use host::process::run;
-use kube_proxy::apply::Mode;
 use kube_proxy::ipvs::{Ipvs, Settings};
 use kube_proxy::plan::{Frontend, Plan, Protocol};
-use kube_proxy::{ProxyMode, clean};
+use kube_proxy::proxier::Proxier;
+use kube_proxy::{ProxyMode, cleanup};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -48,7 +48,7 @@ fn ipvs_services_and_addresses_that_others_delete_are_put_back() {
         let mut touched = world.mode.monitor().unwrap();
         // The kernel tells nobody of this one.
         kernel.change(vec![Change::RemoveService(WEB)]).await.unwrap();
-        world.mode.doubt();
+        world.mode.invalidate();
         world.apply(&plan).await;
         assert_eq!(weights(&kernel).await, [(1, 1), (2, 1)]);
         assert!(ask(at(9)).await.is_ok());
@@ -59,7 +59,7 @@ fn ipvs_services_and_addresses_that_others_delete_are_put_back() {
         ] {
             run("ip", damage).await.unwrap();
             timeout(PATIENCE, touched.recv()).await.expect("the monitor tells of it").expect("it lives");
-            world.mode.doubt();
+            world.mode.invalidate();
             world.apply(&plan).await;
             assert!(ask(at(9)).await.is_ok(), "after {damage:?}");
         }
@@ -192,7 +192,7 @@ fn ipvs_hundreds_of_services_come_and_go() {
         };
         let plan = plan((256..556).map(one));
         world.apply(&plan).await;
-        world.mode.doubt();
+        world.mode.invalidate();
         world.apply(&plan).await;
         let services = kernel.services().await.unwrap();
         assert!(services.len() == 300 && services.values().all(|held| held.destinations.len() == 2));
@@ -216,7 +216,7 @@ fn ipvs_and_other_modes_follow_each_other() {
         for mode in [nftables, ipvs, iptables, ipvs, nftables, iptables, nftables] {
             let mut world = World::new(mode);
             world.apply(&plan).await;
-            clean::others(mode).await.unwrap();
+            cleanup::others(mode).await.unwrap();
             assert!(ask(at(9)).await.is_ok(), "{mode:?}");
             let link = run("ip", &["link", "show", "dev", LINK]).await.is_ok();
             let services = !kernel.services().await.unwrap().is_empty();

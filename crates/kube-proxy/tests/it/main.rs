@@ -38,17 +38,17 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
-use host::network::{self, Held};
+use host::network::{self, NodeRanges};
 use host::nft::NftProgram;
 use kube_proxy::ProxyMode;
-use kube_proxy::apply::Mode;
 use kube_proxy::conntrack;
 use kube_proxy::iptables::Iptables;
 use kube_proxy::ipvs::{Ipvs, Settings};
 use kube_proxy::nftables::Nftables;
 use kube_proxy::plan::{
-    Access, Backend, Changes, Frontend, Plan, PortChange, PortName, PortPlan, Protocol, Ranges, Reach,
+    Access, Backend, Changes, Frontend, FrontendType, Plan, PortChange, PortName, PortPlan, Protocol, Ranges,
 };
+use kube_proxy::proxier::Proxier;
 use tokio_util::task::TaskTracker;
 
 /// Runs a scenario on this thread, which has moved into a namespace of its own with the ranges held.
@@ -64,7 +64,7 @@ fn isolated_in(mode: ProxyMode, scenario: impl AsyncFn(World)) {
     eprintln!("mode: {mode:?}");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let held = Held {
+        let held = NodeRanges {
             pods: "10.42.0.0/16".to_owned(),
             services: "10.43.0.0/16".to_owned(),
             local: vec![Ipv4Addr::new(10, 43, 0, 10)],
@@ -98,14 +98,14 @@ fn ranges() -> Ranges {
 struct World {
     kind: ProxyMode,
     nft: Arc<NftProgram>,
-    mode: Box<dyn Mode>,
+    mode: Box<dyn Proxier>,
     plan: Plan,
 }
 
 impl World {
     fn new(kind: ProxyMode) -> Self {
         let nft = Arc::new(NftProgram::new(TaskTracker::new()));
-        let mode: Box<dyn Mode> = match kind {
+        let mode: Box<dyn Proxier> = match kind {
             ProxyMode::Nftables => Box::new(Nftables::new(nft.clone(), &ranges())),
             ProxyMode::Iptables => Box::new(Iptables::new(nft.clone(), ranges())),
             ProxyMode::Ipvs => {
@@ -139,9 +139,9 @@ fn changes(old: &Plan, new: &Plan) -> Changes {
 /// balancer's.
 fn port(frontend: Frontend, backends: impl Into<Vec<Backend>>) -> PortPlan {
     let reach = match frontend {
-        Frontend::Address(address, ..) if address.octets()[..2] == [10, 43] => Reach::ClusterIp,
-        Frontend::Address(..) => Reach::LoadBalancer,
-        Frontend::NodePort(..) => Reach::External,
+        Frontend::Address(address, ..) if address.octets()[..2] == [10, 43] => FrontendType::ClusterIp,
+        Frontend::Address(..) => FrontendType::LoadBalancer,
+        Frontend::NodePort(..) => FrontendType::External,
     };
     let access = Access { reach, local_only: false, sources: Vec::new() };
     PortPlan {

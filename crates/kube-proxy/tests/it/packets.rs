@@ -147,7 +147,7 @@ async fn what_others_delete_is_noticed_and_put_back(mut world: World) {
             .await
             .unwrap_or_else(|_| panic!("the monitor tells of {damage:?}"))
             .expect("the monitor lives");
-        world.mode.doubt();
+        world.mode.invalidate();
         world.apply(&plan).await;
         assert!(ask(at(9)).await.is_ok(), "after {damage:?}");
         if world.kind == ProxyMode::Nftables {

@@ -11,9 +11,9 @@ use bytes::Bytes;
 use component::Context;
 use host::process;
 use http_body_util::{BodyExt, Full, StreamBody};
-use kube_proxy::apply::{ApplyError, Mode};
 use kube_proxy::ipvs::Settings;
 use kube_proxy::plan::{Changes, Plan};
+use kube_proxy::proxier::{ApplyError, Proxier};
 use kube_proxy::{Config, ProxyMode};
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
@@ -28,22 +28,22 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The real mode, which tells the test what was asked of it.
 pub struct Told {
-    pub mode: Box<dyn Mode>,
+    pub mode: Box<dyn Proxier>,
     pub what: mpsc::UnboundedSender<&'static str>,
 }
 
 #[async_trait]
-impl Mode for Told {
+impl Proxier for Told {
     fn monitor(&self) -> Result<mpsc::Receiver<()>, ApplyError> {
         self.mode.monitor()
     }
 
-    fn doubt(&mut self) {
-        self.mode.doubt();
+    fn invalidate(&mut self) {
+        self.mode.invalidate();
     }
 
-    fn next_look(&self) -> Option<Instant> {
-        self.mode.next_look()
+    fn next_resync(&self) -> Option<Instant> {
+        self.mode.next_resync()
     }
 
     async fn establish(&mut self) -> Result<(), ApplyError> {

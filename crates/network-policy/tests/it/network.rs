@@ -5,7 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use host::network::{self, Held};
+use host::network::{self, NodeRanges};
+use host::process::{Command, LinuxRunner, Runner};
 use network_policy::{BRIDGE_SYSCTLS, Config};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -70,7 +71,8 @@ impl Host {
     /// A node at 192.0.2.N with the pod CIDR 10.42.N.0/24. The caller assigns its address.
     pub async fn node(number: u8) -> Self {
         let node = Self::new(Ipv4Addr::new(192, 0, 2, number));
-        let held = Held { pods: POD_CIDR.to_owned(), services: SERVICE_CIDR.to_owned(), local: vec![DNS] };
+        let held =
+            NodeRanges { pods: POD_CIDR.to_owned(), services: SERVICE_CIDR.to_owned(), local: vec![DNS] };
         node.run(async move { network::hold(&held).await.unwrap() }).await;
         node.ip(&format!(
             "link add {BRIDGE} address 02:00:00:00:00:01 up type bridge; address add 10.42.{number}.1/24 dev {BRIDGE}"
@@ -107,8 +109,8 @@ impl Host {
     }
 
     pub async fn ip(&self, commands: &str) {
-        let lines: Vec<String> = commands.split("; ").map(str::to_owned).collect();
-        self.run(async move { host::links::ip(&lines).await.unwrap() }).await;
+        let batch = Command::new("ip").args(["-batch", "-"]).stdin(commands.replace("; ", "\n") + "\n");
+        self.run(async move { LinuxRunner.run(&batch).await.unwrap() }).await;
     }
 
     pub async fn nft(&self, command: &'static str) -> String {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use host::links::{self, Monitor, Underlay};
+use host::links::{self, Change, Monitor, Underlay};
 use host::process::run;
 use k8s_openapi::api::core::v1::Node;
 use pod_network::plan::{DEVICE, Mode, PROTOCOL, Plan, plan};
@@ -28,7 +28,9 @@ fn isolated(scenario: impl AsyncFnOnce(Underlay)) {
             "link set eth0 up",
             "route add unreachable 10.42.0.0/16",
         ];
-        links::ip(&lines.map(str::to_owned)).await.expect("a link");
+        for words in lines {
+            line("ip", words).await;
+        }
         let address = "172.30.0.2".parse().expect("an address");
         let underlay = links::underlay(address).await.expect("the link has it");
         assert_eq!((underlay.link.as_str(), underlay.mtu, underlay.prefix), ("eth0", 1500, 24));
@@ -54,7 +56,7 @@ fn planned(others: u8, mode: Mode, underlay: &Underlay) -> Plan {
 
 /// The kernel holds the plan and no more.
 async fn holds(plan: &Plan) {
-    let held = links::holdings(DEVICE, PROTOCOL).await.expect("readable");
+    let held = links::overlay_state(DEVICE, PROTOCOL).await.expect("readable");
     let left = pod_network::difference::difference(plan, &held);
     assert!(left.is_empty(), "{left:?} of {held:?}");
     assert_eq!(held.routes.len(), plan.routes.len());
@@ -103,12 +105,33 @@ fn a_plan_is_applied_repaired_and_replaced() {
 fn direct_routes_go_by_the_link_itself() {
     isolated(async |underlay| {
         let mut direct = planned(2, Mode::Direct, &underlay);
-        direct.routes.retain(|route| !route.destination.contains(':'));
+        direct.routes.retain(|route| route.destination.addr().is_ipv4());
         pod_network::apply(&direct).await.expect("applied");
         holds(&direct).await;
         let route = run("ip", &["route", "get", "10.42.3.7"]).await.expect("a route");
         let route = String::from_utf8_lossy(&route.stdout).into_owned();
         assert!(route.contains("via 172.30.0.3 dev eth0"), "{route}");
+    });
+}
+
+#[test]
+fn changes_are_idempotent_and_a_rejected_one_is_named_without_stopping_the_rest() {
+    isolated(async |_| {
+        let pods = "10.42.0.0/16".parse().expect("a CIDR");
+        for _ in 0..2 {
+            let changes = [
+                Change::AddBridge("br0".to_owned()),
+                Change::DeleteLink("absent".to_owned()),
+                Change::DeleteUnreachableRoute(pods),
+            ];
+            links::apply(changes).await.expect("applied");
+        }
+        let routes = run("ip", &["route", "show", "type", "unreachable"]).await.expect("listed");
+        assert_eq!(routes.stdout, b"");
+        let changes = [Change::SetUp("absent".to_owned()), Change::SetUp("br0".to_owned())];
+        let error = links::apply(changes).await.expect_err("no such link").to_string();
+        assert!(error.contains("link set absent up") && error.contains("No such device"), "{error}");
+        assert!(links::all().await.expect("listed").iter().any(|link| link.name == "br0" && link.up));
     });
 }
 

@@ -1,14 +1,13 @@
-//! How names of machines are resolved, as far as that is not the C library's own business.
+//! Disables NSS plugins in static builds.
 //!
-//! A static program has its C library with it. What the system's configuration may ask for besides (names of containers,
-//! of a local link, of a resolver that runs there) are plugins made for the system's own C library: loaded beside another
-//! version of it, one may do anything, a crash included. A static program leaves them alone; name servers and the file of
-//! hosts are enough for it. A program that uses the system's library does what the system says.
+//! The plugins that nsswitch.conf may name (containers, mDNS, a local resolver) are built for the system's libc. Loaded
+//! into a static program with another libc, they may crash it. A static build therefore uses only the hosts file and
+//! DNS; a dynamic build follows the system's configuration.
 
 /// To be called before the first name is resolved.
 pub fn without_plugins() {
     if !glibc::configure(c"hosts", c"files dns") {
-        tracing::warn!("the C library resolves names as the system says");
+        tracing::warn!("failed to disable NSS plugins; host names are resolved as nsswitch.conf says");
     }
 }
 
@@ -22,7 +21,7 @@ mod glibc {
     }
 
     pub fn configure(database: &CStr, line: &CStr) -> bool {
-        // SAFETY: both are strings with an end, which are read during the call only.
+        // SAFETY: both strings are NUL-terminated and are read only during the call.
         #[expect(unsafe_code, reason = "as above")]
         unsafe {
             __nss_configure_lookup(database.as_ptr(), line.as_ptr()) == 0

@@ -1,4 +1,4 @@
-//! How much of a disk a directory takes.
+//! Disk usage of a directory tree.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -9,50 +9,46 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-/// What a directory takes.
+/// Bytes and inodes used by a directory tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskUsage {
     /// Bytes on the disk, in whole blocks.
     pub bytes: u64,
     /// Inodes.
     pub inodes: u64,
 }
 
-impl std::ops::Add for Space {
-    type Output = Space;
+impl std::ops::Add for DiskUsage {
+    type Output = DiskUsage;
 
-    fn add(self, other: Space) -> Space {
-        Space { bytes: self.bytes + other.bytes, inodes: self.inodes + other.inodes }
+    fn add(self, other: DiskUsage) -> DiskUsage {
+        DiskUsage { bytes: self.bytes + other.bytes, inodes: self.inodes + other.inodes }
     }
 }
 
-impl std::iter::Sum for Space {
-    fn sum<I: Iterator<Item = Space>>(all: I) -> Space {
-        all.fold(Space::default(), std::ops::Add::add)
+impl std::iter::Sum for DiskUsage {
+    fn sum<I: Iterator<Item = DiskUsage>>(all: I) -> DiskUsage {
+        all.fold(DiskUsage::default(), std::ops::Add::add)
     }
 }
 
-/// What `root` and everything below it takes; nothing when it is not there. Files with several names count once, links
-/// are not followed, and what is mounted below counts where it comes from. A container may change the tree meanwhile, and
-/// cannot lead out of it.
-///
-/// # Errors
-/// The system refuses.
-pub fn taken(root: &Path) -> io::Result<Space> {
+/// The usage of `root` and everything below it; zero if it does not exist. Hard links count once, symlinks are not
+/// followed, and mounts are skipped. A container that changes the tree meanwhile cannot lead the walk outside it.
+pub fn taken(root: &Path) -> io::Result<DiskUsage> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
     let base = match rustix::fs::open(root, flags, Mode::empty()) {
         Ok(base) => base,
-        Err(Errno::NOENT) => return Ok(Space::default()),
+        Err(Errno::NOENT) => return Ok(DiskUsage::default()),
         Err(error) => return Err(error.into()),
     };
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let mut space = Space { bytes: blocks(&rustix::fs::fstat(&base)?), inodes: 1 };
+    let mut space = DiskUsage { bytes: blocks(&rustix::fs::fstat(&base)?), inodes: 1 };
     let mut linked = BTreeSet::new();
     let mut waiting = vec![PathBuf::from(".")];
     while let Some(directory) = waiting.pop() {
         let open = match rustix::fs::openat2(&base, &directory, flags, Mode::empty(), resolve) {
             Ok(open) => open,
-            // It went away, became something else, is mounted, or lies too deep to be named.
+            // It was removed or replaced, is a mount point, or its path is too long.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV | Errno::NAMETOOLONG) => continue,
             Err(error) => return Err(error.into()),
         };
@@ -71,7 +67,7 @@ pub fn taken(root: &Path) -> io::Result<Space> {
             if !is_directory && found.st_nlink > 1 && !linked.insert(found.st_ino) {
                 continue;
             }
-            space = space + Space { bytes: blocks(&found), inodes: 1 };
+            space = space + DiskUsage { bytes: blocks(&found), inodes: 1 };
             if is_directory {
                 waiting.push(directory.join(OsStr::from_bytes(name.to_bytes())));
             }
@@ -80,10 +76,12 @@ pub fn taken(root: &Path) -> io::Result<Space> {
     Ok(space)
 }
 
-/// The unit of `st_blocks` is this, whatever the file system's own is.
+/// `st_blocks` counts 512 bytes, whatever the file system's block size.
 fn blocks(found: &rustix::fs::Stat) -> u64 {
     u64::try_from(found.st_blocks).unwrap_or(0) * 512
 }
+
+pub use DiskUsage as Space; // COMPAT
 
 #[cfg(test)]
 mod tests {
@@ -102,7 +100,7 @@ mod tests {
         let full = taken(dir.path()).expect("readable");
         assert_eq!(full.inodes, 5, "itself, two directories, a file with two names, a link");
         assert!((100_000..150_000).contains(&(full.bytes - empty.bytes)), "{full:?}");
-        assert_eq!(taken(&at("gone")).expect("no error"), Space::default());
+        assert_eq!(taken(&at("gone")).expect("no error"), DiskUsage::default());
         assert!(taken(&at("a/usr")).is_err(), "a link is no directory");
     }
 }

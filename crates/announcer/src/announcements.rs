@@ -1,5 +1,5 @@
-//! Which addresses this node answers for at this moment. Elections write it, the wire reads it; who ends an election takes its
-//! address off first, and nothing puts it back.
+//! The addresses that this node currently announces. Elections write the table and the ARP responder reads it. An
+//! address is removed before its election is stopped, and a late result cannot add it again.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,58 +10,58 @@ use host::arp::MacAddress;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// What an attempt changed.
+/// The effect of an election attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Nothing.
     None,
-    /// From now on this node answers.
+    /// This node now announces the address.
     Taken,
-    /// From now on another does.
+    /// Another node now announces it.
     Lost,
 }
 
-/// The addresses of a node.
+/// This node's elections by address. Clones share it.
 #[derive(Clone, Default)]
-pub struct Board {
+pub struct AnnouncementTable {
     entries: Arc<Mutex<BTreeMap<Ipv4Addr, Entry>>>,
 }
 
-/// An election that goes on.
+/// The state of a running election.
 #[derive(Default)]
 struct Entry {
-    /// We answer; no other can have been elected before this time.
+    /// Set while this node announces the address. No other node can be elected before this time.
     held_until: Option<Instant>,
-    /// Who else said that the address is his.
+    /// Another host that claimed the address.
     contested: Option<MacAddress>,
     wake: Arc<Notify>,
 }
 
-impl Board {
+impl AnnouncementTable {
     fn entries(&self) -> MutexGuard<'_, BTreeMap<Ipv4Addr, Entry>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An election begins. What comes back is told when it should look again before its time.
+    /// Registers an election. The result is notified when the election should retry early.
     pub fn enter(&self, address: Ipv4Addr) -> Arc<Notify> {
         self.entries().entry(address).or_default().wake.clone()
     }
 
-    /// An election ends: from now on nobody is answered for the address.
+    /// Removes an election, which stops ARP replies for the address.
     pub fn leave(&self, address: Ipv4Addr) {
         self.entries().remove(&address);
     }
 
-    /// Whether we answer for the address.
+    /// Whether this node announces the address.
     #[must_use]
     pub fn answers(&self, address: Ipv4Addr) -> bool {
         self.entries().get(&address).is_some_and(|entry| entry.held_until.is_some())
     }
 
-    /// What an attempt means, that of the election which was told `wake` by, counted from when the attempt began.
+    /// Records the result of an attempt by the election that owns `wake`. Times count from the attempt's start.
     ///
-    /// Where nothing was learned, whoever answered goes on: while the API server is away nobody can be elected, and services
-    /// outlive it. Should another be elected all the same, we hear it on the wire.
+    /// After an inconclusive attempt the leader keeps announcing: while the API server is down no other node can be
+    /// elected, and Services must keep working. If one is elected anyway, its announcements reveal that.
     pub fn settle(
         &self,
         address: Ipv4Addr,
@@ -86,13 +86,13 @@ impl Board {
         }
     }
 
-    /// Somebody else says that an address is his. Where he may have been elected, we stop at once; else the address is
-    /// somebody's by mistake, and stays ours.
+    /// Handles another host's claim to an address. If it may have been elected, this node stops at once; otherwise it
+    /// is an address conflict, and this node continues.
     pub fn contest(&self, address: Ipv4Addr, by: MacAddress, now: Instant) {
         let mut entries = self.entries();
         let Some(entry) = entries.get_mut(&address) else { return };
         if entry.held_until.is_some_and(|until| until < now) {
-            tracing::info!(%address, %by, "another node answers for the address");
+            tracing::info!(%address, %by, "another node took over the load balancer address");
             entry.held_until = None;
         } else {
             entry.contested = Some(by);
@@ -100,7 +100,7 @@ impl Board {
         entry.wake.notify_one();
     }
 
-    /// Who contested the address since the last call.
+    /// The host that claimed the address since the last call.
     #[must_use]
     pub fn contested(&self, address: Ipv4Addr) -> Option<MacAddress> {
         self.entries().get_mut(&address)?.contested.take()
@@ -119,8 +119,8 @@ mod tests {
     #[test]
     fn an_election_decides_who_answers() {
         let now = Instant::now();
-        let (board, until) = (Board::default(), now + Duration::from_secs(1));
-        let wake = board.enter(ADDRESS);
+        let (table, until) = (AnnouncementTable::default(), now + Duration::from_secs(1));
+        let wake = table.enter(ADDRESS);
         for (attempt, change, answers) in [
             (Attempt::Unknown, Change::None, false),
             (Attempt::Others(now), Change::None, false),
@@ -131,36 +131,36 @@ mod tests {
             (Attempt::Unknown, Change::None, false),
             (Attempt::Held, Change::Taken, true),
         ] {
-            assert_eq!(board.settle(ADDRESS, &wake, attempt, until), change, "{attempt:?}");
-            assert_eq!(board.answers(ADDRESS), answers, "{attempt:?}");
+            assert_eq!(table.settle(ADDRESS, &wake, attempt, until), change, "{attempt:?}");
+            assert_eq!(table.answers(ADDRESS), answers, "{attempt:?}");
         }
     }
 
     #[test]
     fn an_election_that_ended_changes_nothing_any_more() {
-        let (board, until) = (Board::default(), Instant::now());
-        let old = board.enter(ADDRESS);
-        board.settle(ADDRESS, &old, Attempt::Held, until);
-        board.leave(ADDRESS);
-        assert_eq!(board.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
-        board.enter(ADDRESS);
-        assert_eq!(board.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
-        assert!(!board.answers(ADDRESS));
+        let (table, until) = (AnnouncementTable::default(), Instant::now());
+        let old = table.enter(ADDRESS);
+        table.settle(ADDRESS, &old, Attempt::Held, until);
+        table.leave(ADDRESS);
+        assert_eq!(table.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
+        table.enter(ADDRESS);
+        assert_eq!(table.settle(ADDRESS, &old, Attempt::Held, until), Change::None);
+        assert!(!table.answers(ADDRESS));
     }
 
     #[test]
     fn an_address_is_yielded_only_where_another_may_have_been_elected() {
         let now = Instant::now();
         let second = Duration::from_secs(1);
-        let board = Board::default();
-        let wake = board.enter(ADDRESS);
-        board.settle(ADDRESS, &wake, Attempt::Held, now + second);
-        board.contest(ADDRESS, OTHER, now);
-        assert!(board.answers(ADDRESS));
-        assert_eq!((board.contested(ADDRESS), board.contested(ADDRESS)), (Some(OTHER), None));
-        board.settle(ADDRESS, &wake, Attempt::Unknown, now + second + second);
-        board.contest(ADDRESS, OTHER, now + second + second);
-        assert!(!board.answers(ADDRESS));
-        assert_eq!(board.contested(ADDRESS), None);
+        let table = AnnouncementTable::default();
+        let wake = table.enter(ADDRESS);
+        table.settle(ADDRESS, &wake, Attempt::Held, now + second);
+        table.contest(ADDRESS, OTHER, now);
+        assert!(table.answers(ADDRESS));
+        assert_eq!((table.contested(ADDRESS), table.contested(ADDRESS)), (Some(OTHER), None));
+        table.settle(ADDRESS, &wake, Attempt::Unknown, now + second + second);
+        table.contest(ADDRESS, OTHER, now + second + second);
+        assert!(!table.answers(ADDRESS));
+        assert_eq!(table.contested(ADDRESS), None);
     }
 }

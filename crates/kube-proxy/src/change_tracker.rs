@@ -1,4 +1,4 @@
-//! What the API says, by Service: its object and its EndpointSlices, and which Services changed since anybody looked.
+//! Tracks Services with their EndpointSlices, and which of them changed since the last sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use crate::plan::ServiceName;
 
-/// A Service whose object or slices changed, as they are now.
+/// The current state of a Service whose object or EndpointSlices changed.
 pub struct Changed {
     /// Its name.
     pub name: ServiceName,
@@ -20,9 +20,9 @@ pub struct Changed {
     pub slices: Vec<Arc<EndpointSlice>>,
 }
 
-/// Follows Services and EndpointSlices.
+/// A change tracker for Services and EndpointSlices.
 #[derive(Clone, Default)]
-pub struct Inputs {
+pub struct ChangeTracker {
     known: Arc<Mutex<Known>>,
     changed: Arc<Notify>,
 }
@@ -35,7 +35,7 @@ struct Known {
     changed: BTreeSet<ServiceName>,
 }
 
-impl Inputs {
+impl ChangeTracker {
     /// Follows both from now on.
     pub fn follow(&self, services: &Informer<Service>, slices: &Informer<EndpointSlice>) {
         let this = self.clone();

@@ -1,21 +1,21 @@
-//! What is said on the wire: answers to those who ask, and announcements to all. Pure.
+//! ARP replies and gratuitous announcements. Pure.
 
 use std::net::Ipv4Addr;
 
-use host::arp::{MacAddress, Operation, Packet, Station};
+use host::arp::{ArpEndpoint, MacAddress, Operation, Packet};
 
-/// What a packet of somebody else asks for.
+/// The reaction to another host's packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reaction {
     /// Nothing.
     None,
-    /// To be told this.
+    /// Send this reply.
     Answer(Packet),
-    /// Somebody else says that he has this address of ours.
+    /// Another host claims an address that this node announces.
     Contested(Ipv4Addr),
 }
 
-/// What to do about a packet. `own` is our hardware address; `held` says which addresses are ours to answer for.
+/// Decides how to react. `own` is this node's MAC address; `held` tells which addresses it announces.
 pub fn react(packet: &Packet, own: MacAddress, held: impl Fn(Ipv4Addr) -> bool) -> Reaction {
     let Packet { operation, sender, target } = packet;
     if sender.mac == own {
@@ -25,17 +25,17 @@ pub fn react(packet: &Packet, own: MacAddress, held: impl Fn(Ipv4Addr) -> bool) 
         return Reaction::Contested(sender.address);
     }
     if *operation == Operation::Request && held(target.address) {
-        let ours = Station { mac: own, address: target.address };
+        let ours = ArpEndpoint { mac: own, address: target.address };
         return Reaction::Answer(Packet { operation: Operation::Reply, sender: ours, target: *sender });
     }
     Reaction::None
 }
 
-/// What is told to all when an address is taken over: as a question and as an answer, since some listen to only one of them.
+/// The gratuitous ARP packets for a takeover: a request and a reply, since some hosts accept only one kind.
 #[must_use]
 pub fn announcements(address: Ipv4Addr, own: MacAddress) -> [Packet; 2] {
-    let sender = Station { mac: own, address };
-    let nobody = Station { mac: MacAddress::UNKNOWN, address };
+    let sender = ArpEndpoint { mac: own, address };
+    let nobody = ArpEndpoint { mac: MacAddress::UNKNOWN, address };
     [
         Packet { operation: Operation::Request, sender, target: nobody },
         Packet { operation: Operation::Reply, sender, target: sender },
@@ -54,22 +54,22 @@ mod tests {
     }
 
     fn reaction(operation: Operation, sender: (MacAddress, u8), target: u8) -> Reaction {
-        let sender = Station { mac: sender.0, address: at(sender.1) };
-        let target = Station { mac: MacAddress::UNKNOWN, address: at(target) };
+        let sender = ArpEndpoint { mac: sender.0, address: at(sender.1) };
+        let target = ArpEndpoint { mac: MacAddress::UNKNOWN, address: at(target) };
         react(&Packet { operation, sender, target }, OWN, |address| address == at(9))
     }
 
     #[test]
     fn who_asks_for_ours_is_answered() {
-        let ours = Station { mac: OWN, address: at(9) };
-        let asker = Station { mac: OTHER, address: at(3) };
+        let ours = ArpEndpoint { mac: OWN, address: at(9) };
+        let asker = ArpEndpoint { mac: OTHER, address: at(3) };
         let answer = Packet { operation: Operation::Reply, sender: ours, target: asker };
         assert_eq!(reaction(Operation::Request, (OTHER, 3), 9), Reaction::Answer(answer));
         // A machine that looks whether the address is free hears that it is not.
-        let probe = Station { mac: OTHER, address: Ipv4Addr::UNSPECIFIED };
+        let probe = ArpEndpoint { mac: OTHER, address: Ipv4Addr::UNSPECIFIED };
         let question = Packet { operation: Operation::Request, sender: probe, target: ours };
-        let heard = react(&question, OWN, |address| address == at(9));
-        assert_eq!(heard, Reaction::Answer(Packet { target: probe, ..answer }));
+        let handle_packet = react(&question, OWN, |address| address == at(9));
+        assert_eq!(handle_packet, Reaction::Answer(Packet { target: probe, ..answer }));
     }
 
     #[test]

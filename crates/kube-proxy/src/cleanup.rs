@@ -1,24 +1,22 @@
-//! After a change of modes: takes away what the others left in the kernel. While two modes are there each translates what
-//! the other would, so that new connections are answered throughout. Those that the virtual server translates end with it.
+//! Removes the rules of other proxy modes after a mode switch. While two modes coexist both translate alike, so new
+//! connections work throughout. Connections through IPVS are cut when it is cleared.
 
 use host::iptables;
 use host::nft::{Nft, NftProgram};
 use host::process::ProcessError;
 use tokio_util::task::TaskTracker;
 
-use crate::ProxyMode;
-use crate::apply::ApplyError;
 use crate::iptables::ours;
+use crate::proxier::{ApplyError, ProxyMode};
 use crate::rules::TABLE;
 
-/// What modes other than this one left. The modes `nftables` and `ipvs` have one table in common, which is brought from
-/// the one to the other by the difference.
+/// Cleans up after every mode but this one. `nftables` and `ipvs` share one table, which an ordinary sync converts.
 pub async fn others(mode: ProxyMode) -> Result<(), ApplyError> {
     if mode != ProxyMode::Ipvs && host::ipvs::clear().await? {
-        tracing::info!("removed the virtual services of the mode ipvs");
+        tracing::info!("removed virtual services left by ipvs mode");
     }
     if mode == ProxyMode::Iptables {
-        // It is made first, so that one that is not there can go.
+        // Adding it first makes the deletion succeed if it is absent.
         let script = format!("add table ip {TABLE}\ndelete table ip {TABLE}\n");
         NftProgram::new(TaskTracker::new()).apply(&script).await?;
     }
@@ -30,7 +28,7 @@ pub async fn others(mode: ProxyMode) -> Result<(), ApplyError> {
 
 async fn remove_chains() -> Result<(), ApplyError> {
     let saved = match iptables::save().await {
-        // A machine without the program has no chains.
+        // A host without iptables has no chains.
         Err(ProcessError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             return Ok(());
         }
@@ -38,7 +36,7 @@ async fn remove_chains() -> Result<(), ApplyError> {
     };
     if let Some(script) = iptables::removal(&saved, ours) {
         iptables::restore(&script, |_| {}).await?;
-        tracing::info!("removed the chains of the mode iptables");
+        tracing::info!("removed chains left by iptables mode");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Being told when files of a folder come, go or change.
+//! Notifications when files in a directory are created, changed or removed.
 
 use std::io;
 use std::path::Path;
@@ -6,26 +6,20 @@ use std::path::Path;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use tokio::io::unix::AsyncFd;
 
-/// A folder that is watched. Files below its own folders are not.
+/// An inotify watch on a directory, without its subdirectories.
 #[derive(Debug)]
-pub struct Folder {
+pub struct DirectoryWatch {
     events: AsyncFd<rustix::fd::OwnedFd>,
 }
 
-impl Folder {
-    /// Begins to watch: what changes from now on is told.
-    ///
-    /// # Errors
-    /// There is no such folder, or the system watches too many already.
+impl DirectoryWatch {
+    /// Starts watching. Fails if the directory does not exist or the inotify limit is reached.
     pub fn watch(path: &Path) -> io::Result<Self> {
-        // A file is done when it is closed, or moved into place.
+        // A file is complete when it is closed or renamed into place.
         Self::begin(path, WatchFlags::CLOSE_WRITE)
     }
 
-    /// The same for sockets, which nobody writes to the folder.
-    ///
-    /// # Errors
-    /// See [`Folder::watch`].
+    /// Like [`DirectoryWatch::watch`], for sockets, which are created but never written.
     pub fn watch_sockets(path: &Path) -> io::Result<Self> {
         Self::begin(path, WatchFlags::CREATE)
     }
@@ -37,10 +31,7 @@ impl Folder {
         Ok(Self { events: crate::process::watch(handle)? })
     }
 
-    /// Returns when something changed since the last call. What it was is for the caller to see: several changes are one.
-    ///
-    /// # Errors
-    /// The system does not tell any more.
+    /// Waits for a change since the last call. Changes are coalesced, so the caller must read the directory.
     pub async fn changed(&mut self) -> io::Result<()> {
         let mut buffer = [0; 4096];
         loop {
@@ -62,6 +53,8 @@ impl Folder {
     }
 }
 
+pub use DirectoryWatch as Folder; // COMPAT
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -70,15 +63,15 @@ mod tests {
     async fn every_kind_of_change_is_told() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (file, other) = (dir.path().join("a"), dir.path().join("b"));
-        let mut folder = Folder::watch(dir.path()).expect("it is there");
+        let mut folder = DirectoryWatch::watch(dir.path()).expect("it is there");
         std::fs::write(&file, "1").expect("written");
         folder.changed().await.expect("a new file");
         std::fs::rename(&file, &other).expect("renamed");
         folder.changed().await.expect("another name");
         std::fs::remove_file(&other).expect("removed");
         folder.changed().await.expect("one less");
-        assert!(Folder::watch(&file).is_err(), "there is nothing to watch");
-        let mut folder = Folder::watch_sockets(dir.path()).expect("it is there");
+        assert!(DirectoryWatch::watch(&file).is_err(), "there is nothing to watch");
+        let mut folder = DirectoryWatch::watch_sockets(dir.path()).expect("it is there");
         let _socket = std::os::unix::net::UnixListener::bind(&file).expect("a socket");
         folder.changed().await.expect("a new socket");
     }

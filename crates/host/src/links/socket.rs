@@ -1,0 +1,260 @@
+//! Blocking rtnetlink requests. Messages are the `rtnetlink` crate's; its connection is not used, because it ignores
+//! `NLM_F_DUMP_INTR` and drops messages that it cannot decode.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::AsFd;
+
+use ipnet::IpNet;
+use rtnetlink::packet_core::{
+    DecodeError, NetlinkSerializable, NlasIterator, Parseable, ParseableParametrized,
+};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
+use rtnetlink::packet_route::link::{
+    InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
+};
+use rtnetlink::packet_route::neighbour::{
+    NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
+};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage};
+use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
+use rtnetlink::sys;
+use rustix::io::Errno;
+use rustix::net::netdevice;
+
+use super::{Change, LinkError, Neighbour, Route};
+use crate::arp::MacAddress;
+use crate::netlink::{self, ACK, DUMP, REQUEST, Socket};
+
+const IP_FAMILIES: [AddressFamily; 2] = [AddressFamily::Inet, AddressFamily::Inet6];
+/// Size of `struct ifinfomsg`.
+const LINK_HEADER_BYTES: usize = 16;
+
+/// The attributes of a link that Skiff uses.
+#[derive(Default)]
+pub(super) struct LinkDetails {
+    pub index: u32,
+    pub name: String,
+    pub up: bool,
+    pub mtu: u32,
+    pub mac: Option<MacAddress>,
+    /// Empty unless the link is a VXLAN device.
+    pub vxlan: Vec<InfoVxlan>,
+}
+
+/// An address assigned to a link.
+pub(crate) struct LinkAddress {
+    pub link: u32,
+    pub net: IpNet,
+    pub global: bool,
+}
+
+impl LinkAddress {
+    pub(crate) fn ipv4(&self) -> Option<Ipv4Addr> {
+        match self.net {
+            IpNet::V4(net) => Some(net.addr()),
+            IpNet::V6(_) => None,
+        }
+    }
+}
+
+/// An rtnetlink socket. It stays in the network namespace of the thread that opened it.
+pub(crate) struct RouteSocket(pub Socket);
+
+impl RouteSocket {
+    /// Needs no privileges.
+    pub(crate) fn open() -> Result<Self, LinkError> {
+        let open = || {
+            let mut socket = sys::Socket::new(sys::protocols::NETLINK_ROUTE)?;
+            socket.bind_auto()?;
+            // Lets the kernel filter dumps. Linux before 4.20 cannot, so every reader below filters too.
+            match socket.set_netlink_get_strict_chk(true) {
+                Err(error) if Errno::from_io_error(&error) != Some(Errno::NOPROTOOPT) => Err(error),
+                _ => Socket::from_bound(socket.as_fd().try_clone_to_owned()?),
+            }
+        };
+        open().map(Self).map_err(LinkError::during("open an rtnetlink socket"))
+    }
+
+    /// The index of a link, if it exists.
+    pub(crate) fn index(&self, name: &str) -> Result<Option<u32>, LinkError> {
+        match netdevice::name_to_index(&self.0, name) {
+            Err(Errno::NODEV) => Ok(None),
+            found => found.map(Some).map_err(io::Error::from).map_err(LinkError::during("look up a link")),
+        }
+    }
+
+    /// Tries every change, in order, and returns the first error.
+    pub(crate) fn apply(&self, changes: &[Change]) -> Result<(), LinkError> {
+        let execute = |change: &Change| {
+            let (message, flags) = change.request(|name| Ok(netdevice::name_to_index(&self.0, name)?))?;
+            self.0.send(&encode(&message, flags | ACK))?;
+            self.0.acknowledgements(0).map_err(|refused| refused.source)
+        };
+        let mut outcome = Ok(());
+        for change in changes {
+            if let Err(error) = execute(change)
+                && !change.is_satisfied_by(&error)
+            {
+                outcome = outcome.and(Err(LinkError::Rejected { change: change.to_string(), error }));
+            }
+        }
+        outcome
+    }
+
+    /// Decodes the messages of a dump whose address family, the first byte of each, is among `families`.
+    fn dump<T>(
+        &self,
+        operation: &'static str,
+        request: &Message,
+        families: &[AddressFamily],
+        decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, LinkError> {
+        let found = self.0.dump(&encode(request, DUMP), |message| {
+            families.contains(&(*message.body.first()?).into()).then(|| decode(message.body))
+        });
+        let decoded = |all: Vec<_>| Result::<_, DecodeError>::from_iter(all).map_err(io::Error::other);
+        found.and_then(decoded).map_err(LinkError::during(operation))
+    }
+
+    pub(super) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {
+        self.dump("list links", &Message::GetLink(LinkMessage::default()), &[AddressFamily::Unspec], link)
+    }
+
+    /// The addresses of one link, or of all.
+    pub(crate) fn addresses(&self, link: Option<u32>) -> Result<Vec<LinkAddress>, LinkError> {
+        let mut request = AddressMessage::default();
+        request.header.index = link.unwrap_or(0);
+        let all =
+            self.dump("list addresses", &Message::GetAddress(request), &IP_FAMILIES, AddressMessage::parse)?;
+        Ok(all
+            .iter()
+            .filter_map(address)
+            .filter(|found| link.is_none_or(|link| link == found.link))
+            .collect())
+    }
+
+    /// The main table's routes through a gateway that have this routing protocol number.
+    pub(super) fn routes(&self, protocol: u8, links: &[LinkDetails]) -> Result<Vec<Route>, LinkError> {
+        let mut found = Vec::new();
+        for family in IP_FAMILIES {
+            // The request names no table: that is an error in a namespace whose main table is still unused.
+            let mut request = RouteMessage::default();
+            request.header.address_family = family;
+            request.header.protocol = protocol.into();
+            let all =
+                self.dump("list routes", &Message::GetRoute(request), &[family], RouteMessage::parse)?;
+            let ours = all.iter().filter(|RouteMessage { header, .. }| {
+                header.table == RouteHeader::RT_TABLE_MAIN && header.protocol == protocol.into()
+            });
+            found.extend(ours.filter_map(|message| route(message, links)));
+        }
+        Ok(found)
+    }
+
+    /// The permanent ARP and NDP entries of a link.
+    pub(super) fn neighbours(&self, link: u32) -> Result<Vec<Neighbour>, LinkError> {
+        let mut request = NeighbourMessage::default();
+        request.attributes.push(NeighbourAttribute::IfIndex(link));
+        let request = Message::GetNeighbour(request);
+        let all = self.dump("list neighbours", &request, &IP_FAMILIES, NeighbourMessage::parse)?;
+        let permanent = all.iter().filter(|entry| entry.header.state == NeighbourState::Permanent);
+        Ok(permanent.filter_map(|entry| neighbour(entry, link)).collect())
+    }
+
+    /// The FDB entries of a link that have a destination.
+    pub(super) fn fdb(&self, link: u32) -> Result<Vec<Neighbour>, LinkError> {
+        let mut request = NeighbourMessage::default();
+        request.header.family = AddressFamily::Bridge;
+        request.header.ifindex = link;
+        let request = Message::GetNeighbour(request);
+        let all =
+            self.dump("list FDB entries", &request, &[AddressFamily::Bridge], NeighbourMessage::parse)?;
+        Ok(all.iter().filter_map(|entry| neighbour(entry, link)).collect())
+    }
+}
+
+fn encode(message: &Message, flags: u16) -> Vec<u8> {
+    let (mut body, mut bytes) = (vec![0; message.buffer_len()], Vec::new());
+    message.serialize(&mut body);
+    netlink::message(&mut bytes, message.message_type(), REQUEST | flags, 0, |out| out.extend(body));
+    bytes
+}
+
+/// Decodes attribute by attribute: an unused one that a newer kernel has extended must not hide the link.
+fn link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
+    let header = LinkHeader::parse(body)?;
+    let mut link = LinkDetails {
+        index: header.index,
+        up: header.flags.contains(LinkFlags::Up),
+        ..LinkDetails::default()
+    };
+    for attribute in NlasIterator::new(&body[LINK_HEADER_BYTES..]) {
+        match LinkAttribute::parse_with_param(&attribute?, header.interface_family) {
+            Ok(LinkAttribute::IfName(name)) => link.name = name,
+            Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
+            Ok(LinkAttribute::Address(bytes)) => link.mac = bytes.try_into().ok().map(MacAddress),
+            Ok(LinkAttribute::LinkInfo(all)) => {
+                for info in all {
+                    if let LinkInfo::Data(InfoData::Vxlan(settings)) = info {
+                        link.vxlan = settings;
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(link)
+}
+
+fn address(AddressMessage { header, attributes, .. }: &AddressMessage) -> Option<LinkAddress> {
+    let (mut local, mut other) = (None, None);
+    for attribute in attributes {
+        match attribute {
+            AddressAttribute::Local(address) => local = Some(*address),
+            // The peer of a point-to-point link; otherwise IPv6 sends only this one.
+            AddressAttribute::Address(address) => other = Some(*address),
+            _ => {}
+        }
+    }
+    let net = IpNet::new(local.or(other)?, header.prefix_len).ok()?;
+    Some(LinkAddress { link: header.index, net, global: header.scope == AddressScope::Universe })
+}
+
+fn route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {
+    let ip = |address: &RouteAddress| match *address {
+        RouteAddress::Inet(address) => Some(IpAddr::V4(address)),
+        RouteAddress::Inet6(address) => Some(IpAddr::V6(address)),
+        _ => None,
+    };
+    let (mut destination, mut gateway, mut link) = (None, None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Destination(address) => destination = ip(address),
+            RouteAttribute::Gateway(address) => gateway = ip(address),
+            RouteAttribute::Oif(index) => link = links.iter().find(|link| link.index == *index),
+            _ => {}
+        }
+    }
+    // A default route has no destination.
+    let destination = IpNet::new(destination.or(gateway)?, message.header.destination_prefix_length).ok()?;
+    Some(Route { destination: destination.trunc(), gateway: gateway?, link: link?.name.clone() })
+}
+
+fn neighbour(message: &NeighbourMessage, link: u32) -> Option<Neighbour> {
+    let (mut mac, mut address) = (None, None);
+    for attribute in &message.attributes {
+        match attribute {
+            NeighbourAttribute::LinkLayerAddress(bytes) => mac = bytes[..].try_into().ok().map(MacAddress),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet(v4)) => address = Some((*v4).into()),
+            NeighbourAttribute::Destination(NeighbourAddress::Inet6(v6)) => address = Some((*v6).into()),
+            // In an FDB entry only the length tells the family.
+            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
+                let v4 = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
+                address = v4.or_else(|_| <[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from)).ok();
+            }
+            _ => {}
+        }
+    }
+    (message.header.ifindex == link).then_some(Neighbour { mac: mac?, address: address? })
+}

@@ -6,7 +6,7 @@ SHELL := /bin/bash
 BIN := out/bin
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 
-help: ## What each target does
+help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s %s\n", $$1, $$2 }' Makefile
 
 setup: ## Install what is missing on a fresh Debian 12 machine with Rust
@@ -27,26 +27,30 @@ images: setup ## Build the container images of the demo and the tests
 quickstart: build images ## Start a cluster of one node and show a real application on it
 	scripts/quickstart
 
-check: ## The loop of a developer: format, lints, tidy, quick tests
+check: ## Check format, lints, tidy, quick tests
 	cargo fmt --all --check
 	cargo clippy --workspace --all-targets --quiet -- --deny warnings
 	cargo xtask tidy
 	cargo nextest run --workspace --no-tests=pass
 
-test: setup-tests ## Everything that CI runs
+test: setup-tests ## Run everything that CI runs
 	scripts/test
 
-vm-test: setup-tests build ## The tests that need a kernel, on Debian's, in a virtual machine
+vm-test: setup-tests build ## Run the kernel tests in a virtual machine with Debian's kernel
 	cargo xtask vm --skiff $(BIN)/skiff
 
-bench: release images ## Measure; prints ratios and CPU-seconds per operation
+bench: release images ## Run the benchmarks
 	scripts/bench
 
-bench-stock: setup-tests release ## The same load on Skiff and on the stock Go control plane, beside each other
+bench-stock: setup-tests release ## Benchmark Skiff beside the stock control plane
 	scripts/bench-load skiff stock
 
-soak: setup-tests release images ## The same tests with larger counts; results belong into docs/soak.md
+soak: setup-tests release images ## Run the tests with larger counts (see docs/soak.md)
 	cargo xtask images --applications
 	SKIFF_SOAK=20 SKIFF_REQUIRE_CONTAINERD=1 cargo nextest run --workspace --profile soak --cargo-profile soak
+	SKIFF_FUZZ_SECONDS=60 scripts/fuzz
 
-.PHONY: help setup setup-tests release build images quickstart check test vm-test bench bench-stock soak
+fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
+	scripts/fuzz
+
+.PHONY: help setup setup-tests release build images quickstart check test vm-test bench bench-stock soak fuzz

@@ -1,5 +1,5 @@
-//! The request path as a whole, over an embedded store on a simulated disk: whatever is asked, the answer is one, and never
-//! that the server failed. Nothing is stored: every write is a dry run.
+//! The whole request path, over an embedded store on a simulated disk. Every request must get a response that is not a
+//! server error. Writes are dry runs.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -24,21 +24,21 @@ use store::simdisk::SimDisk;
 use store::{EmbeddedStore, Options};
 use tokio::runtime::{Builder, Runtime};
 
-/// How much of an answer is read.
-const READ: usize = 1 << 20;
+/// The most bytes read from a response.
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// A server and the thread that it runs in. Time passes whenever everybody waits.
-struct Served {
+/// An API server and its runtime, with paused time.
+struct Fixture {
     runtime: Runtime,
     server: Arc<ApiServer>,
 }
 
 thread_local! {
-    static SERVED: LazyCell<Served> = LazyCell::new(|| {
+    static FIXTURE: LazyCell<Fixture> = LazyCell::new(|| {
         let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().expect("a runtime");
         let server = runtime.block_on(start());
-        Served { runtime, server }
+        Fixture { runtime, server }
     });
 }
 
@@ -87,25 +87,25 @@ fn admin() -> UserInfo {
     UserInfo::new("admin", &["system:masters", "system:authenticated"])
 }
 
-/// What an answer says, as far as it comes without waiting: watches are not waited for.
+/// Reads the part of a response that is ready; does not wait for watches.
 async fn read(response: Response<Body>) -> String {
     let (parts, mut body) = response.into_parts();
     let mut bytes = Vec::new();
     let ended = loop {
         match body.frame().now_or_never() {
             Some(Some(Ok(frame))) => bytes.extend(frame.into_data().unwrap_or_default()),
-            Some(Some(Err(error))) => panic!("the answer breaks off: {error}"),
+            Some(Some(Err(error))) => panic!("the response body failed: {error}"),
             Some(None) => break true,
             None => break false,
         }
-        if bytes.len() > READ {
+        if bytes.len() > MAX_RESPONSE_BYTES {
             break false;
         }
     };
     let code = parts.status.as_u16();
     let value: Value = serde_json::from_slice(&bytes).unwrap_or_default();
     let message = value["message"].as_str().unwrap_or_default();
-    // Upstream answers these mistakes of clients so.
+    // Upstream also returns 500 for these client errors.
     let typed = message.starts_with("failed to create typed patch object");
     assert!(code != 500 || typed, "{}", String::from_utf8_lossy(&bytes));
     if ended
@@ -118,16 +118,11 @@ async fn read(response: Response<Body>) -> String {
         let sound = whole || lines.clone().all(|line| serde_json::from_slice::<Value>(line).is_ok());
         assert!(!plain || sound, "no JSON: {}", String::from_utf8_lossy(&bytes));
     }
-    format!("{} {} {message}", word(code), value["reason"].as_str().unwrap_or_default())
-}
-
-/// A code in letters, which is what counts of what is said.
-fn word(code: u16) -> String {
-    code.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')).collect()
+    format!("{code} {} {message}", value["reason"].as_str().unwrap_or_default())
 }
 
 fn ask(request: Request<Bytes>, user: Option<UserInfo>) -> String {
-    SERVED.with(|served| {
+    FIXTURE.with(|served| {
         let (parts, body) = request.into_parts();
         served.runtime.block_on(async {
             let response = match user {
@@ -195,13 +190,13 @@ pub fn certificate_requests(input: &[u8]) -> String {
     ask(request.body(object.to_string().into()).expect("a request"), Some(admin()))
 }
 
-/// What a stranger shows as his token.
+/// Authenticates the input as a bearer token.
 pub fn bearer_tokens(input: &[u8]) -> String {
     let Ok(value) = http::HeaderValue::from_bytes(&[b"Bearer ", input].concat()) else {
         return "no header".to_owned();
     };
     let request = Request::get("/api/v1/namespaces/default/secrets").header("authorization", value);
     let said = ask(request.body(Bytes::new()).expect("a request"), None);
-    assert!(said.starts_with(&word(401)) || said.starts_with(&word(403)), "{said}");
+    assert!(said.starts_with("401") || said.starts_with("403"), "{said}");
     said
 }

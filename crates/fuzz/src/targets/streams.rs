@@ -7,7 +7,7 @@ use host::dbus::Message;
 use streaming::{spdy, websocket};
 use tokio_util::codec::Decoder;
 
-/// What is read of bytes that come in pieces of some size; `say` puts the pieces of one thing together.
+/// Decodes `input` in chunks of `size`; `say` describes each decoded item.
 fn read<D>(mut frames: D, input: &[u8], size: usize, say: fn(D::Item, &mut Vec<u8>)) -> (Vec<u8>, String)
 where
     D: Decoder<Error: Display>,
@@ -26,7 +26,7 @@ where
     (said, String::new())
 }
 
-/// What clients send over a WebSocket.
+/// WebSocket frames from clients.
 pub fn websocket_frames(input: &[u8]) -> String {
     let say = |item, said: &mut Vec<u8>| match item {
         websocket::Received::Part { first, bytes } => {
@@ -41,7 +41,7 @@ pub fn websocket_frames(input: &[u8]) -> String {
     format!("{} {}", whole.0.len(), whole.1)
 }
 
-/// What kubelets send over SPDY.
+/// SPDY frames from kubelets.
 pub fn spdy_frames(input: &[u8]) -> String {
     let say = |item, said: &mut Vec<u8>| match item {
         spdy::Frame::Data { bytes, last, .. } => {
@@ -56,7 +56,7 @@ pub fn spdy_frames(input: &[u8]) -> String {
     format!("{} {}", whole.0.len(), whole.1)
 }
 
-/// What plugins and programs of the node send to a gRPC server's socket, after the words with which HTTP/2 begins.
+/// HTTP/2 frames from node plugins to a gRPC server, after the connection preface.
 pub fn grpc_authorities(input: &[u8]) -> String {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let say = |frame: bytes::Bytes, said: &mut Vec<u8>| said.extend_from_slice(&frame);
@@ -69,7 +69,7 @@ pub fn grpc_authorities(input: &[u8]) -> String {
     format!("{} {} {}", whole.0.len(), input.starts_with(&whole.0), whole.1)
 }
 
-/// What the system's message bus says.
+/// Messages from the system bus.
 pub fn dbus_messages(input: &[u8]) -> String {
     match Message::first(input) {
         Ok(None) => "not whole".to_owned(),

@@ -1,4 +1,4 @@
-//! What is made of JSON and YAML: objects, patches, applied objects and who owns their fields.
+//! JSON and YAML input: objects, patches, server-side apply and managed fields.
 
 use api_catalog::catalog;
 use api_machinery::apply::{Part, Write};
@@ -18,7 +18,7 @@ fn deployments() -> &'static Resource {
 
 fn judged(decoded: Result<Decoded, DecodeError>) -> Result<Value, String> {
     let decoded = decoded.map_err(|error| error.to_string())?;
-    assert!(!decode::is_too_deep(&decoded.value), "what was decoded is not too deep");
+    assert!(!decode::is_too_deep(&decoded.value), "a decoded value is within the depth limit");
     Ok(decoded.value)
 }
 
@@ -43,10 +43,11 @@ pub fn json(input: &[u8]) -> String {
     let typed = decode::json(input, Some(schema));
     let value = match judged(decode::json(input, None)) {
         Ok(value) => value,
-        // What a schema does not know is skipped, and may be what only nearly is JSON.
+        // Unknown fields are skipped without full JSON validation.
         Err(why) => return format!("{why}{}", typed.is_ok()),
     };
-    let again = decode::json(value.to_string().as_bytes(), None).expect("what was read is written as JSON");
+    let again =
+        decode::json(value.to_string().as_bytes(), None).expect("a decoded value can be encoded as JSON");
     assert_eq!(again.value, value);
     let typed = typed.expect("a schema refuses nothing that is JSON");
     let mut pruned = value;
@@ -65,7 +66,7 @@ pub fn yaml(input: &[u8]) -> String {
     }
 }
 
-/// An object of the kind that it says it is, through all rules of that kind.
+/// Runs an object through the defaulting and validation of its kind.
 pub fn objects(input: &[u8]) -> String {
     let said = match judged(decode::json(input, None)) {
         Ok(said) => said,
@@ -87,7 +88,7 @@ pub fn objects(input: &[u8]) -> String {
     fill(&mut object);
     let mut again = object.clone();
     fill(&mut again);
-    assert_eq!(again, object, "what has its defaults needs no more");
+    assert_eq!(again, object, "defaulting is idempotent");
     let old = object.clone();
     (rules.prepare_create)(&mut object);
     (rules.validate)(&object, &mut errors);
@@ -114,7 +115,7 @@ pub fn json_patches(input: &[u8]) -> String {
     };
     let done = patch.try_apply(&document);
     if let Ok(done) = &done {
-        assert!(!decode::is_too_deep(done), "what was patched is not too deep");
+        assert!(!decode::is_too_deep(done), "a patched value is within the depth limit");
         let most = input.len() + decode::MAX_BYTES;
         assert!(done.to_string().len() <= 2 * most, "copies are bounded");
     }
@@ -181,16 +182,16 @@ pub fn apply(input: &[u8]) -> String {
         Ok(first) => {
             let stored = owned(first.object, &first.tracked.json);
             let second = api_machinery::apply::apply(Some(&stored), &applied, &write, false);
-            let second = second.expect("what was applied may be applied again");
+            let second = second.expect("a configuration can be applied twice");
             assert_eq!(owned(second.object, &second.tracked.json), stored);
-            assert!(!second.tracked.changed, "and changes nothing");
+            assert!(!second.tracked.changed, "apply is idempotent");
             said(known)
         }
         Err(error) => error.to_string(),
     }
 }
 
-/// What a client sends as owners of fields.
+/// `managedFields` as sent by a client.
 pub fn managed_fields(input: &[u8]) -> String {
     let list = match judged(decode::json(input, None)) {
         Ok(list) => list,

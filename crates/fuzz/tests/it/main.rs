@@ -1,40 +1,33 @@
-//! Every target: its corpus, then changes of it; a minute of them with `SKIFF_SOAK`. A harmful input is left in `out/fuzz`.
-//! `SKIFF_FUZZ_SEED=N` repeats a search, `SKIFF_FUZZ_SECONDS=N` makes it longer.
+//! Replays each target's corpus.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
 
-use fuzz::search::{Budget, search};
+use fuzz::limits::{self, MAX_CPU_TIME};
 use fuzz::{TARGETS, Target};
 
-/// Changes that are tried whenever tests run.
-const INPUTS: u64 = 300;
-/// How long a soak tries.
-const SOAK: Duration = Duration::from_secs(60);
-
-fn number(variable: &str) -> Option<u64> {
-    std::env::var(variable).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
-}
-
-fn try_all(name: &str) {
-    let target: &Target = TARGETS.iter().find(|target| target.name == name).expect("a target");
-    let soak = number("SKIFF_SOAK").map(|_| SOAK);
-    let time = number("SKIFF_FUZZ_SECONDS").map(Duration::from_secs).or(soak);
-    let budget = time.map_or(Budget::Inputs(INPUTS), Budget::Time);
-    // A soak looks where none has looked before.
-    let fresh = || if time.is_some() { api_machinery::entropy::Entropy::from_os().u64() } else { 1 };
-    let seed = number("SKIFF_FUZZ_SEED").unwrap_or_else(fresh);
-    match search(target, seed, budget) {
-        Ok(found) => {
-            println!("{name}: {} inputs, {} things said of them", found.inputs, found.said);
-            assert!(found.said > 1, "{name} tells no inputs apart");
+fn replay(name: &str) {
+    let target = Target::named(name).unwrap();
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    assert!(root.join(format!("dictionaries/{name}.dict")).is_file(), "{name} has no dictionary");
+    let mut outcomes = BTreeSet::new();
+    for entry in fs::read_dir(root.join("corpus").join(name)).unwrap() {
+        let file = entry.unwrap().path();
+        // A stack overflow kills the process; the last line printed then names the input.
+        println!("{}", file.display());
+        let input = fs::read(&file).unwrap();
+        for input in [&input[..], &input[..input.len() / 2]] {
+            let outcome = limits::check(target, input, MAX_CPU_TIME);
+            outcomes.insert(outcome.unwrap_or_else(|error| panic!("{}: {error}", file.display())));
         }
-        Err(error) => panic!("{error} (seed {seed})"),
     }
+    assert!(outcomes.len() > 1, "{name} has the same outcome for all inputs");
 }
 
 macro_rules! targets {
     ($($name:ident)+) => {
-        $(#[test] fn $name() { try_all(stringify!($name)) })+
+        $(#[test] fn $name() { replay(stringify!($name)) })+
 
         #[test]
         fn every_target_has_a_test() {

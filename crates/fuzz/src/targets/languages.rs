@@ -179,8 +179,8 @@ thread_local! {
     });
 }
 
-/// A header and claims, each on a line, signed with the right key; `KID` stands for its name. Whatever else they say, tokens
-/// that pass are of this algorithm and issuer and good now.
+/// A JWT header and claims, one line each, signed with the right key; `KID` stands for the key id. An accepted token
+/// must have the expected algorithm and issuer and be valid now.
 pub fn tokens(input: &[u8]) -> String {
     let Some((header, claims)) = text(input).and_then(|text| text.split_once('\n')) else {
         return NO_TEXT.to_owned();
@@ -204,7 +204,7 @@ pub fn tokens(input: &[u8]) -> String {
             Ok(claims) => {
                 let header: Value = serde_json::from_str(&header).expect("a header");
                 assert_eq!(header["alg"], "ES256");
-                // What upstream's controller signs is looked up in its Secret.
+                // Legacy tokens are checked against their Secret.
                 assert!(claims.iss == ISSUER || claims.held_by().is_some());
                 assert!(claims.aud.iter().any(|audience| audience == ISSUER));
                 "fine".to_owned()
@@ -214,7 +214,7 @@ pub fn tokens(input: &[u8]) -> String {
     })
 }
 
-/// A question to the cluster's DNS, and the same bytes as what an upstream answers.
+/// Parses the input as a DNS query and as an upstream's response.
 pub fn dns_queries(input: &[u8]) -> String {
     ZONE.with(|zone| {
         let mut said = String::new();

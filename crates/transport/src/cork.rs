@@ -1,10 +1,10 @@
-//! Lets the frames of an HTTP/2 connection leave together.
+//! Coalesces the writes of an HTTP/2 connection.
 //!
-//! The library flushes behind every body, which is a TLS record, a system call and a peer woken for each answer. Here a flush
-//! only asks for another turn of the connection's task; what has gathered is sent when that begins, by reading. There is no
-//! timer: when nothing else is to be done, the next turn is at once.
+//! hyper flushes after every body, which costs a TLS record, a system call and a wakeup of the peer per response. Here
+//! a flush only schedules another poll of the connection's task, and the buffered bytes are sent when that poll starts
+//! to read. There is no timer, so an idle connection sends at once.
 //!
-//! Deliberately absent: protocols that do not always listen, as HTTP/1. What they write would stay here.
+//! Not for protocols that do not read continuously, such as HTTP/1: their writes would stay in the buffer.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes that wait at most.
-const MOST: usize = 63 << 10;
+const MAX_BUFFERED: usize = 63 << 10;
 
 /// A connection whose one task reads it in every turn.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct Corked<S> {
 enum State {
     Sent,
     Gathering,
-    /// The task will have another turn: it has asked for one, or the stream wakes it when there is room.
+    /// The task will be polled again: it has woken itself, or the stream will wake it when writable.
     Due,
 }
 
@@ -80,12 +80,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         context: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.waiting.len() == MOST {
+        if self.waiting.len() == MAX_BUFFERED {
             ready!(self.poll_send(context))?;
         }
         let before = self.waiting.len();
         for piece in pieces {
-            let fits = piece.len().min(MOST - self.waiting.len());
+            let fits = piece.len().min(MAX_BUFFERED - self.waiting.len());
             self.waiting.extend_from_slice(&piece[..fits]);
         }
         if self.state == State::Sent {
@@ -147,10 +147,10 @@ mod tests {
     async fn a_slow_peer_holds_the_writer_up_is_heard_and_loses_nothing() {
         let (ours, mut theirs) = duplex(64);
         let mut ours = Corked::new(ours);
-        let all: Vec<u8> = (0..=250).cycle().take(3 * MOST).collect();
+        let all: Vec<u8> = (0..=250).cycle().take(3 * MAX_BUFFERED).collect();
         let mut left = &all[..];
         assert!(timeout(LONG, ours.write_all_buf(&mut left)).await.is_err());
-        assert!(all.len() - left.len() <= MOST + 64);
+        assert!(all.len() - left.len() <= MAX_BUFFERED + 64);
         theirs.write_u8(7).await.expect("written");
         assert_eq!(ours.read_u8().await.expect("heard"), 7);
         let mut heard = Vec::new();

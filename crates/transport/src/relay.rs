@@ -1,7 +1,7 @@
-//! Carries bytes between two connections, whatever they speak.
+//! Copies bytes between two connections in both directions.
 //!
-//! Whoever has heard enough closes although more is on its way to him. That must cost neither side what was said before: so
-//! what has been read is written, also when nothing more can be read, and who still talks is listened to until he hears it.
+//! A peer may close while data is still on its way to it. No data already sent may be lost then: bytes read are always
+//! written, and a peer that is still sending is drained until it sees the close.
 
 use std::io;
 use std::pin::pin;
@@ -10,15 +10,15 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink, split};
 use tokio::time::timeout;
 
-/// How long one direction goes on when the other has ended.
+/// How long one direction continues after the other has closed.
 const LINGER: Duration = Duration::from_secs(10);
-/// What is carried at a time.
-const BYTES: usize = 8 << 10;
+/// The copy buffer's size.
+const BUFFER_SIZE: usize = 8 << 10;
 
-/// Carries bytes both ways until one side ends, and what is on its way then.
+/// Copies both ways until one side closes, then delivers the data in flight.
 ///
 /// # Errors
-/// How a connection broke; what it had said has been passed on.
+/// A connection failed. Data read from it has been delivered.
 pub async fn relay(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + AsyncWrite) -> io::Result<()> {
     let ((mut from_one, mut to_one), (mut from_other, mut to_other)) = (split(one), split(other));
     let mut there = pin!(carry(&mut from_one, &mut to_other));
@@ -30,9 +30,9 @@ pub async fn relay(one: impl AsyncRead + AsyncWrite, other: impl AsyncRead + Asy
     ended.and(rest?)
 }
 
-/// Carries one direction to its end.
+/// Copies one direction until end of stream.
 async fn carry(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    let mut buffer = vec![0; BYTES];
+    let mut buffer = vec![0; BUFFER_SIZE];
     loop {
         let read = from.read(&mut buffer).await;
         let bytes = *read.as_ref().unwrap_or(&0);
@@ -45,7 +45,7 @@ async fn carry(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + 
             to.flush().await
         };
         if let Err(error) = written.await {
-            // A connection that is closed with something unread takes with it what its owner has not been told yet.
+            // Closing a socket with unread data sends a reset, which discards data that the peer has not read yet.
             copy(from, &mut sink()).await?;
             return Err(error);
         }
@@ -61,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    /// Has said something and closed, although more was on its way to it.
+    /// A peer that has sent its data and closed with input pending.
     struct Closed(&'static [u8]);
 
     impl AsyncRead for Closed {
@@ -94,7 +94,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn last_words_reach_who_still_talks() {
-        // Room for less than what is said, and a client that reads late.
+        // A buffer smaller than the data, and a client that reads late.
         let (client, near) = duplex(4);
         let (mut hears, mut talks) = split(client);
         let talking = async {

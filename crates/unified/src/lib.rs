@@ -1,5 +1,5 @@
-//! Nothing but dependencies. Cargo gives a library the features that the crates being built ask for, so that testing one
-//! crate would build most libraries anew, and testing another once more. Every crate has this one among its development
-//! dependencies: whichever is tested, libraries are built as they are for the whole workspace, once.
+//! Dependencies only. Cargo resolves a library's features from the crates being built, so testing different crates
+//! would rebuild most libraries. Every crate has this one as a dev-dependency, which gives all of them the workspace's
+//! features.
 //!
-//! `cargo xtask tidy` says what is missing in `Cargo.toml`.
+//! `cargo xtask tidy` reports features missing from `Cargo.toml`.

@@ -11,7 +11,7 @@ pub(super) const IMAGES: &[Image] = &[
         packages: &["libc6"],
         copies: &[("out/traefik/bin/traefik", "traefik")],
         files: &[("etc/passwd", PASSWD), ("etc/group", GROUP)],
-        folders: &["tmp"],
+        directories: &["tmp"],
         links: &[],
         config: || json!({"Entrypoint": ["/traefik"], "User": "65534"}),
     },
@@ -35,7 +35,7 @@ pub(super) const IMAGES: &[Image] = &[
             ("etc/passwd", "root:x:0:0:root:/root:/bin/sh\npostgres:x:999:999:postgres:/tmp:/bin/sh\n"),
             ("etc/group", "root:x:0:\npostgres:x:999:\n"),
         ],
-        folders: &["tmp"],
+        directories: &["tmp"],
         links: &[("bin/sh", "busybox")],
         config: || {
             json!({

@@ -1,4 +1,4 @@
-//! Writes a folder as an OCI image archive of one layer, reproducibly: sorted entries, no times, owner root.
+//! Writes a directory as a reproducible single-layer OCI image archive: sorted entries, no timestamps, owned by root.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
-/// How the layer is stored.
+/// The compression of the layer.
 #[derive(Clone, Copy)]
 pub enum Layer {
     /// Compressed, as registries serve it.
@@ -131,19 +131,19 @@ mod tests {
 
     #[test]
     fn the_same_folder_gives_the_same_layer_and_nothing_of_the_machine() {
-        let folder = std::env::temp_dir().join(format!("skiff-archive-{}", std::process::id()));
-        fs::create_dir_all(folder.join("etc")).unwrap();
-        fs::write(folder.join("etc/b"), "b").unwrap();
-        fs::write(folder.join("a"), "a").unwrap();
-        let first = layer(&folder).unwrap();
-        fs::write(folder.join("a"), "a").unwrap();
-        assert_eq!(digest(&first), digest(&layer(&folder).unwrap()), "a newer mtime changes nothing");
+        let directory = std::env::temp_dir().join(format!("skiff-archive-{}", std::process::id()));
+        fs::create_dir_all(directory.join("etc")).unwrap();
+        fs::write(directory.join("etc/b"), "b").unwrap();
+        fs::write(directory.join("a"), "a").unwrap();
+        let first = layer(&directory).unwrap();
+        fs::write(directory.join("a"), "a").unwrap();
+        assert_eq!(digest(&first), digest(&layer(&directory).unwrap()), "a newer mtime changes nothing");
         let names: Vec<String> = tar::Archive::new(first.as_slice())
             .entries()
             .unwrap()
             .map(|entry| entry.unwrap().path().unwrap().display().to_string())
             .collect();
         assert_eq!(names, ["a", "etc", "etc/b"]);
-        crate::remove_build_output(folder).unwrap();
+        crate::system::remove_build_output(directory).unwrap();
     }
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use archive::Layer;
 
-/// One image: what goes into its root and how it starts.
+/// An image's files and entry point.
 struct Image {
     /// The reference under which a runtime knows it; also the name of the archive.
     reference: &'static str,
@@ -23,8 +23,8 @@ struct Image {
     copies: &'static [(&'static str, &'static str)],
     /// Further files: path below the root, content.
     files: &'static [(&'static str, &'static str)],
-    /// Empty folders that the program expects.
-    folders: &'static [&'static str],
+    /// Empty directories that the program expects.
+    directories: &'static [&'static str],
     /// Symbolic links: path below the root, target.
     links: &'static [(&'static str, &'static str)],
     config: fn() -> Value,
@@ -34,8 +34,8 @@ const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nwww-data:x:33:33:www-data:/
                       nobody:x:65534:65534:nobody:/nonexistent:/bin/false\n";
 const GROUP: &str = "root:x:0:\nwww-data:x:33:\nnogroup:x:65534:\n";
 
-/// Serves the mounted page and tells which pod answered. While `/run/draining` is there, each answer ends its connection
-/// and the readiness probe fails: clients move on without a broken request before SIGQUIT comes.
+/// Serves the mounted page and reports the pod's name. While `/run/draining` exists, each response closes its
+/// connection and the readiness probe fails, so clients move on without a failed request before SIGQUIT.
 const NGINX_CONF: &str = "\
 daemon off;
 user www-data;
@@ -81,7 +81,7 @@ const IMAGES: &[Image] = &[
             ("etc/nginx/nginx.conf", NGINX_CONF),
             ("usr/share/nginx/html/index.html", "no page is mounted here\n"),
         ],
-        folders: &["run", "tmp", "var/log/nginx", "var/lib/nginx", "root"],
+        directories: &["run", "tmp", "var/log/nginx", "var/lib/nginx", "root"],
         links: &[
             ("bin/sh", "busybox"),
             ("bin/touch", "busybox"),
@@ -105,7 +105,7 @@ const IMAGES: &[Image] = &[
         packages: &["busybox-static"],
         copies: &[],
         files: &[("etc/passwd", PASSWD), ("etc/group", GROUP)],
-        folders: &["run", "tmp", "root", "var/tmp"],
+        directories: &["run", "tmp", "root", "var/tmp"],
         links: &[
             ("bin/sh", "busybox"),
             ("bin/sleep", "busybox"),
@@ -154,7 +154,7 @@ fn build_all(images: &[Image], layer: Layer, out: &Path) -> Result<()> {
         let root = out.join("root").join(image.archive);
         assemble(image, &root, &out.join("packages"))?;
         archive::write(&root, image.reference, (image.config)(), layer, &archive)?;
-        crate::remove_build_output(&root)?;
+        crate::system::remove_build_output(&root)?;
         println!("{} -> {}", image.reference, archive.display());
     }
     Ok(())
@@ -163,37 +163,37 @@ fn build_all(images: &[Image], layer: Layer, out: &Path) -> Result<()> {
 /// Unpacks the packages and adds the image's own files.
 fn assemble(image: &Image, root: &Path, packages: &Path) -> Result<()> {
     if root.exists() {
-        crate::remove_build_output(root)?;
+        crate::system::remove_build_output(root)?;
     }
     fs::create_dir_all(root)?;
     fs::create_dir_all(packages)?;
     for package in image.packages {
         let file = fetch(package, packages)?;
         let file = file.to_str().context("package paths are UTF-8")?;
-        crate::run(
+        crate::system::run(
             "dpkg-deb",
             &["--extract", file, root.to_str().context("image paths are UTF-8")?],
             packages,
         )?;
     }
     for documentation in ["usr/share/doc", "usr/share/man", "usr/share/lintian", "usr/share/info"] {
-        let folder = root.join(documentation);
-        if folder.exists() {
-            crate::remove_build_output(folder)?;
+        let directory = root.join(documentation);
+        if directory.exists() {
+            crate::system::remove_build_output(directory)?;
         }
     }
     for (from, to) in image.copies {
         let to = root.join(to);
         let to = to.to_str().context("image paths are UTF-8")?;
-        crate::run("cp", &["--recursive", "--dereference", from, to], &crate::repository())
+        crate::system::run("cp", &["--recursive", "--dereference", from, to], &crate::system::repository())
             .context("run `make setup-tests` first")?;
     }
-    for folder in image.folders {
-        fs::create_dir_all(root.join(folder))?;
+    for directory in image.directories {
+        fs::create_dir_all(root.join(directory))?;
     }
     for (path, content) in image.files {
         let file = root.join(path);
-        fs::create_dir_all(file.parent().context("an image file lies in a folder")?)?;
+        fs::create_dir_all(file.parent().context("an image file has a parent directory")?)?;
         fs::write(file, content)?;
     }
     for (path, target) in image.links {
@@ -203,9 +203,9 @@ fn assemble(image: &Image, root: &Path, packages: &Path) -> Result<()> {
 }
 
 /// The package's file, downloaded once.
-pub fn fetch(package: &str, folder: &Path) -> Result<PathBuf> {
+pub fn fetch(package: &str, directory: &Path) -> Result<PathBuf> {
     let have = || -> Result<Option<PathBuf>> {
-        let mut found: Vec<PathBuf> = fs::read_dir(folder)?
+        let mut found: Vec<PathBuf> = fs::read_dir(directory)?
             .map(|entry| entry.map(|entry| entry.path()))
             .collect::<std::io::Result<Vec<_>>>()?;
         found.retain(|path| {
@@ -219,10 +219,10 @@ pub fn fetch(package: &str, folder: &Path) -> Result<PathBuf> {
     if let Some(file) = have()? {
         return Ok(file);
     }
-    let download = || crate::run("apt-get", &["download", "-q", package], folder);
+    let download = || crate::system::run("apt-get", &["download", "-q", package], directory);
     if download().is_err() {
         // A machine that never had, or has old, lists of what there is.
-        crate::run("apt-get", &["update", "-q"], folder)?;
+        crate::system::run("apt-get", &["update", "-q"], directory)?;
         download()?;
     }
     match have()? {

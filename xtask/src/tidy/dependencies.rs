@@ -1,4 +1,4 @@
-//! Which workspace crate may depend on which. The table is the architecture; cargo's own metadata is the fact.
+//! The allowed dependencies between workspace crates, checked against `cargo metadata`.
 
 use std::path::Path;
 
@@ -61,8 +61,11 @@ const SHARED: [&str; 3] = ["field-support", "retry", "transport"];
 
 /// The crates of the workspace, as cargo describes them.
 pub fn packages(repository: &Path) -> Result<Vec<Value>> {
-    let metadata =
-        crate::run("cargo", &["metadata", "--format-version=1", "--no-deps", "--offline"], repository)?;
+    let metadata = crate::system::run(
+        "cargo",
+        &["metadata", "--format-version=1", "--no-deps", "--offline"],
+        repository,
+    )?;
     let mut metadata: Value = serde_json::from_slice(&metadata)?;
     match metadata["packages"].take() {
         Value::Array(packages) => Ok(packages),

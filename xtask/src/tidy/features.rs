@@ -1,5 +1,4 @@
-//! Whichever crate is tested, libraries must be built with the same features, or each is built several times: what the
-//! workspace asks for is what `crates/unified` asks for.
+//! Checks that each crate alone resolves the same library features as the workspace, so that libraries are built once.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,7 +21,7 @@ pub fn check(repository: &Path, packages: &[String]) -> Result<Vec<String>> {
 fn libraries(repository: &Path, selected: &str) -> Result<BTreeSet<String>> {
     let arguments =
         ["tree", selected, "--locked", "--edges=normal,build,dev", "--prefix=none", "--format={p} [{f}]"];
-    let tree = String::from_utf8(crate::run("cargo", &arguments, repository)?)?;
+    let tree = String::from_utf8(crate::system::run("cargo", &arguments, repository)?)?;
     let lines = tree.lines().map(|line| line.trim_end_matches(" (*)"));
     Ok(lines.filter(|line| line.ends_with(']')).map(str::to_owned).collect())
 }

@@ -20,7 +20,7 @@ pub fn check(repository: &Path, files: &[PathBuf], bless: bool) -> Result<Vec<St
             .with_context(|| format!("cannot parse {}", file.display()))?;
     }
     let ratchet = load(&repository.join(RATCHET))?;
-    let findings = judge(&long, &ratchet);
+    let findings = evaluate(&long, &ratchet);
     if bless {
         let kept: String = long.iter().map(|(place, lines)| format!("{lines} {place}\n")).collect();
         fs::write(repository.join(RATCHET), kept)?;
@@ -30,7 +30,7 @@ pub fn check(repository: &Path, files: &[PathBuf], bless: bool) -> Result<Vec<St
 }
 
 /// Pure: what grew past its allowance, and what the ratchet lists although it is no longer that long.
-fn judge(long: &BTreeMap<String, usize>, ratchet: &BTreeMap<String, usize>) -> Vec<String> {
+fn evaluate(long: &BTreeMap<String, usize>, ratchet: &BTreeMap<String, usize>) -> Vec<String> {
     let mut findings = Vec::new();
     for (place, lines) in long {
         match ratchet.get(place) {
@@ -114,9 +114,9 @@ mod tests {
     #[test]
     fn the_ratchet_turns_one_way() {
         let at = |lines| BTreeMap::from([("a.rs".to_owned(), lines)]);
-        assert!(judge(&at(900), &at(900)).is_empty());
-        assert_eq!(judge(&at(901), &at(900)).len(), 1, "grown");
-        assert_eq!(judge(&at(850), &at(900)).len(), 1, "shrunk, so the ratchet must follow");
-        assert_eq!(judge(&at(801), &BTreeMap::new()).len(), 1, "new");
+        assert!(evaluate(&at(900), &at(900)).is_empty());
+        assert_eq!(evaluate(&at(901), &at(900)).len(), 1, "grown");
+        assert_eq!(evaluate(&at(850), &at(900)).len(), 1, "shrunk, so the ratchet must follow");
+        assert_eq!(evaluate(&at(801), &BTreeMap::new()).len(), 1, "new");
     }
 }

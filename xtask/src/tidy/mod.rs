@@ -46,8 +46,11 @@ pub fn print_cycles(repository: &Path, only: Option<&str>) -> Result<()> {
 
 /// All hand-written Rust files that git knows or could know, in order.
 fn sources(repository: &Path) -> Result<Vec<PathBuf>> {
-    let listing =
-        crate::run("git", &["ls-files", "--cached", "--others", "--exclude-standard", "*.rs"], repository)?;
+    let listing = crate::system::run(
+        "git",
+        &["ls-files", "--cached", "--others", "--exclude-standard", "*.rs"],
+        repository,
+    )?;
     let mut files: Vec<PathBuf> = String::from_utf8(listing)?.lines().map(PathBuf::from).collect();
     files.retain(|file| repository.join(file).is_file());
     files.sort();
@@ -61,7 +64,7 @@ fn undocumented(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
     for file in files {
         let text = read(repository, file)?;
         if !text.starts_with("//!") {
-            findings.push(format!("{}: starts without a `//!` that says what it is for", file.display()));
+            findings.push(format!("{}: must start with a `//!` module comment", file.display()));
         }
     }
     Ok(findings)

@@ -1,5 +1,5 @@
-//! Which test binary of a package holds its kernel tests: the integration binary `it` where there is one, or the
-//! library's own tests. Cargo builds them, and the binary under test, and says where they are.
+//! Builds the test binaries for the VM. A package's kernel tests are in its integration binary `it` if it has one,
+//! otherwise in its library's tests.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -60,7 +60,7 @@ fn choose(messages: &str) -> Result<BTreeMap<String, PathBuf>> {
     Ok(found.into_iter().map(|(package, (_, binary))| (package, binary)).collect())
 }
 
-/// The package, whether it is the integration binary, and the file. A crate's folder has its name.
+/// The package name (that of its directory), whether this is the integration binary, and the executable.
 fn candidate(message: &Value) -> Option<(String, bool, PathBuf)> {
     let executable = message["executable"].as_str()?;
     let target = &message["target"];
@@ -71,8 +71,8 @@ fn candidate(message: &Value) -> Option<(String, bool, PathBuf)> {
     if message["profile"]["test"] != true || !(integration || target["kind"][0] == "lib") {
         return None;
     }
-    let folder = Path::new(message["manifest_path"].as_str()?).parent()?;
-    Some((folder.file_name()?.to_str()?.to_owned(), integration, executable.into()))
+    let directory = Path::new(message["manifest_path"].as_str()?).parent()?;
+    Some((directory.file_name()?.to_str()?.to_owned(), integration, executable.into()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Debian's cloud kernel: downloaded as a package, unpacked into the build folder, never installed on the host.
+//! Debian's cloud kernel, downloaded as a package and unpacked into the build directory, never installed on the host.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -20,26 +20,26 @@ pub struct Kernel {
     pub modules: PathBuf,
 }
 
-/// Downloads and unpacks it into `folder`, unless that was done before.
-pub fn fetch(folder: &Path) -> Result<Kernel> {
+/// Downloads and unpacks the kernel into `directory`, unless it is already there.
+pub fn fetch(directory: &Path) -> Result<Kernel> {
     if std::env::consts::ARCH != "x86_64" {
         bail!("the kernel for the virtual machine is known for x86_64 only");
     }
-    let packages = folder.join("packages");
+    let packages = directory.join("packages");
     fs::create_dir_all(&packages).with_context(|| format!("cannot make {}", packages.display()))?;
     let meta = crate::images::fetch(CURRENT, &packages)?;
-    let depends = crate::run("dpkg-deb", &["--field", text(&meta)?, "Depends"], &packages)?;
+    let depends = crate::system::run("dpkg-deb", &["--field", text(&meta)?, "Depends"], &packages)?;
     let package = image_package(&String::from_utf8(depends)?)?;
     let release = package.trim_start_matches("linux-image-").to_owned();
-    let unpacked = folder.join("kernel").join(&release);
+    let unpacked = directory.join("kernel").join(&release);
     if !unpacked.exists() {
         let file = crate::images::fetch(&package, &packages)?;
         // Named when it is complete. The process's number keeps two runs apart.
-        let part = folder.join("kernel").join(format!("{release}.{}.part", std::process::id()));
+        let part = directory.join("kernel").join(format!("{release}.{}.part", std::process::id()));
         fs::create_dir_all(&part)?;
-        crate::run("dpkg-deb", &["--extract", text(&file)?, text(&part)?], &packages)?;
+        crate::system::run("dpkg-deb", &["--extract", text(&file)?, text(&part)?], &packages)?;
         if let Err(error) = fs::rename(&part, &unpacked) {
-            crate::remove_build_output(&part)?;
+            crate::system::remove_build_output(&part)?;
             if !unpacked.exists() {
                 return Err(error).with_context(|| format!("cannot name {}", unpacked.display()));
             }

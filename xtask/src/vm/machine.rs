@@ -1,5 +1,5 @@
-//! Runs the virtual machine to its end and judges its report. A machine that says nothing has failed: what counts is
-//! that it ran tests, that none failed, and that it said it was done.
+//! Runs the virtual machine and evaluates its report. It passes only if tests ran, none failed, and it reported
+//! completion.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -11,18 +11,18 @@ use anyhow::{Context, Result, bail};
 
 use super::text;
 
-/// How much of the kernel's own words a failure shows.
+/// Lines of the kernel log printed on failure.
 const CONSOLE_LINES: usize = 60;
 
-/// What the first serial line gets is the file `console`, and the second is read here.
+/// The first serial port goes to the file `console`; the second carries the report.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=4 panic=-1 random.trust_cpu=on";
 
-/// What the machine reported.
+/// The test results that the VM reported.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Report {
     passed: usize,
     failed: Vec<String>,
-    /// How many tests it says there were; nothing if it never came to its end.
+    /// The number of tests in the final line, or `None` if the VM did not finish.
     done: Option<usize>,
 }
 
@@ -36,8 +36,8 @@ impl Report {
         }
     }
 
-    fn judge(&self) -> Result<()> {
-        let Some(count) = self.done else { bail!("the machine never said that it was done") };
+    fn evaluate(&self) -> Result<()> {
+        let Some(count) = self.done else { bail!("the VM did not report completion") };
         if !self.failed.is_empty() {
             bail!("{} of {count} tests failed: {}", self.failed.len(), self.failed.join(", "));
         }
@@ -51,7 +51,7 @@ impl Report {
     }
 }
 
-/// Boots, prints the report as it comes, and fails unless all is well.
+/// Boots the VM, prints its report as it arrives, and fails unless all tests passed.
 pub fn run(kernel: &Path, initramfs: &Path, console: &Path, limit: Duration) -> Result<()> {
     let serial = format!("file:{}", text(console)?);
     let limit = limit.as_secs().to_string();
@@ -76,12 +76,12 @@ pub fn run(kernel: &Path, initramfs: &Path, console: &Path, limit: Duration) -> 
     }
     let status = machine.wait()?;
     let outcome = match status.code() {
-        Some(0) => report.judge(),
-        Some(124) => report.judge().context(format!("stopped after {limit} s")),
+        Some(0) => report.evaluate(),
+        Some(124) => report.evaluate().context(format!("stopped after {limit} s")),
         _ => Err(anyhow::anyhow!("qemu-system-x86_64: {status}")),
     };
     if outcome.is_err() {
-        eprintln!("the end of the kernel's log:\n{}", tail(console)?);
+        eprintln!("last lines of the kernel log:\n{}", tail(console)?);
     }
     outcome
 }
@@ -101,16 +101,16 @@ mod tests {
     fn only_a_whole_report_without_failures_is_well() {
         let cases: [(&[&str], &str); 6] = [
             (&["pass host a 1", "pass kube-proxy b 2", "done 2"], "well"),
-            (&["pass host a 1"], "the machine never said that it was done"),
+            (&["pass host a 1"], "the VM did not report completion"),
             (&["done 0"], "no test ran"),
             (&["pass host a 1", "done 2"], "2 tests were to run, and 1 were reported"),
             (&["| done 1", "fail host a 101", "done 1"], "1 of 1 tests failed: host a 101"),
-            (&[], "the machine never said that it was done"),
+            (&[], "the VM did not report completion"),
         ];
         for (lines, expected) in cases {
             let mut report = Report::default();
             lines.iter().for_each(|line| report.read(line));
-            let judged = report.judge().map_or_else(|error| error.to_string(), |()| "well".to_owned());
+            let judged = report.evaluate().map_or_else(|error| error.to_string(), |()| "well".to_owned());
             assert_eq!(judged, expected, "{lines:?}");
         }
     }

@@ -1,8 +1,7 @@
-//! Kernel tests in a virtual machine. The kernel that runs `make test` may lack what Skiff meets elsewhere (IPVS, the
-//! second version of control groups), so the tests that need a kernel run on Debian's as well: qemu in software
-//! emulation, which works where there is no KVM, and an initramfs of the test binaries and the programs they call.
-//! The machine has no network device and no disk. What this does not do: run the tests of the whole repository, which
-//! emulation would make ten times as slow for nothing.
+//! Kernel tests in a virtual machine. The host's kernel may lack IPVS or cgroup v2, so tests that need a kernel also
+//! run on Debian's: in qemu's software emulation (no KVM needed), from an initramfs of the test binaries and the
+//! programs that they call. The VM has no network device and no disk. Other tests do not run here, since emulation is
+//! ten times slower.
 
 mod binaries;
 mod kernel;
@@ -25,7 +24,7 @@ const PACKAGES: [&str; 3] = ["host", "kube-proxy", "network-policy"];
 /// Tests that are too large for emulation. A filter that names one still does not run it.
 const SKIPPED: [&str; 1] = ["scale::"];
 
-/// What the tests call by name.
+/// Programs that the tests run.
 const PROGRAMS: &[&str] = &[
     "busybox",
     "conntrack",
@@ -40,7 +39,7 @@ const PROGRAMS: &[&str] = &[
     "nft",
 ];
 
-/// What a node runs.
+/// Programs that a node needs.
 const NODE_PROGRAMS: &[&str] = &[
     "bridge",
     "containerd",
@@ -59,7 +58,7 @@ const NODE_PROGRAMS: &[&str] = &[
 const INIT: &str = include_str!("init.sh");
 const RUN_TEST: &str = include_str!("run-test.sh");
 const FINISH: &str = include_str!("finish.sh");
-/// What is done with a whole node, and how systemd does it.
+/// The test of a whole node, and its systemd unit.
 const POD: &str = include_str!("pod.sh");
 const POD_SERVICE: &str = include_str!("pod.service");
 
@@ -71,7 +70,7 @@ pub struct Options {
     /// Only tests whose name contains this; may be repeated
     #[arg(long = "filter")]
     filters: Vec<String>,
-    /// Not the tests whose name contains this; may be repeated
+    /// Skip tests whose name contains this; may be repeated
     #[arg(long)]
     skip: Vec<String>,
     /// Only what runs a pod on a whole node
@@ -100,7 +99,7 @@ pub struct Options {
     cargo_flags: Vec<String>,
 }
 
-/// Builds the machine, runs it to its end and judges what it reported.
+/// Builds and runs the VM, and evaluates its report.
 pub fn run(repository: &Path, options: &Options) -> Result<()> {
     let mut packages = match options.packages.as_slice() {
         [] if options.pod => Vec::new(),
@@ -118,20 +117,20 @@ pub fn run(repository: &Path, options: &Options) -> Result<()> {
     if let Some(skiff) = options.skiff.as_ref().filter(|_| pod) {
         binaries.insert(binaries::SKIFF.to_owned(), skiff.clone());
     }
-    let folder = repository.join("out/vm");
-    let kernel = kernel::fetch(&folder)?;
-    let scratch = Scratch::new(&folder)?;
+    let directory = repository.join("out/vm");
+    let kernel = kernel::fetch(&directory)?;
+    let scratch = Scratch::new(&directory)?;
     let root = Root::new(scratch.0.join("root"))?;
     for program in PROGRAMS {
         root.program(program)?;
     }
-    // A message bus asks who it is.
+    // D-Bus looks up its own user.
     root.file("etc/passwd", "root:x:0:0::/:/bin/sh\n")?;
     root.iptables_extensions()?;
     root.modules(&kernel)?;
     for (package, binary) in &binaries {
-        let folder = if package == binaries::SKIFF { "usr/bin" } else { "tests" };
-        root.stripped(binary, &format!("{folder}/{package}"))?;
+        let directory = if package == binaries::SKIFF { "usr/bin" } else { "tests" };
+        root.stripped(binary, &format!("{directory}/{package}"))?;
     }
     if pod {
         node(&root, repository)?;
@@ -146,13 +145,13 @@ pub fn run(repository: &Path, options: &Options) -> Result<()> {
     machine::run(&kernel.image, &initramfs, &scratch.0.join("console"), limit)
 }
 
-/// What it takes to run a pod.
+/// Adds the programs and images needed to run a pod.
 fn node(root: &Root, repository: &Path) -> Result<()> {
     for program in NODE_PROGRAMS {
         root.program(program)?;
     }
     root.file("etc/hosts", "127.0.0.1 localhost\n")?;
-    // Nobody answers there.
+    // Nothing listens at this address.
     root.file("etc/resolv.conf", "nameserver 172.30.0.1\n")?;
     root.place(&repository.join("out/bin/kubectl"), "usr/bin/kubectl")?;
     crate::images::build(&repository.join("out/images"))?;
@@ -161,7 +160,7 @@ fn node(root: &Root, repository: &Path) -> Result<()> {
     root.script("pod", POD)
 }
 
-/// What the first process reads: shell assignments. Names of tests have no quotes, and a filter must not either.
+/// Shell assignments for the init script. Test names contain no quotes, and filters must not either.
 fn settings(options: &Options) -> String {
     let filters = options.filters.iter().map(|filter| filter.replace(|letter| !is_plain(letter), ""));
     let filters = filters.collect::<Vec<_>>().join(" ");
@@ -178,21 +177,21 @@ fn is_plain(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || "_:-".contains(letter)
 }
 
-/// A folder of this run's own, so that several may run at the same time; gone with it.
+/// A temporary directory, so that runs do not collide. Removed on drop.
 struct Scratch(PathBuf);
 
 impl Scratch {
-    fn new(folder: &Path) -> Result<Self> {
-        for entry in fs::read_dir(folder)? {
+    fn new(directory: &Path) -> Result<Self> {
+        for entry in fs::read_dir(directory)? {
             let path = entry?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             let owner = name.strip_prefix("run-").and_then(|owner| owner.parse::<u32>().ok());
             if owner.is_some_and(|owner| !Path::new("/proc").join(owner.to_string()).exists()) {
-                crate::remove_build_output(&path)
+                crate::system::remove_build_output(&path)
                     .with_context(|| format!("cannot remove {}", path.display()))?;
             }
         }
-        let own = folder.join(format!("run-{}", std::process::id()));
+        let own = directory.join(format!("run-{}", std::process::id()));
         fs::create_dir_all(&own)?;
         Ok(Self(own))
     }
@@ -200,7 +199,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if let Err(error) = crate::remove_build_output(&self.0) {
+        if let Err(error) = crate::system::remove_build_output(&self.0) {
             eprintln!("xtask: cannot remove {}: {error}", self.0.display());
         }
     }

@@ -11,10 +11,10 @@ use anyhow::{Context, Result};
 use super::kernel::Kernel;
 use super::text;
 
-/// Where programs are looked for.
+/// The search path for programs.
 const PATH: [&str; 2] = ["/usr/sbin", "/usr/bin"];
 
-/// Modules for packets, links and overlays; drivers of devices stay away. Folders below `kernel/`.
+/// Directories below `kernel/` with modules for packet filtering, links and overlayfs. Device drivers are left out.
 const MODULES: &[&str] = &[
     "arch",
     "crypto",
@@ -27,13 +27,13 @@ const MODULES: &[&str] = &[
     "net",
 ];
 
-/// A folder that becomes the root.
+/// The directory that becomes the initramfs.
 pub struct Root(PathBuf);
 
 impl Root {
     /// An empty one.
     pub fn new(path: PathBuf) -> Result<Self> {
-        let folders = [
+        let directories = [
             "dev",
             "etc/systemd/system",
             "mnt",
@@ -46,9 +46,9 @@ impl Root {
             "tmp",
             "var/lib",
         ];
-        for folder in folders.iter().chain(&["usr/bin", "usr/sbin", "usr/lib/modules", "usr/lib64"]) {
-            fs::create_dir_all(path.join(folder))
-                .with_context(|| format!("cannot make {}", path.join(folder).display()))?;
+        for directory in directories.iter().chain(&["usr/bin", "usr/sbin", "usr/lib/modules", "usr/lib64"]) {
+            fs::create_dir_all(path.join(directory))
+                .with_context(|| format!("cannot make {}", path.join(directory).display()))?;
         }
         for merged in ["bin", "sbin", "lib", "lib64"] {
             symlink(format!("usr/{merged}"), path.join(merged))?;
@@ -59,7 +59,7 @@ impl Root {
 
     /// A program of the host, by its name or its path, wherever its links lead.
     pub fn program(&self, name: &str) -> Result<()> {
-        let found = PATH.iter().map(|folder| Path::new(folder).join(name)).find(|path| path.exists());
+        let found = PATH.iter().map(|directory| Path::new(directory).join(name)).find(|path| path.exists());
         let named = found.with_context(|| format!("{name} is not installed; run scripts/setup --tests"))?;
         let real = fs::canonicalize(&named)?;
         self.copy(&real)?;
@@ -69,10 +69,12 @@ impl Root {
         self.libraries(&real)
     }
 
-    /// What iptables loads for its matches and targets.
+    /// Copies the iptables match and target extensions.
     pub fn iptables_extensions(&self) -> Result<()> {
-        let folder = Path::new("/usr/lib/x86_64-linux-gnu/xtables");
-        for entry in fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
+        let directory = Path::new("/usr/lib/x86_64-linux-gnu/xtables");
+        for entry in
+            fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))?
+        {
             self.copy(&entry?.path())?;
         }
         Ok(())
@@ -81,7 +83,7 @@ impl Root {
     /// A binary without its debug information, under a path of ours.
     pub fn stripped(&self, binary: &Path, to: &str) -> Result<()> {
         let target = self.0.join(to);
-        crate::run("strip", &["--strip-debug", "-o", text(&target)?, text(binary)?], &self.0)?;
+        crate::system::run("strip", &["--strip-debug", "-o", text(&target)?, text(binary)?], &self.0)?;
         self.libraries(binary)
     }
 
@@ -94,12 +96,12 @@ impl Root {
         }
         for module in MODULES {
             let below = Path::new("kernel").join(module);
-            let parent = target.join(&below).parent().context("a module lies in a folder")?.to_owned();
+            let parent = target.join(&below).parent().context("a module has a parent directory")?.to_owned();
             fs::create_dir_all(&parent)?;
             let source = kernel.modules.join(&below);
-            crate::run("cp", &["--recursive", text(&source)?, text(&parent)?], &self.0)?;
+            crate::system::run("cp", &["--recursive", text(&source)?, text(&parent)?], &self.0)?;
         }
-        crate::run("depmod", &["--basedir", text(&self.0)?, &kernel.release], &self.0)?;
+        crate::system::run("depmod", &["--basedir", text(&self.0)?, &kernel.release], &self.0)?;
         Ok(())
     }
 
@@ -117,7 +119,7 @@ impl Root {
     /// Writes the archive that the kernel unpacks.
     pub fn pack(&self, archive: &Path) -> Result<()> {
         let pack = r#"find . | cpio --quiet --create --format=newc --owner=0:0 >"$1""#;
-        crate::run("bash", &["-o", "pipefail", "-c", pack, "pack", text(archive)?], &self.0)?;
+        crate::system::run("bash", &["-o", "pipefail", "-c", pack, "pack", text(archive)?], &self.0)?;
         Ok(())
     }
 
@@ -127,21 +129,21 @@ impl Root {
         Ok(())
     }
 
-    /// A file of the host, at its place.
+    /// Copies a host file to the same path.
     fn copy(&self, path: &Path) -> Result<()> {
         let target = self.inside(path);
         if target.exists() {
             return Ok(());
         }
-        let folder = target.parent().context("a file lies in a folder")?;
-        fs::create_dir_all(folder)?;
+        let directory = target.parent().context("a file has a parent directory")?;
+        fs::create_dir_all(directory)?;
         fs::copy(path, &target).with_context(|| format!("cannot copy {}", path.display()))?;
         Ok(())
     }
 
-    /// What the dynamic linker loads for a program; nothing for one that is static.
+    /// Copies a program's shared libraries, if it has any.
     fn libraries(&self, program: &Path) -> Result<()> {
-        let listing = match crate::run("ldd", &[text(program)?], &self.0) {
+        let listing = match crate::system::run("ldd", &[text(program)?], &self.0) {
             Ok(listing) => String::from_utf8(listing)?,
             Err(error) if error.to_string().contains("not a dynamic executable") => return Ok(()),
             Err(error) => return Err(error),

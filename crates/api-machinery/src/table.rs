@@ -71,7 +71,8 @@ pub fn table<'a>(
     include: IncludeObject,
     now: Timestamp,
 ) -> Value {
-    let rows: Vec<Value> = objects.into_iter().map(|object| row(columns, object, include, now)).collect();
+    let rows: Vec<Value> =
+        objects.into_iter().map(|object| row(columns, object, version, include, now)).collect();
     json!({
         "kind": "Table", "apiVersion": format!("meta.k8s.io/{version}"), "metadata": list_meta,
         "columnDefinitions": definitions(columns), "rows": rows,
@@ -90,11 +91,17 @@ pub fn definitions(columns: &[Column]) -> Value {
 }
 
 /// One row.
-pub fn row(columns: &[Column], object: &Value, include: IncludeObject, now: Timestamp) -> Value {
+pub fn row(
+    columns: &[Column],
+    object: &Value,
+    version: &str,
+    include: IncludeObject,
+    now: Timestamp,
+) -> Value {
     let cells: Vec<Value> = columns.iter().map(|column| cell(column, object, now)).collect();
     let object = match include {
         IncludeObject::None => Value::Null,
-        IncludeObject::Metadata => partial_metadata(object, "v1"),
+        IncludeObject::Metadata => partial_metadata(object, version),
         IncludeObject::Object => object.clone(),
     };
     json!({"cells": cells, "object": object})

@@ -204,6 +204,7 @@ fn entry(values: View<'_>, bytes: &[u8], at: DecodeState<'_>) -> Result<(String,
     let absent = || match values.kind() {
         Kind::Object(_) | Kind::Map(_) => json!({}),
         Kind::Array(_) => json!([]),
+        Kind::Quantity => json!("0"),
         _ => json!(""),
     };
     Ok((key, item.unwrap_or_else(absent)))

@@ -210,13 +210,22 @@ fn storage_version_hash(group: &ApiGroup<'_>, resource: &Resource) -> String {
     STANDARD.encode(&ring::digest::digest(&ring::digest::SHA256, kind.as_bytes()).as_ref()[..8])
 }
 
+/// Upstream lists `create` after `patch` for custom resources.
+fn resource_verbs(resource: &Resource) -> Vec<&'static str> {
+    let mut names = verbs(resource.verbs);
+    if resource.defined.is_some() && resource.verbs == Verbs::ALL {
+        names[..6].rotate_left(1);
+    }
+    names
+}
+
 fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
     let name = api_machinery::resource::group_version(group.name, version);
     let mut list = Vec::new();
     for resource in of_version(group, version) {
         let mut entry = json!({
             "name": resource.plural, "singularName": resource.singular, "namespaced": resource.namespaced(),
-            "kind": resource.kind, "verbs": verbs(resource.verbs),
+            "kind": resource.kind, "verbs": resource_verbs(resource),
         });
         if !resource.short_names.is_empty() {
             entry["shortNames"] = texts(&resource.short_names).into();
@@ -240,7 +249,11 @@ fn resource_list(group: &ApiGroup<'_>, version: &str) -> Value {
             list.push(entry);
         }
     }
-    json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name, "resources": list})
+    let mut document = json!({"kind": "APIResourceList", "groupVersion": name, "resources": list});
+    if !group.name.is_empty() {
+        document["apiVersion"] = "v1".into();
+    }
+    document
 }
 
 /// A version of this server's own in aggregated discovery.
@@ -277,7 +290,7 @@ fn aggregated_resource(resource: &Resource) -> Value {
         "responseKind": kind(&resource.group, &resource.version, &resource.kind),
         "scope": if resource.namespaced() { "Namespaced" } else { "Cluster" },
         "singularResource": resource.singular,
-        "verbs": verbs(resource.verbs),
+        "verbs": resource_verbs(resource),
     });
     if !resource.short_names.is_empty() {
         entry["shortNames"] = texts(&resource.short_names).into();

@@ -26,7 +26,7 @@ use self::addresses::Addresses;
 pub use self::allocator::ServiceAllocator;
 pub use self::default_range::{declare_ready, range};
 pub use self::repair::run as run_repair;
-use crate::call::ResourceCall;
+use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::storage_keys;
 
 /// The allocations and releases that are committed together with a write.
@@ -161,4 +161,33 @@ fn release(
 /// The name of a Service in its allocations.
 fn owner(service: &Value) -> String {
     storage_keys::key(meta::namespace(service), meta::name(service))
+}
+
+/// The error for an invalid object. Upstream allocates before it validates, so an address or node port that a Service
+/// cannot get is reported in place of `invalid`. Its dry runs do not check the range of node ports.
+pub async fn first_error(
+    allocator: &ServiceAllocator,
+    request: &AdmissionAttributes<'_>,
+    mut service: Value,
+    invalid: ApiError,
+) -> ApiError {
+    if !holds(&request.call.stored) || !request.call.info.subresource.is_empty() {
+        return invalid;
+    }
+    let kind = crate::references::text(&service, "/spec/type").to_owned();
+    let before = request.old.map(Assigned::of).unwrap_or_default();
+    let allocating = async {
+        if before.addresses.is_empty() && kind != "ExternalName" {
+            Addresses::now(allocator).await?.allocate(
+                &before.addresses,
+                &mut service,
+                &mut BTreeMap::new(),
+            )?;
+        }
+        if !request.dry_run && matches!(kind.as_str(), "NodePort" | "LoadBalancer") {
+            ports::allocate(allocator, &before.ports, &mut service).await?;
+        }
+        Ok::<(), ApiError>(())
+    };
+    Box::pin(allocating).await.err().filter(|error| error.code() == invalid.code()).unwrap_or(invalid)
 }

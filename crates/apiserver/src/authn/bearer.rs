@@ -58,6 +58,8 @@ pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result
                 audiences.iter().filter(|audience| claims.aud.contains(audience)).collect();
             json!({"authenticated": true, "user": user_value(&user), "audiences": matched})
         }
+        // Upstream joins the distinct errors of its token authenticators.
+        Err(reason) if reason == "invalid bearer token" => json!({"user": {}, "error": reason}),
         Err(reason) => json!({"user": {}, "error": format!("[invalid bearer token, {reason}]")}),
     };
     Ok(())

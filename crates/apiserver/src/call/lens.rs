@@ -87,9 +87,13 @@ fn scale_of(object: &Value, paths: &ScalePaths) -> Value {
             metadata.insert(field.to_owned(), value.clone());
         }
     }
+    let spec = match number(&paths.spec_replicas) {
+        0 => json!({}),
+        replicas => json!({"replicas": replicas}),
+    };
     let mut scale = json!({
         "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata,
-        "spec": {"replicas": number(&paths.spec_replicas)},
+        "spec": spec,
         "status": {"replicas": number(&paths.status_replicas)},
     });
     let selector = paths.selector.as_ref().and_then(|pointer| object.pointer(pointer));

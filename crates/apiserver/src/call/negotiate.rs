@@ -10,18 +10,24 @@ use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderValue};
 pub struct Accept {
     pub format: Media,
     pub transform: Transform,
+    /// The version of `meta.k8s.io` for the transformation.
+    pub meta_version: &'static str,
     pub gzip: bool,
 }
 
 impl Accept {
     /// Plain JSON, which is also the fallback when negotiation fails.
-    pub const PLAIN: Accept = Accept { format: Media::Json, transform: Transform::None, gzip: false };
+    pub const PLAIN: Accept =
+        Accept { format: Media::Json, transform: Transform::None, meta_version: "v1", gzip: false };
 
     /// Chooses among the representations that an endpoint offers.
     pub fn of(headers: &HeaderMap, offer: Offer) -> Result<Accept, ApiError> {
         let header = joined(headers, &ACCEPT);
         let chosen = negotiate::accept(Some(&header), offer)?;
-        Ok(Accept { format: chosen.format, transform: chosen.transform, gzip: gzip(headers) })
+        // Only v1 has protobuf field numbers.
+        let meta_version =
+            if chosen.version == "v1beta1" && chosen.format != Media::Protobuf { "v1beta1" } else { "v1" };
+        Ok(Accept { format: chosen.format, transform: chosen.transform, meta_version, gzip: gzip(headers) })
     }
 }
 

@@ -6,13 +6,13 @@ pub mod redact;
 
 use std::sync::Arc;
 
-use api_machinery::decode::{self, Decoded, Format};
+use api_machinery::decode::{self, DecodeError, Decoded, Format};
 use api_machinery::field::Errors;
 use api_machinery::negotiate::PROTOBUF;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks, FieldValidation};
-use api_machinery::{meta, normalize};
+use api_machinery::{meta, normalize, unmarshal};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName};
@@ -24,6 +24,9 @@ use crate::types::RequestBody;
 
 /// The limit on warnings in one response.
 pub const MAX_WARNINGS: usize = 50;
+/// The Go type into which upstream first decodes a body, as its errors name it.
+const GO_TYPE_META: &str =
+    r#"struct { APIVersion string "json:\"apiVersion,omitempty\""; Kind string "json:\"kind,omitempty\"" }"#;
 
 /// A request body that was read completely.
 #[derive(Clone, Debug)]
@@ -71,23 +74,32 @@ pub fn object(
     warnings: &mut Vec<String>,
 ) -> Result<Value, ApiError> {
     let resource = &*call.resource;
-    let decoded = match body.media.as_str() {
-        PROTOBUF => Decoded { value: api_protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
-        _ => decode::decode(format(body)?, &body.bytes, Some(resource.schema.view()))
-            .map_err(|error| redact::syntax_error(resource, error))?,
+    let unrecognized = |error| {
+        let quoted = (!redact::is_secret(resource)).then_some(&*body.bytes);
+        unmarshal::unrecognized(&resource.kind, quoted, error)
     };
-    let mut value = decoded.value;
-    must_be_object(&value)?;
+    let schema = Some(resource.schema.view());
+    let Decoded { mut value, findings } = match body.media.as_str() {
+        PROTOBUF => Decoded { value: api_protobuf::object(&body.bytes, resource)?, findings: Vec::new() },
+        _ if format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
+        _ => decode::yaml(&body.bytes, schema).map_err(|error| redact::syntax_error(resource, error))?,
+    };
+    if !value.is_object() {
+        return Err(unrecognized(DecodeError::Malformed(unmarshal::not_an_object(&value, GO_TYPE_META))));
+    }
     check_kind(resource, &mut value)?;
-    warnings.extend(validation.judge(decoded.findings, &resource.kind, &resource.version)?);
-    let typed = checked(resource, value).map_err(|error| {
-        let (kind, version) = (&resource.kind, &resource.version);
-        let problems = error.message().split_once(" is invalid: ").map_or(error.message(), |(_, rest)| rest);
-        ApiError::bad_request(format!(
-            "{kind} in version {version:?} cannot be handled as a {kind}: {problems}"
-        ))
-    });
-    Ok(call.to_stored(typed?))
+    let (kind, version) = (&resource.kind, &resource.version);
+    let value = typed(resource, value).map_err(|why| {
+        ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
+    })?;
+    warnings.extend(validation.judge(findings, kind, version)?);
+    Ok(call.to_stored(value))
+}
+
+/// The normal form of a pruned object, or the error of Go's decoder.
+pub fn typed(resource: &Resource, mut value: Value) -> Result<Value, String> {
+    normalize::object(resource, &mut value);
+    unmarshal::error(resource, &value).map_or(Ok(value), Err)
 }
 
 /// A changed object: pruned and checked as a decoded one is.
@@ -109,7 +121,7 @@ pub fn pruned(resource: &Resource, mut value: Value) -> Result<(Value, Vec<Strin
     let managed_fields =
         value.get_mut("metadata").and_then(|metadata| metadata.get_mut("managedFields")).map(Value::take);
     if decode::is_too_deep(&value) {
-        return Err(ApiError::bad_request(decode::DecodeError::TooDeep.to_string()));
+        return Err(ApiError::bad_request(DecodeError::TooDeep.to_string()));
     }
     if let Some(managed_fields) = managed_fields {
         value["metadata"]["managedFields"] = managed_fields;
@@ -138,7 +150,10 @@ pub fn untyped(body: &Body) -> Result<Value, ApiError> {
 /// A merge patch or strategic merge patch, in which `null` means something, and what is wrong with its fields.
 pub fn patch_object(body: &Body) -> Result<(Value, Vec<String>), ApiError> {
     let decoded = decode::json(&body.bytes, None)?;
-    must_be_object(&decoded.value)?;
+    if !decoded.value.is_object() {
+        let why = unmarshal::not_an_object(&decoded.value, "map[string]interface {}");
+        return Err(ApiError::bad_request(format!("error decoding patch: {why}")));
+    }
     Ok((decoded.value, decoded.findings))
 }
 

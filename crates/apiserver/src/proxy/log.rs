@@ -31,6 +31,10 @@ pub(crate) async fn log(
     let pod = current(backend, call).await?.and_then(|pod| pod.value());
     let pod = pod.ok_or_else(|| call.not_found())?;
     let container = container(call, &pod)?;
+    if crate::references::node_name(&pod).is_empty() {
+        let empty = http::Response::new(full(Bytes::new()));
+        return Ok(Answer::whole(empty).with_code(StatusCode::NO_CONTENT));
+    }
     let kubelet = kubelets.of_pod(&pod).await?;
     let path = format!(
         "/containerLogs/{}/{}/{}{options}",

@@ -111,7 +111,9 @@ fn read(
     let decoded =
         match format::yaml(&body.bytes, None).map_err(|error| redact::syntax_error(&call.resource, error)) {
             Err(format::DecodeError::Malformed(why)) => {
-                return Err(ApiError::bad_request(format!("error decoding YAML: {why}")));
+                return Err(ApiError::bad_request(format!(
+                    "error decoding YAML: error converting YAML to JSON: {why}"
+                )));
             }
             other => other?,
         };
@@ -126,12 +128,14 @@ fn read(
     let mut applied = decoded.value;
     decode::must_be_object(&applied)?;
     check_names(call, lens, &applied)?;
+    // Errors name the object and its version as the request did.
+    if lens.is_whole() && (resource.view_of.is_some() || meta::name(&applied).is_empty()) {
+        fits(&applied, resource.schema.view(), &resource.api_version())
+            .map_err(|error| redact::apply_error(resource, error.into()))?;
+    }
     meta::set_name(&mut applied, &call.info.name);
     if let Lens::Scale(_) = lens {
         return Ok(lens.applied(&applied, &call.stored));
-    }
-    if resource.view_of.is_some() {
-        fits(&applied, resource.schema.view(), &resource.api_version())?;
     }
     Ok(call.to_stored(applied))
 }
@@ -140,15 +144,9 @@ fn read(
 fn check_names(call: &ResourceCall, lens: &Lens, applied: &Value) -> Result<(), ApiError> {
     let (version, kind) = expected(lens, &call.resource);
     let (sent, sent_kind) = (meta::api_version(applied), meta::kind(applied));
-    if sent != version {
-        return Err(ApiError::bad_request(format!(
-            "Incorrect version specified in apply patch. Specified patch version: {sent}, expected: {version}"
-        )));
-    }
-    if sent_kind != kind {
-        return Err(ApiError::bad_request(format!(
-            "failed to create typed patch object: no corresponding type for {sent}, Kind={sent_kind}: {kind} is expected"
-        )));
+    if sent != version || sent_kind != kind {
+        let core = if sent.contains('/') { "" } else { "/" };
+        return Err(ApiError::bad_request(format!("invalid object type: {core}{sent}, Kind={sent_kind}")));
     }
     let (name, asked) = (meta::name(applied), &call.info.name);
     if !name.is_empty() && name != asked {

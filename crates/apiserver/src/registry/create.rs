@@ -74,17 +74,23 @@ pub async fn create_object(
     };
     let mut has_revision = names_revision(&object);
     warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
-    prepare(call, &mut object)?;
-    // No field manager owns what admission sets.
+    let had_labels = meta::labels(&object).is_some();
+    wipe_and_default(call, &mut object)?;
+    let default_labels = meta::labels(&object).filter(|_| !had_labels).cloned();
+    // No field manager owns what the kind's strategy or admission sets.
     let owners = owners.unwrap_or_else(|| {
         FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object)
     });
-    meta::metadata_mut(&mut object).remove("managedFields");
+    prepare(call, &mut object);
     if registry.admission.mutate(&admission, Some(&mut object), warnings).await? {
         has_revision |= names_revision(&object);
         warnings.extend(owner_references::deduplicate(&mut object, Stage::Admission));
-        prepare(call, &mut object)?;
-        meta::metadata_mut(&mut object).remove("managedFields");
+        wipe_and_default(call, &mut object)?;
+        prepare(call, &mut object);
+    }
+    // Upstream defaults labels to the very map of the pod template, so they get what the strategy adds to it.
+    if default_labels.is_some() && meta::labels(&object) == default_labels.as_ref() {
+        meta::metadata_mut(&mut object).remove("labels");
     }
     let generated = meta::name(&object).is_empty() && !meta::generate_name(&object).is_empty();
     let tries = if generated { MAX_NAME_ATTEMPTS } else { 1 };
@@ -113,10 +119,9 @@ pub async fn create_object(
     })
 }
 
-/// Clears the fields that clients may not set. Runs before admission, and again if that changed the object.
-fn prepare(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
-    let resource = &*call.stored;
-    set_namespace_from_path(resource, &call.namespace, object)?;
+/// Removes the metadata that only the server sets, and applies defaults.
+pub fn wipe_and_default(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
+    set_namespace_from_path(&call.stored, &call.namespace, object)?;
     let metadata = meta::metadata_mut(object);
     for field in [
         "creationTimestamp",
@@ -129,12 +134,18 @@ fn prepare(call: &ResourceCall, object: &mut Value) -> Result<(), ApiError> {
     ] {
         metadata.remove(field);
     }
-    if resource.has_generation {
+    decode::default(&call.stored, object);
+    Ok(())
+}
+
+/// Resets what clients may not set, before admission and again after webhooks have changed the object.
+fn prepare(call: &ResourceCall, object: &mut Value) {
+    meta::metadata_mut(object).remove("managedFields");
+    if call.stored.has_generation {
         meta::set_generation(object, 1);
     }
-    (resource.rules.prepare_create)(object);
-    decode::default(resource, object);
-    Ok(())
+    (call.stored.rules.prepare_create)(object);
+    decode::default(&call.stored, object);
 }
 
 /// Sets the generated name, the UID and the creation timestamp.
@@ -209,7 +220,9 @@ async fn create_named(
 ) -> Result<Option<Cached>, ApiError> {
     let call = admission.call;
     allocation::settle(&registry.allocator, call, None, &mut attempt)?;
-    validate::created(call, &attempt)?;
+    if let Err(invalid) = validate::created(call, &attempt) {
+        return Err(allocation::first_error(&registry.allocator, admission, attempt, invalid).await);
+    }
     type_check::update_status(&registry.cache.catalog(), &call.stored, &mut attempt, None);
     storable::complete(call, &mut attempt, None)?;
     let object = &attempt;

@@ -124,13 +124,16 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
     let rules = &call.stored.rules;
     let mut new = old.clone();
     set_propagation(&mut new, options.policy, rules.propagation);
-    let waits = !meta::finalizers(&new).is_empty() || has_spec_finalizers(&new);
+    let waits = !meta::finalizers(&new).is_empty();
     let grace = rules.graceful_delete.map_or(0, |grace| grace(old, options.grace)).max(0);
     match meta::deletion_timestamp(old) {
         Some(deadline) => {
             let before = meta::deletion_grace_period_seconds(old).unwrap_or(0);
             // A grace period can only be shortened, and only explicitly.
             let shorter = options.grace.is_some() && grace < before;
+            if (before > 0 && !shorter) || has_spec_finalizers(old) {
+                return Step::Nothing;
+            }
             if shorter {
                 let earlier = SignedDuration::from_secs(before - grace);
                 // The deadline of a huge grace period was capped, so subtracting can overshoot.
@@ -144,21 +147,26 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
                 (false, false) => Step::Mark(new),
             }
         }
-        None if grace == 0 && !waits && rules.cleanup.is_none() && rules.graceful_delete.is_none() => {
-            Step::Remove(new)
+        // The first deletion of a CRD or a namespace sets neither a grace period nor a new generation.
+        None if rules.cleanup.is_some() || has_spec_finalizers(old) => {
+            if rules.cleanup.is_some() {
+                new.clone_from(old);
+                clean_up_first(&mut new, rules.cleanup);
+            } else {
+                new["status"]["phase"] = "Terminating".into();
+            }
+            meta::set_text(&mut new, "deletionTimestamp", &rfc3339(now));
+            Step::Mark(new)
         }
+        None if grace == 0 && !waits && rules.graceful_delete.is_none() => Step::Remove(new),
         None => {
             let deadline = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(Timestamp::MAX);
             mark(&mut new, deadline, grace);
-            clean_up_first(&mut new, rules.cleanup);
             if meta::generation(old) > 0 {
                 meta::set_generation(&mut new, meta::generation(old) + 1);
             }
-            if has_spec_finalizers(&new) {
-                new["status"]["phase"] = "Terminating".into();
-            }
             // The last state of a pod says when it was deleted, even if that takes no time.
-            if grace == 0 && !waits && rules.cleanup.is_none() { Step::Remove(new) } else { Step::Mark(new) }
+            if grace == 0 && !waits { Step::Remove(new) } else { Step::Mark(new) }
         }
     }
 }

@@ -83,16 +83,32 @@ impl DeleteOptions {
 
     pub(super) fn check(&self, call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
         let (group, plural) = call.names();
-        let conflict = |what: &str, wanted: &str, found: &str| {
-            let why = format!(
-                "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}"
-            );
-            Err(ApiError::conflict(group, plural, meta::name(object), why))
+        let conflict = |what: &str, wanted: &str, found: &str, hint: &str| {
+            // Upstream deletes namespaces and CRDs with code of their own.
+            let (resource, why) = if call.stored.rules.cleanup.is_some()
+                || (group, plural) == ("", "namespaces")
+            {
+                (
+                    plural,
+                    format!(
+                        "Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}"
+                    ),
+                )
+            } else {
+                let why = format!(
+                    "the {what} in the precondition ({wanted}) does not match the {what} in record ({found}). \
+                     The object might have been {hint}"
+                );
+                (&*call.stored.kind, why)
+            };
+            Err(ApiError::conflict(group, resource, meta::name(object), why))
         };
         match (&self.uid, &self.resource_version) {
-            (Some(uid), _) if uid != meta::uid(object) => conflict("UID", uid, meta::uid(object)),
+            (Some(uid), _) if uid != meta::uid(object) => {
+                conflict("UID", uid, meta::uid(object), "deleted and then recreated")
+            }
             (_, Some(version)) if version != meta::resource_version(object) => {
-                conflict("ResourceVersion", version, meta::resource_version(object))
+                conflict("ResourceVersion", version, meta::resource_version(object), "modified")
             }
             _ => Ok(()),
         }

@@ -34,6 +34,7 @@ impl<'a> FieldManager<'a> {
         let stored = &call.stored;
         let part = match lens {
             Lens::Status => Part::Status,
+            Lens::Main if !stored.rules.managed_spec => Part::Metadata,
             Lens::Main | Lens::Finalize if stored.subresources.status => Part::ButStatus,
             _ => Part::Whole,
         };

@@ -59,7 +59,13 @@ impl ContinueToken {
         let bad = |why: &str| {
             ApiError::bad_request(format!("invalid continue token: continue key is not valid: {why}"))
         };
-        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| bad("not base64"))?;
+        let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|error| {
+            let offset = match error {
+                base64::DecodeError::InvalidByte(offset, _) => offset,
+                _ => text.len().saturating_sub(1),
+            };
+            bad(&format!("illegal base64 data at input byte {offset}"))
+        })?;
         let token: ContinueToken =
             serde_json::from_slice(&bytes).map_err(|_| bad("not a token of this server"))?;
         if token.v != "meta.k8s.io/v1" || token.rv == Some(0) || token.start.is_empty() {

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use api_machinery::field::{Errors, Path, go_value};
 use api_machinery::meta;
 use api_machinery::schema::SchemaRef;
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Details, Reason};
 use api_machinery::structural::FieldValidation;
 use serde_json::Value;
 
@@ -78,11 +78,12 @@ impl Patch {
             }
             MERGE => object().map(|(patch, findings)| (Patch::Merge(patch), findings)),
             // Custom resources have no patch strategies.
-            STRATEGIC if call.resource.defined.is_some() => {
+            _ if call.resource.defined.is_some() => {
                 Err(ApiError::unsupported_media_type(&[JSON, MERGE, apply::MEDIA]))
             }
             STRATEGIC => object().map(|(patch, findings)| (Patch::Strategic(patch), findings)),
-            _ => Err(ApiError::unsupported_media_type(&[JSON, MERGE, STRATEGIC, apply::MEDIA])),
+            _ => Err(ApiError::new(Reason::UnsupportedMediaType, "415: Unsupported Media Type")
+                .with_details(Details::default())),
         }
     }
 
@@ -122,7 +123,25 @@ impl ParsedPatch {
         let (pruned, unknown) = decode::pruned(&call.resource, patched)?;
         let findings = self.findings.iter().cloned().chain(unknown).collect();
         self.judge(call, findings, &shown, schema, warnings)?;
-        Ok(call.to_stored(decode::checked(&call.resource, pruned)?))
+        match decode::typed(&call.resource, pruned) {
+            Ok(patched) => Ok(call.to_stored(patched)),
+            Err(why) => Err(self.invalid(call, &shown, schema, why)),
+        }
+    }
+
+    /// The 422 for a patch whose result does not decode. As upstream, it quotes that result.
+    fn invalid(&self, call: &ResourceCall, shown: &Value, schema: &SchemaRef, why: String) -> ApiError {
+        let about = match &self.patch {
+            _ if redact::is_secret(&call.resource) => redact::REDACTED.to_owned(),
+            Patch::Strategic(patch) => go_value(patch),
+            Patch::Json(_) | Patch::Merge(_) => match self.patch.apply(shown, schema) {
+                Ok(patched) => patched.to_string(),
+                Err(error) => return error,
+            },
+        };
+        let mut errors = Errors::new();
+        errors.invalid(&Path::new("patch"), about, why);
+        ApiError::invalid("", "", "", errors)
     }
 
     /// Applies `fieldValidation` to the findings in the patch and its result: warnings, or upstream's 422.
@@ -136,15 +155,8 @@ impl ParsedPatch {
     ) -> Result<(), ApiError> {
         match self.validation {
             FieldValidation::Strict if !findings.is_empty() => {
-                let about = match &self.patch {
-                    _ if redact::is_secret(&call.resource) => redact::REDACTED.to_owned(),
-                    Patch::Strategic(patch) => go_value(patch),
-                    Patch::Json(_) | Patch::Merge(_) => self.patch.apply(shown, schema)?.to_string(),
-                };
-                let mut errors = Errors::new();
                 let why = format!("strict decoding error: {}", findings.join(", "));
-                errors.invalid(&Path::new("patch"), about, why);
-                return Err(ApiError::invalid("", "", "", errors));
+                return Err(self.invalid(call, shown, schema, why));
             }
             FieldValidation::Warn => warnings.extend(findings),
             FieldValidation::Strict | FieldValidation::Ignore => {}

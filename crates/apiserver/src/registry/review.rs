@@ -4,12 +4,15 @@ use api_machinery::field::Errors;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use http::StatusCode;
+use serde_json::json;
 
 use super::answer::Answer;
 use super::context::{Registry, current};
 use super::create;
+use super::field_manager::FieldManager;
+use super::owner_references::{self, Stage};
 use crate::call::query::WriteOptions;
-use crate::call::{AdmissionAttributes, ResourceCall};
+use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::decode::{self, Body};
 
 pub async fn review(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
@@ -19,8 +22,9 @@ pub async fn review(registry: &Registry, call: &ResourceCall, body: &Body) -> Re
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut warnings = Vec::new();
     let mut object = decode::object(call, body, options.field_validation, &mut warnings)?;
-    create::set_namespace_from_path(&call.resource, &call.namespace, &mut object)?;
-    decode::default(&call.resource, &mut object);
+    warnings.extend(owner_references::deduplicate(&mut object, Stage::Request));
+    create::wipe_and_default(call, &mut object)?;
+    let owners = FieldManager::of(registry, call, &Lens::Main, &options.manager).track(None, &object);
     let value = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &value);
     registry.admission.mutate(&admission, Some(&mut object), &mut warnings).await?;
@@ -36,6 +40,18 @@ pub async fn review(registry: &Registry, call: &ResourceCall, body: &Body) -> Re
     }
     registry.admission.check(&admission, Some(&mut object), &mut warnings).await?;
     registry.gate.review(&call.user, &call.resource, &call.namespace, &mut object).await?;
+    // These two return a new object that has only the status.
+    match &*call.resource.kind {
+        "SelfSubjectReview" => {
+            object["metadata"] = json!({"creationTimestamp": registry.clock.now_rfc3339()})
+        }
+        "SelfSubjectRulesReview" => (object["metadata"], object["spec"]) = (json!({}), json!({})),
+        _ if owners.json.is_empty() => {}
+        _ => {
+            object["metadata"]["managedFields"] =
+                serde_json::from_str(&owners.json).map_err(ApiError::internal)?
+        }
+    }
     Ok(Answer::value(object).with_code(StatusCode::CREATED).with_warnings(warnings))
 }
 

@@ -166,9 +166,17 @@ impl Change<'_> {
                 return Err(other_name(meta::name(&new), meta::name(&old)));
             }
             self.check_revision(&new, &old)?;
-            self.prepare(&mut new, &old)?;
             let stage = if self.call.info.verb == "patch" { Stage::Admission } else { Stage::Request };
             warnings.extend(owner_references::deduplicate(&mut new, stage));
+            // A manager owns what it sent, not what the kind's strategy makes of it. A subresource owns only its own part.
+            let owners = owners.or_else(|| {
+                (*self.lens == Lens::Main).then(|| {
+                    keep_metadata(&mut new, &old);
+                    decode::default(&self.call.stored, &mut new);
+                    self.owner.track(Some(&old), &new)
+                })
+            });
+            self.prepare(&mut new, &old)?;
             let owners = owners.unwrap_or_else(|| self.owner.track(Some(&old), &new));
             meta::metadata_mut(&mut new).remove("managedFields");
             // The conflict may be on another key. A stale `resourceVersion` is detected when the object is read again.
@@ -187,7 +195,9 @@ impl Change<'_> {
         let uid = meta::uid(new);
         if !uid.is_empty() && uid != meta::uid(old) {
             let why = format!(
-                "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
+                "StorageError: invalid object, Code: 4, Key: {}, ResourceVersion: 0, AdditionalErrorMsg: \
+                 Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
+                call.store_key(),
                 meta::uid(old)
             );
             return Err(ApiError::conflict(group, plural, &call.info.name, why));
@@ -271,7 +281,12 @@ impl Change<'_> {
         }
         (call.stored.rules.derive.on_update)(&mut new, old, &registry.clock.now_rfc3339());
         allocation::settle(&registry.allocator, call, Some(old), &mut new)?;
-        validate::updated(call, self.lens, &new, old)?;
+        match validate::updated(call, self.lens, &new, old) {
+            Ok(ratcheted) => warnings.extend(ratcheted),
+            Err(invalid) => {
+                return Err(allocation::first_error(&registry.allocator, &admission, new, invalid).await);
+            }
+        }
         type_check::update_status(&registry.cache.catalog(), &call.stored, &mut new, Some(old));
         storable::complete(call, &mut new, Some(old))?;
         warnings.extend(self.warnings(&new, old));

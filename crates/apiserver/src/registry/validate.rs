@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::field::{Errors, FieldError, Path};
-use api_machinery::resource::Rules;
+use api_machinery::resource::{MetadataValidation, Rules};
 use api_machinery::status::ApiError;
 use api_machinery::{meta, names};
 use serde_json::Value;
@@ -19,15 +19,24 @@ const MAX_NAME_BYTES: usize = 2048;
 pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     let resource = &*call.stored;
     let mut errors = Errors::new();
-    meta::validate_meta(object, resource.namespaced(), resource.rules.name, &mut errors);
-    if resource.rules.qualified_finalizers {
-        meta::validate_owners_of_finalizers(object, &mut errors);
+    let rules = version_rules(call);
+    let validate_metadata = |errors: &mut Errors| {
+        meta::validate_meta(object, resource.namespaced(), rules.name, errors);
+        if rules.qualified_finalizers {
+            meta::validate_owners_of_finalizers(object, errors);
+        }
+    };
+    if rules.metadata_validation != MetadataValidation::Never {
+        validate_metadata(&mut errors);
     }
     (resource.rules.validate)(object, &mut errors);
-    (version_rules(call).validate_create)(object, &mut errors);
+    (rules.validate_create)(object, &mut errors);
     // The schema of the requested version applies.
     if let Some(defined) = &call.resource.defined {
         defined.validate(object, None, &mut errors);
+    }
+    if errors.is_empty() && rules.metadata_validation == MetadataValidation::Never {
+        validate_metadata(&mut errors);
     }
     if errors.is_empty() {
         addressable(meta::name(object), &mut errors);
@@ -50,14 +59,19 @@ fn addressable(name: &str, errors: &mut Errors) {
     }
 }
 
-pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Result<(), ApiError> {
+/// Validates an update, and returns warnings for the ratcheted validation rules of a CRD.
+pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Result<Vec<String>, ApiError> {
     let rules = &call.stored.rules;
     let mut errors = Errors::new();
     meta::validate_meta_update(new, old, &mut errors);
     let stored_finalizers = meta::finalizers(old);
     let adds_finalizer = meta::finalizers(new).iter().any(|name| !stored_finalizers.contains(name));
     if adds_finalizer || meta::generate_name(new) != meta::generate_name(old) {
-        errors.extend(new_violations(|object, errors| mutable_names(rules, object, errors), new, old));
+        errors.extend(new_violations(
+            |object, errors| mutable_names(version_rules(call), lens, object, errors),
+            new,
+            old,
+        ));
     }
     match lens {
         // A write to a subresource, or an older version, may have stored what the kind's rules reject.
@@ -77,12 +91,11 @@ pub fn updated(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value) -> Re
                 errors.extend(without_known(found, || violations(rules.validate, old)));
             }
         }
-        Lens::Finalize => {}
+        Lens::Finalize => errors.extend(new_violations(rules.validate, new, old)),
     }
-    if let Some(defined) = &call.resource.defined {
-        defined.validate(new, Some(old), &mut errors);
-    }
-    verdict(call, new, errors)
+    let warnings =
+        call.resource.defined.as_ref().map(|defined| defined.validate(new, Some(old), &mut errors));
+    verdict(call, new, errors).map(|()| warnings.unwrap_or_default())
 }
 
 /// A view has its own rules for creates and updates. They get objects in the stored form.
@@ -91,11 +104,10 @@ fn version_rules(call: &ResourceCall) -> &Rules {
 }
 
 /// `generateName` and the finalizers, which an update may change.
-fn mutable_names(rules: &Rules, object: &Value, errors: &mut Errors) {
-    let all = violations(
-        |object, errors| meta::validate_meta(object, false, names::path_segment_name, errors),
-        object,
-    );
+fn mutable_names(rules: &Rules, lens: &Lens, object: &Value, errors: &mut Errors) {
+    let by_kind = rules.metadata_validation == MetadataValidation::Always && *lens != Lens::Status;
+    let name_rule = if by_kind { rules.name } else { names::path_segment_name };
+    let all = violations(|object, errors| meta::validate_meta(object, false, name_rule, errors), object);
     errors.extend(
         all.into_iter()
             .filter(|error| matches!(&*error.field, "metadata.generateName" | "metadata.finalizers")),

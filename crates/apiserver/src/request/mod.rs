@@ -60,10 +60,12 @@ impl RequestHandler {
         let upgrade = parts.headers.contains_key(UPGRADE);
         let accept = parts.headers.get(ACCEPT).cloned();
         let (method, path) = (parts.method.clone(), parts.uri.path().to_owned());
-        let mut response = match self.serve(parts, body).await {
-            Ok(response) => response,
-            Err(error) => encode::error(&error, negotiate::of_status(accept.as_ref())),
-        };
+        let mut deprecation = None;
+        let mut response = self.serve(parts, body, &mut deprecation).await.unwrap_or_else(|error| {
+            let mut response = encode::error(&error, negotiate::of_status(accept.as_ref()));
+            encode::warn(&mut response, deprecation.as_slice());
+            response
+        });
         if upgrade && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             // Bytes that the client sent after a failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
@@ -74,7 +76,13 @@ impl RequestHandler {
     }
 
     /// Runs the stages. Large and rare futures are boxed, so that common requests do not pay for their size.
-    async fn serve(self: &Arc<Self>, parts: Parts, body: RequestBody) -> Result<Response<Body>, ApiError> {
+    /// Sets `deprecation` to the warning of the requested resource, which errors carry too.
+    async fn serve(
+        self: &Arc<Self>,
+        parts: Parts,
+        body: RequestBody,
+        deprecation: &mut Option<String>,
+    ) -> Result<Response<Body>, ApiError> {
         let query = match path::is_passed_on(parts.uri.path()) {
             true => Query::default(),
             false => Query::parse(parts.uri.query().unwrap_or_default())?,
@@ -99,6 +107,7 @@ impl RequestHandler {
                 Box::pin(proxy::pass(&self.proxy, passing)).await
             }
             Route::Read(call) => {
+                deprecation.clone_from(&call.deprecation);
                 let upgrade = websocket::Upgrade::of(&call, parts)?;
                 let answer = self.read(&call).await?;
                 let response = response::send(&self.responder, &call, answer, permit).await?;
@@ -108,6 +117,7 @@ impl RequestHandler {
                 })
             }
             Route::Write(call) => {
+                deprecation.clone_from(&call.deprecation);
                 let reading = decode::read(&parts.headers, body, self.max_body);
                 let body = tokio::time::timeout(self.request_timeout, reading).await;
                 let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;

@@ -85,7 +85,9 @@ fn one(clock: &Clock, call: &ResourceCall, object: &Arc<Cached>) -> Result<Respo
     let value = match call.accept.transform {
         Transform::None => value,
         Transform::Table => table::table(clock, call, std::slice::from_ref(&value), None),
-        Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => table::metadata_of(&value),
+        Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
+            table::metadata_of(call, &value)
+        }
     };
     value_response(&value, call.accept)
 }

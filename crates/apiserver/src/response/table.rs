@@ -16,7 +16,6 @@ use crate::registry::Page;
 use crate::watch::{Cached, Converting, Render};
 
 const INITIAL_END: &str = "k8s.io/initial-events-end";
-const VERSION: &str = "v1";
 /// The field of a table that corresponds to a list's `items`.
 const ROWS: &str = "rows";
 
@@ -34,7 +33,7 @@ pub fn table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: Option
         (None, []) => json!({}),
     };
     let now = clock.now();
-    table::table(&call.resource.columns, objects, metadata, VERSION, include(call), now)
+    table::table(&call.resource.columns, objects, metadata, call.accept.meta_version, include(call), now)
 }
 
 /// An object as a value in the version of the path.
@@ -44,8 +43,8 @@ pub fn view(call: &ResourceCall, object: &Cached) -> Result<Value, ApiError> {
     Ok(call.to_view(Arc::unwrap_or_clone(value)))
 }
 
-pub fn metadata_of(object: &Value) -> Value {
-    table::partial_metadata(object, VERSION)
+pub fn metadata_of(call: &ResourceCall, object: &Value) -> Value {
+    table::partial_metadata(object, call.accept.meta_version)
 }
 
 /// A list without its items, in the requested shape.
@@ -58,7 +57,7 @@ pub fn without_items(clock: &Clock, call: &ResourceCall, page: &Page) -> Value {
         }
         Transform::None => (call.resource.api_version(), &*call.resource.list_kind),
         Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
-            (format!("meta.k8s.io/{VERSION}"), "PartialObjectMetadataList")
+            (format!("meta.k8s.io/{}", call.accept.meta_version), "PartialObjectMetadataList")
         }
     };
     json!({"kind": kind, "apiVersion": version, "metadata": page.metadata()})
@@ -88,7 +87,7 @@ impl Items {
         let stored = || object.value().map(Arc::unwrap_or_clone).unwrap_or_default();
         match &self.shown {
             ItemForm::Stored => stored(),
-            ItemForm::Metadata => metadata_of(&stored()),
+            ItemForm::Metadata => table::partial_metadata(&stored(), "v1"),
             ItemForm::Made(shown) => shown(object),
         }
     }
@@ -117,8 +116,12 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
         let value = view(&call, object).unwrap_or_else(|error| error.to_value());
         match call.accept.transform {
             Transform::None => value,
-            Transform::Table => table::row(&call.resource.columns, &value, include(&call), now),
-            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => metadata_of(&value),
+            Transform::Table => {
+                table::row(&call.resource.columns, &value, call.accept.meta_version, include(&call), now)
+            }
+            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
+                metadata_of(&call, &value)
+            }
         }
     };
     Items { field, shown: ItemForm::Made(Box::new(shown)) }
@@ -132,7 +135,7 @@ fn is_plain(call: &ResourceCall) -> bool {
 /// Whether objects are shown as the metadata that is stored of them.
 fn is_metadata(call: &ResourceCall) -> bool {
     let partial = [Transform::PartialObjectMetadata, Transform::PartialObjectMetadataList];
-    partial.contains(&call.accept.transform) && !call.is_view()
+    partial.contains(&call.accept.transform) && call.accept.meta_version == "v1" && !call.is_view()
 }
 
 /// Writes [`metadata_of`] a stored object without decoding the rest of it.
@@ -210,7 +213,9 @@ impl Render for TransformingRenderer {
                 }
                 table
             }
-            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => metadata_of(&value),
+            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
+                metadata_of(&self.call, &value)
+            }
         };
         write(out, &shaped);
     }
@@ -219,15 +224,18 @@ impl Render for TransformingRenderer {
         let (resource, kind) = (&self.call.resource, "PartialObjectMetadata");
         let value = match self.call.accept.transform {
             Transform::None => bookmark(&resource.api_version(), &resource.kind, revision, initial_end),
-            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => {
-                bookmark("meta.k8s.io/v1", kind, revision, initial_end)
-            }
+            Transform::PartialObjectMetadata | Transform::PartialObjectMetadataList => bookmark(
+                &format!("meta.k8s.io/{}", self.call.accept.meta_version),
+                kind,
+                revision,
+                initial_end,
+            ),
             Transform::Table => {
                 let plain = bookmark(&resource.api_version(), &resource.kind, revision, initial_end);
                 let mut value = table(&self.clock, &self.call, &[], None);
                 value["metadata"] = json!({"resourceVersion": revision.to_string()});
                 // Informers look for the annotation on the row's object.
-                value["rows"] = json!([{"cells": [], "object": metadata_of(&plain)}]);
+                value["rows"] = json!([{"cells": [], "object": metadata_of(&self.call, &plain)}]);
                 value
             }
         };

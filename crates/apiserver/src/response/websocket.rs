@@ -1,4 +1,4 @@
-//! Logs and JSON watches over WebSocket: the body of the ordinary response becomes a series of messages.
+//! Logs and watches over WebSocket: the body of the ordinary response becomes a series of messages.
 
 use api_machinery::negotiate::Media;
 use api_machinery::status::ApiError;
@@ -30,6 +30,8 @@ enum Encoding {
     Base64,
     /// A text message for each line. Chunks end at the ends of lines.
     Lines,
+    /// A binary message for each length-prefixed protobuf event, without the prefix. Chunks hold whole events.
+    Events,
 }
 
 /// A valid handshake that waits for the response.
@@ -44,7 +46,7 @@ impl Upgrade {
     /// `None` unless the request asks for a WebSocket and its response can be sent over one.
     pub fn of(call: &ResourceCall, mut parts: Parts) -> Result<Option<Upgrade>, ApiError> {
         let is_log = call.info.subresource == "log";
-        let streams = is_log || call.info.verb == "watch" && call.accept.format == Media::Json;
+        let streams = is_log || call.info.verb == "watch" && call.accept.format != Media::Yaml;
         let wanted = upgrade::requested(&parts.headers)
             .is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
         let Some(client) = parts.extensions.remove::<OnUpgrade>().filter(|_| streams && wanted) else {
@@ -59,6 +61,7 @@ impl Upgrade {
             .copied()
             .find(|name| !is_log || matches!(*name, BINARY_PROTOCOL | BASE64_PROTOCOL));
         let encoding = match protocol {
+            _ if !is_log && call.accept.format == Media::Protobuf => Encoding::Events,
             _ if !is_log => Encoding::Lines,
             Some(BASE64_PROTOCOL) => Encoding::Base64,
             None if !offered.is_empty() => {
@@ -131,6 +134,16 @@ async fn send_chunk(chunk: &[u8], sender: &mut websocket::Sender, encoding: Enco
     match encoding {
         Encoding::Binary => sender.send(&[chunk]).await,
         Encoding::Base64 => sender.send_text(STANDARD.encode(chunk).as_bytes()).await,
+        Encoding::Events => {
+            let mut rest = chunk;
+            while let Some((length, tail)) = rest.split_first_chunk::<4>() {
+                let split = tail.split_at_checked(u32::from_be_bytes(*length) as usize);
+                let (event, tail) = split.ok_or(std::io::ErrorKind::UnexpectedEof)?;
+                sender.send(&[event]).await?;
+                rest = tail;
+            }
+            Ok(())
+        }
         Encoding::Lines => {
             let mut rest = chunk;
             while !rest.is_empty() {

@@ -3,6 +3,7 @@
 mod token;
 
 use api_machinery::resource::Resource;
+use api_machinery::selector::{FieldSelector, LabelSelector};
 use api_machinery::status::ApiError;
 use serde_json::{Map, Value, json};
 
@@ -24,6 +25,12 @@ pub async fn answer(
     review: &mut Value,
 ) -> Result<(), ApiError> {
     match &*resource.kind {
+        "TokenReview" if text(review, "/spec/token").is_empty() => {
+            Err(ApiError::bad_request("token is required for TokenReview in authentication"))
+        }
+        "SelfSubjectRulesReview" if text(review, "/spec/namespace").is_empty() => {
+            Err(ApiError::bad_request("no namespace on request"))
+        }
         "TokenReview" => authn::review(authenticator, review).await,
         "SelfSubjectReview" => {
             review["status"] = json!({"userInfo": user_value(user)});
@@ -94,8 +101,35 @@ async fn access(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) ->
     if !reason.is_empty() {
         status["reason"] = reason.into();
     }
+    let errors: Vec<String> = ["fieldSelector", "labelSelector"]
+        .into_iter()
+        .filter_map(|name| selector_error(review, name))
+        .collect();
+    if !errors.is_empty() {
+        status["evaluationError"] = errors.join("; ").into();
+    }
     review["status"] = status;
     Ok(())
+}
+
+/// Reports a selector of an access review that is wholly or partly unusable.
+fn selector_error(review: &Value, name: &str) -> Option<String> {
+    let selector = review["spec"]["resourceAttributes"].get(name)?;
+    let (raw, of_labels) = (text(selector, "/rawSelector"), name == "labelSelector");
+    let requirements = selector["requirements"].as_array().map_or(&[][..], Vec::as_slice);
+    let is_usable = |requirement: &&Value| match text(requirement, "/operator") {
+        "In" | "NotIn" => {
+            of_labels || requirement["values"].as_array().is_some_and(|values| values.len() == 1)
+        }
+        "Exists" | "DoesNotExist" => of_labels,
+        _ => false,
+    };
+    let usable = requirements.iter().filter(is_usable).count();
+    let parses =
+        if of_labels { LabelSelector::parse(raw).is_ok() } else { FieldSelector::parse(raw).is_ok() };
+    let extent = if usable > 0 { "partially " } else { "" };
+    (!parses || usable < requirements.len())
+        .then(|| format!("spec.resourceAttributes.{name} {extent}ignored due to parse error"))
 }
 
 async fn rules(authorizer: &Authorizer, user: &UserInfo, review: &mut Value) -> Result<(), ApiError> {

@@ -188,6 +188,9 @@ async fn a_token_lives_as_long_as_its_pod() {
         (&answer["status"]["authenticated"], &answer["status"]["audiences"]),
         (&json!(true), &json!([ISSUER]))
     );
+    assert!(answer["metadata"]["managedFields"].is_array(), "{answer}");
+    let garbage = cluster.must(&admin(), "POST", path, Some(&json!({"spec": {"token": "a"}}))).await;
+    assert_eq!(garbage["status"]["error"], "invalid bearer token");
     let mut other = review.clone();
     other["spec"]["audiences"] = json!(["vault"]);
     let answer = cluster.must(&admin(), "POST", path, Some(&other)).await;

@@ -37,14 +37,10 @@ pub(crate) fn events(arena: &Arc<Arena>) -> Vec<Resource> {
 pub(crate) fn authentication(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.authentication.v1";
     let family = Family { arena, group: "authentication.k8s.io", version: "v1", package };
-    let token = family.review("TokenReview", "tokenreviews");
-    let rules = Rules { validate: validate_token_review, ..token.rules };
-    vec![family.review("SelfSubjectReview", "selfsubjectreviews"), Resource { rules, ..token }]
-}
-
-fn validate_token_review(review: &Value, e: &mut Errors) {
-    let root = At::root(review);
-    root.get("spec").get("token").must_be_set(e);
+    vec![
+        family.review("SelfSubjectReview", "selfsubjectreviews"),
+        family.review("TokenReview", "tokenreviews"),
+    ]
 }
 
 pub(crate) fn authorization(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -60,9 +56,7 @@ pub(crate) fn authorization(arena: &Arc<Arena>) -> Vec<Resource> {
             ..review("LocalSubjectAccessReview", "localsubjectaccessreviews", validate_local_review)
         },
         review("SelfSubjectAccessReview", "selfsubjectaccessreviews", validate_attributes),
-        review("SelfSubjectRulesReview", "selfsubjectrulesreviews", |review, e| {
-            At::root(review).get("spec").get("namespace").must_be_set(e);
-        }),
+        family.review("SelfSubjectRulesReview", "selfsubjectrulesreviews"),
         review("SubjectAccessReview", "subjectaccessreviews", |review, e| {
             validate_attributes(review, e);
             validate_subject(review, e);

@@ -1,11 +1,8 @@
 //! Options of the request path in which upstream's resources differ for historical reasons.
 
-use api_machinery::resource::{Resource, Storage};
+use api_machinery::resource::{MetadataValidation, Resource, Storage};
 
-/// Sets [`Rules::return_deleted_object`] and [`Rules::qualified_finalizers`] of a built-in resource.
-///
-/// [`Rules::return_deleted_object`]: api_machinery::resource::Rules::return_deleted_object
-/// [`Rules::qualified_finalizers`]: api_machinery::resource::Rules::qualified_finalizers
+/// Sets the options of a built-in resource for deletion, metadata validation and field management.
 pub(crate) fn install(resource: &mut Resource) {
     const CORE_RETURNING: [&str; 8] = [
         "Namespace",
@@ -25,12 +22,22 @@ pub(crate) fn install(resource: &mut Resource) {
         "node.k8s.io",
         "policy",
     ];
+    /// Kinds whose validation of updates does not check `generateName` against their name rule.
+    const NAME_CHECKED_ON_CREATE: &str = "CSIDriver CronJob CustomResourceDefinition DaemonSet Deployment \
+        DeviceTaintRule Event HorizontalPodAutoscaler Lease LeaseCandidate PodCertificateRequest PodTemplate \
+        PriorityClass ReplicaSet ResourceQuota ResourceSlice Service ServiceCIDR StatefulSet StorageVersion";
     let (group, kind) = (&*resource.group, &*resource.kind);
     resource.rules.return_deleted_object = match group {
         "" => CORE_RETURNING.contains(&kind),
         "storage.k8s.io" => kind != "CSIStorageCapacity",
         _ => group == "resource.k8s.io",
     };
+    resource.rules.metadata_validation = match (group, kind) {
+        ("", "Event") | (_, "PodDisruptionBudget") => MetadataValidation::Never,
+        _ if NAME_CHECKED_ON_CREATE.split(' ').any(|name| name == kind) => MetadataValidation::OnCreate,
+        _ => MetadataValidation::Always,
+    };
+    resource.rules.managed_spec = kind != "CertificateSigningRequest";
     resource.rules.qualified_finalizers = resource.storage == Storage::Stored
         && !ANY_FINALIZER.contains(&group)
         && (group, kind) != ("", "Event");

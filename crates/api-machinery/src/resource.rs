@@ -70,8 +70,8 @@ pub struct Resource {
 ///
 /// It runs in addition to [`Rules`]. Pruning, defaulting and types come from the schema, as for built-in kinds.
 pub trait Defined: fmt::Debug + Send + Sync {
-    /// Checks a new object, or the new state of one that was `old`, which what has not changed is not checked for again.
-    fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Errors);
+    /// Validates an object. Errors in values that are unchanged from `old` are ratcheted; returns the warnings about them.
+    fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String>;
 
     /// The schema in OpenAPI, of version 2 or 3; `reference` makes a reference to another definition.
     fn openapi(&self, v2: bool, reference: &mut dyn FnMut(&str) -> Value) -> Value;

@@ -269,8 +269,8 @@ fn selectable(declared: &Value) -> Vec<Selectable> {
 }
 
 impl Defined for Scheme {
-    fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
-        self.check(new, old, errors);
+    fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
+        self.check(new, old, errors)
     }
 
     fn openapi(&self, v2: bool, reference: &mut dyn FnMut(&str) -> Value) -> Value {

@@ -57,7 +57,7 @@ impl Scheme {
         })
     }
 
-    pub(super) fn check(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) {
+    pub(super) fn check(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
         let Compiled { check, rules } = self.compiled();
         let root = Path::root();
         let mut wrong = Vec::new();
@@ -80,7 +80,7 @@ impl Scheme {
             }
         }
         if rules.is_empty() {
-            return;
+            return Vec::new();
         }
         if errors.iter().any(|error| BLOCKING.contains(&error.kind)) {
             errors.push(FieldError {
@@ -89,9 +89,11 @@ impl Scheme {
                 value: Some("null".to_owned()),
                 detail: UNCHECKED.to_owned(),
             });
-            return;
+            return Vec::new();
         }
-        errors.extend(rules::validate(rules, new, old, &root).errors.into_vec());
+        let findings = rules::validate(rules, new, old, &root);
+        errors.extend(findings.errors.into_vec());
+        findings.warnings
     }
 }
 

@@ -255,5 +255,12 @@ async fn logs_and_watches_are_served_over_websockets() {
     let event: Value = serde_json::from_slice(&event).expect("one event");
     assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!("p")));
     drop(stream);
+    let headers = [&WEBSOCKET[..], &[("accept", "application/vnd.kubernetes.protobuf")]].concat();
+    let response = ask(&machine, &root, "GET /api/v1/namespaces/default/pods?watch=1", &headers, "").await;
+    let mut stream = TokioIo::new(hyper::upgrade::on(response).await.expect("an upgrade"));
+    let mut start = [0; 11];
+    stream.read_exact(&mut start).await.expect("a message");
+    assert_eq!((&start[..2], &start[4..]), (&b"\x82\x7e"[..], &b"\x0a\x05ADDED"[..]), "a binary WatchEvent");
+    drop(stream);
     machine.stop().await;
 }

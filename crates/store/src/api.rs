@@ -1,7 +1,7 @@
-//! The contract of a store: revisions, compare-and-commit, gapless ordered watch, compaction.
+//! The `Store` trait: revisions, compare-and-commit transactions, ordered watches without gaps, and compaction.
 //!
-//! Knows neither objects nor disks. [`EmbeddedStore`](crate::EmbeddedStore) is one implementation,
-//! [`EtcdStore`](crate::EtcdStore) another.
+//! It knows nothing of objects or disks. [`EmbeddedStore`](crate::EmbeddedStore) and [`EtcdStore`](crate::EtcdStore)
+//! implement it.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -12,38 +12,35 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::{BoxStream, Stream, StreamExt};
 
-use crate::StoreError;
+use crate::error::StoreError;
+use crate::revision::Revision;
 
-/// A point in the store's history. Every effective transaction gets the next one, and no number is ever given
-/// twice. An empty store is at revision 1, so that 0 can mean "none" or "any".
-pub type Revision = u64;
-
-/// A key and what it holds at some revision.
+/// A key and its value at some revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     /// The key.
     pub key: Arc<str>,
     /// The stored bytes, or an [`unreadable`](crate::unreadable) marker.
     pub value: Bytes,
-    /// The revision that wrote them.
+    /// The revision that last wrote the key.
     pub mod_revision: Revision,
 }
 
-/// What to list.
+/// The revision and page to list.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ListOptions<'a> {
     /// Read the state at this revision; without it, the newest.
     pub at: Option<Revision>,
     /// At most this many items; 0 means all.
     pub limit: usize,
-    /// Only keys after this one: the last key of the page before.
+    /// Only keys after this one: the last key of the previous page.
     pub after: Option<&'a str>,
 }
 
 /// One page of a list, in key order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listing {
-    /// The revision whose state this is. Watch from here, or read the next page `at` it.
+    /// The revision that was read. Watch from it, or read the next page `at` it.
     pub revision: Revision,
     /// The items.
     pub items: Vec<Item>,
@@ -53,7 +50,7 @@ pub struct Listing {
     pub remaining: u64,
 }
 
-/// What must hold for a transaction to happen.
+/// A precondition of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compare {
     /// The key exists and was last written by this revision.
@@ -119,10 +116,10 @@ impl Txn {
     }
 }
 
-/// What became of a transaction.
+/// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It happened and is durable.
+    /// It was committed and is durable.
     Committed {
         /// The revision it got; the current one if it changed nothing.
         revision: Revision,
@@ -131,7 +128,7 @@ pub enum Outcome {
     Conflict {
         /// The key of the first comparison that did not hold.
         key: Arc<str>,
-        /// What that key holds now; `None` when it does not exist.
+        /// That key's current value; `None` if it does not exist.
         current: Option<Item>,
     },
 }
@@ -152,7 +149,7 @@ pub struct Event {
     pub revision: Revision,
     /// The key.
     pub key: Arc<str>,
-    /// What it holds now; `None` when it was removed.
+    /// The new value; `None` for a deletion.
     pub value: Option<Bytes>,
 }
 
@@ -166,16 +163,16 @@ impl Event {
 /// Whole transactions, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// The events under the watched prefix; empty when others' changes only moved `revision`.
+    /// The events under the watched prefix. Empty if only other keys changed.
     pub events: Vec<Event>,
     /// The watcher has now seen everything up to and including this revision.
     pub revision: Revision,
 }
 
-/// A gapless, ordered series of changes. It is a cursor into shared history and queues nothing: one that falls
-/// behind what is kept ends with [`StoreError::Compacted`]. Nothing follows an error.
+/// An ordered stream of changes without gaps. It is a cursor into the shared history and has no queue: if it falls
+/// behind the retained history, it ends with [`StoreError::Compacted`]. Nothing follows an error.
 ///
-/// Read it either by [`next_batch`](Watch::next_batch) or as a [`Stream`] of single events; both are cancel-safe.
+/// Read it with [`next_batch`](Watch::next_batch) or as a [`Stream`] of events; both are cancel-safe.
 pub struct Watch {
     batches: BoxStream<'static, Result<Batch, StoreError>>,
     pending: VecDeque<Event>,
@@ -239,33 +236,32 @@ impl std::fmt::Debug for Watch {
 /// A revisioned, watchable map from keys to bytes.
 #[async_trait]
 pub trait Store: Send + Sync {
-    /// What a key holds now.
+    /// The current value of a key.
     async fn get(&self, key: &str) -> Result<Option<Item>, StoreError>;
 
     /// The keys that begin with `prefix`, in order, a page at a time.
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError>;
 
-    /// Checks and changes, atomically. Answers once the change is durable. A caller that goes away
-    /// does not undo it.
+    /// Commits a transaction atomically, and returns once it is durable. Dropping the future does not undo it.
     async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError>;
 
     /// Every change under `prefix` with a revision greater than `after`, which must be at least the compacted
     /// revision and at most the current one. After a list, pass its revision.
     async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError>;
 
-    /// Forgets history before `revision`: from then on reads and watches from an earlier one are
-    /// [`StoreError::Compacted`]. No effect if that is already so.
+    /// Discards history before `revision`. Reads and watches from an earlier one then fail with
+    /// [`StoreError::Compacted`].
     async fn compact(&self, revision: Revision) -> Result<(), StoreError>;
 
-    /// The newest durable revision that is known here. A store that others write to as well may be further.
+    /// The newest durable revision known locally. A shared store may be ahead of it.
     fn current_revision(&self) -> Revision;
 
-    /// A revision that is not older than any transaction which was acknowledged, to anybody, before this call.
+    /// A revision at least as new as every transaction that any server acknowledged before this call.
     async fn newest_revision(&self) -> Result<Revision, StoreError> {
         Ok(self.current_revision())
     }
 
-    /// Whether reads and writes work now, as far as that can be told without writing. Soon answered.
+    /// A quick health check that writes nothing.
     async fn check(&self) -> Result<(), StoreError> {
         Ok(())
     }

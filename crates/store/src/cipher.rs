@@ -1,6 +1,6 @@
-//! Encryption of values at rest: AES-256-GCM for the keys under configured prefixes.
+//! Encryption at rest: AES-256-GCM for the values under configured prefixes.
 //!
-//! Happens only between memory and disk. Keeps no key files and derives no keys: the caller passes the bytes.
+//! Values are plaintext in memory. The caller supplies the key bytes.
 
 use std::fmt;
 use std::io;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-use crate::StoreError;
+use crate::error::StoreError;
 
 /// Fills a buffer with random bytes. The simulation passes a seeded one.
 pub type Random = Arc<dyn Fn(&mut [u8]) -> io::Result<()> + Send + Sync>;
@@ -18,11 +18,11 @@ pub fn system_random() -> Random {
     use ring::rand::{SecureRandom, SystemRandom};
     let source = SystemRandom::new();
     Arc::new(move |buffer| {
-        source.fill(buffer).map_err(|_| io::Error::other("the system gave no random bytes"))
+        source.fill(buffer).map_err(|_| io::Error::other("the OS random number generator failed"))
     })
 }
 
-/// What is encrypted, and under which keys.
+/// The prefixes to encrypt, and the keys.
 #[derive(Clone, Debug, Default)]
 pub struct Encryption {
     /// Values of keys that begin with one of these are encrypted, such as `/registry/secrets/`.
@@ -64,7 +64,7 @@ pub(crate) struct Cipher {
 impl Cipher {
     pub(crate) fn new(encryption: &Encryption, random: Random) -> Result<Cipher, StoreError> {
         if !encryption.prefixes.is_empty() && encryption.keys.is_empty() {
-            return Err(StoreError::InvalidOptions("prefixes to encrypt, but no encryption key".to_owned()));
+            return Err(StoreError::InvalidOptions("encryption is configured without a key".to_owned()));
         }
         let mut keys: Vec<(u32, LessSafeKey)> = Vec::new();
         for EncryptionKey { id, secret } in &encryption.keys {
@@ -72,7 +72,7 @@ impl Cipher {
                 return Err(StoreError::InvalidOptions(format!("two encryption keys have the id {id}")));
             }
             let key = UnboundKey::new(&AES_256_GCM, secret)
-                .map_err(|_| StoreError::InvalidOptions(format!("encryption key {id} is not usable")))?;
+                .map_err(|_| StoreError::InvalidOptions(format!("encryption key {id} is invalid")))?;
             keys.push((*id, LessSafeKey::new(key)));
         }
         Ok(Cipher { prefixes: encryption.prefixes.clone(), keys, random })
@@ -82,7 +82,7 @@ impl Cipher {
         &self.random
     }
 
-    /// Whether the value of this key must not reach the disk readable.
+    /// Whether this key's value must be encrypted on disk.
     pub(crate) fn covers(&self, key: &str) -> bool {
         self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_str()))
     }
@@ -102,12 +102,12 @@ impl Cipher {
                 bound_to(*id, key),
                 &mut out[begin..],
             )
-            .map_err(|_| io::Error::other("a value could not be encrypted"))?;
+            .map_err(|_| io::Error::other("failed to encrypt a value"))?;
         out.extend_from_slice(tag.as_ref());
         Ok(())
     }
 
-    /// The value behind what [`seal`](Cipher::seal) wrote for this key.
+    /// Decrypts the output of [`seal`](Cipher::seal) for this key.
     pub(crate) fn open(&self, key: &str, sealed: &[u8]) -> Result<Vec<u8>, OpenError> {
         let (id, rest) = sealed.split_first_chunk::<4>().ok_or(OpenError::Damaged)?;
         let (nonce, ciphertext) = rest.split_first_chunk::<NONCE_LEN>().ok_or(OpenError::Damaged)?;
@@ -124,7 +124,7 @@ impl Cipher {
     }
 }
 
-/// A ciphertext is only valid for the key it was stored under: nobody with the files can swap two secrets.
+/// Binds a ciphertext to its store key, so that two Secrets cannot be swapped in the files.
 fn bound_to(id: u32, key: &str) -> Aad<Vec<u8>> {
     Aad::from([&id.to_le_bytes()[..], key.as_bytes()].concat())
 }

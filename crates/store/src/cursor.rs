@@ -1,7 +1,7 @@
 //! The state that readers share with the writer, and watches as cursors into its history.
 //!
-//! A watcher has no queue of its own: it reads the common history from where it stands, and waits for the writer's
-//! signal at its end. Waiters are woken in the order in which they began to wait, so that a simulation is repeatable.
+//! A watcher has no queue: it reads the shared history and waits for the writer's signal at its end. Waiters are woken
+//! in FIFO order, so that simulations are reproducible.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,14 +10,15 @@ use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use futures::stream;
 use tokio::sync::Notify;
 
-use crate::StoreError;
-use crate::api::{Batch, Revision, Watch};
+use crate::api::{Batch, Watch};
+use crate::error::StoreError;
 use crate::index::Index;
+use crate::revision::Revision;
 
-/// How many events are looked at under one hold of the lock.
-const VISITS: usize = 1024;
+/// The most events scanned while the lock is held once.
+const MAX_SCAN_EVENTS: usize = 1024;
 
-/// The durable state.
+/// The committed state, and the signal that it changed.
 pub(crate) struct Shared {
     index: RwLock<Index>,
     changed: Notify,
@@ -30,11 +31,11 @@ impl Shared {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.index.read().expect("a panic in the middle of a change leaves nothing that can be served")
+        self.index.read().expect("a panic during a change leaves the index unusable")
     }
 
     pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Index> {
-        self.index.write().expect("a panic in the middle of a change leaves nothing that can be served")
+        self.index.write().expect("a panic during a change leaves the index unusable")
     }
 
     /// Wakes the watchers.
@@ -68,7 +69,7 @@ pub(crate) fn watch(shared: &Arc<Shared>, prefix: &str, after: Revision) -> Resu
 impl Cursor {
     async fn next(&mut self) -> Option<Result<Batch, StoreError>> {
         loop {
-            // Registered before looking, so that no change is missed between looking and waiting.
+            // Register before reading, so that no change is missed between the read and the wait.
             let mut changed = pin!(self.shared.changed.notified());
             changed.as_mut().enable();
             let closed = self.shared.closed.load(Ordering::Acquire);
@@ -90,6 +91,6 @@ impl Cursor {
     fn look(&self) -> Result<Batch, StoreError> {
         let index = self.shared.read();
         index.readable(self.after)?;
-        Ok(index.events(&self.prefix, self.after, VISITS))
+        Ok(index.events(&self.prefix, self.after, MAX_SCAN_EVENTS))
     }
 }

@@ -1,8 +1,8 @@
-//! The little that the store needs of a disk, so that a simulated one can lose, tear and reorder what was not
-//! synced.
+//! The file operations that the store needs, as traits, so that a simulated disk can lose, tear and reorder unsynced
+//! writes.
 //!
-//! A disk is one flat directory that belongs to the store alone. Nothing here retries or interprets: an error
-//! is handed up with the system's own kind (`StorageFull` for a full disk).
+//! A disk is one flat directory that only the store uses. Errors are not retried, and keep their OS kind (`StorageFull`
+//! for a full disk).
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 /// One directory of files.
 pub trait Disk: Send + Sync {
-    /// How messages name a file: its path.
+    /// The path of a file, for messages.
     fn describe(&self, name: &str) -> String;
 
-    /// Takes the directory for one writer, until the returned guard is dropped.
+    /// Locks the directory until the returned guard is dropped.
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError>;
 
     /// The names of all files, sorted.
@@ -50,8 +50,8 @@ pub trait DiskFile: Send {
     /// Cuts or extends (with zeros) the file.
     fn set_len(&mut self, length: u64) -> io::Result<()>;
 
-    /// Makes contents and length durable. After an error nothing is known about what was written since the
-    /// last success, and calling it again proves nothing.
+    /// Makes contents and length durable. After an error, the state of all writes since the last success is unknown,
+    /// and a successful retry proves nothing.
     fn sync(&mut self) -> io::Result<()>;
 
     /// Whether it holds nothing.
@@ -60,7 +60,7 @@ pub trait DiskFile: Send {
     }
 }
 
-/// Held while the directory is taken.
+/// An exclusive lock on the directory, released on drop.
 pub trait DiskLock: Send + Sync {
     /// Whether the lock shows that a store was opened in this directory before.
     fn was_used(&self) -> bool {
@@ -71,12 +71,12 @@ pub trait DiskLock: Send + Sync {
     fn mark_used(&mut self) {}
 }
 
-/// Why the directory could not be taken.
+/// A failure to lock the directory.
 #[derive(Debug)]
 pub enum LockError {
-    /// Another process has it; the text says which, when known, as in ` (process 123)`.
-    Held(String),
-    /// The system refused.
+    /// Another process holds the lock. The text names it if known, as in ` (process 123)`.
+    StoredValue(String),
+    /// An I/O error.
     Io(io::Error),
 }
 
@@ -89,7 +89,7 @@ pub struct FileDisk {
 }
 
 impl FileDisk {
-    /// The directory at this path, made (and made durable) if it is missing.
+    /// Opens the directory at this path, creating it durably if it is missing.
     pub fn new(directory: impl Into<PathBuf>) -> io::Result<FileDisk> {
         let directory = directory.into();
         if !directory.is_dir() {
@@ -130,13 +130,13 @@ impl Disk for FileDisk {
             options.read(true).write(true).create(true).open(self.path(LOCK)).map_err(LockError::Io)?;
         match file.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(LockError::Held(holder(&mut file))),
+            Err(TryLockError::WouldBlock) => return Err(LockError::StoredValue(holder(&mut file))),
             Err(TryLockError::Error(error)) => return Err(LockError::Io(error)),
         }
         let metadata = file.metadata().map_err(LockError::Io)?;
         if metadata.nlink() == 0 {
             // The previous holder removed the file after we opened it, so this lock excludes no other process.
-            return Err(LockError::Held(String::new()));
+            return Err(LockError::StoredValue(String::new()));
         }
         Ok(Box::new(FileLock { file, was_used: metadata.len() > 0, created }))
     }
@@ -209,7 +209,7 @@ impl DiskLock for FileLock {
         // A full disk must not keep the store from opening.
         let noted = self.file.set_len(0).and_then(|()| write!(self.file, "{}", std::process::id()));
         if let Err(error) = noted {
-            tracing::debug!(%error, "cannot note the process id in the lock file");
+            tracing::debug!(%error, "failed to write the PID to the lock file");
         }
     }
 }
@@ -258,7 +258,9 @@ mod tests {
         let mut lock = disk.lock().expect("free");
         lock.mark_used();
         match disk.lock() {
-            Err(LockError::Held(holder)) => assert_eq!(holder, format!(" (process {})", std::process::id())),
+            Err(LockError::StoredValue(holder)) => {
+                assert_eq!(holder, format!(" (process {})", std::process::id()))
+            }
             _ => panic!("taken twice"),
         }
         drop(lock);

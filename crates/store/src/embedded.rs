@@ -1,26 +1,28 @@
-//! The store that is part of the process: opening it, reading it, and handing changes to its writer.
+//! The embedded store: opens it, serves reads, and passes changes to the writer.
 //!
-//! Reads are answered from memory, which holds exactly what is durable. Nothing here touches the disk.
+//! Reads are served from memory, which holds exactly the durable state.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 
-use crate::api::{Item, ListOptions, Listing, Outcome, Revision, Store, Txn, Watch};
+use crate::api::{Item, ListOptions, Listing, Outcome, Store, Txn, Watch};
 use crate::cipher::Cipher;
 use crate::cursor::{self, Shared};
 use crate::disk::{Disk, LockError};
+use crate::error::StoreError;
+use crate::group;
 use crate::options::{self, Options};
 use crate::recovery::{self, Recovered, Recovery};
-use crate::thread::WriterThread;
+use crate::revision::Revision;
 use crate::writer::Writer;
-use crate::{StoreError, group};
+use crate::writer_thread::WriterThread;
 
-/// How many keys are looked at under one hold of the lock.
-const VISITS: usize = 4096;
+/// The most keys scanned while the lock is held once.
+const MAX_SCAN_KEYS: usize = 4096;
 
-/// A store on a disk that it has to itself. [`close`](EmbeddedStore::close) it to know that it has let go; dropping
-/// it does the same but blocks.
+/// A store with exclusive use of a disk. [`close`](EmbeddedStore::close) releases the disk; dropping does the same but
+/// blocks.
 pub struct EmbeddedStore {
     shared: Arc<Shared>,
     recovery: Recovery,
@@ -33,15 +35,14 @@ enum Changes {
 }
 
 impl EmbeddedStore {
-    /// Reads what the disk holds and takes it for this process. Blocks: call it before the work begins, or on a
-    /// thread that may block.
+    /// Locks the disk and recovers the store from it. Blocks the thread.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<EmbeddedStore, StoreError> {
         let cipher = Arc::new(Cipher::new(&options.encryption, options.random.clone())?);
         let mut lock = disk.lock().map_err(|error| match error {
-            LockError::Held(holder) => StoreError::InUse(format!("{}{holder}", disk.describe(""))),
+            LockError::StoredValue(holder) => StoreError::InUse(format!("{}{holder}", disk.describe(""))),
             LockError::Io(error) => StoreError::io(format!("locking {}", disk.describe("")), error),
         })?;
-        let Recovered { index, log, report, snapshot_bytes } =
+        let Recovered { index, wal, report, snapshot_bytes } =
             recovery::recover(&disk, &cipher, &options, lock.was_used())?;
         lock.mark_used();
         tracing::info!(
@@ -52,7 +53,7 @@ impl EmbeddedStore {
         );
         let shared = Arc::new(Shared::new(index));
         let mode = options.mode;
-        let mut writer = Writer::new(shared.clone(), disk, cipher, options, log, lock);
+        let mut writer = Writer::new(shared.clone(), disk, cipher, options, wal, lock);
         writer.resume(report.snapshot, snapshot_bytes);
         let changes = match mode {
             options::Writer::Thread => Changes::Thread(WriterThread::start(writer)?),
@@ -71,7 +72,7 @@ impl EmbeddedStore {
         self.shared.read().compacted()
     }
 
-    /// Finishes what was begun, ends all watches and lets go of the disk. Reads go on, changes do not.
+    /// Finishes pending writes, ends all watches and releases the disk. Reads keep working.
     pub async fn close(&self) -> Result<(), StoreError> {
         match &self.changes {
             Changes::Thread(thread) => match thread.close() {
@@ -98,11 +99,11 @@ impl EmbeddedStore {
         let mut writer = writer.lock().unwrap_or_else(PoisonError::into_inner);
         let writer = writer.as_mut().ok_or_else(|| StoreError::stopped("it is closed"))?;
         let result = change(writer);
-        writer.upkeep();
+        writer.maintain();
         result
     }
 
-    /// Reads piece by piece, so that the writer is never kept waiting for long.
+    /// Reads in chunks, so that the writer never waits long for the lock.
     async fn list_at(
         &self,
         prefix: &str,
@@ -146,13 +147,13 @@ impl Store for EmbeddedStore {
 
     async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
         if let Some(revision) = options.at {
-            return self.list_at(prefix, &options, revision, VISITS).await;
+            return self.list_at(prefix, &options, revision, MAX_SCAN_KEYS).await;
         }
-        let mut visits = VISITS;
+        let mut visits = MAX_SCAN_KEYS;
         loop {
             let newest = self.current_revision();
             match self.list_at(prefix, &options, newest, visits).await {
-                // So much happened meanwhile that what was being read is history: begin anew, in larger pieces.
+                // The revision was compacted during the read: restart with larger chunks.
                 Err(StoreError::Compacted { .. }) => visits = visits.saturating_mul(16),
                 done => return done,
             }
@@ -164,7 +165,7 @@ impl Store for EmbeddedStore {
         match &self.changes {
             Changes::Thread(thread) => thread.commit(txn).await,
             Changes::Inline(writer) => Self::inline(writer, |writer| {
-                writer.commit(vec![txn]).pop().expect("an answer for each transaction")
+                writer.commit(vec![txn]).pop().expect("one result per transaction")
             }),
         }
     }

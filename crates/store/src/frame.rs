@@ -1,16 +1,15 @@
-//! The unit of every store file: a checksummed frame that begins on a sector and is padded to one.
+//! The unit of every store file: a checksummed frame that is aligned and padded to sectors.
 //!
-//! One frame is written and synced before the next is begun, so at most the last one of a log can be torn, and a
-//! damaged frame with a valid one after it was damaged later. Because a frame never shares a sector with another,
-//! a sector that is destroyed while it is written takes nothing acknowledged with it.
-//! What the payload means belongs to `record`, `log` and `snapshot`.
+//! Each frame is synced before the next is written, so only the last frame of the WAL can be torn; a bad frame before a
+//! valid one is corruption. Frames never share a sector, so a sector that is destroyed during a write holds no
+//! acknowledged data. `record`, `wal` and `snapshot` define the payloads.
 
-use crate::Revision;
+use crate::revision::Revision;
 
 /// The unit in which a disk writes or loses data.
 pub(crate) const SECTOR: usize = 512;
 
-/// magic, payload length, first, count, payload checksum, zero, header checksum
+/// The frame header: magic, payload length, first, count, payload checksum, zero, header checksum.
 const HEADER: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"SkFr");
 
@@ -27,7 +26,7 @@ impl FrameBuffer {
         FrameBuffer { bytes: vec![0; HEADER], end: None }
     }
 
-    /// Begins anew. A buffer that one huge transaction blew up is given back.
+    /// Starts a new frame. An oversized buffer is released.
     pub(crate) fn clear(&mut self) {
         const KEEP: usize = 1 << 20;
         self.bytes.truncate(HEADER);
@@ -49,8 +48,8 @@ impl FrameBuffer {
         self.end.unwrap_or(self.bytes.len()) - HEADER
     }
 
-    /// The whole frame, padded, ready to be written at a multiple of [`SECTOR`]. A frame that found no room may be finished
-    /// once more, for another file.
+    /// The padded frame, to be written at a multiple of [`SECTOR`]. It can be finished again for another file if the
+    /// write fails.
     pub(crate) fn finish(&mut self, salt: u32, first: u64, count: u32) -> &[u8] {
         self.payload();
         let length = u32::try_from(self.payload_len()).expect("groups are bounded far below 4 GiB");
@@ -70,17 +69,17 @@ impl FrameBuffer {
     }
 }
 
-/// A checksum that only who knows the file's salt can forge: a stored value that imitates a frame is not one.
+/// A salted checksum, so that a stored value cannot imitate a frame.
 fn checksum(salt: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(salt);
     hasher.update(bytes);
     hasher.finalize()
 }
 
-/// A frame that was read and whose checksums hold.
+/// A frame with valid checksums.
 #[derive(Debug)]
 pub(crate) struct Frame<'a> {
-    /// The number of its first entry: a revision in a log, a block number in a snapshot.
+    /// The number of its first entry: a revision in the WAL, a block number in a snapshot.
     pub(crate) first: Revision,
     /// How many entries it holds.
     pub(crate) count: u32,
@@ -90,7 +89,7 @@ pub(crate) struct Frame<'a> {
     pub(crate) next: usize,
 }
 
-/// What lies at an offset.
+/// The result of reading at an offset.
 #[derive(Debug)]
 pub(crate) enum Read<'a> {
     Frame(Frame<'a>),
@@ -109,7 +108,7 @@ pub(crate) fn read(bytes: &[u8], offset: usize, salt: u32) -> Read<'_> {
     }
 }
 
-/// How long the frame is whose first sector this is, by its own checksummed word.
+/// The length of the frame that begins with this sector, from its checksummed header.
 pub(crate) fn extent(sector: &[u8; SECTOR], salt: u32) -> Result<usize, &'static str> {
     let length = header(sector, salt)?;
     Ok((HEADER + length).next_multiple_of(SECTOR))
@@ -124,7 +123,7 @@ fn parse(bytes: &[u8], offset: usize, salt: u32) -> Result<Frame<'_>, &'static s
     let rest = bytes.get(offset..).unwrap_or_default();
     let length = header(rest, salt)?;
     let header = &rest[..HEADER];
-    let payload = rest.get(HEADER..HEADER + length).ok_or("a record is cut short")?;
+    let payload = rest.get(HEADER..HEADER + length).ok_or("a record is truncated")?;
     if word(header, 20) != checksum(salt, payload) {
         return Err("the checksum of a record does not match");
     }
@@ -135,7 +134,7 @@ fn parse(bytes: &[u8], offset: usize, salt: u32) -> Result<Frame<'_>, &'static s
 
 /// Checks the header of a frame and returns the length of the payload.
 fn header(bytes: &[u8], salt: u32) -> Result<usize, &'static str> {
-    let header = bytes.get(..HEADER).ok_or("a record header is cut short")?;
+    let header = bytes.get(..HEADER).ok_or("a record header is truncated")?;
     if word(header, 0) != MAGIC {
         return Err("no record begins here");
     }
@@ -151,20 +150,20 @@ fn word(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(word)
 }
 
-/// What the first sector of a file says about the rest.
+/// The first sector of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileHeader {
     pub(crate) kind: FileKind,
     /// Seeds the checksums of all other frames.
     pub(crate) salt: u32,
-    /// Log: the first revision. Snapshot: the revision whose state it is.
+    /// For a WAL segment, its first revision. For a snapshot, the revision of its state.
     pub(crate) revision: Revision,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum FileKind {
-    Log = 1,
+    Wal = 1,
     Snapshot = 2,
     Watermark = 3,
 }
@@ -189,16 +188,16 @@ impl FileHeader {
     ) -> Result<FileHeader, &'static str> {
         let frame = parse(bytes, 0, 0)?;
         if frame.payload.len() != 12 {
-            return Err("the file header has another length");
+            return Err("the file header has the wrong length");
         }
         if word(frame.payload, 0) != FORMAT {
-            return Err("the file is of a format that this version does not know");
+            return Err("the file has an unsupported format version");
         }
         if word(frame.payload, 4) != kind as u32 {
-            return Err("the file is of another kind than its name says");
+            return Err("the file's type does not match its name");
         }
         if frame.first != revision {
-            return Err("the file is of another revision than its name says");
+            return Err("the file's revision does not match its name");
         }
         Ok(FileHeader { kind, salt: word(frame.payload, 8), revision })
     }

@@ -1,19 +1,21 @@
-//! Decides a group of transactions that will become durable together: each sees what those before it did.
+//! Group commit: evaluates transactions that will be synced together. Each sees the effects of the earlier ones.
 //!
-//! Pure: reads the index, writes bytes into a buffer, and changes nothing.
+//! Pure: it reads the index and encodes into a buffer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::api::{Compare, Item, Op, Outcome, Revision, Txn};
+use crate::api::{Compare, Item, Op, Outcome, Txn};
 use crate::cipher::Cipher;
+use crate::error::StoreError;
 use crate::index::Index;
-use crate::{StoreError, record};
+use crate::record;
+use crate::revision::Revision;
 
-/// What a transaction may hold, keys and values together. A frame must stay far below 4 GiB.
+/// The largest transaction, counting keys and values. A frame must stay far below 4 GiB.
 pub(crate) const MAX_TXN_BYTES: usize = 32 << 20;
 
-/// Refuses a transaction that could never be carried out.
+/// Rejects a transaction that is too large or changes a key twice.
 pub(crate) fn check(txn: &Txn) -> Result<(), StoreError> {
     let mut keys = BTreeSet::new();
     if let Some(twice) = txn.ops.iter().map(Op::key).find(|key| !keys.insert(&***key)) {
@@ -22,7 +24,7 @@ pub(crate) fn check(txn: &Txn) -> Result<(), StoreError> {
     let bytes = size(txn);
     if bytes > MAX_TXN_BYTES {
         return Err(StoreError::BadTransaction(format!(
-            "it holds {bytes} bytes, at most {MAX_TXN_BYTES} fit"
+            "its size of {bytes} bytes exceeds the limit of {MAX_TXN_BYTES}"
         )));
     }
     Ok(())
@@ -37,11 +39,11 @@ pub(crate) fn size(txn: &Txn) -> usize {
     txn.ops.iter().map(of).sum()
 }
 
-/// A group in the making.
+/// A group of transactions that is being evaluated.
 pub(crate) struct Group<'a> {
     index: &'a Index,
     cipher: &'a Cipher,
-    /// What the transactions so far would leave of the keys that they touch.
+    /// The state of the changed keys after the transactions so far.
     after: BTreeMap<Arc<str>, Option<Item>>,
     revision: Revision,
     effects: Vec<Vec<Op>>,
@@ -52,8 +54,7 @@ impl<'a> Group<'a> {
         Group { index, cipher, after: BTreeMap::new(), revision: index.revision(), effects: Vec::new() }
     }
 
-    /// What will become of the transaction if the group becomes durable. If it has an effect then its record is
-    /// appended to `records`.
+    /// Evaluates a transaction. If it changes anything, its record is appended to `records`.
     pub(crate) fn add(&mut self, txn: Txn, records: &mut Vec<u8>) -> Result<Outcome, StoreError> {
         for (key, compare) in txn.compares {
             let current = self.get(&key);

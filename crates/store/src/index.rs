@@ -1,6 +1,6 @@
-//! The state in memory: every key's versions since the compacted revision, and the events between them.
+//! The in-memory MVCC index: every key's versions since the compacted revision, and the event history.
 //!
-//! Pure data: it neither reads nor writes files, takes no locks and wakes nobody. Only durable transactions get here.
+//! It does no I/O and no locking. Only durable transactions are applied to it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -8,22 +8,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::StoreError;
-use crate::api::{Batch, Event, Item, Op, Revision};
+use crate::api::{Batch, Event, Item, Op};
+use crate::error::StoreError;
+use crate::revision::Revision;
 use crate::versions::Versions;
 
-/// An empty store is at revision 1.
-pub(crate) const FIRST: Revision = 1;
-
-/// Memory that an event needs beside its key and value.
+/// The memory of an event besides its key and value.
 const EVENT_OVERHEAD: u64 = 160;
 
-/// That a key changed; to what, its versions say.
+/// An entry of the event history. The value is in the key's versions.
 #[derive(Debug)]
 struct Change {
     revision: Revision,
     key: Arc<str>,
-    /// The bytes that it may take.
+    /// An upper bound of its memory, in bytes.
     weight: u64,
 }
 
@@ -31,25 +29,25 @@ struct Change {
 #[derive(Debug)]
 pub(crate) struct Index {
     keys: BTreeMap<Arc<str>, Versions>,
-    /// In order of revision. Reaches back to `compacted`, or further while collection is held off.
+    /// In revision order. Reaches back to `compacted`, or further while garbage collection is deferred.
     history: VecDeque<Change>,
     history_bytes: u64,
     revision: Revision,
     compacted: Revision,
 }
 
-/// A part of a page of a list.
+/// The part of a list page that one scan returns.
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     pub(crate) items: Vec<Item>,
-    /// How many keys were looked at, to bound the time that a reader holds the lock.
+    /// The number of keys scanned, which bounds how long a reader holds the lock.
     pub(crate) visited: usize,
-    /// Where to go on; `None` at the end of the prefix.
+    /// Where to continue; `None` at the end of the prefix.
     pub(crate) next: Option<Arc<str>>,
 }
 
 impl Index {
-    /// The state of a store that holds nothing and has forgotten everything before `revision`.
+    /// An empty index that is compacted at `revision`.
     pub(crate) fn new(revision: Revision) -> Index {
         Index {
             keys: BTreeMap::new(),
@@ -83,7 +81,7 @@ impl Index {
         item(key, versions, self.revision)
     }
 
-    /// Performs a transaction, which gets the next revision. Operations have an effect and distinct keys.
+    /// Applies a transaction at the next revision. Its operations must be effective and have distinct keys.
     pub(crate) fn apply(&mut self, ops: Vec<Op>) {
         self.revision += 1;
         for op in ops {
@@ -187,7 +185,7 @@ impl Index {
         batch
     }
 
-    /// The revision up to which history must be forgotten to keep within both limits.
+    /// The revision to compact at in order to stay within both limits.
     pub(crate) fn excess(&self, max_events: usize, max_bytes: u64) -> Option<Revision> {
         let mut events = self.history.len();
         let mut bytes = self.history_bytes;
@@ -203,13 +201,13 @@ impl Index {
         until
     }
 
-    /// From now on nothing before this revision, which is not in the future, can be read.
+    /// Makes revisions before this one, which must not be in the future, unreadable.
     pub(crate) fn compact(&mut self, revision: Revision) {
         debug_assert!(revision <= self.revision, "compacted into the future");
         self.compacted = self.compacted.max(revision);
     }
 
-    /// Frees what compaction made unreachable. The cost is that of the forgotten events.
+    /// Frees what compaction made unreachable, in time proportional to the compacted events.
     pub(crate) fn collect(&mut self) {
         while self.history.front().is_some_and(|event| event.revision <= self.compacted) {
             if let Some(event) = self.history.pop_front() {
@@ -222,7 +220,7 @@ impl Index {
         }
     }
 
-    /// Drops the versions that nobody can see any more since this event is compacted.
+    /// Drops the versions that became unreachable when this event was compacted.
     fn forget_before(&mut self, event: &Change) {
         let Some(versions) = self.keys.get_mut(&event.key) else { return };
         versions.forget_before(event.revision);
@@ -247,7 +245,7 @@ mod tests {
 
     /// Revisions 2 to 6.
     fn sample() -> Index {
-        let mut index = Index::new(FIRST);
+        let mut index = Index::new(crate::revision::FIRST_REVISION);
         index.apply(vec![put("/a/1", "one")]);
         index.apply(vec![put("/a/2", "two"), put("/b/1", "other")]);
         index.apply(vec![put("/a/1", "uno")]);

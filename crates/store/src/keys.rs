@@ -1,18 +1,18 @@
-//! The file that holds the encryption keys, made at the first start and readable by its owner alone.
+//! The encryption key file, created at the first start and readable only by its owner.
 //!
-//! One line a key, the first one encrypts: `ID HEX`. Ids are random, so that a key that was lost and made anew is
-//! not taken for the old one. Rotation is an edit: a new line in front. Decides nothing about what is encrypted.
+//! It has one key per line, as `ID HEX`, and the first one encrypts. IDs are random, so that a regenerated key is not
+//! mistaken for a lost one. To rotate, add a line at the top.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::StoreError;
 use crate::cipher::{Encryption, EncryptionKey, Random};
+use crate::error::StoreError;
 
-/// A key file is a few lines; what is larger is something else.
-const MAX_FILE: u64 = 64 << 10;
+/// The largest key file. A real one has a few lines.
+const MAX_KEY_FILE_BYTES: u64 = 64 << 10;
 
 impl Encryption {
     /// Encrypts the values under these prefixes with the keys of a file, which is made, durably, if it is missing.
@@ -27,8 +27,8 @@ impl Encryption {
                 if mode & 0o077 != 0 {
                     return Err(invalid(path, format!("others can read it (mode {mode:o}); run chmod 600")));
                 }
-                if metadata.len() > MAX_FILE {
-                    return Err(invalid(path, format!("it is larger than {MAX_FILE} bytes")));
+                if metadata.len() > MAX_KEY_FILE_BYTES {
+                    return Err(invalid(path, format!("it is larger than {MAX_KEY_FILE_BYTES} bytes")));
                 }
                 let text = fs::read_to_string(path).map_err(|error| failed("reading", path, error))?;
                 parse(path, &text)?
@@ -44,10 +44,10 @@ fn create(path: &Path, random: &Random) -> Result<EncryptionKey, StoreError> {
     let (mut id, mut secret) = ([0; 4], [0; 32]);
     random(&mut id)
         .and_then(|()| random(&mut secret))
-        .map_err(|error| failed("drawing a key for", path, error))?;
+        .map_err(|error| failed("generating a key for", path, error))?;
     let key = EncryptionKey { id: u32::from_le_bytes(id), secret };
     write(path, &format(&key)).map_err(|error| failed("creating", path, error))?;
-    tracing::info!(file = %path.display(), "made a key to encrypt what is stored: back it up with the data");
+    tracing::info!(file = %path.display(), "created the encryption key file; back it up with the store");
     Ok(key)
 }
 

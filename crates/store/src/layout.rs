@@ -1,13 +1,13 @@
-//! Which files a data directory holds, and how one comes into being: written under a temporary name, synced,
-//! renamed, and the directory synced. A file under its real name is therefore always complete.
+//! File names in the store's directory, and atomic creation: write under a temporary name, sync, rename, sync the
+//! directory. A file with its final name is therefore always complete.
 
 use std::io;
 
 use crate::disk::{Disk, DiskFile};
-use crate::error::is_full;
-use crate::{Revision, StoreError};
+use crate::error::{StoreError, is_full};
+use crate::revision::Revision;
 
-/// The name of the log segment that begins with this revision.
+/// The name of the WAL segment that begins with this revision.
 pub(crate) fn segment(first: Revision) -> String {
     format!("{first:020}.log")
 }
@@ -22,7 +22,7 @@ pub(crate) fn temporary(name: &str) -> String {
     format!("{name}.tmp")
 }
 
-/// What a directory holds, by name only.
+/// The store's files, classified by name.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Listing {
     /// First revisions, ascending.
@@ -33,7 +33,7 @@ pub(crate) struct Listing {
     pub(crate) temporary: Vec<String>,
 }
 
-/// Sorts names into what they are; anything else is not the store's.
+/// Classifies file names, and ignores those that are not the store's.
 pub(crate) fn sort(names: Vec<String>) -> Listing {
     let mut listing = Listing::default();
     for name in names {
@@ -54,7 +54,7 @@ fn number(text: &str) -> Option<Revision> {
     if text.len() == 20 && text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
-/// Gives a complete file its real name, durably.
+/// Durably renames a complete file to its final name.
 pub(crate) fn publish(
     disk: &dyn Disk,
     mut file: Box<dyn DiskFile>,
@@ -68,7 +68,7 @@ pub(crate) fn publish(
     Ok(file)
 }
 
-/// Syncs a file. A failure is final: the system may have thrown away what it could not write.
+/// Syncs a file. A failure is final: the kernel may have dropped the pages that it could not write.
 pub(crate) fn sync(disk: &dyn Disk, file: &mut dyn DiskFile, name: &str) -> Result<(), StoreError> {
     file.sync()
         .map_err(|error| StoreError::stopped(format!("fsync of {} failed: {error}", disk.describe(name))))
@@ -80,7 +80,7 @@ pub(crate) fn sync_directory(disk: &dyn Disk) -> Result<(), StoreError> {
         .map_err(|error| StoreError::stopped(format!("fsync of {} failed: {error}", disk.describe(""))))
 }
 
-/// A write that failed: for want of space, or for a reason that no retry mends.
+/// Classifies a failed write as a full disk or as a permanent error.
 pub(crate) fn failed(doing: impl Into<String>, error: io::Error) -> StoreError {
     if is_full(&error) { StoreError::DiskFull(doing.into()) } else { StoreError::io(doing.into(), error) }
 }

@@ -1,12 +1,12 @@
-//! Revisioned, watchable bytes: what an API server needs of a store, an embedded one that keeps it on a disk, and one that
-//! keeps it in etcd.
+//! A revisioned, watchable key-value store, either embedded on a disk or in etcd.
 //!
-//! Knows no objects. Every transaction has a revision of its own, revisions only grow and are never used twice, and a
-//! transaction is acknowledged and shown to watchers only after it is on the disk.
+//! It stores bytes and knows nothing of objects. Revisions only increase and are never reused. A transaction is
+//! acknowledged and shown to watchers only once it is durable.
 //!
-//! How the embedded one is made: `embedded` answers, `writer` (alone, on its `thread`) decides a `group` of
-//! transactions, appends it to the `log` as one `frame` of `record`s and applies it to the `index`; `snapshot` lets the
-//! log be forgotten; `recovery` reads everything back and checks it against the `watermark`.
+//! In the embedded store, `embedded` serves reads. The single `writer` (on its `writer_thread`) evaluates a `group` of
+//! transactions, appends it to the write-ahead log (`wal`) as one `frame` of `record`s, and applies it to the `index`.
+//! `retention` decides on compaction, and a `snapshot` lets old WAL segments be deleted. `recovery` reads everything
+//! back and checks it against the `watermark`.
 
 mod api;
 mod cipher;
@@ -20,18 +20,19 @@ mod group;
 mod index;
 mod keys;
 mod layout;
-mod log;
 mod options;
 mod record;
 mod recovery;
 mod retention;
+mod revision;
 pub mod simdisk;
 mod snapshot;
-mod thread;
 pub mod unreadable;
 mod versions;
+mod wal;
 mod watermark;
 mod writer;
+mod writer_thread;
 
 pub use api::*;
 pub use cipher::{Encryption, EncryptionKey, Random, system_random};
@@ -42,3 +43,4 @@ pub use etcd::{EtcdOptions, EtcdStore, EtcdTls, Translate};
 pub use options::{Monotonic, Options, Writer};
 pub use recovery::{Recovery, TornTail};
 pub use retention::Retention;
+pub use revision::Revision;

@@ -1,4 +1,4 @@
-//! How an embedded store is opened: everything that varies comes in here, clock and randomness too.
+//! Options of the embedded store, including its clock and source of randomness.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,33 +7,33 @@ use std::time::Duration;
 use crate::cipher::{Encryption, Random, system_random};
 use crate::retention::Retention;
 
-/// Time since some fixed moment. Only decides how long history is kept.
+/// A monotonic clock. Only retention uses it.
 pub type Monotonic = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// Who does the writing.
+/// Where the writer runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Writer {
-    /// A thread of its own, so that no async worker ever waits for the disk.
+    /// On its own thread, so that no async worker blocks on the disk.
     #[default]
     Thread,
-    /// Whoever commits, without threads: the same calls in the same order give the same result. For simulation.
+    /// In the committing task, which is deterministic. For simulations.
     Inline,
 }
 
 /// The options of [`EmbeddedStore::open`](crate::EmbeddedStore::open).
 #[derive(Clone)]
 pub struct Options {
-    /// Who does the writing.
+    /// Where the writer runs.
     pub mode: Writer,
     /// What is encrypted on disk.
     pub encryption: Encryption,
     /// How much history is kept.
     pub retention: Retention,
-    /// A log segment is closed at this size.
+    /// The size at which a WAL segment is closed.
     pub segment_bytes: u64,
-    /// The log grows by so many zeros at a time, so that most syncs write no metadata.
+    /// The WAL is preallocated in steps of this size, so that most syncs write no metadata.
     pub preallocate_bytes: u64,
-    /// A snapshot is written when it frees this much of the log (or as much as the last snapshot was, if more).
+    /// A snapshot is written once it frees this much of the WAL, or the size of the last snapshot if that is larger.
     pub snapshot_after_bytes: u64,
     /// Time, for retention.
     pub clock: Monotonic,
@@ -57,7 +57,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// For a simulation: no threads, and chance from a seed.
+    /// Options for a simulation: no threads, and seeded randomness.
     pub fn simulated(seed: u64) -> Options {
         Options { mode: Writer::Inline, random: crate::simdisk::seeded_random(seed), ..Options::default() }
     }

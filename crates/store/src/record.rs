@@ -1,5 +1,5 @@
-//! How transactions and snapshot entries are written as bytes, encrypting on the way out and decrypting on the
-//! way in. Knows no files: errors say what is wrong, the caller adds where.
+//! The binary encoding of transactions and snapshot entries, with encryption. The caller adds file and offset to
+//! errors.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ const DELETE: u8 = 0;
 const PLAIN: u8 = 1;
 const SEALED: u8 = 2;
 
-/// What is wrong with a payload whose checksum holds.
+/// An invalid payload in a frame with a valid checksum.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DecodeError {
     Malformed(&'static str),
@@ -77,7 +77,7 @@ fn length(value: usize) -> u32 {
     u32::try_from(value).expect("keys, values and transactions are bounded far below 4 GiB")
 }
 
-/// Reads entries one after the other.
+/// Decodes the entries of a payload in order.
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
     cipher: &'a Cipher,
@@ -90,11 +90,7 @@ impl<'a> Reader<'a> {
 
     /// Everything must have been read.
     pub(crate) fn finish(self) -> Result<(), DecodeError> {
-        if self.rest.is_empty() {
-            Ok(())
-        } else {
-            Err(DecodeError::Malformed("a record is longer than it says"))
-        }
+        if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Malformed("a record has trailing bytes")) }
     }
 
     pub(crate) fn txn(&mut self) -> Result<Vec<Op>, DecodeError> {

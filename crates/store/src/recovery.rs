@@ -1,55 +1,57 @@
-//! From files to state: the newest snapshot, then the log after it, frame by frame.
+//! Recovery at start: loads the newest snapshot and replays the WAL after it.
 //!
-//! Decides what is a torn tail (the one frame that was being written when the power went: cut off) and what is
-//! damage (an error that names file and offset). Repairs nothing else and never skips a frame.
+//! A torn tail (the frame that was being written at a power loss) is truncated. Any other damage is an error that names
+//! the file and offset; nothing is repaired or skipped.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::cipher::Cipher;
 use crate::disk::{Disk, DiskFile};
+use crate::error::StoreError;
 use crate::frame::{self, FileHeader, FileKind, FrameBuffer, Read, SECTOR};
-use crate::index::{FIRST, Index};
-use crate::log::{Active, Closed, Log};
+use crate::index::Index;
 use crate::options::Options;
 use crate::record::Reader;
+use crate::revision::{FIRST_REVISION, Revision};
 use crate::snapshot::{self, decode_failed};
-use crate::{Revision, StoreError, layout, watermark};
+use crate::wal::{ActiveSegment, ClosedSegment, Wal};
+use crate::{layout, watermark};
 
-/// What opening a store found.
+/// A report of what was recovered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
     /// The newest revision found.
     pub revision: Revision,
     /// The revision of the snapshot that was loaded.
     pub snapshot: Option<Revision>,
-    /// How many transactions were read from the log.
+    /// The number of transactions replayed from the WAL.
     pub replayed: u64,
-    /// An unfinished write at the end of the log that was cut off. It was never acknowledged.
+    /// An incomplete write that was truncated from the WAL. It was never acknowledged.
     pub torn: Option<TornTail>,
 }
 
-/// Where a torn tail was cut off.
+/// Where a torn tail was truncated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// The file.
     pub file: String,
     /// Its new length.
     pub offset: u64,
-    /// What was wrong with what began there.
+    /// Why the truncated frame was invalid.
     pub what: String,
 }
 
-/// An opened store's parts.
+/// The parts of a recovered store.
 pub(crate) struct Recovered {
     pub(crate) index: Index,
-    pub(crate) log: Log,
+    pub(crate) wal: Wal,
     pub(crate) report: Recovery,
     pub(crate) snapshot_bytes: u64,
 }
 
-/// Reads everything, makes sure that all of it is durable, and leaves the log ready for the next revision.
-/// Writes nothing before all checks have passed. `used_before` says that the directory is known to have held a store.
+/// Reads the store, makes it durable, and prepares the WAL for the next revision. Writes nothing until all checks have
+/// passed. `used_before` says that the directory is known to have held a store.
 pub(crate) fn recover(
     disk: &Arc<dyn Disk>,
     cipher: &Cipher,
@@ -62,7 +64,7 @@ pub(crate) fn recover(
     let snapshot = listing.snapshots.pop();
     let (mut index, snapshot_bytes) = match snapshot {
         Some(revision) => snapshot::load(&**disk, cipher, revision)?,
-        None => (Index::new(FIRST), 0),
+        None => (Index::new(FIRST_REVISION), 0),
     };
     let obsolete = split_obsolete(&mut listing.segments, index.revision());
     let segments = listing.segments;
@@ -78,7 +80,7 @@ pub(crate) fn recover(
     for (position, first) in segments.iter().enumerate() {
         let segment = replay.segment(*first, segments.get(position + 1).copied())?;
         if position + 1 < segments.len() {
-            closed.push_back(Closed { first: *first, bytes: segment.bytes.len() as u64 });
+            closed.push_back(ClosedSegment { first: *first, bytes: segment.bytes.len() as u64 });
         } else {
             last = Some((*first, segment));
         }
@@ -88,12 +90,12 @@ pub(crate) fn recover(
     }
     let Replay { replayed, torn, .. } = replay;
     if let Some(TornTail { file, offset, what }) = &torn {
-        tracing::warn!(file, offset, what, "cutting off an unfinished write at the end of the log");
+        tracing::warn!(file, offset, what, "truncating an incomplete write at the end of the WAL");
     }
 
     let active = match last {
         Some((first, segment)) => settle(&**disk, layout::segment(first), first, segment)?,
-        None => Active::create(&**disk, cipher.random(), FIRST + 1)?,
+        None => ActiveSegment::create(&**disk, cipher.random(), FIRST_REVISION + 1)?,
     };
     let mut leftovers = listing.temporary;
     leftovers.extend(obsolete.into_iter().map(layout::segment));
@@ -102,33 +104,33 @@ pub(crate) fn recover(
     layout::sync_directory(&**disk)?;
 
     let random = cipher.random().clone();
-    let mut log =
-        Log::new(Arc::clone(disk), random, closed, active, options.segment_bytes, options.preallocate_bytes);
-    mark(&mut log, index.revision())?;
+    let mut wal =
+        Wal::new(Arc::clone(disk), random, closed, active, options.segment_bytes, options.preallocate_bytes);
+    mark(&mut wal, index.revision())?;
     let report = Recovery { revision: index.revision(), snapshot, replayed, torn };
-    Ok(Recovered { index, log, report, snapshot_bytes })
+    Ok(Recovered { index, wal, report, snapshot_bytes })
 }
 
-/// Writes an empty frame, so that damage to the one before it will be known for damage and not for a torn tail.
-/// Only a help: a full disk does not keep the store from opening or closing.
-pub(crate) fn mark(log: &mut Log, revision: Revision) -> Result<(), StoreError> {
-    match log.append(&mut FrameBuffer::new(), revision + 1, 0) {
+/// Writes an empty frame as an end marker, so that damage to the previous frame is not mistaken for a torn tail. Best
+/// effort: a full disk does not prevent opening or closing.
+pub(crate) fn mark(wal: &mut Wal, revision: Revision) -> Result<(), StoreError> {
+    match wal.append(&mut FrameBuffer::new(), revision + 1, 0) {
         Err(error @ StoreError::DiskFull(_)) => {
-            tracing::warn!(%error, "no space to mark the end of the log");
+            tracing::warn!(%error, "failed to write the WAL's end marker: the disk is full");
         }
         done => done?,
     }
-    log.checkpoint(revision);
+    wal.checkpoint(revision);
     Ok(())
 }
 
-/// Takes out the segments that hold nothing newer than the snapshot: a crash came before their removal.
+/// Separates the segments that the snapshot covers, which a crash left behind.
 fn split_obsolete(segments: &mut Vec<Revision>, snapshot: Revision) -> Vec<Revision> {
     let needed = segments.iter().rposition(|first| *first <= snapshot + 1).unwrap_or(0);
     segments.drain(..needed).collect()
 }
 
-/// The log must begin at or before what follows the snapshot.
+/// The WAL must continue the snapshot without a gap.
 fn check_beginning(
     disk: &dyn Disk,
     segments: &[Revision],
@@ -138,28 +140,33 @@ fn check_beginning(
     match (segments.first(), snapshot) {
         (Some(first), _) if *first > state + 1 => {
             let what = format!(
-                "the log begins with revision {first}, what comes after {state} is missing: a snapshot or an earlier segment"
+                "the WAL begins at revision {first} and does not continue revision {state}: a snapshot or an earlier segment is missing"
             );
             Err(StoreError::corrupt(disk.describe(&layout::segment(*first)), 0, what))
         }
         (None, Some(revision)) => {
             let file = disk.describe(&layout::snapshot(revision));
-            Err(StoreError::corrupt(file, 0, "the log that belongs to this snapshot is missing"))
+            Err(StoreError::corrupt(file, 0, "the WAL that belongs to this snapshot is missing"))
         }
         _ => Ok(()),
     }
 }
 
-/// Cuts the last segment after its last frame and makes sure that what was read is durable, since it is about to be
-/// shown to clients: after a crash of the process alone, it may so far only be in the system's memory.
-fn settle(disk: &dyn Disk, name: String, first: Revision, segment: Segment) -> Result<Active, StoreError> {
-    let Segment { mut file, salt, bytes, doubtful } = segment;
+/// Truncates the last segment after its last frame and makes it durable before clients see it: after a process crash it
+/// may be only in the page cache.
+fn settle(
+    disk: &dyn Disk,
+    name: String,
+    first: Revision,
+    segment: Segment,
+) -> Result<ActiveSegment, StoreError> {
+    let Segment { mut file, salt, bytes, maybe_unsynced } = segment;
     let end = bytes.len() as u64;
-    if doubtful {
+    if maybe_unsynced {
         match rewrite(disk, &name, &bytes) {
-            Ok(file) => return Ok(Active { name, first, salt, file, end, allocated: end }),
+            Ok(file) => return Ok(ActiveSegment { name, first, salt, file, end, allocated: end }),
             Err(error @ StoreError::DiskFull(_)) => {
-                tracing::warn!(%error, "syncing the end of the log in place")
+                tracing::warn!(%error, "failed to rewrite the last WAL segment; syncing it in place")
             }
             Err(error) => return Err(error),
         }
@@ -167,11 +174,11 @@ fn settle(disk: &dyn Disk, name: String, first: Revision, segment: Segment) -> R
     let path = disk.describe(&name);
     file.set_len(end).map_err(|error| StoreError::io(format!("truncating {path}"), error))?;
     layout::sync(disk, &mut *file, &name)?;
-    Ok(Active { name, first, salt, file, end, allocated: end })
+    Ok(ActiveSegment { name, first, salt, file, end, allocated: end })
 }
 
-/// Writes a file anew. Syncing the old one would not do if a sync of its end has failed before: the system then
-/// shows what it could not write as if it were written, and the next sync succeeds without trying again.
+/// Rewrites a file. Syncing it is not enough after an earlier fsync failure: the kernel still serves the unwritten
+/// pages, and the next fsync succeeds without writing them.
 fn rewrite(disk: &dyn Disk, name: &str, bytes: &[u8]) -> Result<Box<dyn DiskFile>, StoreError> {
     let temporary = layout::temporary(name);
     let doing = || format!("writing {}", disk.describe(&temporary));
@@ -184,21 +191,21 @@ fn rewrite(disk: &dyn Disk, name: &str, bytes: &[u8]) -> Result<Box<dyn DiskFile
     layout::publish(disk, file, name)
 }
 
-/// A segment that was read.
+/// A replayed WAL segment.
 struct Segment {
     file: Box<dyn DiskFile>,
     salt: u32,
-    /// Up to the end of the last frame that is more than a mark.
+    /// The contents up to the last frame that is not an end marker.
     bytes: Vec<u8>,
-    /// Nothing shows that the last transactions were ever synced: no later frame, not even a part of one.
-    doubtful: bool,
+    /// No later frame, not even a partial one, proves that the last transactions were synced.
+    maybe_unsynced: bool,
 }
 
 struct Replay<'a> {
     disk: &'a dyn Disk,
     cipher: &'a Cipher,
     index: &'a mut Index,
-    /// The revision that comes next in the log.
+    /// The next revision in the WAL.
     next: Revision,
     replayed: u64,
     torn: Option<TornTail>,
@@ -214,20 +221,20 @@ impl Replay<'_> {
         let length = file.len().map_err(unreadable)?;
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
         file.read_exact_at(&mut bytes, 0).map_err(unreadable)?;
-        let header = FileHeader::decode(&bytes, FileKind::Log, first)
+        let header = FileHeader::decode(&bytes, FileKind::Wal, first)
             .map_err(|what| StoreError::corrupt(&path, 0, what))?;
 
         self.next = first;
         let mut at = SECTOR;
-        let mut doubtful = false;
+        let mut maybe_unsynced = false;
         let mut end = SECTOR;
         loop {
             match frame::read(&bytes, at, header.salt) {
                 Read::Frame(frame) => {
                     self.frame(&frame).map_err(|error| error.locate(&path, at))?;
-                    doubtful = frame.count > 0;
-                    // A mark at the end proves that what is before it was synced, but may itself not be.
-                    end = if doubtful { frame.next } else { at };
+                    maybe_unsynced = frame.count > 0;
+                    // An end marker proves that everything before it was synced, but may itself not be.
+                    end = if maybe_unsynced { frame.next } else { at };
                     at = frame.next;
                 }
                 Read::End => {
@@ -240,22 +247,22 @@ impl Replay<'_> {
                     break;
                 }
                 Read::Bad(what) if successor.is_some() => {
-                    // Behind the last frame lies what a failed write left; before it, damage.
+                    // Garbage after the last expected frame is from a failed write. Earlier, it is corruption.
                     self.complete(successor, &path, at, what)?;
                     break;
                 }
                 Read::Bad(what) => {
                     self.tail(&bytes, at, header.salt, &path, what)?;
-                    (doubtful, end) = (false, at);
+                    (maybe_unsynced, end) = (false, at);
                     break;
                 }
             }
         }
         bytes.truncate(end);
-        Ok(Segment { file, salt: header.salt, bytes, doubtful })
+        Ok(Segment { file, salt: header.salt, bytes, maybe_unsynced })
     }
 
-    /// The log, whose last segment this is, must reach the snapshot and the watermark.
+    /// Checks that the WAL, whose last segment this is, reaches the snapshot and the watermark.
     fn check_end(
         &self,
         first: Revision,
@@ -264,7 +271,7 @@ impl Replay<'_> {
     ) -> Result<(), StoreError> {
         let (found, file) = (self.next.saturating_sub(1), self.disk.describe(&layout::segment(first)));
         if found < self.index.revision() {
-            let what = format!("the log ends at revision {found}, before its snapshot");
+            let what = format!("the WAL ends at revision {found}, before its snapshot");
             return Err(StoreError::corrupt(file, last.bytes.len() as u64, what));
         }
         if let Some(expected) = watermark.filter(|expected| found < *expected) {
@@ -279,12 +286,11 @@ impl Replay<'_> {
                 None => StoreError::Shortened { directory: self.disk.describe(""), found, expected },
             });
         }
-        if watermark.is_none() && last.doubtful {
+        if watermark.is_none() && last.maybe_unsynced {
             tracing::warn!(
                 file,
                 revision = found,
-                "the store has no watermark and its log does not end with a clean shutdown; unless the server \
-                 crashed, later writes are lost"
+                "the store has no watermark and its WAL does not end with a clean shutdown; unless the server crashed, later writes are lost"
             );
         }
         Ok(())
@@ -306,7 +312,7 @@ impl Replay<'_> {
         }
     }
 
-    /// A frame was not synced before the next was begun, so only the very last one can be torn.
+    /// Each frame is synced before the next is written, so only the last one can be torn.
     fn tail(&mut self, bytes: &[u8], at: usize, salt: u32, path: &str, what: &str) -> Result<(), StoreError> {
         if let Some(valid) = frame::find(bytes, at + SECTOR, salt) {
             let what = format!("{what}, and a valid record follows at offset {valid}");
@@ -316,34 +322,34 @@ impl Replay<'_> {
         Ok(())
     }
 
-    fn frame(&mut self, frame: &frame::Frame<'_>) -> Result<(), Unlocated> {
+    fn frame(&mut self, frame: &frame::Frame<'_>) -> Result<(), DecodeFailure> {
         if frame.first != self.next {
-            let what = format!("revision {} where {} should follow", frame.first, self.next);
-            return Err(Unlocated::Order(what));
+            let what = format!("found revision {} instead of {}", frame.first, self.next);
+            return Err(DecodeFailure::Order(what));
         }
         let mut entries = Reader::new(frame.payload, self.cipher);
         for _ in 0..frame.count {
-            let ops = entries.txn().map_err(Unlocated::Decode)?;
+            let ops = entries.txn().map_err(DecodeFailure::Decode)?;
             if self.next > self.index.revision() {
                 self.index.apply(ops);
                 self.replayed += 1;
             }
             self.next += 1;
         }
-        entries.finish().map_err(Unlocated::Decode)
+        entries.finish().map_err(DecodeFailure::Decode)
     }
 }
 
-enum Unlocated {
+enum DecodeFailure {
     Order(String),
     Decode(crate::record::DecodeError),
 }
 
-impl Unlocated {
+impl DecodeFailure {
     fn locate(self, path: &str, at: usize) -> StoreError {
         match self {
-            Unlocated::Order(what) => StoreError::corrupt(path, at as u64, what),
-            Unlocated::Decode(error) => decode_failed(error, path, at as u64),
+            DecodeFailure::Order(what) => StoreError::corrupt(path, at as u64, what),
+            DecodeFailure::Decode(error) => decode_failed(error, path, at as u64),
         }
     }
 }

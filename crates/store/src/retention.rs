@@ -1,43 +1,43 @@
-//! How much history is kept: pure bookkeeping of which revision was current when.
+//! Automatic compaction: limits on history, and a record of which revision was current when.
 //!
-//! Reads no clock and forgets nothing itself; the writer asks and acts.
+//! Pure: the writer supplies the time and compacts.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::Revision;
+use crate::revision::Revision;
 
-/// Bounds on history. What exceeds any of them is compacted as transactions come in.
+/// Limits on history. History beyond any of them is compacted as transactions commit.
 #[derive(Clone, Copy, Debug)]
 pub struct Retention {
-    /// How long history stays readable, give or take one part in sixteen.
+    /// How long history stays readable, to within a sixteenth.
     pub keep_for: Duration,
-    /// At most so many events.
+    /// The most events in the history.
     pub max_events: usize,
-    /// At most so many bytes of keys and values of events.
+    /// The most bytes of keys and values in the history.
     pub max_bytes: u64,
 }
 
 impl Default for Retention {
-    /// Five minutes, as upstream's API server keeps in etcd, within bounds of memory.
+    /// Five minutes, as upstream's API server keeps in etcd, with limits on memory.
     fn default() -> Retention {
         Retention { keep_for: Duration::from_secs(300), max_events: 100_000, max_bytes: 64 << 20 }
     }
 }
 
 impl Retention {
-    /// History is only forgotten on request.
+    /// Compacts only on request.
     pub fn manual() -> Retention {
         Retention { keep_for: Duration::MAX, max_events: usize::MAX, max_bytes: u64::MAX }
     }
 }
 
-/// Which revision was current at which time.
+/// Samples of the current revision over time.
 #[derive(Debug, Default)]
-pub(crate) struct Marks(VecDeque<(Duration, Revision)>);
+pub(crate) struct RevisionSamples(VecDeque<(Duration, Revision)>);
 
-impl Marks {
-    /// Notes the current revision, coarsely: there are never more than a few dozen marks.
+impl RevisionSamples {
+    /// Samples the current revision, coarsely enough to keep only a few dozen samples.
     pub(crate) fn note(&mut self, now: Duration, revision: Revision, keep_for: Duration) {
         let due = self.0.back().is_none_or(|(last, _)| now.saturating_sub(*last) >= keep_for / 16);
         if due && keep_for != Duration::MAX {
@@ -45,7 +45,7 @@ impl Marks {
         }
     }
 
-    /// The newest revision that has been history for long enough, if that is news.
+    /// The newest revision that is older than `keep_for`, if it has changed.
     pub(crate) fn expired(&mut self, now: Duration, keep_for: Duration) -> Option<Revision> {
         let mut expired = None;
         while let Some((time, revision)) = self.0.front()
@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn history_expires_no_sooner_than_asked_and_not_much_later() {
         const KEEP: Duration = Duration::from_secs(160);
-        let mut marks = Marks::default();
+        let mut marks = RevisionSamples::default();
         let mut compacted = 0;
         for second in 0..2000_u64 {
             let now = Duration::from_secs(second);
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn manual_retention_marks_nothing() {
-        let mut marks = Marks::default();
+        let mut marks = RevisionSamples::default();
         marks.note(Duration::ZERO, 1, Duration::MAX);
         assert!(marks.0.is_empty());
     }

@@ -1,8 +1,8 @@
-//! A disk in memory that forgets as a real one may: when the power goes, what was not synced is kept, lost or torn,
-//! sector by sector and in any order, as a seed decides. It can also be full, or fail a named operation.
+//! A simulated disk for tests. At a power loss each unsynced sector is kept, lost or torn, according to a seed. It can
+//! also be full, or fail a chosen operation.
 //!
-//! For tests and simulations. Stricter than common file systems (a synced file whose directory was not synced may
-//! be gone), but a rename happens wholly or not at all, as they all promise. It knows nothing of the store's files.
+//! It is stricter than common file systems (a synced file may vanish if its directory was not synced), but renames are
+//! atomic. It knows nothing of the store's files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,7 +13,7 @@ use crate::disk::{Disk, DiskFile, DiskLock, LockError};
 
 const SECTOR: usize = 512;
 
-/// A kind of change to a disk.
+/// A kind of write operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Creating or emptying a file.
@@ -32,7 +32,7 @@ pub enum Operation {
     SyncDirectory,
 }
 
-/// The disk. Clones are the same disk.
+/// A simulated disk. Clones share it.
 #[derive(Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
@@ -45,7 +45,7 @@ struct State {
     /// Changes to names since the directory was last synced.
     pending: Vec<NameChange>,
     next_file: u64,
-    chance: Chance,
+    chance: SplitMix64,
     off: bool,
     locked: bool,
     operations_left: Option<u64>,
@@ -78,7 +78,7 @@ impl SimDisk {
 
     /// A disk that durably holds these files.
     pub fn holding(seed: u64, files: BTreeMap<String, Vec<u8>>) -> SimDisk {
-        let mut state = State::empty(Chance(seed));
+        let mut state = State::empty(SplitMix64(seed));
         for (name, bytes) in files {
             let id =
                 state.new_file(Contents { current: bytes.clone(), durable: bytes, ..Contents::default() });
@@ -94,7 +94,7 @@ impl SimDisk {
         state.names.iter().map(|(name, id)| (name.clone(), state.files[id].current.clone())).collect()
     }
 
-    /// Cuts the power: whoever uses this disk gets errors from now on. Returns it as it comes up again.
+    /// Cuts the power, so that this handle fails from now on. Returns the disk after the reboot.
     pub fn lose_power(&self) -> SimDisk {
         let mut state = self.state();
         state.off = true;
@@ -112,11 +112,11 @@ impl SimDisk {
         SimDisk { state: Arc::new(Mutex::new(state.successor(files))) }
     }
 
-    /// Kills whoever uses this disk: errors from now on, but the system has all that was written.
+    /// Simulates a process crash: this handle fails from now on, and the page cache survives.
     pub fn kill(&self) -> SimDisk {
         let mut state = self.state();
         state.off = true;
-        let mut next = State::empty(Chance(state.chance.next()));
+        let mut next = State::empty(SplitMix64(state.chance.next()));
         next.files = state.files.clone();
         next.names = state.names.clone();
         next.durable_names = state.durable_names.clone();
@@ -126,18 +126,17 @@ impl SimDisk {
         SimDisk { state: Arc::new(Mutex::new(next)) }
     }
 
-    /// The power will go in the middle of the change after so many more; [`lose_power`](SimDisk::lose_power) then
-    /// brings it back.
+    /// Cuts the power during the write that follows this many more. [`lose_power`](SimDisk::lose_power) then reboots.
     pub fn cut_power_after(&self, operations: u64) {
         self.state().operations_left = Some(operations);
     }
 
-    /// How many changes there were.
+    /// The number of write operations so far.
     pub fn operations(&self) -> u64 {
         self.state().operations
     }
 
-    /// How many bytes fit.
+    /// Sets the capacity in bytes.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state().capacity = bytes;
     }
@@ -147,7 +146,7 @@ impl SimDisk {
         self.state().used()
     }
 
-    /// The next change of this kind fails so; a failing write is half done.
+    /// Fails the next operation of this kind. A failing write is partly applied.
     pub fn fail_next(&self, operation: Operation, kind: io::ErrorKind) {
         self.state().faults.push((operation, kind));
     }
@@ -157,9 +156,9 @@ impl SimDisk {
     }
 }
 
-/// Bytes that a seed decides, for [`Options::random`](crate::Options). Never for a real store.
+/// Seeded bytes for [`Options::random`](crate::Options). Never use them for a real store.
 pub fn seeded_random(seed: u64) -> Random {
-    let chance = Mutex::new(Chance(seed ^ 0x5eed));
+    let chance = Mutex::new(SplitMix64(seed ^ 0x5eed));
     Arc::new(move |buffer: &mut [u8]| {
         let mut chance = chance.lock().unwrap_or_else(PoisonError::into_inner);
         chance.fill(buffer);
@@ -168,7 +167,7 @@ pub fn seeded_random(seed: u64) -> Random {
 }
 
 impl State {
-    fn empty(chance: Chance) -> State {
+    fn empty(chance: SplitMix64) -> State {
         State {
             files: BTreeMap::new(),
             names: BTreeMap::new(),
@@ -185,12 +184,12 @@ impl State {
         }
     }
 
-    /// The disk after a restart, which holds these files and owes nothing.
+    /// The disk after a restart, with these files and no unsynced writes.
     fn successor(&mut self, files: BTreeMap<String, Vec<u8>>) -> State {
         let disk = SimDisk::holding(self.chance.next(), files);
         let mut state = disk.state();
         state.capacity = self.capacity;
-        std::mem::replace(&mut *state, State::empty(Chance(0)))
+        std::mem::replace(&mut *state, State::empty(SplitMix64(0)))
     }
 
     fn new_file(&mut self, contents: Contents) -> u64 {
@@ -207,7 +206,7 @@ impl State {
         if self.off { Err(io::Error::other("the power is off")) } else { Ok(()) }
     }
 
-    /// Counts a change, and fails it if its time has come.
+    /// Counts an operation, and fails it if a fault is due.
     fn step(&mut self, operation: Operation) -> io::Result<()> {
         self.alive()?;
         self.operations += 1;
@@ -308,12 +307,12 @@ impl Contents {
         }
     }
 
-    /// What is left after the power went.
-    fn survive(&self, chance: &mut Chance) -> Vec<u8> {
+    /// The contents that survive a power loss.
+    fn survive(&self, chance: &mut SplitMix64) -> Vec<u8> {
         let lengths = [self.durable.len(), self.current.len()];
         let mut bytes = self.durable.clone();
         bytes.resize(lengths[usize::from(chance.below(2) == 0)], 0);
-        // Now and then nothing of a file got through, or all of it.
+        // Sometimes all unsynced sectors of a file are lost, or none.
         let mood = chance.below(4);
         for sector in self.dirty.union(&self.forgotten) {
             let range = sector_range(*sector, bytes.len().min(self.current.len()));
@@ -353,7 +352,7 @@ impl Disk for SimDisk {
         let mut state = self.state();
         state.alive().map_err(LockError::Io)?;
         if std::mem::replace(&mut state.locked, true) {
-            return Err(LockError::Held(String::new()));
+            return Err(LockError::StoredValue(String::new()));
         }
         Ok(Box::new(SimLock { disk: self.clone() }))
     }
@@ -406,7 +405,7 @@ impl Disk for SimDisk {
         state.step(Operation::SyncDirectory)?;
         state.durable_names = state.names.clone();
         state.pending.clear();
-        // Files without a name are gone for good; whoever still has one open only gets an empty one.
+        // Unlinked files are dropped; an open handle to one sees it as empty.
         let State { files, names, .. } = &mut *state;
         let named: BTreeSet<u64> = names.values().copied().collect();
         files.retain(|id, _| named.contains(id));
@@ -477,11 +476,11 @@ impl DiskFile for SimFile {
     }
 }
 
-/// A small generator of our own, so that a seed means the same in every version (splitmix64).
+/// A splitmix64 generator, so that a seed gives the same results in every version.
 #[derive(Clone)]
-struct Chance(u64);
+struct SplitMix64(u64);
 
-impl Chance {
+impl SplitMix64 {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;

@@ -1,48 +1,50 @@
-//! Snapshots: the whole state at the compacted revision, so that the log before it can go.
+//! Snapshots: the whole state at the compacted revision, so that older WAL segments can be deleted.
 //!
-//! A snapshot is only needed to forget log; durability never waits for one. Values are encrypted anew, under the
-//! first key, so a snapshot also completes a key rotation.
+//! Durability never waits for a snapshot. Values are encrypted again with the first key, so a snapshot also completes a
+//! key rotation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::cipher::Cipher;
 use crate::disk::{Disk, DiskFile};
+use crate::error::StoreError;
 use crate::frame::{self, FileHeader, FileKind, FrameBuffer, Read, SECTOR};
 use crate::index::{Index, Page};
-use crate::log::random_salt;
+use crate::layout;
 use crate::record::{self, DecodeError, Reader};
-use crate::{Revision, StoreError, layout};
+use crate::revision::Revision;
+use crate::wal::random_salt;
 
-/// A block is closed when it has grown to this.
-const BLOCK: usize = 256 << 10;
+/// The size at which a block is written out.
+const BLOCK_BYTES: usize = 256 << 10;
 
-/// Why no snapshot was written.
+/// Why a snapshot was not written.
 #[derive(Debug)]
-pub(crate) enum Failure {
-    /// Something else matters more, such as closing the store.
+pub(crate) enum SnapshotFailure {
+    /// It was cancelled, for example to close the store.
     Cancelled,
     Error(StoreError),
 }
 
-impl From<StoreError> for Failure {
-    fn from(error: StoreError) -> Failure {
-        Failure::Error(error)
+impl From<StoreError> for SnapshotFailure {
+    fn from(error: StoreError) -> SnapshotFailure {
+        SnapshotFailure::Error(error)
     }
 }
 
-/// Writes the state at a revision, which `next_page` returns piece by piece, and returns the size of the file.
+/// Writes the state at a revision, which `next_page` returns in pages. Returns the size of the file.
 pub(crate) fn write(
     disk: &dyn Disk,
     cipher: &Cipher,
     revision: Revision,
     cancelled: &AtomicBool,
     next_page: impl Fn(Option<&str>) -> Result<Page, StoreError>,
-) -> Result<u64, Failure> {
+) -> Result<u64, SnapshotFailure> {
     let name = layout::snapshot(revision);
     let temporary = layout::temporary(&name);
     let written = Writer::begin(disk, cipher, &temporary, revision)
-        .map_err(Failure::Error)
+        .map_err(SnapshotFailure::Error)
         .and_then(|writer| writer.write(cancelled, next_page));
     match written {
         Ok(writer) => {
@@ -52,7 +54,7 @@ pub(crate) fn write(
         }
         Err(failure) => {
             if let Err(error) = disk.remove(&temporary) {
-                tracing::debug!(%error, file = temporary, "left for the next start to remove");
+                tracing::debug!(%error, file = temporary, "failed to remove a partial snapshot; the next start removes it");
             }
             Err(failure)
         }
@@ -92,18 +94,18 @@ impl<'a> Writer<'a> {
         mut self,
         cancelled: &AtomicBool,
         next_page: impl Fn(Option<&str>) -> Result<Page, StoreError>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, SnapshotFailure> {
         let mut after: Option<Arc<str>> = None;
         loop {
             if cancelled.load(Ordering::Relaxed) {
-                return Err(Failure::Cancelled);
+                return Err(SnapshotFailure::Cancelled);
             }
             let page = next_page(after.as_deref())?;
             for item in &page.items {
                 record::encode_item(item, self.cipher, self.block.payload())
                     .map_err(|error| StoreError::io("encrypting a snapshot", error))?;
                 self.block_items += 1;
-                if self.block.payload_len() >= BLOCK {
+                if self.block.payload_len() >= BLOCK_BYTES {
                     self.flush()?;
                 }
             }
@@ -115,7 +117,7 @@ impl<'a> Writer<'a> {
         if self.block_items > 0 {
             self.flush()?;
         }
-        // The last block holds no items but their number: a snapshot without it is not one.
+        // The last block holds only the item count. A snapshot without it is invalid.
         let items = self.items;
         self.block.payload().extend_from_slice(&items.to_le_bytes());
         self.flush()?;
@@ -165,7 +167,7 @@ pub(crate) fn load(disk: &dyn Disk, cipher: &Cipher, revision: Revision) -> Resu
                 return Err(StoreError::corrupt(
                     &path,
                     at,
-                    "the snapshot holds another number of keys than it says",
+                    "the snapshot's key count does not match its contents",
                 ));
             }
             return Ok((Index::restore(revision, items), length));
@@ -179,14 +181,13 @@ pub(crate) fn load(disk: &dyn Disk, cipher: &Cipher, revision: Revision) -> Resu
     unreachable!("the loop only ends by returning")
 }
 
-/// A payload that does not decode although its checksum holds, with its place.
+/// Adds the file and offset to a decoding error.
 pub(crate) fn decode_failed(error: DecodeError, path: &str, offset: u64) -> StoreError {
     match error {
         DecodeError::Malformed(what) => StoreError::corrupt(path, offset, what),
         DecodeError::Undecipherable { key } => {
-            let what = format!(
-                "the value of {key} does not decrypt: it or its encryption key is not the one written"
-            );
+            let what =
+                format!("failed to decrypt the value of {key}: the value or its encryption key has changed");
             StoreError::corrupt(path, offset, what)
         }
         DecodeError::UnknownKey { key, id } => StoreError::UnknownEncryptionKey { key, key_id: id },

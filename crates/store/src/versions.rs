@@ -1,49 +1,49 @@
-//! What one key has held. Old values are many, rarely read, and nearly the same as the next one: so they are kept compressed,
-//! with the next one as the dictionary.
+//! The versions of one key. Old values are numerous, rarely read and similar to the next one, so each is LZ4-compressed
+//! with its successor as the dictionary.
 //!
-//! Only in memory: log and snapshots have whole values.
+//! This applies only in memory: the WAL and snapshots hold whole values.
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use lz4_flex::block::{compress_prepend_size_with_dict, decompress_size_prepended_with_dict};
 
-use crate::api::Revision;
+use crate::revision::Revision;
 
-/// Differences in a row at most: reading the first takes all of them.
-const CHAIN: usize = 7;
-/// How far LZ4 looks back. A longer value would find nothing of itself in the next one.
-const WINDOW: usize = 64 << 10;
+/// The most consecutive deltas. Reading the oldest decodes all of them.
+const MAX_DELTA_CHAIN: usize = 7;
+/// LZ4's window. A longer value would find no matches in its successor.
+const LZ4_WINDOW: usize = 64 << 10;
 
 #[derive(Debug)]
-enum Held {
+enum StoredValue {
     /// The key was removed.
     Nothing,
     Whole(Bytes),
-    /// To the next version, which holds something.
-    Difference(Box<[u8]>),
+    /// A delta against the next version, which has a value.
+    Delta(Box<[u8]>),
 }
 
-/// The versions of one key, oldest first. Most keys have one; the last is never a difference.
+/// The versions of one key, oldest first. Most keys have one. The last is never a delta.
 #[derive(Debug, Default)]
-pub(crate) struct Versions(VecDeque<(Revision, Held)>);
+pub(crate) struct Versions(VecDeque<(Revision, StoredValue)>);
 
 impl Versions {
-    /// From this revision on the key holds this, or nothing.
+    /// Adds a version; `None` is a deletion.
     pub(crate) fn push(&mut self, revision: Revision, value: Option<Bytes>) {
         let earlier = self.0.iter().rev().skip(1);
-        let chain = earlier.take_while(|(_, held)| matches!(held, Held::Difference(_))).count();
+        let chain = earlier.take_while(|(_, held)| matches!(held, StoredValue::Delta(_))).count();
         if let (Some((_, last)), Some(next)) = (self.0.back_mut(), &value)
-            && let Held::Whole(whole) = last
-            && chain < CHAIN
-            && whole.len() < WINDOW
+            && let StoredValue::Whole(whole) = last
+            && chain < MAX_DELTA_CHAIN
+            && whole.len() < LZ4_WINDOW
         {
-            *last = Held::Difference(compress_prepend_size_with_dict(whole, next).as_slice().into());
+            *last = StoredValue::Delta(compress_prepend_size_with_dict(whole, next).as_slice().into());
         }
         if self.0.is_empty() {
             self.0.reserve_exact(1);
         }
-        self.0.push_back((revision, value.map_or(Held::Nothing, Held::Whole)));
+        self.0.push_back((revision, value.map_or(StoredValue::Nothing, StoredValue::Whole)));
     }
 
     /// Which version was the newest at a revision.
@@ -51,12 +51,12 @@ impl Versions {
         self.0.partition_point(|(revision, _)| *revision <= at).checked_sub(1)
     }
 
-    /// Whether the key held something at a revision.
+    /// Whether the key existed at a revision.
     pub(crate) fn exists(&self, at: Revision) -> bool {
-        self.position(at).is_some_and(|position| !matches!(self.0[position].1, Held::Nothing))
+        self.position(at).is_some_and(|position| !matches!(self.0[position].1, StoredValue::Nothing))
     }
 
-    /// What the key held at a revision, and since which.
+    /// The value at a revision, and the revision that wrote it.
     pub(crate) fn at(&self, at: Revision) -> Option<(Bytes, Revision)> {
         let position = self.position(at)?;
         Some((self.value(position)?, self.0[position].0))
@@ -64,17 +64,17 @@ impl Versions {
 
     fn value(&self, position: usize) -> Option<Bytes> {
         match &self.0[position].1 {
-            Held::Nothing => None,
-            Held::Whole(value) => Some(value.clone()),
-            Held::Difference(difference) => {
-                let next = self.value(position + 1).expect("a difference is to a value");
+            StoredValue::Nothing => None,
+            StoredValue::Whole(value) => Some(value.clone()),
+            StoredValue::Delta(difference) => {
+                let next = self.value(position + 1).expect("a delta is followed by a value");
                 let value = decompress_size_prepended_with_dict(difference, &next);
                 Some(value.expect("it was compressed with this dictionary").into())
             }
         }
     }
 
-    /// Drops what cannot be seen at this revision or a later one.
+    /// Drops the versions that are not visible at this revision or later.
     pub(crate) fn forget_before(&mut self, at: Revision) {
         let Some(position) = self.position(at) else { return };
         self.0.drain(..position + usize::from(!self.exists(at)));
@@ -103,11 +103,11 @@ mod tests {
             versions.push(revision, Some(format!("{}{revision}{}", &text[..900], &text[900..]).into()));
         }
         let sizes = versions.0.iter().map(|(_, held)| match held {
-            Held::Nothing => 0,
-            Held::Whole(value) => value.len(),
-            Held::Difference(difference) => difference.len(),
+            StoredValue::Nothing => 0,
+            StoredValue::Whole(value) => value.len(),
+            StoredValue::Delta(difference) => difference.len(),
         });
-        assert_eq!(sizes.filter(|size| *size > text.len() / 10).count(), 80 / (CHAIN + 1));
+        assert_eq!(sizes.filter(|size| *size > text.len() / 10).count(), 80 / (MAX_DELTA_CHAIN + 1));
     }
 
     proptest! {

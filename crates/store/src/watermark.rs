@@ -1,16 +1,19 @@
-//! The `WATERMARK` file: a revision that the log is known to reach, kept outside the log so that a lost end is detected.
+//! The `WATERMARK` file: a revision that the WAL is known to reach, kept outside the WAL so that a lost end is
+//! detected.
 //!
-//! A revision is recorded only after the log was synced up to it. The watermark can therefore lag (after a power loss,
+//! A revision is recorded only after the WAL was synced up to it. The watermark can therefore lag (after a power loss,
 //! or after a version that ignores the file has used the store) but is never ahead.
 //!
-//! Format 1 has three sectors: a file header, then two slots that each hold an empty frame. The checkpoint slot is synced
-//! on open, on segment rotation and on close. The live slot is overwritten after every commit without a sync.
+//! Format 1 has three sectors: a file header, then two slots that each hold an empty frame. The checkpoint slot is
+//! synced on open, on segment rotation and on close. The live slot is overwritten after every commit without a sync.
 
 use std::io;
 
 use crate::disk::{Disk, DiskFile};
+use crate::error::StoreError;
 use crate::frame::{self, FileHeader, FileKind, FrameBuffer, Read, SECTOR};
-use crate::{Revision, StoreError, layout};
+use crate::layout;
+use crate::revision::Revision;
 
 /// The name of the file.
 pub(crate) const NAME: &str = "WATERMARK";
@@ -44,7 +47,7 @@ pub(crate) fn read(disk: &dyn Disk) -> Result<Option<Revision>, StoreError> {
     Ok(slots.into_iter().flatten().max())
 }
 
-/// Writes the watermark. A failure is logged and fails no commit: the data is durable in the log.
+/// Writes the watermark. A failure is logged and fails no commit: the data is durable in the WAL.
 #[derive(Default)]
 pub(crate) struct Watermark {
     file: Option<Box<dyn DiskFile>>,
@@ -89,5 +92,5 @@ fn write_slot(file: &mut dyn DiskFile, offset: usize, revision: Revision) -> io:
 }
 
 fn log_failure(error: &io::Error) {
-    tracing::warn!(%error, "failed to write the store's watermark; retrying with the next log segment");
+    tracing::warn!(%error, "failed to write the store's watermark; retrying with the next WAL segment");
 }

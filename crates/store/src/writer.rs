@@ -1,60 +1,66 @@
-//! The one writer: makes groups of transactions durable, forgets old history, has snapshots written.
+//! The single writer: commits groups of transactions, compacts history and starts snapshots.
 //!
-//! Runs wherever it is called: on a thread of its own, or within a commit in a simulation. It never retries a failed
-//! sync: after one, nothing is written any more.
+//! It runs on its own thread, or inline in a simulation. A failed fsync is never retried, and stops all writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
-use crate::StoreError;
-use crate::api::{Op, Outcome, Revision, Txn};
+use crate::api::{Op, Outcome, Txn};
 use crate::cipher::Cipher;
 use crate::cursor::Shared;
 use crate::disk::{Disk, DiskLock};
+use crate::error::StoreError;
 use crate::frame::FrameBuffer;
 use crate::group::Group;
-use crate::log::Log;
 use crate::options::Options;
 use crate::recovery;
-use crate::retention::Marks;
-use crate::snapshot::{self, Failure};
-use crate::thread::Message;
+use crate::retention::RevisionSamples;
+use crate::revision::Revision;
+use crate::snapshot::{self, SnapshotFailure};
+use crate::wal::Wal;
 
-/// How many keys a snapshot reads under one hold of the lock.
-const SNAPSHOT_VISITS: usize = 1024;
+/// The most keys that a snapshot scans while the lock is held once.
+const SNAPSHOT_SCAN_KEYS: usize = 1024;
+
+/// A request to the writer's thread.
+pub(crate) enum WriterRequest {
+    Commit(Txn, oneshot::Sender<Result<Outcome, StoreError>>),
+    Compact(Revision, oneshot::Sender<Result<(), StoreError>>),
+    SnapshotEnded,
+}
 
 /// The writer's state.
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
     cipher: Arc<Cipher>,
-    log: Log,
+    wal: Wal,
     frame: FrameBuffer,
     options: Options,
-    marks: Marks,
-    /// Why nothing is written any more.
+    marks: RevisionSamples,
+    /// The error that stopped all writes.
     stopped: Option<StoreError>,
     last_snapshot: Option<Revision>,
     last_snapshot_bytes: u64,
-    /// After a failed snapshot: so much of the log must be superfluous before the next try.
+    /// After a failed snapshot, the obsolete WAL bytes required before the next attempt.
     next_try: u64,
-    running: Option<Running>,
-    /// Where a snapshot's thread reports; without it, snapshots are written at once.
-    reports: Option<mpsc::WeakSender<Message>>,
+    running: Option<RunningSnapshot>,
+    /// Where a snapshot's thread reports completion. Without it, snapshots are written inline.
+    reports: Option<mpsc::WeakSender<WriterRequest>>,
     /// Dropped last, when all files are closed.
     _lock: Box<dyn DiskLock>,
 }
 
 /// A snapshot that is being written on a thread.
-struct Running {
+struct RunningSnapshot {
     revision: Revision,
     cancelled: Arc<AtomicBool>,
     /// Set when there is a result to fetch.
     done: Arc<AtomicBool>,
-    thread: JoinHandle<Result<u64, Failure>>,
+    thread: JoinHandle<Result<u64, SnapshotFailure>>,
 }
 
 impl Writer {
@@ -63,17 +69,17 @@ impl Writer {
         disk: Arc<dyn Disk>,
         cipher: Arc<Cipher>,
         options: Options,
-        log: Log,
+        wal: Wal,
         lock: Box<dyn DiskLock>,
     ) -> Writer {
         Writer {
             shared,
             disk,
             cipher,
-            log,
+            wal,
             frame: FrameBuffer::new(),
             options,
-            marks: Marks::default(),
+            marks: RevisionSamples::default(),
             stopped: None,
             last_snapshot: None,
             last_snapshot_bytes: 0,
@@ -84,19 +90,19 @@ impl Writer {
         }
     }
 
-    /// Goes on from the snapshot that was found, and brings what was recovered within its bounds.
+    /// Continues from the recovered snapshot, and applies the retention limits.
     pub(crate) fn resume(&mut self, snapshot: Option<Revision>, bytes: u64) {
         self.last_snapshot = snapshot;
         self.last_snapshot_bytes = bytes;
-        self.upkeep();
+        self.maintain();
     }
 
-    /// From now on snapshots are written on threads that report there.
-    pub(crate) fn report_to(&mut self, reports: mpsc::WeakSender<Message>) {
+    /// Moves snapshots to background threads, which report to this queue.
+    pub(crate) fn report_to(&mut self, reports: mpsc::WeakSender<WriterRequest>) {
         self.reports = Some(reports);
     }
 
-    /// Carries out a group of transactions; an answer for each. Whatever is answered is durable.
+    /// Commits a group of transactions, with one result each. Every success is durable.
     pub(crate) fn commit(&mut self, group: Vec<Txn>) -> Vec<Result<Outcome, StoreError>> {
         let number = group.len();
         if let Some(stopped) = &self.stopped {
@@ -107,10 +113,10 @@ impl Writer {
             return answers;
         }
         let count = u32::try_from(effects.len()).expect("groups are small");
-        let mut appended = self.log.append(&mut self.frame, first, count);
-        // A snapshot takes no room from writes: it can be made later.
-        if matches!(appended, Err(StoreError::DiskFull(_))) && self.give_up_snapshot() {
-            appended = self.log.append(&mut self.frame, first, count);
+        let mut appended = self.wal.append(&mut self.frame, first, count);
+        // Writes take priority over a snapshot for disk space.
+        if matches!(appended, Err(StoreError::DiskFull(_))) && self.cancel_snapshot() {
+            appended = self.wal.append(&mut self.frame, first, count);
         }
         match appended {
             Ok(()) => {
@@ -135,18 +141,18 @@ impl Writer {
         (index.revision() + 1, decided.into_effects(), answers)
     }
 
-    /// Takes note of an error after which, unless it is a full disk, nothing may be written.
+    /// Records an error. Any but a full disk stops all writes.
     fn failed(&mut self, error: StoreError) -> StoreError {
         let stopped = match error {
             StoreError::DiskFull(_) => return error,
             StoreError::Stopped(_) => error,
             other => StoreError::stopped(other.to_string()),
         };
-        tracing::error!(error = %stopped, "no more writes until the store is opened again");
+        tracing::error!(error = %stopped, "the store has stopped accepting writes; fix the disk and restart the server");
         self.stopped.get_or_insert(stopped).clone()
     }
 
-    /// Forgets history before a revision.
+    /// Compacts history before a revision.
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<(), StoreError> {
         let mut index = self.shared.write();
         if revision > index.revision() {
@@ -158,8 +164,8 @@ impl Writer {
         Ok(())
     }
 
-    /// What is due after every change: history beyond its bounds goes, and perhaps a snapshot is begun.
-    pub(crate) fn upkeep(&mut self) {
+    /// Runs after every change: compacts by the retention limits, and starts a snapshot if one is due.
+    pub(crate) fn maintain(&mut self) {
         self.snapshot_ended();
         let retention = self.options.retention;
         let now = (self.options.clock)();
@@ -185,7 +191,7 @@ impl Writer {
     fn snapshot_is_due(&self, compacted: Revision) -> bool {
         let enough =
             self.options.snapshot_after_bytes.max(self.last_snapshot_bytes).max(self.next_try).max(1);
-        self.last_snapshot.is_none_or(|last| last < compacted) && self.log.reclaimable(compacted) >= enough
+        self.last_snapshot.is_none_or(|last| last < compacted) && self.wal.reclaimable(compacted) >= enough
     }
 
     fn begin_snapshot(&mut self, revision: Revision) {
@@ -195,7 +201,7 @@ impl Writer {
             let cancelled = cancelled.clone();
             move || {
                 snapshot::write(&*disk, &cipher, revision, &cancelled, |after| {
-                    Ok(shared.read().page("", after, revision, usize::MAX, SNAPSHOT_VISITS))
+                    Ok(shared.read().page("", after, revision, usize::MAX, SNAPSHOT_SCAN_KEYS))
                 })
             }
         };
@@ -208,60 +214,64 @@ impl Writer {
         let spawned = std::thread::Builder::new().name("store-snapshot".to_owned()).spawn(move || {
             let result = work();
             finished.store(true, Ordering::Release);
-            // Never waits, since the writer may be waiting for this thread. A writer that is busy looks by itself.
+            // Must not block, since the writer may be joining this thread. A busy writer polls for the result.
             if let Some(reports) = reports.upgrade()
-                && reports.try_send(Message::SnapshotEnded).is_err()
+                && reports.try_send(WriterRequest::SnapshotEnded).is_err()
             {
-                tracing::trace!(revision, "the writer has enough to do");
+                tracing::trace!(revision, "the writer's queue is full; it will poll the snapshot");
             }
             result
         });
         match spawned {
-            Ok(thread) => self.running = Some(Running { revision, cancelled, done, thread }),
+            Ok(thread) => self.running = Some(RunningSnapshot { revision, cancelled, done, thread }),
             Err(error) => {
                 self.end_snapshot(revision, Err(StoreError::io("starting a snapshot", error).into()))
             }
         }
     }
 
-    /// Takes over the result of the snapshot that was being written, once there is one.
+    /// Collects the result of the running snapshot, if it has finished.
     pub(crate) fn snapshot_ended(&mut self) {
         // A thread that panicked has no result, but has ended.
-        let over =
-            |running: &mut Running| running.done.load(Ordering::Acquire) || running.thread.is_finished();
-        if let Some(Running { revision, thread, .. }) = self.running.take_if(over) {
+        let over = |running: &mut RunningSnapshot| {
+            running.done.load(Ordering::Acquire) || running.thread.is_finished()
+        };
+        if let Some(RunningSnapshot { revision, thread, .. }) = self.running.take_if(over) {
             self.end_snapshot(revision, joined(thread));
         }
     }
 
-    /// Ends the snapshot that is being written, for the room that it takes. Says whether there was one.
-    fn give_up_snapshot(&mut self) -> bool {
-        let Some(Running { revision, cancelled, thread, .. }) = self.running.take() else { return false };
+    /// Cancels the running snapshot to free its disk space. Returns whether there was one.
+    fn cancel_snapshot(&mut self) -> bool {
+        let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running.take() else {
+            return false;
+        };
         cancelled.store(true, Ordering::Relaxed);
         let result = match joined(thread) {
-            // As if it had found no room itself, so that the next one is not begun at once.
-            Err(Failure::Cancelled) => {
-                Err(StoreError::DiskFull("writing a snapshot, which gave way to the log".to_owned()).into())
-            }
+            // Treated as a full disk, so that the next snapshot is delayed.
+            Err(SnapshotFailure::Cancelled) => Err(StoreError::DiskFull(
+                "writing a snapshot, which was cancelled to free space for the WAL".to_owned(),
+            )
+            .into()),
             result => result,
         };
         self.end_snapshot(revision, result);
         true
     }
 
-    fn end_snapshot(&mut self, revision: Revision, result: Result<u64, Failure>) {
+    fn end_snapshot(&mut self, revision: Revision, result: Result<u64, SnapshotFailure>) {
         let reclaimed = match result {
             Ok(bytes) => {
                 tracing::debug!(revision, bytes, "wrote a snapshot");
                 let old = self.last_snapshot.replace(revision);
                 self.last_snapshot_bytes = bytes;
                 self.next_try = 0;
-                self.log.reclaim(revision, old)
+                self.wal.reclaim(revision, old)
             }
-            Err(Failure::Cancelled) => Ok(()),
-            Err(Failure::Error(error)) => {
+            Err(SnapshotFailure::Cancelled) => Ok(()),
+            Err(SnapshotFailure::Error(error)) => {
                 self.next_try =
-                    self.log.reclaimable(revision) + (self.options.snapshot_after_bytes / 4).max(1);
+                    self.wal.reclaimable(revision) + (self.options.snapshot_after_bytes / 4).max(1);
                 Err(error)
             }
         };
@@ -270,27 +280,29 @@ impl Writer {
             Err(error @ StoreError::Stopped(_)) => {
                 self.failed(error);
             }
-            // Nothing is lost: the log that a snapshot would have replaced is still there.
-            Err(error) => tracing::warn!(%error, revision, "no snapshot, or no room made by it"),
+            // No data is lost: the WAL is still there.
+            Err(error) => {
+                tracing::warn!(%error, revision, "failed to write a snapshot or to delete the WAL segments that it replaces")
+            }
         }
     }
 
-    /// Ends in good order. A snapshot that is being written is given up: durability does not depend on it.
+    /// Closes cleanly. A running snapshot is cancelled, since durability does not depend on it.
     pub(crate) fn close(mut self) {
-        if let Some(Running { revision, cancelled, thread, .. }) = self.running.take() {
+        if let Some(RunningSnapshot { revision, cancelled, thread, .. }) = self.running.take() {
             cancelled.store(true, Ordering::Relaxed);
             self.end_snapshot(revision, joined(thread));
         }
         if self.stopped.is_none() {
             let revision = self.shared.read().revision();
-            if let Err(error) = recovery::mark(&mut self.log, revision) {
-                tracing::warn!(%error, "the store was not closed in good order");
+            if let Err(error) = recovery::mark(&mut self.wal, revision) {
+                tracing::warn!(%error, "failed to close the store cleanly");
             }
         }
         self.shared.close();
     }
 }
 
-fn joined(thread: JoinHandle<Result<u64, Failure>>) -> Result<u64, Failure> {
+fn joined(thread: JoinHandle<Result<u64, SnapshotFailure>>) -> Result<u64, SnapshotFailure> {
     thread.join().unwrap_or_else(|_| Err(StoreError::stopped("writing a snapshot panicked").into()))
 }

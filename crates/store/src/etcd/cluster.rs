@@ -1,6 +1,6 @@
-//! All members of one etcd: which of them is asked, for how long, and who is asked next.
+//! Failover between etcd members: which one is tried next, and with what timeout.
 //!
-//! What may be asked again is the caller's to decide.
+//! The caller decides which requests may be retried.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -11,41 +11,49 @@ use retry::Backoff;
 use tokio::time::Instant;
 
 use super::failure::{Failure, classify};
-use super::messages::{Answer, ResponseHeader, revision};
+use super::messages::{HasHeader, ResponseHeader, revision};
 use super::options::EtcdOptions;
 use super::transport::Member;
-use crate::{Revision, StoreError};
+use crate::error::StoreError;
+use crate::revision::Revision;
 
-/// A call ends after this, with an answer or an error: after two elections, and well before the ten seconds that are promised.
-pub(crate) const BUDGET: Duration = Duration::from_secs(6);
-/// While nobody answered the last call either, reads try no longer than this.
-const BUDGET_WHILE_DOWN: Duration = Duration::from_millis(1500);
-/// How long an attempt may take after so many that had no answer, the last one again and again. A frozen member must not use
-/// up what the others need, and a proposal that a dying leader took with it is never answered; later ones have more time, for
-/// an etcd that is only slow.
-const SHORT: &[Duration] = &[QUICK, QUICK, QUICK, QUICK, QUICK, Duration::from_secs(2)];
-const QUICK: Duration = Duration::from_millis(600);
-/// The same for answers that may be large.
-const LONG: &[Duration] = &[Duration::from_secs(3), BUDGET];
-/// So long is one asked last from whom nothing was heard: a frozen member must not get every third attempt of an election,
-/// and whoever was only slow must not be left out for good.
-const SILENCE: Duration = Duration::from_secs(2);
-/// Pause when all members have refused: an election takes a second or so.
-pub(crate) const RETRY: Backoff = Backoff::from_millis(100, 400);
+/// The total timeout of a call: longer than two elections, and well below the promised ten seconds.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(6);
+/// The timeout of reads while no member responded to the previous call.
+const READ_TIMEOUT_WHILE_DOWN: Duration = Duration::from_millis(1500);
+/// The timeout of an attempt, by the number of unanswered ones before it; the last entry repeats. Early ones are short,
+/// so that a frozen member or a proposal lost with its leader does not use up the call. Later ones allow for a slow
+/// etcd.
+const ATTEMPT_TIMEOUTS: &[Duration] = &[
+    FIRST_ATTEMPT_TIMEOUT,
+    FIRST_ATTEMPT_TIMEOUT,
+    FIRST_ATTEMPT_TIMEOUT,
+    FIRST_ATTEMPT_TIMEOUT,
+    FIRST_ATTEMPT_TIMEOUT,
+    Duration::from_secs(2),
+];
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(600);
+/// The same for large responses.
+const LARGE_ATTEMPT_TIMEOUTS: &[Duration] = &[Duration::from_secs(3), CALL_TIMEOUT];
+/// How long an unresponsive member is tried last. A frozen member must not get every third attempt during an election,
+/// and a slow one must not be excluded forever.
+const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(2);
+/// The pause after all members have refused. An election takes about a second.
+pub(crate) const RETRY_BACKOFF: Backoff = Backoff::from_millis(100, 400);
 
-/// The members, and what their answers told.
+/// The etcd members, and their observed state.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     members: Vec<Member>,
-    /// Who is asked first; changed with `silent` held.
+    /// The member to try first. Changed only while `silent` is locked.
     preferred: AtomicUsize,
-    /// Since when nothing is heard of each member.
+    /// When each member became unresponsive.
     silent: Mutex<Vec<Option<Instant>>>,
-    /// Of the first answer; 0 before it.
+    /// The cluster ID of the first response; 0 before it.
     id: AtomicU64,
-    /// The newest revision in any answer.
+    /// The newest revision in any response.
     revision: AtomicU64,
-    /// Whether the last call was answered by nobody.
+    /// Whether no member responded to the last call.
     down: AtomicBool,
 }
 
@@ -57,7 +65,7 @@ impl Cluster {
             .map(|endpoint| Member::new(endpoint, options.tls.as_ref()))
             .collect::<Result<_, _>>()?;
         if members.is_empty() {
-            return Err(StoreError::InvalidOptions("no datastore endpoint is given".to_owned()));
+            return Err(StoreError::InvalidOptions("no etcd endpoint is configured".to_owned()));
         }
         Ok(Cluster {
             silent: Mutex::new(vec![None; members.len()]),
@@ -73,36 +81,37 @@ impl Cluster {
         &self.members
     }
 
-    /// The newest revision that any answer told.
+    /// The newest revision in any response.
     pub(crate) fn revision(&self) -> Revision {
         self.revision.load(Ordering::Acquire)
     }
 
-    /// The member that answered last.
+    /// The member that responded last.
     pub(crate) fn preferred(&self) -> &Member {
         &self.members[self.preferred.load(Ordering::Relaxed)]
     }
 
-    /// The next call begins with another member, rather with one that speaks. `heard` says whether this one did.
+    /// Makes the next call start at another member, preferably a responsive one. `heard` says whether this one
+    /// responded.
     pub(crate) fn avoid(&self, member: &Member, heard: bool) {
         let Some(at) = self.members.iter().position(|one| one.address == member.address) else { return };
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         silent[at] = (!heard).then_some(now);
-        // Otherwise somebody else has turned away from it already.
+        // Otherwise another call has already switched.
         if self.preferred.load(Ordering::Relaxed) == at {
             let others = (1..self.members.len()).map(|step| (at + step) % self.members.len());
-            let since = |other: &usize| silent[*other].filter(|since| now - *since < SILENCE);
+            let since = |other: &usize| silent[*other].filter(|since| now - *since < UNRESPONSIVE_PERIOD);
             self.preferred.store(others.min_by_key(since).unwrap_or(at), Ordering::Relaxed);
         }
     }
 
-    /// How long a read tries.
-    pub(crate) fn patience(&self) -> Duration {
-        if self.down.load(Ordering::Acquire) { BUDGET_WHILE_DOWN } else { BUDGET }
+    /// The current timeout of reads.
+    pub(crate) fn read_timeout(&self) -> Duration {
+        if self.down.load(Ordering::Acquire) { READ_TIMEOUT_WHILE_DOWN } else { CALL_TIMEOUT }
     }
 
-    /// Takes note of who answered, and refuses what comes from another cluster than the first answer did.
+    /// Records a response, and rejects one from another etcd cluster than the first.
     pub(crate) fn note(&self, member: &Member, header: Option<ResponseHeader>) -> Result<(), Failure> {
         let Some(header) = header else { return Ok(()) };
         let pinned = self.id.compare_exchange(0, header.cluster_id, Ordering::AcqRel, Ordering::Acquire);
@@ -118,76 +127,84 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks one member once.
+    /// Sends one request to one member.
     pub(crate) async fn ask<Q, A>(
         &self,
         member: &Member,
         limit: Duration,
         path: &'static str,
-        question: Q,
+        request: Q,
     ) -> Result<A, Failure>
     where
         Q: prost::Message + 'static,
-        A: prost::Message + Answer + Default + 'static,
+        A: prost::Message + HasHeader + Default + 'static,
     {
-        let answer = match tokio::time::timeout(limit, member.unary::<Q, A>(path, question)).await {
+        let answer = match tokio::time::timeout(limit, member.unary::<Q, A>(path, request)).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(status)) => return Err(classify(&status)),
-            Err(_) => return Err(Failure::Unknown(format!("no answer within {limit:.1?}"))),
+            Err(_) => return Err(Failure::Unknown(format!("no response within {limit:.1?}"))),
         };
         self.note(member, answer.header())?;
         self.down.store(false, Ordering::Release);
         Ok(answer)
     }
 
-    /// Asks one member after another until one answers; `large` says that this may take a while.
+    /// Tries members in turn until one responds. `large` allows time for a large response.
     pub(crate) async fn read<Q, A>(
         &self,
         patience: Duration,
         path: &'static str,
-        question: Q,
+        request: Q,
         large: bool,
     ) -> Result<A, Failure>
     where
         Q: prost::Message + Clone + 'static,
-        A: prost::Message + Answer + Default + 'static,
+        A: prost::Message + HasHeader + Default + 'static,
     {
-        let mut tries = Tries::new(self, patience).large(large);
+        let mut tries = Attempts::new(self, patience).large(large);
         while let Some((member, limit)) = tries.next().await {
-            match self.ask(&member, limit, path, question.clone()).await {
+            match self.ask(&member, limit, path, request.clone()).await {
                 Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) => tries.failed(&member, &failure),
                 decided => return decided,
             }
         }
-        Err(Failure::Final(StoreError::Unavailable(tries.words())))
+        Err(Failure::Final(StoreError::Unavailable(tries.message())))
     }
 }
 
 /// The attempts of one call.
-pub(crate) struct Tries<'a> {
+pub(crate) struct Attempts<'a> {
     cluster: &'a Cluster,
     deadline: Instant,
     limits: &'static [Duration],
     made: usize,
     backoff: Backoff,
-    /// How many of them ended without an answer.
+    /// The number of attempts without a response.
     unheard: usize,
-    /// What each member said last.
+    /// The last error of each member.
     said: BTreeMap<Arc<str>, String>,
 }
 
-impl<'a> Tries<'a> {
-    pub(crate) fn new(cluster: &'a Cluster, patience: Duration) -> Tries<'a> {
+impl<'a> Attempts<'a> {
+    pub(crate) fn new(cluster: &'a Cluster, patience: Duration) -> Attempts<'a> {
         let deadline = Instant::now() + patience;
-        Tries { cluster, deadline, limits: SHORT, made: 0, backoff: RETRY, unheard: 0, said: BTreeMap::new() }
+        Attempts {
+            cluster,
+            deadline,
+            limits: ATTEMPT_TIMEOUTS,
+            made: 0,
+            backoff: RETRY_BACKOFF,
+            unheard: 0,
+            said: BTreeMap::new(),
+        }
     }
 
-    /// For a call whose answer may be large.
-    fn large(self, large: bool) -> Tries<'a> {
-        if large { Tries { limits: LONG, ..self } } else { self }
+    /// Allows time for a large response.
+    fn large(self, large: bool) -> Attempts<'a> {
+        if large { Attempts { limits: LARGE_ATTEMPT_TIMEOUTS, ..self } } else { self }
     }
 
-    /// Who is asked next and for how long; `None` when the time is up.
+    /// The next member and its timeout; `None` when the call has timed out.
     pub(crate) async fn next(&mut self) -> Option<(Member, Duration)> {
         let whole_round = self.made > 0 && self.made.is_multiple_of(self.cluster.members.len());
         if whole_round {
@@ -209,15 +226,15 @@ impl<'a> Tries<'a> {
     }
 
     pub(crate) fn failed(&mut self, member: &Member, failure: &Failure) {
-        tracing::debug!(member = %member.address, failure = failure.words(), "etcd did not answer");
+        tracing::debug!(member = %member.address, failure = failure.message(), "etcd request failed");
         let heard = matches!(failure, Failure::Refused(_));
         self.unheard += usize::from(!heard);
         self.cluster.avoid(member, heard);
-        self.said.insert(member.address.clone(), failure.words());
+        self.said.insert(member.address.clone(), failure.message());
     }
 
-    /// What went wrong, member by member.
-    pub(crate) fn words(&self) -> String {
+    /// The errors of all members.
+    pub(crate) fn message(&self) -> String {
         let said: Vec<String> =
             self.said.iter().map(|(member, words)| format!("{member}: {words}")).collect();
         said.join("; ")
@@ -238,9 +255,9 @@ mod tests {
             asked.address.trim_start_matches("http://").to_owned()
         };
         assert_eq!([false, true, true, true, true].map(next).concat(), "abcbc");
-        tokio::time::advance(SILENCE).await;
+        tokio::time::advance(UNRESPONSIVE_PERIOD).await;
         assert_eq!([true, true, true].map(next).concat(), "bca");
-        // Nobody speaks: all in turn.
+        // With no responsive member, all are tried in turn.
         assert_eq!([false, false, false, false].map(next).concat(), "bcab");
     }
 }

@@ -1,28 +1,27 @@
-//! What a failed call means: whether it can have had an effect, whether another member may do better, and if not what
-//! the caller is told.
+//! Classifies a failed etcd call: whether it may have taken effect, and whether another member may succeed.
 
 use tonic::{Code, Status};
 
-use crate::StoreError;
+use crate::error::StoreError;
 
-/// A failed call.
+/// A failed etcd call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// It had no effect; another member, or the same one later, may do it.
+    /// It had no effect, and can be retried.
     Refused(String),
-    /// It may have had its effect.
+    /// It may have taken effect.
     Unknown(String),
-    /// The revision asked for has been compacted.
+    /// The requested revision has been compacted.
     Compacted,
-    /// The revision asked for has not happened yet.
+    /// The requested revision does not exist yet.
     Future,
-    /// No other attempt would fare better.
+    /// A retry would not help.
     Final(StoreError),
 }
 
 impl Failure {
-    /// What happened, in words.
-    pub(crate) fn words(&self) -> String {
+    /// The error message.
+    pub(crate) fn message(&self) -> String {
         match self {
             Failure::Refused(words) | Failure::Unknown(words) => words.clone(),
             Failure::Compacted => "the revision has been compacted".to_owned(),
@@ -32,7 +31,7 @@ impl Failure {
     }
 }
 
-/// Sorts what etcd, or the way to it, answered.
+/// Classifies a gRPC status from etcd or the transport.
 pub(crate) fn classify(status: &Status) -> Failure {
     let words = words(status);
     let says = |text: &str| status.message().contains(text);
@@ -40,7 +39,7 @@ pub(crate) fn classify(status: &Status) -> Failure {
         Code::OutOfRange if says("has been compacted") => Failure::Compacted,
         Code::OutOfRange if says("future revision") => Failure::Future,
         Code::InvalidArgument => Failure::Final(StoreError::BadTransaction(words)),
-        // What is a little too large is etcd's to refuse, what is much too large gRPC's before it.
+        // etcd rejects a slightly oversized request; gRPC rejects a much larger one first.
         Code::ResourceExhausted if says("received message larger than max") => {
             Failure::Final(StoreError::BadTransaction(words))
         }
@@ -48,14 +47,14 @@ pub(crate) fn classify(status: &Status) -> Failure {
             Failure::Final(StoreError::DiskFull(words))
         }
         Code::DataLoss => Failure::Final(StoreError::Unsuitable(format!(
-            "etcd says that the data of one of its members is damaged ({words}); replace that member"
+            "etcd reports that a member's data is damaged ({words}); replace that member"
         ))),
         Code::PermissionDenied | Code::Unauthenticated | Code::FailedPrecondition => {
-            Failure::Final(StoreError::Unsuitable(format!("etcd refuses this server: {words}")))
+            Failure::Final(StoreError::Unsuitable(format!("etcd refuses this server's credentials: {words}")))
         }
-        Code::Unimplemented => {
-            Failure::Final(StoreError::Unsuitable(format!("this is no etcd that is known here: {words}")))
-        }
+        Code::Unimplemented => Failure::Final(StoreError::Unsuitable(format!(
+            "the endpoint does not implement the etcd v3 API: {words}"
+        ))),
         Code::Unavailable if says("no leader") => Failure::Refused(words),
         Code::ResourceExhausted if says("too many requests") => Failure::Refused(words),
         _ if never_connected(status) => Failure::Refused(words),
@@ -75,7 +74,7 @@ fn never_connected(status: &Status) -> bool {
     false
 }
 
-/// An error with its causes: tonic's own words are only "transport error".
+/// An error with its causes, since tonic's own message is only "transport error".
 fn words(status: &Status) -> String {
     let mut words = status.message().to_owned();
     let mut cause = std::error::Error::source(status);

@@ -2,7 +2,9 @@
 //!
 //! Fields that nothing here reads are left out: protobuf skips them.
 
-/// In every answer: which cluster and member spoke, and how far it is.
+use crate::revision::Revision;
+
+/// The cluster, member and revision that a response came from.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct ResponseHeader {
     #[prost(uint64, tag = "1")]
@@ -91,7 +93,7 @@ impl From<Request> for RequestOp {
     }
 }
 
-/// Only answers to ranges are looked at.
+/// Only range responses are decoded.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct ResponseOp {
     #[prost(message, optional, tag = "1")]
@@ -171,7 +173,7 @@ pub(crate) struct WatchCreateRequest {
     pub(crate) range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
     pub(crate) start_revision: i64,
-    /// Whether a large answer may come in several messages.
+    /// Whether a large response may be split into several messages.
     #[prost(bool, tag = "8")]
     pub(crate) fragment: bool,
 }
@@ -209,7 +211,7 @@ pub(crate) struct WatchResponse {
     pub(crate) compact_revision: i64,
     #[prost(string, tag = "6")]
     pub(crate) cancel_reason: String,
-    /// More of the same answer follows.
+    /// More of the same response follows.
     #[prost(bool, tag = "7")]
     pub(crate) fragment: bool,
     #[prost(message, repeated, tag = "11")]
@@ -229,14 +231,14 @@ pub(crate) struct StatusResponse {
     pub(crate) errors: Vec<String>,
 }
 
-/// An answer that says who spoke.
-pub(crate) trait Answer {
+/// A response that has a header.
+pub(crate) trait HasHeader {
     fn header(&self) -> Option<ResponseHeader>;
 }
 
 macro_rules! answers {
     ($($message:ty),*) => {$(
-        impl Answer for $message {
+        impl HasHeader for $message {
             fn header(&self) -> Option<ResponseHeader> {
                 self.header
             }
@@ -246,13 +248,13 @@ macro_rules! answers {
 
 answers!(RangeResponse, TxnResponse, CompactionResponse, WatchResponse, StatusResponse);
 
-/// A revision as the rest of the store counts.
-pub(crate) fn revision(of: i64) -> crate::Revision {
+/// Converts from etcd's signed revision.
+pub(crate) fn revision(of: i64) -> Revision {
     u64::try_from(of).unwrap_or(0)
 }
 
-/// A revision as etcd counts.
-pub(crate) fn signed(of: crate::Revision) -> i64 {
+/// Converts to etcd's signed revision.
+pub(crate) fn signed(of: Revision) -> i64 {
     i64::try_from(of).unwrap_or(i64::MAX)
 }
 

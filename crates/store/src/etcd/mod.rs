@@ -1,8 +1,8 @@
-//! The store that is an etcd: the same contract over a cluster of members, any of which may fail.
+//! The `Store` implementation on an etcd cluster, any member of which may fail.
 //!
-//! Keeps nothing but the newest revision that it heard of. Reads and writes are decided by a quorum or fail within
-//! seconds; a write whose answer got lost is looked up, never done twice; watches go on by themselves. There is no leader among the
-//! servers that share an etcd: each compares before it writes.
+//! It caches only the newest known revision. Reads and writes reach a quorum or fail within seconds. A write whose
+//! response is lost is looked up, never repeated, and watches resume on another member. Servers that share an etcd need
+//! no leader, because every write is conditional.
 
 mod cluster;
 mod compaction;
@@ -24,30 +24,32 @@ use tokio::time::Instant;
 
 pub use self::options::{EtcdOptions, EtcdTls, Translate};
 
-use self::cluster::{BUDGET, Cluster, Tries};
+use self::cluster::{Attempts, CALL_TIMEOUT, Cluster};
 use self::compaction::Compaction;
 use self::failure::Failure;
 use self::messages::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse, revision, signed};
-use self::newest::Newest;
-use self::txn::Form;
-use crate::api::{Item, ListOptions, Listing, Outcome, Revision, Store, Txn, Watch};
+use self::newest::RevisionReader;
+use self::txn::ValueCodec;
+use crate::api::{Item, ListOptions, Listing, Outcome, Store, Txn, Watch};
 use crate::cipher::{Cipher, Random};
-use crate::{StoreError, group};
+use crate::error::StoreError;
+use crate::group;
+use crate::revision::Revision;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const TXN: &str = "/etcdserverpb.KV/Txn";
-/// How long a check of health may take.
-const CHECK: Duration = Duration::from_secs(2);
+/// The timeout of a health check.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A store in etcd. Dropping it lets go of all connections.
+/// A store in etcd. Dropping it closes all connections.
 #[derive(Debug)]
 pub struct EtcdStore(Arc<Inner>);
 
 struct Inner {
     cluster: Cluster,
-    form: Form,
+    form: ValueCodec,
     random: Random,
-    newest: Newest,
+    newest: RevisionReader,
     compaction: Compaction,
 }
 
@@ -66,10 +68,10 @@ impl EtcdStore {
         open::owner(&Inner::new(options)?, options).await
     }
 
-    /// Finds the cluster and makes sure that it is ours and that we can read it.
+    /// Connects, and checks that etcd belongs to this cluster and is readable.
     ///
     /// # Errors
-    /// Nobody answers, or what answers is too old, damaged, another cluster's, or encrypted with other keys.
+    /// No member responds, or etcd is too old, damaged, another cluster's, or encrypted with other keys.
     pub async fn open(options: EtcdOptions) -> Result<EtcdStore, StoreError> {
         let inner = Inner::new(&options)?;
         open::check(&inner, &options).await?;
@@ -82,11 +84,11 @@ impl EtcdStore {
     }
 }
 
-/// What became of a request that was sent until it was answered.
-enum Answered {
-    /// It happened, at this revision.
+/// The outcome of a transaction, after any retries.
+enum TxnOutcome {
+    /// Committed at this revision.
     Done(Revision),
-    /// It did not, and this is what stood against it.
+    /// Not committed, with the compared values.
     Not(Vec<Option<KeyValue>>),
 }
 
@@ -94,22 +96,22 @@ impl Inner {
     fn new(options: &EtcdOptions) -> Result<Inner, StoreError> {
         Ok(Inner {
             cluster: Cluster::new(options)?,
-            form: Form {
+            form: ValueCodec {
                 cipher: Cipher::new(&options.encryption, options.random.clone())?,
                 translate: options.translate.clone(),
             },
             random: options.random.clone(),
-            newest: Newest::default(),
+            newest: RevisionReader::default(),
             compaction: Compaction::default(),
         })
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Failure> {
         let large = request.limit != 1 && !request.range_end.is_empty();
-        self.cluster.read(self.cluster.patience(), RANGE, request, large).await
+        self.cluster.read(self.cluster.read_timeout(), RANGE, request, large).await
     }
 
-    /// What a failed read is to callers who asked for `asked`.
+    /// Converts a failed read of revision `asked` to a store error.
     async fn failed(&self, failure: Failure, asked: Revision) -> StoreError {
         match failure {
             Failure::Compacted => StoreError::Compacted { asked, oldest: self.compacted_revision().await },
@@ -119,30 +121,30 @@ impl Inner {
         }
     }
 
-    /// Sixteen random bytes: what a transaction is called.
+    /// A transaction ID of 16 random bytes.
     fn name(&self) -> Result<Bytes, StoreError> {
         let mut name = [0; 16];
-        (self.random)(&mut name).map_err(|error| StoreError::io("drawing a name", error))?;
+        (self.random)(&mut name).map_err(|error| StoreError::io("generating a transaction ID", error))?;
         Ok(Bytes::copy_from_slice(&name))
     }
 
-    /// Sends a transaction until it is known what became of it. `again` says that a second copy could do no harm.
-    async fn decide(&self, request: TxnRequest, name: &Bytes, again: bool) -> Result<Answered, StoreError> {
+    /// Retries a transaction until its outcome is known. `again` says that a duplicate is harmless.
+    async fn decide(&self, request: TxnRequest, name: &Bytes, again: bool) -> Result<TxnOutcome, StoreError> {
         let base = self.cluster.revision();
-        let mut tries = Tries::new(&self.cluster, BUDGET);
+        let mut tries = Attempts::new(&self.cluster, CALL_TIMEOUT);
         let mut doubt = false;
         while let Some((member, limit)) = tries.next().await {
             let answer = self.cluster.ask::<_, TxnResponse>(&member, limit, TXN, request.clone()).await;
             match answer {
                 Ok(answer) if answer.succeeded => {
-                    return Ok(Answered::Done(answer.header.map_or(0, |header| revision(header.revision))));
+                    return Ok(TxnOutcome::Done(answer.header.map_or(0, |header| revision(header.revision))));
                 }
                 Ok(answer) => {
                     let read = txn::read(answer);
                     return if doubt {
                         self.settle(read, name, base, &tries).await
                     } else {
-                        Ok(Answered::Not(read))
+                        Ok(TxnOutcome::Not(read))
                     };
                 }
                 Err(failure @ (Failure::Refused(_) | Failure::Unknown(_))) => {
@@ -152,32 +154,32 @@ impl Inner {
                         break;
                     }
                 }
-                Err(failure) if doubt => return Err(StoreError::OutcomeUnknown(failure.words())),
+                Err(failure) if doubt => return Err(StoreError::OutcomeUnknown(failure.message())),
                 Err(failure) => return Err(self.failed(failure, base).await),
             }
         }
-        let words = tries.words();
+        let words = tries.message();
         Err(if doubt { StoreError::OutcomeUnknown(words) } else { StoreError::Unavailable(words) })
     }
 
-    /// A later copy was refused. Perhaps because an earlier one, whose answer got lost, had happened.
+    /// Finds out whether a retry conflicted because an earlier attempt, whose response was lost, had committed.
     async fn settle(
         &self,
         mut read: Vec<Option<KeyValue>>,
         name: &Bytes,
         base: Revision,
-        tries: &Tries<'_>,
-    ) -> Result<Answered, StoreError> {
-        let Some(newest) = read.pop().flatten() else { return Ok(Answered::Not(read)) };
+        tries: &Attempts<'_>,
+    ) -> Result<TxnOutcome, StoreError> {
+        let Some(newest) = read.pop().flatten() else { return Ok(TxnOutcome::Not(read)) };
         let last = revision(newest.mod_revision);
         if newest.value == *name {
-            return Ok(Answered::Done(last));
+            return Ok(TxnOutcome::Done(last));
         }
         let deadline = Instant::now() + tries.left();
         match watch::find(self, name, base, last, deadline).await {
-            Ok(Some(revision)) => Ok(Answered::Done(revision)),
-            Ok(None) => Ok(Answered::Not(read)),
-            Err(failure) => Err(StoreError::OutcomeUnknown(failure.words())),
+            Ok(Some(revision)) => Ok(TxnOutcome::Done(revision)),
+            Ok(None) => Ok(TxnOutcome::Not(read)),
+            Err(failure) => Err(StoreError::OutcomeUnknown(failure.message())),
         }
     }
 }
@@ -227,15 +229,15 @@ impl Store for EtcdStore {
         group::check(&txn)?;
         let name = self.0.name()?;
         let request = txn::request(&txn, &self.0.form.cipher, &name)?;
-        match self.0.decide(request, &name, txn::ends_itself(&txn)).await? {
-            Answered::Done(revision) => Ok(Outcome::Committed { revision }),
-            Answered::Not(read) => txn::conflict(&txn, read, &self.0.form),
+        match self.0.decide(request, &name, txn::is_idempotent(&txn)).await? {
+            TxnOutcome::Done(revision) => Ok(Outcome::Committed { revision }),
+            TxnOutcome::Not(read) => txn::conflict(&txn, read, &self.0.form),
         }
     }
 
     async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
-        // etcd would begin at a compacted revision or wait for a future one without a word.
-        let probe = RangeRequest { revision: signed(after), keys_only: true, ..txn::get(txn::OUTCOME) };
+        // etcd silently accepts a watch from a compacted or future revision.
+        let probe = RangeRequest { revision: signed(after), keys_only: true, ..txn::get(txn::TXN_ID_KEY) };
         if let Err(failure) = self.0.range(probe).await {
             return Err(self.0.failed(failure, after).await);
         }
@@ -251,10 +253,10 @@ impl Store for EtcdStore {
     }
 
     async fn newest_revision(&self) -> Result<Revision, StoreError> {
-        self.0.newest.get(&self.0.cluster, self.0.cluster.patience()).await
+        self.0.newest.get(&self.0.cluster, self.0.cluster.read_timeout()).await
     }
 
     async fn check(&self) -> Result<(), StoreError> {
-        self.0.newest.get(&self.0.cluster, CHECK).await.map(|_| ())
+        self.0.newest.get(&self.0.cluster, HEALTH_CHECK_TIMEOUT).await.map(|_| ())
     }
 }

@@ -1,4 +1,4 @@
-//! The newest revision by the word of a quorum, asked for once for all who wait at the same time.
+//! Linearizable reads of the newest revision, batched across concurrent callers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,52 +9,53 @@ use super::cluster::Cluster;
 use super::failure::Failure;
 use super::messages::{RangeRequest, RangeResponse, revision};
 use super::{RANGE, txn};
-use crate::{Revision, StoreError};
+use crate::error::StoreError;
+use crate::revision::Revision;
 
-/// Who comes while a question is under way waits for the next one, which then answers all who came.
+/// A caller that arrives during a read waits for the next one, which serves all waiting callers.
 #[derive(Debug)]
-pub(crate) struct Newest {
+pub(crate) struct RevisionReader {
     tickets: AtomicU64,
-    turn: Mutex<Turn>,
+    turn: Mutex<LastRead>,
 }
 
-/// The last answer, and the last ticket that had been drawn when its question was asked.
+/// The last result, and the highest ticket issued before its read began.
 #[derive(Debug)]
-struct Turn {
+struct LastRead {
     covers: u64,
     answer: Result<Revision, StoreError>,
 }
 
-impl Default for Newest {
-    fn default() -> Newest {
-        Newest { tickets: AtomicU64::new(1), turn: Mutex::new(Turn { covers: 0, answer: Ok(0) }) }
+impl Default for RevisionReader {
+    fn default() -> RevisionReader {
+        RevisionReader { tickets: AtomicU64::new(1), turn: Mutex::new(LastRead { covers: 0, answer: Ok(0) }) }
     }
 }
 
-impl Newest {
+impl RevisionReader {
     /// A revision that is not older than anything acknowledged before this call.
-    pub(crate) async fn get(&self, cluster: &Cluster, patience: Duration) -> Result<Revision, StoreError> {
+    pub(crate) async fn get(&self, cluster: &Cluster, timeout: Duration) -> Result<Revision, StoreError> {
         let ticket = self.tickets.fetch_add(1, Ordering::AcqRel);
-        let late = |_| StoreError::Unavailable(format!("no answer within {patience:.1?}"));
-        let waiting = tokio::time::timeout(patience, self.turn.lock());
+        let late = |_| StoreError::Unavailable(format!("no response within {timeout:.1?}"));
+        let waiting = tokio::time::timeout(timeout, self.turn.lock());
         let mut turn = waiting.await.map_err(late)?;
         if turn.covers >= ticket {
             return turn.answer.clone();
         }
         let covers = self.tickets.load(Ordering::Acquire) - 1;
-        let answer = ask(cluster, patience).await;
-        *turn = Turn { covers, answer: answer.clone() };
+        let answer = ask(cluster, timeout).await;
+        *turn = LastRead { covers, answer: answer.clone() };
         answer
     }
 }
 
-async fn ask(cluster: &Cluster, patience: Duration) -> Result<Revision, StoreError> {
+async fn ask(cluster: &Cluster, timeout: Duration) -> Result<Revision, StoreError> {
     let known = cluster.revision();
-    let question = RangeRequest { keys_only: true, ..txn::get(txn::OUTCOME) };
-    let answer: RangeResponse = match cluster.read(patience, RANGE, question, false).await {
+    let request = RangeRequest { keys_only: true, ..txn::get(txn::TXN_ID_KEY) };
+    let answer: RangeResponse = match cluster.read(timeout, RANGE, request, false).await {
         Ok(answer) => answer,
         Err(Failure::Final(error)) => return Err(error),
-        Err(other) => return Err(StoreError::Unavailable(other.words())),
+        Err(other) => return Err(StoreError::Unavailable(other.message())),
     };
     let newest = answer.header.map_or(0, |header| revision(header.revision));
     if newest < known {

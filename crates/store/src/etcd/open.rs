@@ -1,36 +1,37 @@
-//! What must be so before an etcd is used: new enough, whole, ours, and readable with our keys.
+//! Checks at start that etcd is recent enough, undamaged, used by this cluster, and readable with its keys.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::cluster::RETRY;
+use super::cluster::RETRY_BACKOFF;
 use super::messages::{self, RangeRequest, StatusRequest, StatusResponse};
-use super::{Answered, Inner, txn};
-use crate::StoreError;
-use crate::api::{Compare, Revision, Txn};
+use super::{Inner, TxnOutcome, txn};
+use crate::api::{Compare, Txn};
 use crate::cipher::OpenError;
+use crate::error::StoreError;
+use crate::revision::Revision;
 
 use super::failure::Failure;
 use super::options::EtcdOptions;
 
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-/// The oldest version whose behaviour is known here.
-const OLDEST: (u32, u32) = (3, 4);
-/// Whose etcd it is.
-const CLUSTER: &str = "/skiff/cluster";
-/// A value that is sealed as all are.
-const SEALED: &str = "/skiff/encryption";
-/// What it says.
-const SEALED_TEXT: &[u8] = b"these keys are the cluster's";
-/// What is there instead where nothing is encrypted.
-const PLAIN: &[u8] = b"nothing is encrypted";
-/// Where objects are.
-const REGISTRY: &str = "/registry/";
-/// How long a member may take to say how it is.
-const QUICK: Duration = Duration::from_secs(2);
+/// The oldest supported etcd version.
+const MIN_ETCD_VERSION: (u32, u32) = (3, 4);
+/// The key that holds the identity of the owning cluster.
+const CLUSTER_ID_KEY: &str = "/skiff/cluster";
+/// The key of a canary value, encrypted like any other.
+const CANARY_KEY: &str = "/skiff/encryption";
+/// The canary's plaintext. It is stored, so it must not change.
+const CANARY_TEXT: &[u8] = b"these keys are the cluster's";
+/// The stored canary of a cluster without encryption.
+const UNENCRYPTED_CANARY: &[u8] = b"nothing is encrypted";
+/// The prefix of all API objects.
+const REGISTRY_PREFIX: &str = "/registry/";
+/// The timeout of a member's status request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Everything, in the order in which it makes sense. Waits for an etcd that starts, or elects a leader, at the same time.
+/// Runs all checks. Waits for an etcd that is starting or electing a leader.
 pub(crate) async fn check(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     when_available(options, || once(inner, options)).await
 }
@@ -39,7 +40,7 @@ pub(crate) async fn check(inner: &Inner, options: &EtcdOptions) -> Result<(), St
 pub(crate) async fn owner(inner: &Inner, options: &EtcdOptions) -> Result<Option<String>, StoreError> {
     when_available(options, || async {
         members(inner).await?;
-        match value(inner, CLUSTER).await? {
+        match value(inner, CLUSTER_ID_KEY).await? {
             Some(owner) => Ok(Some(String::from_utf8_lossy(&owner).into_owned())),
             None => refuse_foreign_objects(inner, options).await.map(|()| None),
         }
@@ -53,7 +54,7 @@ async fn when_available<T, F: Future<Output = Result<T, StoreError>>>(
 ) -> Result<T, StoreError> {
     let deadline = Instant::now() + options.patience;
     let mut told = false;
-    let mut backoff = RETRY;
+    let mut backoff = RETRY_BACKOFF;
     loop {
         let outcome = attempt().await;
         let (Err(StoreError::Unavailable(why) | StoreError::OutcomeUnknown(why)), true) =
@@ -74,10 +75,11 @@ async fn once(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     keys(inner, options).await
 }
 
-/// Looks at all members that answer; one must.
+/// Checks all members that respond. At least one must.
 async fn members(inner: &Inner) -> Result<(), StoreError> {
     let asked = inner.cluster.members().iter().map(|member| async move {
-        let answer = inner.cluster.ask::<_, StatusResponse>(member, QUICK, STATUS, StatusRequest {}).await;
+        let answer =
+            inner.cluster.ask::<_, StatusResponse>(member, STATUS_TIMEOUT, STATUS, StatusRequest {}).await;
         (&*member.address, answer)
     });
     let mut found = 0;
@@ -89,58 +91,62 @@ async fn members(inner: &Inner) -> Result<(), StoreError> {
                 found += 1;
             }
             Err(Failure::Final(error)) => return Err(error),
-            Err(failure) => silent.push(format!("{address}: {}", failure.words())),
+            Err(failure) => silent.push(format!("{address}: {}", failure.message())),
         }
     }
     if found == 0 {
         return Err(StoreError::Unavailable(silent.join("; ")));
     }
-    silent.iter().for_each(|member| tracing::warn!("an etcd member does not answer: {member}"));
+    silent.iter().for_each(|member| tracing::warn!("an etcd member does not respond: {member}"));
     Ok(())
 }
 
-/// Whether a member can be worked with.
+/// Checks a member's version and alarms.
 fn suitable(address: &str, status: &StatusResponse) -> Result<(), StoreError> {
     let mut numbers = status.version.split(['.', '-', '+']).map_while(|part| part.parse::<u32>().ok());
     let version = numbers.next().zip(numbers.next()).unwrap_or_default();
-    if version < OLDEST {
+    if version < MIN_ETCD_VERSION {
         return Err(StoreError::Unsuitable(format!(
             "the etcd at {address} has version {:?}, which is too old: at least {}.{} is needed",
-            status.version, OLDEST.0, OLDEST.1
+            status.version, MIN_ETCD_VERSION.0, MIN_ETCD_VERSION.1
         )));
     }
     if let Some(alarm) = status.errors.iter().find(|error| error.contains("CORRUPT")) {
         return Err(StoreError::Unsuitable(format!(
-            "the etcd at {address} says that the data of a member is damaged ({}); replace that member, then disarm the \
-             alarm",
+            "the etcd at {address} reports that a member's data is damaged ({}); replace that member, then disarm the alarm",
             alarm.trim()
         )));
     }
     for alarm in status.errors.iter().filter(|error| error.contains("NOSPACE")) {
-        tracing::error!(member = address, alarm = alarm.trim(), "etcd has no space left: it takes no writes");
+        tracing::error!(
+            member = address,
+            alarm = alarm.trim(),
+            "etcd has no space left and rejects writes; compact and defragment it, then disarm the alarm"
+        );
     }
     Ok(())
 }
 
-/// Leaves our mark in an empty etcd; one with another's mark, or with objects and no mark, is not ours, unless we shall have it.
+/// Marks an empty etcd as this cluster's. One with another mark is refused, as is one with objects and no mark unless
+/// it is adopted.
 async fn identity(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     let ours = &*options.identity;
-    let mine = Txn::new().when(CLUSTER, Compare::Absent).put(CLUSTER, ours.to_owned());
-    if let Some(theirs) = value(inner, CLUSTER).await? {
+    let mine = Txn::new().when(CLUSTER_ID_KEY, Compare::Absent).put(CLUSTER_ID_KEY, ours.to_owned());
+    if let Some(theirs) = value(inner, CLUSTER_ID_KEY).await? {
         return same(ours, &theirs);
     }
     refuse_foreign_objects(inner, options).await?;
     if commit(inner, &mine).await? {
         return Ok(());
     }
-    same(ours, &value(inner, CLUSTER).await?.unwrap_or_default())
+    same(ours, &value(inner, CLUSTER_ID_KEY).await?.unwrap_or_default())
 }
 
 async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     let registry = RangeRequest {
-        range_end: messages::prefix_end(REGISTRY.as_bytes()),
+        range_end: messages::prefix_end(REGISTRY_PREFIX.as_bytes()),
         count_only: true,
-        ..txn::get(REGISTRY)
+        ..txn::get(REGISTRY_PREFIX)
     };
     let objects = match inner.range(registry).await {
         Ok(answer) => answer.count,
@@ -148,8 +154,7 @@ async fn refuse_foreign_objects(inner: &Inner, options: &EtcdOptions) -> Result<
     };
     if objects > 0 && !options.adopt {
         return Err(StoreError::Unsuitable(format!(
-            "this etcd holds {objects} keys under {REGISTRY} of a cluster that is not ours; give this cluster an etcd of \
-             its own"
+            "this etcd holds {objects} keys under {REGISTRY_PREFIX} that belong to another cluster; use a separate etcd"
         )));
     }
     Ok(())
@@ -166,40 +171,41 @@ fn same(ours: &str, theirs: &[u8]) -> Result<(), StoreError> {
     )))
 }
 
-/// A server with other keys could not read what the others wrote, nor they what it writes. The same goes for one that encrypts
-/// where the others do not, and the other way round: the first one decides.
+/// Checks that this server has the cluster's encryption keys, so that all servers can read each other's writes. The
+/// first server decides whether the cluster encrypts at all.
 async fn keys(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
     let first = options.encryption.keys.first();
     let mark = || -> Result<Vec<u8>, StoreError> {
         if first.is_none() {
-            return Ok(PLAIN.to_vec());
+            return Ok(UNENCRYPTED_CANARY.to_vec());
         }
         let mut sealed = Vec::new();
-        let done = inner.form.cipher.seal(SEALED, SEALED_TEXT, &mut sealed);
+        let done = inner.form.cipher.seal(CANARY_KEY, CANARY_TEXT, &mut sealed);
         done.map_err(|error| StoreError::io("encrypting a value", error))?;
         Ok(sealed)
     };
-    if value(inner, SEALED).await?.is_none() {
-        commit(inner, &Txn::new().when(SEALED, Compare::Absent).put(SEALED, mark()?)).await?;
+    if value(inner, CANARY_KEY).await?.is_none() {
+        commit(inner, &Txn::new().when(CANARY_KEY, Compare::Absent).put(CANARY_KEY, mark()?)).await?;
     }
-    let found = read(inner, SEALED).await?;
-    let (sealed, revision) = found.ok_or_else(|| StoreError::Unavailable(format!("{SEALED} has gone")))?;
+    let found = read(inner, CANARY_KEY).await?;
+    let (sealed, revision) =
+        found.ok_or_else(|| StoreError::Unavailable(format!("{CANARY_KEY} has gone")))?;
     let Some(first) = first else {
-        return if sealed == PLAIN { Ok(()) } else { Err(stranger("keys")) };
+        return if sealed == UNENCRYPTED_CANARY { Ok(()) } else { Err(stranger("keys")) };
     };
-    if sealed == PLAIN {
+    if sealed == UNENCRYPTED_CANARY {
         let why =
             "this cluster encrypts nothing in etcd, and this server would; start it without encryption keys";
         return Err(StoreError::InvalidOptions(why.to_owned()));
     }
-    match inner.form.cipher.open(SEALED, &sealed) {
-        Ok(text) if text == SEALED_TEXT => {}
+    match inner.form.cipher.open(CANARY_KEY, &sealed) {
+        Ok(text) if text == CANARY_TEXT => {}
         Err(OpenError::UnknownKey(id)) => return Err(stranger(&format!("key {id}"))),
-        Ok(_) | Err(OpenError::Damaged) => return Err(stranger("another key of the same number")),
+        Ok(_) | Err(OpenError::Damaged) => return Err(stranger("a different key with the same ID")),
     }
-    // After a rotation this must not be what still needs the old key.
+    // After a key rotation, the canary must not keep the old key in use.
     if !sealed.starts_with(&first.id.to_le_bytes()) {
-        let anew = Txn::new().when(SEALED, Compare::ModRevision(revision)).put(SEALED, mark()?);
+        let anew = Txn::new().when(CANARY_KEY, Compare::ModRevision(revision)).put(CANARY_KEY, mark()?);
         commit(inner, &anew).await?;
     }
     Ok(())
@@ -207,8 +213,7 @@ async fn keys(inner: &Inner, options: &EtcdOptions) -> Result<(), StoreError> {
 
 fn stranger(which: &str) -> StoreError {
     StoreError::InvalidOptions(format!(
-        "what this cluster encrypts in etcd is encrypted with {which}, which this server does not have; copy the \
-         encryption keys from another server of the cluster"
+        "this cluster's data in etcd is encrypted with {which}, which this server does not have; copy the encryption keys from another server of the cluster"
     ))
 }
 
@@ -230,7 +235,7 @@ async fn read(inner: &Inner, key: &str) -> Result<Option<(bytes::Bytes, Revision
 async fn commit(inner: &Inner, txn: &Txn) -> Result<bool, StoreError> {
     let name = inner.name()?;
     let request = txn::request(txn, &inner.form.cipher, &name)?;
-    Ok(matches!(inner.decide(request, &name, txn::ends_itself(txn)).await?, Answered::Done(_)))
+    Ok(matches!(inner.decide(request, &name, txn::is_idempotent(txn)).await?, TxnOutcome::Done(_)))
 }
 
 #[cfg(test)]

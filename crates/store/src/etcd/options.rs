@@ -1,4 +1,4 @@
-//! Which etcd, how to prove who we are to it, and what it must already know about us.
+//! Options of the etcd store: endpoints, TLS and the cluster's identity.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,31 +9,31 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use crate::StoreError;
 use crate::cipher::{Encryption, Random, system_random};
+use crate::error::StoreError;
 
-/// Says what a value that etcd holds at a key is in our form, which it may have already; or why it cannot be read.
+/// Converts a value in etcd, which a stock API server may have written, to our format; or says why it is unreadable.
 pub type Translate = Arc<dyn Fn(&str, Bytes) -> Result<Bytes, String> + Send + Sync>;
 
 /// The options of [`EtcdStore::open`](crate::EtcdStore::open).
 #[derive(Clone)]
 pub struct EtcdOptions {
-    /// Addresses of members, such as `https://10.0.0.1:2379`. One that does not answer is passed over.
+    /// Member URLs, such as `https://10.0.0.1:2379`. Unresponsive ones are skipped.
     pub endpoints: Vec<String>,
-    /// How members are recognised and how we are; required for `https`.
+    /// The CA and client certificate. Required for `https`.
     pub tls: Option<EtcdTls>,
     /// What is encrypted before etcd sees it.
     pub encryption: Encryption,
-    /// Which cluster this is: any text that its servers share and no other cluster's have. The first server leaves it in
-    /// etcd, and an etcd with another one is refused.
+    /// The cluster's identity: any text that only its servers share. The first server stores it, and an etcd with
+    /// another one is refused.
     pub identity: String,
-    /// Whether to take over an etcd that holds objects and nobody's mark.
+    /// Whether to adopt an etcd that has objects and no identity.
     pub adopt: bool,
-    /// What others' values are to us.
+    /// Converts values that a stock API server wrote.
     pub translate: Option<Translate>,
-    /// Nonces, and names of attempts.
+    /// The source of nonces and transaction IDs.
     pub random: Random,
-    /// How long to wait at the start for an etcd that does not answer yet.
+    /// How long to wait for etcd at start.
     pub patience: Duration,
 }
 

@@ -1,7 +1,7 @@
-//! Transactions in etcd's terms, and its answers in ours.
+//! Converts transactions to etcd's messages, and its responses back. Pure.
 //!
-//! Pure. Every transaction also writes a name of its own to one key. By it an attempt whose answer got lost is
-//! found in the history of that key, and it costs no more than a small value.
+//! Every transaction also writes a unique ID to one key. If a response is lost, that key's history shows whether the
+//! transaction committed.
 
 use std::sync::Arc;
 
@@ -11,25 +11,26 @@ use super::messages::{self, CompareResult, CompareTarget, KeyValue, Request, Tar
 use super::options::Translate;
 use crate::api::{Compare, Item, Op, Outcome, Txn};
 use crate::cipher::{Cipher, OpenError};
-use crate::{StoreError, unreadable};
+use crate::error::StoreError;
+use crate::unreadable;
 
-/// How values are kept.
-pub(crate) struct Form {
+/// Decrypts and translates stored values.
+pub(crate) struct ValueCodec {
     /// What is encrypted, and how.
     pub(crate) cipher: Cipher,
-    /// What others' values are to us.
+    /// Converts values that a stock API server wrote.
     pub(crate) translate: Option<Translate>,
 }
 
-/// Where each transaction leaves its name.
-pub(crate) const OUTCOME: &str = "/skiff/outcome";
+/// The key to which each transaction writes its ID.
+pub(crate) const TXN_ID_KEY: &str = "/skiff/outcome";
 
 /// A read of one key.
 pub(crate) fn get(key: &str) -> messages::RangeRequest {
     messages::RangeRequest { key: key.into(), ..Default::default() }
 }
 
-/// The request for a transaction that is called `name`. If it fails then it reads what it had compared.
+/// The request for a transaction with the ID `name`. On failure it reads the compared keys.
 pub(crate) fn request(txn: &Txn, cipher: &Cipher, name: &Bytes) -> Result<messages::TxnRequest, StoreError> {
     let compare = txn.compares.iter().map(|(key, compare)| condition(key, *compare)).collect();
     let mut success = Vec::with_capacity(txn.ops.len() + 1);
@@ -41,9 +42,9 @@ pub(crate) fn request(txn: &Txn, cipher: &Cipher, name: &Bytes) -> Result<messag
             }
         });
     }
-    success.push(put(OUTCOME, name.clone()));
+    success.push(put(TXN_ID_KEY, name.clone()));
     let compared = txn.compares.iter().map(|(key, _)| &**key);
-    let failure = compared.chain([OUTCOME]).map(|key| Request::Range(get(key)).into()).collect();
+    let failure = compared.chain([TXN_ID_KEY]).map(|key| Request::Range(get(key)).into()).collect();
     Ok(messages::TxnRequest { compare, success, failure })
 }
 
@@ -64,8 +65,8 @@ fn condition(key: &str, compare: Compare) -> messages::Compare {
     }
 }
 
-/// Whether a second copy cannot have an effect after the first one had: it ends what it asks for itself.
-pub(crate) fn ends_itself(txn: &Txn) -> bool {
+/// Whether the transaction invalidates its own preconditions, so that a duplicate has no effect.
+pub(crate) fn is_idempotent(txn: &Txn) -> bool {
     txn.compares.iter().any(|(key, compare)| {
         txn.ops.iter().any(|op| match (op, compare) {
             (Op::Put(changed, _), _) | (Op::Delete(changed), Compare::ModRevision(_)) => changed == key,
@@ -74,14 +75,18 @@ pub(crate) fn ends_itself(txn: &Txn) -> bool {
     })
 }
 
-/// The values that a failed transaction read: what was compared, and the newest transaction's name.
+/// The values that a failed transaction read: the compared keys, and the newest transaction ID.
 pub(crate) fn read(answer: messages::TxnResponse) -> Vec<Option<KeyValue>> {
     let ranges = answer.responses.into_iter().map(|response| response.range.unwrap_or_default());
     ranges.map(|range| range.kvs.into_iter().next()).collect()
 }
 
 /// Which comparison did not hold.
-pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, form: &Form) -> Result<Outcome, StoreError> {
+pub(crate) fn conflict(
+    txn: &Txn,
+    read: Vec<Option<KeyValue>>,
+    form: &ValueCodec,
+) -> Result<Outcome, StoreError> {
     for ((key, compare), found) in txn.compares.iter().zip(read) {
         let holds = match (compare, &found) {
             (Compare::Absent, found) => found.is_none(),
@@ -96,7 +101,7 @@ pub(crate) fn conflict(txn: &Txn, read: Vec<Option<KeyValue>>, form: &Form) -> R
     Err(StoreError::Unsuitable("etcd refused a transaction whose conditions hold".to_owned()))
 }
 
-/// What etcd is given to keep.
+/// The value to store in etcd, encrypted if its key requires that.
 fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError> {
     if !cipher.covers(key) {
         return Ok(value.clone());
@@ -106,8 +111,8 @@ fn sealed(key: &str, value: &Bytes, cipher: &Cipher) -> Result<Bytes, StoreError
     Ok(out.into())
 }
 
-/// What etcd kept, or an [`unreadable`] marker.
-pub(crate) fn opened(key: &str, value: Bytes, form: &Form) -> Bytes {
+/// The plaintext of a stored value, or an [`unreadable`] marker.
+pub(crate) fn opened(key: &str, value: Bytes, form: &ValueCodec) -> Bytes {
     let opened = match &form.translate {
         _ if form.cipher.covers(key) => {
             form.cipher.open(key, &value).map(Bytes::from).map_err(|error| match error {
@@ -123,7 +128,7 @@ pub(crate) fn opened(key: &str, value: Bytes, form: &Form) -> Bytes {
 }
 
 /// A key and its value; `None` if the key is not text.
-pub(crate) fn item(found: KeyValue, form: &Form) -> Option<Item> {
+pub(crate) fn item(found: KeyValue, form: &ValueCodec) -> Option<Item> {
     let mod_revision = revision(found.mod_revision);
     let key = text(found.key)?;
     let value = opened(&key, found.value, form);
@@ -146,12 +151,12 @@ mod tests {
     #[test]
     fn a_transaction_that_changes_what_it_asks_for_may_be_sent_again() {
         let base = || Txn::new().when("/a", Compare::ModRevision(3));
-        assert!(ends_itself(&base().put("/a", "1")));
-        assert!(ends_itself(&base().delete("/a")));
-        assert!(ends_itself(&base().when("/b", Compare::Absent).put("/b", "1")));
-        assert!(!ends_itself(&base().put("/b", "1")), "the condition would hold again");
-        assert!(!ends_itself(&Txn::new().put("/a", "1")));
-        assert!(!ends_itself(&Txn::new().when("/a", Compare::Absent).delete("/a")));
+        assert!(is_idempotent(&base().put("/a", "1")));
+        assert!(is_idempotent(&base().delete("/a")));
+        assert!(is_idempotent(&base().when("/b", Compare::Absent).put("/b", "1")));
+        assert!(!is_idempotent(&base().put("/b", "1")), "the condition would hold again");
+        assert!(!is_idempotent(&Txn::new().put("/a", "1")));
+        assert!(!is_idempotent(&Txn::new().when("/a", Compare::Absent).delete("/a")));
     }
 
     #[test]
@@ -162,7 +167,7 @@ mod tests {
         };
         let cipher = Cipher::new(&encryption, system_random()).expect("valid");
         let txn = Txn::new().put("/s/a", "hunter2").put("/p/a", "open");
-        let form = Form { cipher, translate: None };
+        let form = ValueCodec { cipher, translate: None };
         let sent = request(&txn, &form.cipher, &Bytes::from_static(b"n")).expect("encrypted");
         let values: Vec<Bytes> = sent
             .success
@@ -184,7 +189,7 @@ mod tests {
     #[test]
     fn the_first_condition_that_does_not_hold_is_told() {
         let cipher = Cipher::new(&Encryption::default(), system_random()).expect("valid");
-        let form = Form { cipher, translate: None };
+        let form = ValueCodec { cipher, translate: None };
         let found = |key: &str, mod_revision| {
             Some(KeyValue { key: key.into(), value: "v".into(), mod_revision, version: 1 })
         };

@@ -1,7 +1,7 @@
-//! Watches: one stream of everything that happens, which survives the member that it comes from.
+//! Watches on etcd, which resume on another member after a failure.
 //!
-//! All keys are watched, whatever the prefix: then every revision shows up in the stream, and whoever waits for one
-//! needs no progress notifications, which etcd before 3.4.31 gets wrong.
+//! All keys are watched, whatever the prefix. Every revision then appears in the stream, so no progress notifications
+//! are needed; etcd before 3.4.31 gets those wrong.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,18 +15,25 @@ use super::failure::{Failure, classify};
 use super::messages::{self, EventType, WatchCreateRequest, WatchResponse, revision, signed};
 use super::transport::Member;
 use super::txn;
-use crate::StoreError;
-use crate::api::{Batch, Event, Revision, Watch};
+use crate::api::{Batch, Event, Watch};
+use crate::error::StoreError;
+use crate::revision::Revision;
 
-/// How long a member may take to begin.
-const BEGIN: Duration = Duration::from_secs(3);
-/// Between two attempts to find a member.
-const RETRY: Backoff = Backoff::from_millis(20, 500);
+/// The time that a member has to confirm a watch.
+const WATCH_START_TIMEOUT: Duration = Duration::from_secs(3);
+/// The backoff between attempts to start a watch.
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(20, 500);
 
 /// A watch that begins after a revision which is known to be readable.
 pub(crate) fn follow(inner: Arc<Inner>, prefix: &str, after: Revision) -> Watch {
-    let follower =
-        Follower { inner, prefix: prefix.into(), after, stream: None, held: Vec::new(), backoff: RETRY };
+    let follower = ResumingWatch {
+        inner,
+        prefix: prefix.into(),
+        after,
+        stream: None,
+        held: Vec::new(),
+        backoff: RETRY_BACKOFF,
+    };
     Watch::new(stream::unfold(Some(follower), |follower| async move {
         let mut follower = follower?;
         match follower.next().await {
@@ -36,10 +43,10 @@ pub(crate) fn follow(inner: Arc<Inner>, prefix: &str, after: Revision) -> Watch 
     }))
 }
 
-struct Follower {
+struct ResumingWatch {
     inner: Arc<Inner>,
     prefix: Box<str>,
-    /// Everything up to here was told.
+    /// Events up to this revision were delivered.
     after: Revision,
     stream: Option<(Member, tonic::Streaming<WatchResponse>)>,
     /// Events of a revision that may not be complete.
@@ -47,7 +54,7 @@ struct Follower {
     backoff: Backoff,
 }
 
-impl Follower {
+impl ResumingWatch {
     async fn next(&mut self) -> Result<Batch, StoreError> {
         loop {
             let Some((member, stream)) = &mut self.stream else {
@@ -57,16 +64,16 @@ impl Follower {
             let answer = match stream.message().await {
                 Ok(Some(answer)) => answer,
                 Ok(None) => {
-                    self.lost("it ended the watch").await;
+                    self.lost("the member closed the watch").await;
                     continue;
                 }
                 Err(status) => {
-                    self.lost(&classify(&status).words()).await;
+                    self.lost(&classify(&status).message()).await;
                     continue;
                 }
             };
             if let Err(failure) = self.inner.cluster.note(&member.clone(), answer.header) {
-                self.lost(&failure.words()).await;
+                self.lost(&failure.message()).await;
                 continue;
             }
             if answer.compact_revision > 0 {
@@ -83,13 +90,13 @@ impl Follower {
         }
     }
 
-    /// Finds a member that begins the watch, for as long as it takes.
+    /// Retries until a member accepts the watch.
     async fn connect(&mut self) {
-        // What was held is told again.
+        // The new watch delivers the held events again.
         self.held.clear();
         let member = self.inner.cluster.preferred().clone();
         let create = everything_after(self.after);
-        let begun = tokio::time::timeout(BEGIN, member.watch(create)).await;
+        let begun = tokio::time::timeout(WATCH_START_TIMEOUT, member.watch(create)).await;
         let heard = begun.is_ok();
         match begun {
             Ok(Ok(stream)) => {
@@ -98,9 +105,9 @@ impl Follower {
                 return;
             }
             Ok(Err(status)) => {
-                tracing::debug!(member = %member.address, why = classify(&status).words(), "no watch");
+                tracing::debug!(member = %member.address, why = classify(&status).message(), "no watch");
             }
-            Err(_) => tracing::debug!(member = %member.address, "no watch in time"),
+            Err(_) => tracing::debug!(member = %member.address, "timed out starting an etcd watch"),
         }
         self.inner.cluster.avoid(&member, heard);
         self.backoff.wait().await;
@@ -108,13 +115,13 @@ impl Follower {
 
     async fn lost(&mut self, why: &str) {
         if let Some((member, _)) = self.stream.take() {
-            tracing::info!(member = %member.address, after = self.after, why, "the watch on etcd goes on elsewhere");
+            tracing::info!(member = %member.address, after = self.after, why, "the etcd watch was interrupted; resuming on another member");
             self.inner.cluster.avoid(&member, true);
         }
         self.backoff.wait().await;
     }
 
-    /// Whole transactions. In the middle of an answer the last one may have more to it.
+    /// Returns the complete transactions. In a fragment, the last one may be incomplete.
     fn take(&mut self, events: Vec<messages::Event>, fragment: bool) -> Option<Batch> {
         self.held.extend(events);
         let at = |event: &messages::Event| event.kv.as_ref().map_or(0, |kv| revision(kv.mod_revision));
@@ -145,11 +152,11 @@ fn everything_after(after: Revision) -> messages::WatchRequest {
     }
 }
 
-/// An event in our words; `None` when it is of another prefix.
+/// Converts an event; `None` if it is outside the prefix.
 fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Option<Event> {
     let deleted = event.r#type == i32::from(EventType::Delete);
     let kv = event.kv?;
-    if !kv.key.starts_with(prefix.as_bytes()) || kv.key == txn::OUTCOME.as_bytes() {
+    if !kv.key.starts_with(prefix.as_bytes()) || kv.key == txn::TXN_ID_KEY.as_bytes() {
         return None;
     }
     let at = revision(kv.mod_revision);
@@ -158,8 +165,8 @@ fn translate(event: messages::Event, prefix: &str, inner: &Inner) -> Option<Even
     Some(Event { revision: at, key, value })
 }
 
-/// The revision after `base` at which the transaction of this name happened. The history of names is read up to `last`,
-/// the newest one that is of interest.
+/// The revision after `base` at which the transaction with this ID committed. The ID key's history is read up to
+/// `last`.
 pub(crate) async fn find(
     inner: &Inner,
     name: &[u8],
@@ -168,7 +175,7 @@ pub(crate) async fn find(
     deadline: Instant,
 ) -> Result<Option<Revision>, Failure> {
     let create = WatchCreateRequest {
-        key: txn::OUTCOME.into(),
+        key: txn::TXN_ID_KEY.into(),
         start_revision: signed(base + 1),
         ..WatchCreateRequest::default()
     };
@@ -178,7 +185,7 @@ pub(crate) async fn find(
         let mut stream = member.watch(request).await.map_err(|status| classify(&status))?;
         loop {
             let answer = stream.message().await.map_err(|status| classify(&status))?;
-            let answer = answer.ok_or_else(|| Failure::Unknown("it ended the watch".to_owned()))?;
+            let answer = answer.ok_or_else(|| Failure::Unknown("the member closed the watch".to_owned()))?;
             inner.cluster.note(&member, answer.header)?;
             if answer.canceled {
                 return Err(Failure::Unknown(answer.cancel_reason));
@@ -193,6 +200,6 @@ pub(crate) async fn find(
             }
         }
     };
-    let late = |_| Err(Failure::Unknown("the history did not come in time".to_owned()));
+    let late = |_| Err(Failure::Unknown("timed out reading etcd's history".to_owned()));
     tokio::time::timeout_at(deadline, search).await.unwrap_or_else(late)
 }

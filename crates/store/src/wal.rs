@@ -1,26 +1,27 @@
-//! The write side of the append log: segments, preallocation, rotation, and the one sync that makes a group durable.
+//! Appends to the write-ahead log (WAL): segments, preallocation, rotation, and the fsync that makes a group durable.
 //!
-//! Knows frames but not what they mean; reading them back is `recovery`'s.
+//! It does not interpret frames; `recovery` reads them back.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::cipher::Random;
 use crate::disk::{Disk, DiskFile};
-use crate::error::is_full;
+use crate::error::{StoreError, is_full};
 use crate::frame::{FileHeader, FileKind, FrameBuffer, SECTOR};
+use crate::layout;
+use crate::revision::Revision;
 use crate::watermark::Watermark;
-use crate::{Revision, StoreError, layout};
 
-/// A segment that takes no more frames.
+/// A full WAL segment.
 #[derive(Debug)]
-pub(crate) struct Closed {
+pub(crate) struct ClosedSegment {
     pub(crate) first: Revision,
     pub(crate) bytes: u64,
 }
 
-/// The segment that frames are appended to.
-pub(crate) struct Active {
+/// The WAL segment that frames are appended to.
+pub(crate) struct ActiveSegment {
     pub(crate) name: String,
     pub(crate) first: Revision,
     pub(crate) salt: u32,
@@ -31,52 +32,56 @@ pub(crate) struct Active {
     pub(crate) allocated: u64,
 }
 
-impl Active {
+impl ActiveSegment {
     /// Creates the segment that begins with this revision.
-    pub(crate) fn create(disk: &dyn Disk, random: &Random, first: Revision) -> Result<Active, StoreError> {
+    pub(crate) fn create(
+        disk: &dyn Disk,
+        random: &Random,
+        first: Revision,
+    ) -> Result<ActiveSegment, StoreError> {
         let name = layout::segment(first);
         let temporary = layout::temporary(&name);
-        let doing = || format!("creating log segment {}", disk.describe(&name));
+        let doing = || format!("creating WAL segment {}", disk.describe(&name));
         let salt = random_salt(random)?;
-        let header = FileHeader { kind: FileKind::Log, salt, revision: first }.encode();
+        let header = FileHeader { kind: FileKind::Wal, salt, revision: first }.encode();
         let mut file = disk.create(&temporary).map_err(|error| layout::failed(doing(), error))?;
         file.write_all_at(header.as_ref(), 0).map_err(|error| layout::failed(doing(), error))?;
         let file = layout::publish(disk, file, &name)?;
         let end = SECTOR as u64;
-        Ok(Active { name, first, salt, file, end, allocated: end })
+        Ok(ActiveSegment { name, first, salt, file, end, allocated: end })
     }
 }
 
 /// A salt for the checksums of a new file.
 pub(crate) fn random_salt(random: &Random) -> Result<u32, StoreError> {
     let mut salt = [0; 4];
-    random(&mut salt).map_err(|error| StoreError::io("drawing a salt", error))?;
+    random(&mut salt).map_err(|error| StoreError::io("generating a salt", error))?;
     Ok(u32::from_le_bytes(salt))
 }
 
-/// The open log.
-pub(crate) struct Log {
+/// The open write-ahead log.
+pub(crate) struct Wal {
     disk: Arc<dyn Disk>,
     random: Random,
-    closed: VecDeque<Closed>,
-    active: Active,
+    closed: VecDeque<ClosedSegment>,
+    active: ActiveSegment,
     segment_bytes: u64,
     preallocate_bytes: u64,
     rotate_at: u64,
     watermark: Watermark,
 }
 
-impl Log {
+impl Wal {
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         random: Random,
-        closed: VecDeque<Closed>,
-        active: Active,
+        closed: VecDeque<ClosedSegment>,
+        active: ActiveSegment,
         segment_bytes: u64,
         preallocate_bytes: u64,
-    ) -> Log {
+    ) -> Wal {
         let rotate_at = segment_bytes;
-        Log {
+        Wal {
             disk,
             random,
             closed,
@@ -88,12 +93,12 @@ impl Log {
         }
     }
 
-    /// Durably records that the log reaches this revision, which must be synced.
+    /// Durably records that the WAL reaches this revision, which must be synced.
     pub(crate) fn checkpoint(&mut self, revision: Revision) {
         self.watermark.checkpoint(&*self.disk, revision);
     }
 
-    /// Writes and syncs one frame. After `DiskFull` nothing has happened; after any other error nothing is known,
+    /// Writes and syncs one frame. After `DiskFull` nothing was written. After any other error the state is unknown,
     /// and nothing more may be written.
     pub(crate) fn append(
         &mut self,
@@ -106,7 +111,7 @@ impl Log {
         }
         let bytes = frame.finish(self.active.salt, first, count);
         self.reserve(bytes.len() as u64)?;
-        let Log { disk, active, .. } = self;
+        let Wal { disk, active, .. } = self;
         match active.file.write_all_at(bytes, active.end) {
             Ok(()) => {}
             Err(error) if is_full(&error) => return Err(self.erase()),
@@ -128,8 +133,8 @@ impl Log {
         Ok(())
     }
 
-    /// Has zeros on the disk where the frame will go. Overwriting them cannot run out of space on most file
-    /// systems, and syncing them needs no journal.
+    /// Preallocates zeros for the frame. On most file systems, overwriting them cannot run out of space and needs no
+    /// journal commit.
     fn reserve(&mut self, length: u64) -> Result<(), StoreError> {
         let needed = self.active.end + length;
         if needed <= self.active.allocated {
@@ -144,7 +149,7 @@ impl Log {
 
     fn extend(&mut self, until: u64) -> Result<(), StoreError> {
         static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-        let Log { disk, active, .. } = self;
+        let Wal { disk, active, .. } = self;
         let mut at = active.allocated;
         while at < until {
             let length = ZEROS.len().min(usize::try_from(until - at).unwrap_or(usize::MAX));
@@ -162,10 +167,10 @@ impl Log {
         Ok(())
     }
 
-    /// Takes back a frame that found no space after all (a file system that copies on write). It was answered
-    /// with "did not happen", so it must not be found by a recovery.
+    /// Erases a frame that ran out of space despite preallocation (on a copy-on-write file system). Its commit was
+    /// reported as failed, so recovery must not find it.
     fn erase(&mut self) -> StoreError {
-        let Log { disk, active, .. } = self;
+        let Wal { disk, active, .. } = self;
         let path = disk.describe(&active.name);
         if let Err(error) = active.file.write_all_at(&[0; SECTOR], active.end) {
             return StoreError::stopped(format!("{path} is full and cannot be restored: {error}"));
@@ -176,13 +181,13 @@ impl Log {
         }
     }
 
-    /// Goes on in a new segment, or, if there is no space or no file handle for one, in this one for a while.
+    /// Starts a new segment. Without space or a file descriptor for it, stays in the current one for a while.
     fn rotate(&mut self, first: Revision) -> Result<(), StoreError> {
-        let active = match Active::create(&*self.disk, &self.random, first) {
+        let active = match ActiveSegment::create(&*self.disk, &self.random, first) {
             Ok(active) => active,
             Err(stopped @ StoreError::Stopped(_)) => return Err(stopped),
             Err(error) => {
-                tracing::warn!(%error, "going on in the old log segment");
+                tracing::warn!(%error, "failed to rotate the WAL; continuing in the current segment");
                 self.rotate_at = self.active.end + self.preallocate_bytes.max(self.segment_bytes / 4);
                 return Ok(());
             }
@@ -191,15 +196,15 @@ impl Log {
         self.rotate_at = self.segment_bytes;
         // Not synced: whether the zeros at the end are there or not after a crash makes no difference.
         if let Err(error) = old.file.set_len(old.end) {
-            tracing::debug!(%error, segment = old.name, "cannot give back preallocated space");
+            tracing::debug!(%error, segment = old.name, "failed to release preallocated WAL space");
         }
-        self.closed.push_back(Closed { first: old.first, bytes: old.end });
+        self.closed.push_back(ClosedSegment { first: old.first, bytes: old.end });
         Ok(())
     }
 
-    /// How many bytes of log a snapshot at this revision would make superfluous.
+    /// The WAL bytes that a snapshot at this revision would make obsolete.
     pub(crate) fn reclaimable(&self, revision: Revision) -> u64 {
-        self.closed.iter().take(self.superfluous(revision)).map(|segment| segment.bytes).sum()
+        self.closed.iter().take(self.obsolete(revision)).map(|segment| segment.bytes).sum()
     }
 
     /// Removes the segments that hold nothing newer than a durable snapshot, and the older snapshot.
@@ -208,14 +213,14 @@ impl Log {
         revision: Revision,
         old_snapshot: Option<Revision>,
     ) -> Result<(), StoreError> {
-        let superfluous = self.closed.drain(..self.superfluous(revision));
-        let mut names: Vec<String> = superfluous.map(|segment| layout::segment(segment.first)).collect();
+        let obsolete = self.closed.drain(..self.obsolete(revision));
+        let mut names: Vec<String> = obsolete.map(|segment| layout::segment(segment.first)).collect();
         names.extend(old_snapshot.filter(|old| *old != revision).map(layout::snapshot));
         layout::remove(&*self.disk, &names)
     }
 
     /// How many closed segments end at or before this revision.
-    fn superfluous(&self, revision: Revision) -> usize {
+    fn obsolete(&self, revision: Revision) -> usize {
         let ends = self.closed.iter().skip(1).map(|segment| segment.first).chain([self.active.first]);
         ends.take_while(|next| *next <= revision + 1).count().min(self.closed.len())
     }

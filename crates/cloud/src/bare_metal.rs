@@ -1,24 +1,24 @@
-//! Bare metal: machines are what their nodes say, and load balancers are addresses from a pool. Something in the cluster
-//! announces an address from a node; the service proxy takes its connections.
+//! The bare-metal provider: allocates load balancer addresses from pools. The announcer advertises them, and kube-proxy
+//! serves them.
 //!
-//! The only memory of allocations is the status of Services: it is read once at start, before the first allocation.
+//! Allocations are stored only in the status of Services, which is read once at start.
 //!
-//! Deliberately absent: routes (nodes route to each other) and volumes; and any check that a machine exists: nodes are
-//! never deleted, a person does that.
+//! There are no routes or volumes. Instances are taken from their Nodes and always exist, so no Node is ever deleted.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
+use ipnet::Ipv4Net;
 use serde::Deserialize;
 
 use crate::provider::{
-    Answer, Ingress, InstanceMetadata, Instances, LoadBalancerSpec, LoadBalancers, NodeRef, Provider,
-    ProviderError, Routes, ServiceId, Volumes,
+    Ingress, InstanceMetadata, Instances, LoadBalancerSpec, LoadBalancers, NodeRef, Provider, ProviderError,
+    ProviderResult, Routes, ServiceId, Volumes,
 };
 
-/// The section `bareMetal` of the cloud's configuration.
+/// The `bareMetal` section of `--cloud-config`.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BareMetalConfig {
@@ -28,8 +28,7 @@ pub struct BareMetalConfig {
 }
 
 impl BareMetalConfig {
-    /// The first pool that has addresses in common with a range, or with an address: nodes would announce what is somebody
-    /// else's.
+    /// The first pool that overlaps a range or an address. Nodes would announce addresses that are in use elsewhere.
     pub fn overlap(&self, range: &str) -> Result<Option<&str>, PoolError> {
         let other = Range::whole(range)?;
         for pool in &self.pools {
@@ -42,18 +41,18 @@ impl BareMetalConfig {
     }
 }
 
-/// Why a pool is none.
+/// An invalid address pool.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// It cannot be read.
+    /// A pool cannot be parsed.
     #[error("pool {0:?} is not FIRST-LAST, ADDRESS/BITS or ADDRESS, in IPv4")]
     Syntax(String),
-    /// Two have addresses in common.
+    /// Two pools overlap.
     #[error("pools {0} and {1} overlap")]
     Overlap(String, String),
 }
 
-/// Addresses from the first to the last.
+/// An inclusive range of IPv4 addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Range {
     first: u32,
@@ -67,25 +66,23 @@ impl std::fmt::Display for Range {
 }
 
 impl Range {
-    /// The addresses that can be given.
+    /// Parses the allocatable addresses of a pool.
     fn parse(text: &str) -> Result<Self, PoolError> {
         let Self { first, last } = Self::whole(text)?;
-        // The network's own address and the broadcast address are nobody's, where there are such.
+        // Exclude the network and broadcast addresses, except in a /31 or /32.
         let inner = u32::from(text.contains('/') && last - first > 1);
         Ok(Self { first: first + inner, last: last - inner })
     }
 
-    /// All addresses.
+    /// Parses a range, including its network and broadcast addresses.
     fn whole(text: &str) -> Result<Self, PoolError> {
         let syntax = || PoolError::Syntax(text.to_owned());
         let address = |text: &str| text.trim().parse::<Ipv4Addr>().map(u32::from).map_err(|_| syntax());
         let range = if let Some((first, last)) = text.split_once('-') {
             Self { first: address(first)?, last: address(last)? }
         } else if let Some((base, bits)) = text.split_once('/') {
-            let bits: u32 = bits.trim().parse().ok().filter(|bits| *bits <= 32).ok_or_else(syntax)?;
-            let hosts = u32::MAX.checked_shr(bits).unwrap_or(0);
-            let base = address(base)? & !hosts;
-            Self { first: base, last: base | hosts }
+            let net: Ipv4Net = format!("{}/{}", base.trim(), bits.trim()).parse().map_err(|_| syntax())?;
+            Self { first: net.network().into(), last: net.broadcast().into() }
         } else {
             Self { first: address(text)?, last: address(text)? }
         };
@@ -93,7 +90,7 @@ impl Range {
     }
 }
 
-/// Who has which address of the pools. Pure but for its own memory.
+/// The pools, and their allocated addresses.
 #[derive(Debug)]
 struct Pools {
     ranges: Vec<Range>,
@@ -124,7 +121,7 @@ impl Pools {
         self.held.iter().find(|(_, holder)| holder.uid == service.uid).map(|(address, _)| *address)
     }
 
-    fn allocate(&mut self, service: &ServiceId, requested: Option<&str>) -> Answer<Ipv4Addr> {
+    fn allocate(&mut self, service: &ServiceId, requested: Option<&str>) -> ProviderResult<Ipv4Addr> {
         let current = self.of(service);
         let address = match requested {
             Some(requested) => self.requested(service, requested)?,
@@ -138,7 +135,7 @@ impl Pools {
         Ok(address.into())
     }
 
-    fn requested(&self, service: &ServiceId, requested: &str) -> Answer<u32> {
+    fn requested(&self, service: &ServiceId, requested: &str) -> ProviderResult<u32> {
         let no = |what: String| Err(ProviderError::Permanent(what));
         let Ok(address) = requested.parse::<Ipv4Addr>() else {
             return no(format!("loadBalancerIP {requested:?} is not an IPv4 address"));
@@ -148,16 +145,16 @@ impl Pools {
         }
         match self.held.get(&address.into()) {
             Some(holder) if holder.uid != service.uid => {
-                no(format!("address {address} is already that of service {}", holder.key))
+                no(format!("address {address} is already used by Service {}", holder.key))
             }
             _ => Ok(address.into()),
         }
     }
 
-    fn free(&self) -> Answer<u32> {
+    fn free(&self) -> ProviderResult<u32> {
         for range in &self.ranges {
             let mut next = range.first;
-            // Those that are held come in order: the first gap is free.
+            // Allocated addresses are sorted, so the first gap is free.
             for (held, _) in self.held.range(range.first..=range.last) {
                 if *held != next {
                     return Ok(next);
@@ -176,11 +173,11 @@ impl Pools {
     }
 }
 
-/// The provider.
+/// The bare-metal provider.
 #[derive(Debug)]
 pub struct BareMetal {
     pools: Mutex<Pools>,
-    /// Machines are somebody else's to tell about.
+    /// Whether the instances service is disabled.
     addresses_only: bool,
 }
 
@@ -190,7 +187,7 @@ impl BareMetal {
         Ok(Self { pools: Mutex::new(Pools::new(&config.pools)?), addresses_only: false })
     }
 
-    /// One that has no machines, for clusters whose nodes say all that there is to know about themselves.
+    /// Disables the instances service, for clusters whose kubelets initialize their own Nodes.
     #[must_use]
     pub fn addresses_only(self) -> Self {
         Self { addresses_only: true, ..self }
@@ -225,15 +222,15 @@ impl Provider for BareMetal {
 
 #[async_trait]
 impl Instances for BareMetal {
-    async fn exists(&self, _: &NodeRef) -> Answer<bool> {
+    async fn exists(&self, _: &NodeRef) -> ProviderResult<bool> {
         Ok(true)
     }
 
-    async fn is_shut_down(&self, _: &NodeRef) -> Answer<bool> {
+    async fn is_shut_down(&self, _: &NodeRef) -> ProviderResult<bool> {
         Ok(false)
     }
 
-    async fn metadata(&self, node: &NodeRef) -> Answer<InstanceMetadata> {
+    async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
         Ok(InstanceMetadata {
             provider_id: format!("bare-metal://{}", node.name),
             addresses: node.addresses.clone(),
@@ -246,29 +243,29 @@ impl Instances for BareMetal {
 impl LoadBalancers for BareMetal {
     fn restore(&self, held: &[(ServiceId, Vec<Ingress>)]) {
         let mut pools = self.pools();
-        // What this one remembers of an earlier time may be another's by now.
+        // Allocations from an earlier term as leader may be stale.
         pools.held.clear();
         for (service, ingresses) in held {
             for ingress in ingresses {
                 let Some(IpAddr::V4(address)) = ingress.ip else { continue };
                 let holder = pools.held.entry(address.into()).or_insert_with(|| service.clone());
                 if holder.uid != service.uid {
-                    tracing::warn!(%address, service = %service.key, holder = %holder.key, "two services have one address");
+                    tracing::warn!(%address, service = %service.key, holder = %holder.key, "two Services have the same load balancer address");
                 }
             }
         }
     }
 
-    async fn ensure(&self, spec: &LoadBalancerSpec) -> Answer<Vec<Ingress>> {
+    async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
         let address = self.pools().allocate(&spec.service, spec.requested_address.as_deref())?;
         Ok(vec![Ingress { ip: Some(address.into()), hostname: None }])
     }
 
-    async fn update(&self, _: &LoadBalancerSpec) -> Answer<()> {
+    async fn update(&self, _: &LoadBalancerSpec) -> ProviderResult<()> {
         Ok(())
     }
 
-    async fn delete(&self, service: &ServiceId) -> Answer<()> {
+    async fn delete(&self, service: &ServiceId) -> ProviderResult<()> {
         self.pools().held.retain(|_, holder| holder.uid != service.uid);
         Ok(())
     }
@@ -314,7 +311,7 @@ mod tests {
             ("a", None, Ok("192.0.2.1")),
             ("b", Some("192.0.2.9"), Ok("192.0.2.9")),
             ("a", None, Ok("192.0.2.1")),
-            ("c", Some("192.0.2.1"), Err("address 192.0.2.1 is already that of service default/a")),
+            ("c", Some("192.0.2.1"), Err("address 192.0.2.1 is already used by Service default/a")),
             (
                 "c",
                 Some("192.0.2.3"),

@@ -1,5 +1,4 @@
-//! What the cloud controller manager is told: by flags, and by the file of `--cloud-config` (YAML with one section, named like the
-//! provider: `bareMetal` or `aws`).
+//! Settings of the cloud controllers, and the `--cloud-config` file: YAML with one section, `bareMetal` or `aws`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +13,16 @@ use crate::aws::{Aws, AwsConfig, AwsError};
 use crate::bare_metal::{BareMetal, BareMetalConfig, PoolError};
 use crate::provider::Provider;
 
-/// What the controllers need to know.
+/// Settings of the cloud controllers.
 #[derive(Clone)]
 pub struct Config {
     /// The cloud.
     pub provider: Arc<dyn Provider>,
-    /// Whether routes to pods are made (`--configure-cloud-routes`).
+    /// Whether to create routes to pod CIDRs (`--configure-cloud-routes`).
     pub configure_cloud_routes: bool,
     /// The range of pods (`--cluster-cidr`): routes outside are never deleted.
     pub cluster_cidr: Option<String>,
-    /// How often the machine of a node that is not ready is looked at (`--node-monitor-period`).
+    /// How often the instance of a node that is not ready is polled (`--node-monitor-period`).
     pub node_monitor_period: Duration,
     /// How often the addresses of nodes are compared (`--node-status-update-frequency`).
     pub node_status_update_frequency: Duration,
@@ -42,13 +41,13 @@ impl Config {
     }
 }
 
-/// Why there is no provider.
+/// An invalid provider configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// `--cloud-provider` names none.
-    #[error("--cloud-provider {0:?} is unknown: it is \"bare-metal\" or \"aws\"")]
+    /// `--cloud-provider` is unknown.
+    #[error("--cloud-provider {0:?} is unknown: use \"bare-metal\" or \"aws\"")]
     Unknown(String),
-    /// The file cannot be read.
+    /// The file cannot be parsed.
     #[error("--cloud-config: {0}")]
     Syntax(String),
     /// A section is missing.
@@ -57,12 +56,12 @@ pub enum ConfigError {
     /// AWS needs credentials.
     #[error("AWS: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (and AWS_SESSION_TOKEN)")]
     Credentials,
-    /// The pools.
+    /// A bare-metal pool is invalid.
     #[error("--cloud-config: bareMetal: {0}")]
-    Pool(#[from] PoolError),
-    /// AWS.
+    Pool(PoolError),
+    /// The AWS section is invalid.
     #[error("--cloud-config: aws: {0}")]
-    Aws(#[from] AwsError),
+    Aws(AwsError),
 }
 
 #[derive(Default, Deserialize)]
@@ -84,11 +83,15 @@ pub fn provider(
 ) -> Result<Arc<dyn Provider>, ConfigError> {
     let file: File = yaml::from_str(file).map_err(|error| ConfigError::Syntax(error.to_string()))?;
     match name {
-        "bare-metal" => Ok(Arc::new(BareMetal::new(&file.bare_metal.unwrap_or_default())?)),
+        "bare-metal" => {
+            Ok(Arc::new(BareMetal::new(&file.bare_metal.unwrap_or_default()).map_err(ConfigError::Pool)?))
+        }
         "aws" => {
             let config = file.aws.ok_or(ConfigError::Section("aws"))?;
             let credentials = credentials.ok_or(ConfigError::Credentials)?;
-            Ok(Arc::new(Aws::new(config, cluster_name, credentials, clock, entropy)?))
+            Ok(Arc::new(
+                Aws::new(config, cluster_name, credentials, clock, entropy).map_err(ConfigError::Aws)?,
+            ))
         }
         other => Err(ConfigError::Unknown(other.to_owned())),
     }
@@ -117,11 +120,7 @@ mod tests {
             ("bare-metal", "bareMetal: {pools: [nonsense]}", "pool \"nonsense\" is not"),
             ("bare-metal", "baremetal: {}", "unknown field"),
             ("aws", &aws.replace("http://127.0.0.1:1,", "ftp://x,"), "ec2Endpoint: "),
-            (
-                "aws",
-                "aws: {region: r, vpc: v, caBundle: /nowhere}",
-                "cannot read the certificate authorities in /nowhere",
-            ),
+            ("aws", "aws: {region: r, vpc: v, caBundle: /nowhere}", "cannot read the CA bundle /nowhere"),
         ];
         for (name, file, words) in cases {
             let error = made(name, file).expect_err("refused");

@@ -1,4 +1,4 @@
-//! One cache per kind, shared by the controllers that run. Kinds of volumes are followed only if the cloud has volumes.
+//! The informers that the cloud controllers share. Storage kinds are watched only if the provider has volumes.
 
 use component::Api;
 use component::Context;
@@ -6,7 +6,7 @@ use component::api::Object;
 use component::informer::{Informer, Selection};
 use k8s_openapi::api::core::v1::{Node, Service};
 
-/// The shared caches.
+/// The shared informers.
 #[derive(Clone)]
 pub(crate) struct Informers {
     pub(crate) nodes: Informer<Node>,
@@ -19,7 +19,7 @@ impl Informers {
     }
 }
 
-/// Follows every object of a kind.
+/// Starts an informer for all objects of a kind.
 pub(crate) fn follow<K>(context: &Context) -> Informer<K>
 where
     K: Object + kube::Resource<DynamicType = ()>,

@@ -1,11 +1,8 @@
-//! The cloud controller manager: nodes, load balancers, routes and volumes, as a cloud has them.
+//! The cloud controller manager: the node, node lifecycle, service, route and volume controllers.
 //!
-//! Controllers know only the trait in [`provider`]; each provider is one module. A service that a provider does not have
-//! (say, routes) has no controller running.
-//!
-//! Deliberately absent: leader election (whoever calls [`run`] leads), and providers other than bare metal and AWS.
+//! Controllers use only the traits in [`provider`]. The providers are bare metal and AWS. A controller runs only if the
+//! provider has its service. The caller of [`run`] does leader election.
 
-mod answers;
 pub mod aws;
 pub mod bare_metal;
 pub mod config;
@@ -14,6 +11,7 @@ mod node;
 mod node_lifecycle;
 pub mod options;
 pub mod provider;
+mod reconcile;
 mod route;
 mod service;
 mod volume;
@@ -22,11 +20,11 @@ use component::Context;
 
 pub use config::{Config, ConfigError};
 
-/// Starts the controllers that the provider has something for, and runs until `context.shutdown`.
+/// Starts the controllers that the provider supports, and runs until `context.shutdown`.
 pub async fn run(context: Context, config: Config) {
     let informers = informers::Informers::start(&context);
     let provider = &config.provider;
-    tracing::info!(provider = provider.name(), "the cloud's controllers start");
+    tracing::info!(provider = provider.name(), "starting cloud controllers");
     if provider.instances().is_some() {
         node::start(&context, &informers, &config);
         node_lifecycle::start(&context, &informers, &config);

@@ -1,20 +1,17 @@
-//! What a cloud is to Skiff: four optional services behind one trait.
+//! The cloud provider interface: four optional services behind one trait.
 //!
-//! # What an implementation owes
+//! # Requirements for implementations
 //!
-//! - **Every call is safe to repeat.** A controller may die before or after any call and make it again, with the same or
-//!   newer arguments. What already is as asked is success. Creations carry a token derived from the object's UID, or look
-//!   for what an earlier attempt left, so that a repeated creation makes nothing twice.
-//! - **Deletion finds what there is**, by name or tag, and never relies on what was remembered: a creation that broke off
-//!   half-way must leave nothing behind once `delete` has returned. What is gone already is success.
-//! - **Errors say what to do**: see [`ProviderError`]. "Not found" is an answer and not an error where a method can say
-//!   it. A cloud that cannot be reached is never "not found": nodes would be deleted.
-//! - **Answers are bounded and followed to their last page**: half a list is a lie about the other half.
-//! - **Retries inside are few and jittered**; a cloud that throttles is told to the controller, which waits.
-//! - Calls end: every request has a deadline of its own.
-//! - What it makes is tagged with the cluster's name; what carries no such tag is never changed or deleted.
-//!
-//! Implemented are bare metal ([`crate::bare_metal`]) and AWS ([`crate::aws`]). Azure and GCP are not.
+//! - **Calls are idempotent.** A controller may crash around any call and repeat it, with the same or newer arguments.
+//!   Creations use a token derived from the object's UID, or look for the result of an earlier attempt.
+//! - **Deletion finds resources by name or tag**, not from memory, so that it also cleans up after an interrupted
+//!   creation. Deleting a missing resource succeeds.
+//! - **Errors are classified**: see [`ProviderError`]. "Not found" is a normal result where a method can return it. An
+//!   unreachable cloud must never be reported as "not found", or nodes would be deleted.
+//! - **Responses are limited in size, and lists are read to their last page.**
+//! - **Internal retries are few and jittered.** Throttling is reported to the controller, which waits.
+//! - **Every request has a timeout.**
+//! - **Resources are tagged with the cluster's name**, and untagged ones are never changed or deleted.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,46 +20,46 @@ use std::time::Duration;
 use async_trait::async_trait;
 use component::ObjectKey;
 
-/// Why a cloud did not do what was asked.
+/// A failed provider call, classified by how to retry it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProviderError {
-    /// What the call needs does not exist.
+    /// A resource that the call needs does not exist.
     #[error("not found: {0}")]
     NotFound(String),
-    /// The cloud wants fewer requests: come back after this time.
-    #[error("throttled, to be tried again in {}s: {message}", retry_after.as_secs())]
+    /// The cloud throttled the request.
+    #[error("throttled, retrying in {}s: {message}", retry_after.as_secs())]
     Throttled {
         /// How long to wait.
         retry_after: Duration,
-        /// The cloud's words.
+        /// The cloud's message.
         message: String,
     },
-    /// It may work in a while: the network, a server's fault, something still in progress.
+    /// A retry may succeed: a network or server error, or an operation in progress.
     #[error("{0}")]
     Transient(String),
-    /// It will not work until somebody changes something.
+    /// It will fail until the object or the configuration changes.
     #[error("{0}")]
     Permanent(String),
 }
 
-/// What a provider answers.
-pub type Answer<T> = Result<T, ProviderError>;
+/// The result of a provider call.
+pub type ProviderResult<T> = Result<T, ProviderError>;
 
-/// A cloud. A service that it does not have is `None`, and its controllers do not run.
+/// A cloud provider. For a service that it lacks it returns `None`, and those controllers do not run.
 pub trait Provider: Send + Sync + 'static {
     /// Its name, as in `--cloud-provider`.
     fn name(&self) -> &'static str;
-    /// Machines.
+    /// Instance lookups.
     fn instances(&self) -> Option<&dyn Instances>;
     /// Load balancers for Services.
     fn load_balancers(&self) -> Option<&dyn LoadBalancers>;
-    /// Routes to the pods of nodes.
+    /// Routes to pod CIDRs.
     fn routes(&self) -> Option<&dyn Routes>;
-    /// Volumes for claims.
+    /// Volumes for PVCs.
     fn volumes(&self) -> Option<&dyn Volumes>;
 }
 
-/// A node, as far as a cloud needs to know it.
+/// The fields of a Node that identify its instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeRef {
     /// Its name.
@@ -73,7 +70,7 @@ pub struct NodeRef {
     pub addresses: Vec<(String, String)>,
 }
 
-/// What a cloud says about a machine.
+/// The cloud's description of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct InstanceMetadata {
     /// Becomes `spec.providerID`.
@@ -88,23 +85,23 @@ pub struct InstanceMetadata {
     pub region: String,
 }
 
-/// Machines.
+/// Looks up the instances of nodes.
 #[async_trait]
 pub trait Instances: Send + Sync {
-    /// Whether the machine exists, running or not. Only a certain no is `false`.
-    async fn exists(&self, node: &NodeRef) -> Answer<bool>;
-    /// Whether the machine exists and is switched off.
-    async fn is_shut_down(&self, node: &NodeRef) -> Answer<bool>;
-    /// What is known of it; `NotFound` if there is none (yet).
-    async fn metadata(&self, node: &NodeRef) -> Answer<InstanceMetadata>;
+    /// Whether the instance exists, running or not. Returns `false` only if that is certain.
+    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool>;
+    /// Whether the instance exists and is stopped.
+    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool>;
+    /// The instance's metadata; `NotFound` if it does not exist (yet).
+    async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata>;
 }
 
-/// Which Service a load balancer is for.
+/// The Service that a load balancer belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceId {
-    /// Namespace and name, for people.
+    /// Namespace and name, for messages and tags.
     pub key: ObjectKey,
-    /// The UID, which names what is made: a namesake gets a load balancer of its own.
+    /// The UID, from which resource names derive, so that a recreated Service gets a new load balancer.
     pub uid: String,
 }
 
@@ -119,14 +116,14 @@ pub struct LoadBalancerPort {
     pub node_port: u16,
 }
 
-/// A load balancer as it should be.
+/// The desired state of a load balancer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoadBalancerSpec {
-    /// Whose it is.
+    /// The Service.
     pub service: ServiceId,
-    /// What it listens on.
+    /// Its listeners.
     pub ports: Vec<LoadBalancerPort>,
-    /// Where it sends connections.
+    /// Its target nodes.
     pub nodes: Vec<NodeRef>,
     /// The node port where nodes with endpoints answer 200, for `externalTrafficPolicy: Local`.
     pub health_check_port: Option<u16>,
@@ -140,7 +137,7 @@ pub struct LoadBalancerSpec {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// An address of a load balancer: one of both is set.
+/// An address of a load balancer. Exactly one field is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ingress {
     /// An address.
@@ -152,62 +149,62 @@ pub struct Ingress {
 /// Load balancers for Services of type LoadBalancer.
 #[async_trait]
 pub trait LoadBalancers: Send + Sync {
-    /// Tells, once and before all other calls, what Services had according to their statuses. For providers whose only
-    /// memory that is.
+    /// Reports the addresses in the Services' statuses, once and before any other call, to providers that keep no other
+    /// state.
     fn restore(&self, held: &[(ServiceId, Vec<Ingress>)]);
     /// One message for each setting that the provider does not apply as written. They become events on the Service.
     fn warnings(&self, _spec: &LoadBalancerSpec) -> Vec<String> {
         Vec::new()
     }
-    /// Makes, or changes, the load balancer to be as described. Returns its addresses.
-    async fn ensure(&self, spec: &LoadBalancerSpec) -> Answer<Vec<Ingress>>;
-    /// The nodes are others; all else is as it was.
-    async fn update(&self, spec: &LoadBalancerSpec) -> Answer<()>;
-    /// Removes all that there is for the Service.
-    async fn delete(&self, service: &ServiceId) -> Answer<()>;
+    /// Creates or updates the load balancer, and returns its addresses.
+    async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>>;
+    /// Updates only the target nodes.
+    async fn update(&self, spec: &LoadBalancerSpec) -> ProviderResult<()>;
+    /// Deletes all cloud resources of the Service.
+    async fn delete(&self, service: &ServiceId) -> ProviderResult<()>;
 }
 
-/// A route in the cloud's network: the pods of a node.
+/// A cloud route to a node's pod CIDR.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Route {
-    /// The machine, as its node's `spec.providerID` names it.
+    /// The instance's provider ID.
     pub provider_id: String,
     /// The range, as `10.42.1.0/24`.
     pub cidr: String,
-    /// The cloud says that it leads nowhere: its machine is gone.
+    /// Whether the route's instance no longer exists.
     pub blackhole: bool,
 }
 
-/// Routes to the pods of nodes.
+/// Manages routes to pod CIDRs.
 #[async_trait]
 pub trait Routes: Send + Sync {
-    /// All routes to machines, whoever made them.
-    async fn list(&self) -> Answer<Vec<Route>>;
-    /// Makes one, or moves the range to this machine.
-    async fn create(&self, route: &Route) -> Answer<()>;
+    /// All routes to instances, including those that others created.
+    async fn list(&self) -> ProviderResult<Vec<Route>>;
+    /// Creates the route, or points it at this instance.
+    async fn create(&self, route: &Route) -> ProviderResult<()>;
     /// Removes the route of a range.
-    async fn delete(&self, route: &Route) -> Answer<()>;
+    async fn delete(&self, route: &Route) -> ProviderResult<()>;
 }
 
-/// A volume as it should be made.
+/// A volume to create.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VolumeSpec {
     /// The PersistentVolume's name, unique in the cluster and derived from the claim's UID.
     pub name: String,
-    /// The claim, for people.
+    /// The PVC, for messages and tags.
     pub claim: ObjectKey,
-    /// At least so many GiB.
+    /// The minimum size in GiB.
     pub gibibytes: i64,
-    /// Where its pod will run; the provider chooses if nobody said.
+    /// The zone of its pod. Without one, the provider chooses.
     pub zone: Option<String>,
     /// Parameters of the StorageClass.
     pub parameters: BTreeMap<String, String>,
 }
 
-/// A volume that there is.
+/// An existing volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// The cloud's name for it.
+    /// The cloud's volume ID.
     pub handle: String,
     /// Its size.
     pub gibibytes: i64,
@@ -215,30 +212,30 @@ pub struct Volume {
     pub zone: String,
 }
 
-/// How far an attachment is. What is in progress is asked again after a while.
+/// The state of an asynchronous operation. A pending one is polled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress<T> {
     /// Done.
     Done(T),
-    /// Under way.
+    /// In progress.
     Pending,
 }
 
-/// Volumes for claims.
+/// Provisions and attaches volumes for PVCs.
 #[async_trait]
 pub trait Volumes: Send + Sync {
     /// The provisioner that StorageClasses name.
     fn provisioner(&self) -> &'static str;
-    /// Makes a volume, or finds the one that was made for this name before.
-    async fn create(&self, spec: &VolumeSpec) -> Answer<Progress<Volume>>;
+    /// Creates a volume, or returns the existing one of this name.
+    async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>>;
     /// Removes a volume; `Transient` while it is in use.
-    async fn delete(&self, handle: &str) -> Answer<()>;
-    /// Removes whatever a creation under this name left.
-    async fn delete_by_name(&self, name: &str) -> Answer<()>;
-    /// Attaches a volume; returns the device's name as the machine was told.
-    async fn attach(&self, handle: &str, node: &NodeRef) -> Answer<Progress<String>>;
-    /// Detaches a volume from this machine; gone volumes and machines are detached.
-    async fn detach(&self, handle: &str, node: &NodeRef) -> Answer<Progress<()>>;
-    /// Makes a volume larger; returns its size.
-    async fn resize(&self, handle: &str, gibibytes: i64) -> Answer<Progress<i64>>;
+    async fn delete(&self, handle: &str) -> ProviderResult<()>;
+    /// Deletes whatever an interrupted creation of this name left.
+    async fn delete_by_name(&self, name: &str) -> ProviderResult<()>;
+    /// Attaches a volume, and returns its device name.
+    async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>>;
+    /// Detaches a volume. A missing volume or instance counts as detached.
+    async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>>;
+    /// Expands a volume, and returns its size.
+    async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>>;
 }

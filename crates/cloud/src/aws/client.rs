@@ -1,6 +1,7 @@
-//! Requests to the query APIs of EC2 and ELBv2: signed, bounded in time and size, retried a few times.
+//! A client for the query APIs of EC2 and ELBv2. Requests are signed, limited in time and size, and retried a few
+//! times.
 //!
-//! Requests are repeated when their answer is lost, creations without a token are not.
+//! A request whose response is lost is repeated, unless it is a creation without an idempotency token.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,23 +19,23 @@ use retry::Backoff;
 use super::connect::Connector;
 use super::sign::{Credentials, Scope, amz_date, authorization};
 use super::xml;
-use crate::provider::{Answer, ProviderError};
+use crate::provider::{ProviderError, ProviderResult};
 
-/// Largest answer that is read.
-const ANSWER: usize = 8 << 20;
-/// Longest that a request may take.
-const DEADLINE: Duration = Duration::from_secs(20);
-const ATTEMPTS: u32 = 4;
-/// Between attempts of one request.
-const RETRY: Backoff = Backoff::from_millis(200, 2000);
-/// What is waited if the cloud throttles and does not say how long.
-const THROTTLED: Duration = Duration::from_secs(15);
-/// The longest wait that a cloud can ask for.
-const LONGEST: Duration = Duration::from_secs(300);
-/// Unreserved characters stay.
-const FORM: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+/// The largest response that is read.
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+/// The timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_ATTEMPTS: u32 = 4;
+/// The backoff between attempts of one request.
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(200, 2000);
+/// The delay after throttling without `Retry-After`.
+const DEFAULT_THROTTLE_DELAY: Duration = Duration::from_secs(15);
+/// The longest `Retry-After` that is honoured.
+const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(300);
+/// The characters that form encoding escapes.
+const FORM_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
-/// One of the two APIs.
+/// The endpoint of EC2 or ELBv2.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     /// Where it is.
@@ -45,7 +46,7 @@ pub struct Endpoint {
     pub version: &'static str,
 }
 
-/// Sends requests in the name of some credentials.
+/// Signs and sends requests.
 #[derive(Clone)]
 pub struct Client {
     http: HttpClient<Connector, Full<Bytes>>,
@@ -60,14 +61,14 @@ pub struct Client {
 pub struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
-    /// One more.
+    /// Adds a parameter.
     #[must_use]
     pub fn with(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.0.push((name.into(), value.into()));
         self
     }
 
-    /// A filter of EC2's: the number counts from 1.
+    /// Adds an EC2 filter. Numbers start at 1.
     #[must_use]
     pub fn filter(self, number: usize, name: &str, values: &[&str]) -> Self {
         let named = self.with(format!("Filter.{number}.Name"), name);
@@ -79,29 +80,30 @@ impl Parameters {
     fn encode(&self, action: &str, version: &str) -> String {
         let mut body = format!("Action={action}&Version={version}");
         for (name, value) in &self.0 {
-            let (name, value) = (utf8_percent_encode(name, FORM), utf8_percent_encode(value, FORM));
+            let (name, value) =
+                (utf8_percent_encode(name, FORM_ESCAPES), utf8_percent_encode(value, FORM_ESCAPES));
             body.push_str(&format!("&{name}={value}"));
         }
         body
     }
 }
 
-/// An error of the cloud's own, with its code.
+/// A failed request, with its AWS error code.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub struct RequestError {
     /// As `InvalidVolume.NotFound`; empty if the request did not get that far.
     pub code: String,
-    /// What it means.
+    /// The classified error.
     pub error: ProviderError,
 }
 
-impl From<Refusal> for ProviderError {
-    fn from(refusal: Refusal) -> Self {
+impl From<RequestError> for ProviderError {
+    fn from(refusal: RequestError) -> Self {
         refusal.error
     }
 }
 
-impl Refusal {
+impl RequestError {
     fn transient(message: String) -> Self {
         Self { code: String::new(), error: ProviderError::Transient(message) }
     }
@@ -109,7 +111,9 @@ impl Refusal {
     /// Whether another attempt may help, and how long the cloud asks to wait.
     fn retry(&self) -> Option<Option<Duration>> {
         match &self.error {
-            ProviderError::Throttled { retry_after, .. } if *retry_after == THROTTLED => Some(None),
+            ProviderError::Throttled { retry_after, .. } if *retry_after == DEFAULT_THROTTLE_DELAY => {
+                Some(None)
+            }
             ProviderError::Throttled { retry_after, .. } => Some(Some(*retry_after)),
             ProviderError::Transient(_) => Some(None),
             ProviderError::NotFound(_) | ProviderError::Permanent(_) => None,
@@ -139,18 +143,18 @@ impl Client {
         to: &Endpoint,
         action: &str,
         parameters: &Parameters,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, RequestError> {
         self.repeat(to, action, parameters, true).await
     }
 
-    /// Sends a creation that has no token: again only if it certainly was not done. Whoever asks looks what there is
-    /// before asking again.
+    /// Sends a creation that has no idempotency token, and retries only if it certainly had no effect. The caller must
+    /// look the resource up before it tries again.
     pub async fn create(
         &self,
         to: &Endpoint,
         action: &str,
         parameters: &Parameters,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, RequestError> {
         self.repeat(to, action, parameters, false).await
     }
 
@@ -160,9 +164,9 @@ impl Client {
         action: &str,
         parameters: &Parameters,
         repeatable: bool,
-    ) -> Result<String, Refusal> {
+    ) -> Result<String, RequestError> {
         let body = parameters.encode(action, to.version);
-        let mut backoff = RETRY;
+        let mut backoff = RETRY_BACKOFF;
         for attempt in 1.. {
             let refusal = match self.attempt(to, action, &body).await {
                 Ok(answer) => return Ok(answer),
@@ -170,14 +174,14 @@ impl Client {
             };
             let undone = matches!(refusal.error, ProviderError::Throttled { .. });
             let pause = match refusal.retry().filter(|_| repeatable || undone) {
-                Some(None) if attempt < ATTEMPTS => {
+                Some(None) if attempt < MAX_ATTEMPTS => {
                     backoff.next_delay().mul_f64(0.5 + self.entropy.unit_f64())
                 }
-                // A short pause is kept here; a long one is the controller's, so that other keys get their turn.
-                Some(Some(asked)) if attempt < ATTEMPTS && asked <= Duration::from_secs(2) => asked,
+                // Short delays are waited out here. Long ones go to the workqueue, so that other keys can proceed.
+                Some(Some(asked)) if attempt < MAX_ATTEMPTS && asked <= Duration::from_secs(2) => asked,
                 _ => return Err(refusal),
             };
-            tracing::debug!(action, attempt, error = %refusal.error, "asking the cloud again");
+            tracing::debug!(action, attempt, error = %refusal.error, "retrying an AWS request");
             tokio::time::sleep(pause).await;
         }
         unreachable!("the last attempt returns")
@@ -191,16 +195,17 @@ impl Client {
         parameters: Parameters,
         (sent, token): (&str, &[&str]),
         mut each: impl FnMut(roxmltree::Node<'_, '_>) -> Vec<T>,
-    ) -> Result<Vec<T>, Refusal> {
+    ) -> Result<Vec<T>, RequestError> {
         let (mut all, mut next) = (Vec::new(), String::new());
-        // A cloud that never comes to an end is broken: what is known of it cannot be acted on.
+        // Limit the pages: an incomplete list must not be acted on.
         for _ in 0..1000 {
             let page = match next.as_str() {
                 "" => parameters.clone(),
                 next => parameters.clone().with(sent, next),
             };
             let answer = self.call(to, action, &page).await?;
-            let document = xml::parse(&answer).map_err(|error| Refusal { code: String::new(), error })?;
+            let document =
+                xml::parse(&answer).map_err(|error| RequestError { code: String::new(), error })?;
             all.extend(each(document.root_element()));
             let following = xml::text(document.root_element(), token).to_owned();
             if following.is_empty() {
@@ -211,27 +216,28 @@ impl Client {
             }
             next = following;
         }
-        Err(Refusal::transient(format!("{action}: the list of pages does not end")))
+        Err(RequestError::transient(format!("{action}: the response has too many pages")))
     }
 
-    async fn attempt(&self, to: &Endpoint, action: &str, body: &str) -> Result<String, Refusal> {
-        let request = self.request(to, body).map_err(|what| Refusal {
+    async fn attempt(&self, to: &Endpoint, action: &str, body: &str) -> Result<String, RequestError> {
+        let request = self.request(to, body).map_err(|what| RequestError {
             code: String::new(),
             error: ProviderError::Permanent(format!("{action}: {what}")),
         })?;
         let answered = async {
             let response = self.http.request(request).await.map_err(|error| chain(&error))?;
             let (head, body) = response.into_parts();
-            let body = Limited::new(body, ANSWER).collect().await.map_err(|error| error.to_string())?;
+            let body =
+                Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| error.to_string())?;
             Ok::<_, String>((head, body.to_bytes()))
         };
-        let (head, body) = match tokio::time::timeout(DEADLINE, answered).await {
+        let (head, body) = match tokio::time::timeout(REQUEST_TIMEOUT, answered).await {
             Ok(Ok(answer)) => answer,
-            Ok(Err(what)) => return Err(Refusal::transient(format!("{action}: {what}"))),
+            Ok(Err(what)) => return Err(RequestError::transient(format!("{action}: {what}"))),
             Err(_) => {
-                return Err(Refusal::transient(format!(
-                    "{action}: no answer within {}s",
-                    DEADLINE.as_secs()
+                return Err(RequestError::transient(format!(
+                    "{action}: no response within {}s",
+                    REQUEST_TIMEOUT.as_secs()
                 )));
             }
         };
@@ -274,8 +280,8 @@ fn chain(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// What an answer that is not 200 means.
-fn refusal(action: &str, status: StatusCode, wait: Option<Duration>, body: &str) -> Refusal {
+/// Classifies a response that is not 200.
+fn refusal(action: &str, status: StatusCode, wait: Option<Duration>, body: &str) -> RequestError {
     let (code, message) = code_and_message(body);
     let words = match code.as_str() {
         "" => format!("{action}: {status}"),
@@ -307,19 +313,19 @@ fn refusal(action: &str, status: StatusCode, wait: Option<Duration>, body: &str)
         "InsufficientInstanceCapacity",
     ];
     let error = if throttles.contains(&code.as_str()) || status == StatusCode::TOO_MANY_REQUESTS {
-        let retry_after = wait.unwrap_or(THROTTLED).min(LONGEST);
+        let retry_after = wait.unwrap_or(DEFAULT_THROTTLE_DELAY).min(MAX_THROTTLE_DELAY);
         ProviderError::Throttled { retry_after, message: words }
     } else if let (Some(wait), true) = (wait, status.is_server_error()) {
-        ProviderError::Throttled { retry_after: wait.min(LONGEST), message: words }
+        ProviderError::Throttled { retry_after: wait.min(MAX_THROTTLE_DELAY), message: words }
     } else if status.is_server_error() || busy.contains(&code.as_str()) || code.starts_with("Duplicate") {
-        // A duplicate is what an earlier attempt made: it is found when it is looked for.
+        // An earlier attempt created the duplicate, and the next lookup finds it.
         ProviderError::Transient(words)
     } else if code.ends_with("NotFound") || code.ends_with("NotFoundException") {
         ProviderError::NotFound(words)
     } else {
         ProviderError::Permanent(words)
     };
-    Refusal { code, error }
+    RequestError { code, error }
 }
 
 /// EC2 and ELB wrap their errors differently.
@@ -330,14 +336,14 @@ fn code_and_message(body: &str) -> (String, String) {
     (field("Code"), field("Message"))
 }
 
-/// One request whose answer has no pages.
+/// Sends a request whose response is not paginated.
 pub async fn call_and_read<T>(
     client: &Client,
     to: &Endpoint,
     action: &str,
     parameters: &Parameters,
     read: impl FnOnce(roxmltree::Node<'_, '_>) -> T,
-) -> Answer<T> {
+) -> ProviderResult<T> {
     let answer = client.call(to, action, parameters).await?;
     let document = xml::parse(&answer)?;
     Ok(read(document.root_element()))
@@ -366,21 +372,11 @@ mod tests {
                 503,
                 ec2("RequestLimitExceeded"),
                 Some(7),
-                "throttled, to be tried again in 7s: A: RequestLimitExceeded: m",
+                "throttled, retrying in 7s: A: RequestLimitExceeded: m",
             ),
-            (400, elb("Throttling"), None, "throttled, to be tried again in 15s: A: Throttling: m"),
-            (
-                429,
-                String::new(),
-                Some(9999),
-                "throttled, to be tried again in 300s: A: 429 Too Many Requests",
-            ),
-            (
-                503,
-                "<html>".to_owned(),
-                Some(3),
-                "throttled, to be tried again in 3s: A: 503 Service Unavailable",
-            ),
+            (400, elb("Throttling"), None, "throttled, retrying in 15s: A: Throttling: m"),
+            (429, String::new(), Some(9999), "throttled, retrying in 300s: A: 429 Too Many Requests"),
+            (503, "<html>".to_owned(), Some(3), "throttled, retrying in 3s: A: 503 Service Unavailable"),
             (500, "oops".to_owned(), None, "A: 500 Internal Server Error"),
             (400, ec2("VolumeInUse"), None, "A: VolumeInUse: m"),
             (403, ec2("UnauthorizedOperation"), None, "A: UnauthorizedOperation: m"),

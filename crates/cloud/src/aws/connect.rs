@@ -1,4 +1,4 @@
-//! Connections to the cloud's endpoints: TLS by the authorities of a PEM file; plain HTTP only where an endpoint is named so.
+//! Connections to AWS endpoints: TLS verified by a PEM bundle, or plain HTTP for `http://` endpoints.
 
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -19,22 +19,22 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::{Service, ServiceExt};
 
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Why there is no way to the cloud.
+/// A failure to set up TLS.
 #[derive(Debug, thiserror::Error)]
 pub enum TrustError {
-    /// The file of authorities.
-    #[error("cannot read the certificate authorities in {path}: {what}")]
+    /// The CA bundle is unusable.
+    #[error("cannot read the CA bundle {path}: {what}")]
     Bundle {
         /// The file.
         path: PathBuf,
         /// What is wrong.
         what: String,
     },
-    /// TLS itself.
-    #[error("TLS: {0}")]
-    Tls(#[from] rustls::Error),
+    /// The TLS configuration is invalid.
+    #[error("invalid TLS configuration: {0}")]
+    Tls(rustls::Error),
 }
 
 /// Connects to `http` and `https` addresses.
@@ -50,7 +50,7 @@ impl Connector {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        tcp.set_connect_timeout(Some(CONNECT));
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
         Self { tcp, tls: None }
     }
 
@@ -63,15 +63,16 @@ impl Connector {
             let authority = authority.map_err(|error| bad(error.to_string()))?;
             // Bundles hold old certificates that TLS has no use for: one bad one does not spoil the others.
             if let Err(error) = roots.add(authority) {
-                tracing::debug!(%error, "a certificate authority is not used");
+                tracing::debug!(%error, "skipping an unusable CA certificate");
             }
         }
         if roots.is_empty() {
-            return Err(bad("no certificate that can be used".to_owned()));
+            return Err(bad("it has no usable certificate".to_owned()));
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
+            .with_safe_default_protocol_versions()
+            .map_err(TrustError::Tls)?
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Self { tls: Some(TlsConnector::from(Arc::new(config))), ..Self::plain() })
@@ -95,10 +96,10 @@ impl Service<Uri> for Connector {
             let stream = tcp.oneshot(to).await?.into_inner();
             let stream = match (secure, tls) {
                 (false, _) => Stream::Plain(stream),
-                (true, None) => return Err("https without certificate authorities".into()),
+                (true, None) => return Err("https needs a CA bundle".into()),
                 (true, Some(tls)) => {
                     let name = ServerName::try_from(host)?;
-                    let secured = tokio::time::timeout(CONNECT, tls.connect(name, stream)).await??;
+                    let secured = tokio::time::timeout(CONNECT_TIMEOUT, tls.connect(name, stream)).await??;
                     Stream::Secured(Box::new(secured))
                 }
             };
@@ -107,11 +108,11 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// TCP, with TLS or without.
+/// A TCP connection, with or without TLS.
 pub enum Stream {
-    /// Without.
+    /// Plain TCP.
     Plain(TcpStream),
-    /// With.
+    /// TLS.
     Secured(Box<TlsStream<TcpStream>>),
 }
 

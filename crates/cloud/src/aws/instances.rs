@@ -1,4 +1,4 @@
-//! Machines: found by provider ID (`aws:///ZONE/INSTANCE`), or by private DNS name as long as a node has none.
+//! EC2 instances, found by provider ID (`aws:///ZONE/INSTANCE`), or by private DNS name while a node has none.
 
 use async_trait::async_trait;
 use roxmltree::Node;
@@ -6,22 +6,22 @@ use roxmltree::Node;
 use super::Aws;
 use super::client::Parameters;
 use super::xml::{items, text};
-use crate::provider::{Answer, InstanceMetadata, Instances, NodeRef, ProviderError};
+use crate::provider::{InstanceMetadata, Instances, NodeRef, ProviderError, ProviderResult};
 
-/// A machine, as EC2 describes it.
+/// An instance, as EC2 describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Instance {
     pub id: String,
     pub state: String,
     pub zone: String,
     pub kind: String,
-    /// Names of devices that are taken.
+    /// The device names in use.
     pub devices: Vec<String>,
     addresses: Vec<(String, String)>,
 }
 
 /// The instance in a provider ID.
-pub(super) fn instance_id(provider_id: &str) -> Answer<&str> {
+pub(super) fn instance_id(provider_id: &str) -> ProviderResult<&str> {
     let id = provider_id.strip_prefix("aws://").and_then(|path| path.rsplit('/').next());
     id.filter(|id| id.starts_with("i-")).ok_or_else(|| {
         ProviderError::Permanent(format!("{provider_id:?} is not the provider ID of an AWS instance"))
@@ -58,8 +58,8 @@ fn read(node: Node<'_, '_>) -> Instance {
 }
 
 impl Aws {
-    /// The machine of a node; `None` if it certainly has none.
-    pub(super) async fn instance(&self, node: &NodeRef) -> Answer<Option<Instance>> {
+    /// The instance of a node; `None` only if it certainly has none.
+    pub(super) async fn instance(&self, node: &NodeRef) -> ProviderResult<Option<Instance>> {
         let parameters = match &node.provider_id {
             Some(provider_id) => Parameters::default().with("InstanceId.1", instance_id(provider_id)?),
             None => Parameters::default()
@@ -88,11 +88,12 @@ impl Aws {
         };
         match (found.len(), &node.provider_id) {
             (0 | 1, None) | (1, Some(_)) => Ok(found.into_iter().next()),
-            // Asked by its name, EC2 either describes an instance or says that there is none.
-            (0, Some(id)) => Err(ProviderError::Transient(format!("EC2 said nothing about {id}"))),
+            // For a lookup by ID, EC2 returns either the instance or a not-found error.
+            (0, Some(id)) => {
+                Err(ProviderError::Transient(format!("EC2 returned no description of instance {id}")))
+            }
             (several, _) => {
-                let what =
-                    format!("{several} instances are called {}: the node needs a provider ID", node.name);
+                let what = format!("{several} instances are named {}: set the node's provider ID", node.name);
                 Err(ProviderError::Permanent(what))
             }
         }
@@ -101,15 +102,15 @@ impl Aws {
 
 #[async_trait]
 impl Instances for Aws {
-    async fn exists(&self, node: &NodeRef) -> Answer<bool> {
+    async fn exists(&self, node: &NodeRef) -> ProviderResult<bool> {
         Ok(self.instance(node).await?.is_some_and(|instance| instance.state != "terminated"))
     }
 
-    async fn is_shut_down(&self, node: &NodeRef) -> Answer<bool> {
+    async fn is_shut_down(&self, node: &NodeRef) -> ProviderResult<bool> {
         Ok(self.instance(node).await?.is_some_and(|instance| instance.state == "stopped"))
     }
 
-    async fn metadata(&self, node: &NodeRef) -> Answer<InstanceMetadata> {
+    async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
         let instance = self.instance(node).await?.filter(|instance| instance.state != "terminated");
         let Some(instance) = instance else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));

@@ -1,9 +1,10 @@
-//! Network load balancers: one for a Service, with a listener and a target group for each port.
+//! Network load balancers: one per Service, with a listener and a target group for each port.
 //!
-//! Everything is found by names that derive from the cluster and the Service's UID; nothing is remembered. What is there is
-//! compared with what should be, and only the difference is sent.
+//! Resources are found by names derived from the cluster name and the Service's UID, so no state is kept. Only
+//! differences from the desired state are sent.
 //!
-//! Access is narrowed before anything else can fail, so an error leaves a load balancer unreachable rather than exposed.
+//! Access is narrowed before anything else can fail, so an error leaves a load balancer unreachable rather than
+//! exposed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ use super::sign::hexadecimal;
 use super::targets::{TargetGroup, target_group_name};
 use super::xml::{items, text};
 use crate::provider::{
-    Answer, Ingress, LoadBalancerPort, LoadBalancerSpec, LoadBalancers, ProviderError, ServiceId,
+    Ingress, LoadBalancerPort, LoadBalancerSpec, LoadBalancers, ProviderError, ProviderResult, ServiceId,
 };
 
 /// A load balancer, as ELB describes it.
@@ -77,7 +78,7 @@ pub(super) fn base_name(cluster: &str, service: &ServiceId) -> String {
 }
 
 /// One load balancer cannot listen on one port twice.
-fn check_ports(ports: &[LoadBalancerPort]) -> Answer<()> {
+fn check_ports(ports: &[LoadBalancerPort]) -> ProviderResult<()> {
     let mut seen = BTreeSet::new();
     for port in ports {
         if !matches!(port.protocol.as_str(), "TCP" | "UDP") {
@@ -105,7 +106,7 @@ impl Aws {
         parameters: Parameters,
         mut each: impl FnMut(roxmltree::Node<'_, '_>) -> T,
         list: &'static str,
-    ) -> Result<Vec<T>, super::client::Refusal> {
+    ) -> Result<Vec<T>, super::client::RequestError> {
         let result = format!("{action}Result");
         let marker = [result.as_str(), "NextMarker"];
         self.client
@@ -115,8 +116,8 @@ impl Aws {
             .await
     }
 
-    /// Those with this name: one at most, where names are unique.
-    async fn balancers(&self, name: &str) -> Answer<Vec<Balancer>> {
+    /// The load balancers with this name; normally at most one.
+    async fn balancers(&self, name: &str) -> ProviderResult<Vec<Balancer>> {
         let parameters = Parameters::default().with("Names.member.1", name);
         match self.elb_pages("DescribeLoadBalancers", parameters, read_balancer, "LoadBalancers").await {
             Ok(found) => Ok(found),
@@ -125,13 +126,13 @@ impl Aws {
         }
     }
 
-    async fn listeners(&self, balancer: &str) -> Answer<Vec<Listener>> {
+    async fn listeners(&self, balancer: &str) -> ProviderResult<Vec<Listener>> {
         let parameters = Parameters::default().with("LoadBalancerArn", balancer);
         Ok(self.elb_pages("DescribeListeners", parameters, read_listener, "Listeners").await?)
     }
 
     /// A subnet for each zone: those of the configuration, or those that are tagged for load balancers.
-    async fn subnets(&self, scheme: &str) -> Answer<Vec<String>> {
+    async fn subnets(&self, scheme: &str) -> ProviderResult<Vec<String>> {
         if !self.config.subnets.is_empty() {
             return Ok(self.config.subnets.clone());
         }
@@ -160,7 +161,7 @@ impl Aws {
         }
     }
 
-    /// Tags of something new of ELB's.
+    /// Adds the tags of a new ELB resource.
     pub(super) fn elb_tags(&self, parameters: Parameters, service: &ServiceId) -> Parameters {
         let (owned, name) = (self.cluster_tag(), service.key.to_string());
         let tags = [
@@ -174,7 +175,7 @@ impl Aws {
         })
     }
 
-    async fn create_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> Answer<Balancer> {
+    async fn create_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> ProviderResult<Balancer> {
         let scheme = scheme(spec);
         let subnets = self.subnets(scheme).await?;
         let mut parameters =
@@ -191,13 +192,17 @@ impl Aws {
         self.client.create(&self.elb, "CreateLoadBalancer", &parameters).await?;
         let made = self.balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
         made.ok_or_else(|| {
-            ProviderError::Transient(format!("load balancer {name} was made and is not there yet"))
+            ProviderError::Transient(format!("load balancer {name} was created but is not visible yet"))
         })
     }
 
     /// The existing load balancer, unless it had to be deleted: ELB can neither change a scheme nor give a network load
     /// balancer its first security group.
-    async fn reusable_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> Answer<Option<Balancer>> {
+    async fn reusable_balancer(
+        &self,
+        name: &str,
+        spec: &LoadBalancerSpec,
+    ) -> ProviderResult<Option<Balancer>> {
         let Some(found) = self.balancers(name).await?.into_iter().next() else { return Ok(None) };
         if found.state != "failed" && found.can_serve(spec) {
             return Ok(Some(found));
@@ -209,7 +214,12 @@ impl Aws {
 
     /// Applies the source ranges to a load balancer that has security groups. If EC2 or ELB refuses to narrow access, the
     /// listeners are deleted until a later sync succeeds.
-    async fn update_access(&self, name: &str, balancer: &Balancer, spec: &LoadBalancerSpec) -> Answer<()> {
+    async fn update_access(
+        &self,
+        name: &str,
+        balancer: &Balancer,
+        spec: &LoadBalancerSpec,
+    ) -> ProviderResult<()> {
         let narrowed = async {
             let group = self.narrow_security_group(name, spec).await?;
             if balancer.security_groups != [group.id.as_str()] {
@@ -220,14 +230,14 @@ impl Aws {
             }
             Ok(group)
         };
-        let narrowed: Answer<_> = narrowed.await;
+        let narrowed: ProviderResult<_> = narrowed.await;
         if matches!(narrowed, Err(ProviderError::Permanent(_))) && allowed_ranges(spec).is_some() {
             self.ensure_listeners(balancer, &[], &BTreeMap::new()).await?;
         }
         self.admit_clients(&narrowed?, spec).await
     }
 
-    async fn ensure_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> Answer<Balancer> {
+    async fn ensure_balancer(&self, name: &str, spec: &LoadBalancerSpec) -> ProviderResult<Balancer> {
         let existing = self.reusable_balancer(name, spec).await?;
         if let Some(balancer) = existing.as_ref().filter(|found| !found.security_groups.is_empty()) {
             self.update_access(name, balancer, spec).await?;
@@ -239,7 +249,7 @@ impl Aws {
         }
     }
 
-    async fn delete_balancer(&self, arn: &str) -> Answer<()> {
+    async fn delete_balancer(&self, arn: &str) -> ProviderResult<()> {
         let parameters = Parameters::default().with("LoadBalancerArn", arn);
         match self.client.call(&self.elb, "DeleteLoadBalancer", &parameters).await {
             Ok(_) => Ok(()),
@@ -248,13 +258,13 @@ impl Aws {
         }
     }
 
-    /// A listener for each port, none for others. Listeners that go make room for those that come.
+    /// Ensures exactly one listener per port. Obsolete ones are deleted first.
     async fn ensure_listeners(
         &self,
         balancer: &Balancer,
         ports: &[LoadBalancerPort],
         groups: &BTreeMap<LoadBalancerPort, TargetGroup>,
-    ) -> Answer<()> {
+    ) -> ProviderResult<()> {
         let there = self.listeners(&balancer.arn).await?;
         for listener in there.iter().filter(|listener| !ports.iter().any(|port| port.port == listener.port)) {
             let parameters = Parameters::default().with("ListenerArn", &listener.arn);
@@ -282,21 +292,21 @@ impl Aws {
         Ok(())
     }
 
-    async fn create_listener(&self, parameters: &Parameters) -> Answer<()> {
+    async fn create_listener(&self, parameters: &Parameters) -> ProviderResult<()> {
         let answer = self.client.create(&self.elb, "CreateListener", parameters).await?;
         let document = super::xml::parse(&answer)?;
         match items(document.root_element(), &["CreateListenerResult", "Listeners"]).is_empty() {
-            true => Err(ProviderError::Transient("CreateListener: the answer names no listener".to_owned())),
+            true => Err(ProviderError::Transient("CreateListener: no listener in the response".to_owned())),
             false => Ok(()),
         }
     }
 
-    /// Target groups and their targets, as they should be.
+    /// Ensures the target groups and their targets.
     async fn ensure_groups(
         &self,
         name: &str,
         spec: &LoadBalancerSpec,
-    ) -> Answer<BTreeMap<LoadBalancerPort, TargetGroup>> {
+    ) -> ProviderResult<BTreeMap<LoadBalancerPort, TargetGroup>> {
         let mut there = self.target_groups(name).await?;
         let mut groups = BTreeMap::new();
         for port in &spec.ports {
@@ -312,14 +322,14 @@ impl Aws {
 #[async_trait]
 impl LoadBalancers for Aws {
     fn restore(&self, _: &[(ServiceId, Vec<Ingress>)]) {
-        // The cloud remembers.
+        // AWS keeps the state.
     }
 
     fn warnings(&self, spec: &LoadBalancerSpec) -> Vec<String> {
         exposure::warnings(spec)
     }
 
-    async fn ensure(&self, spec: &LoadBalancerSpec) -> Answer<Vec<Ingress>> {
+    async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
         let name = base_name(&self.cluster, &spec.service);
         let balancer = self.ensure_balancer(&name, spec).await?;
         let groups = self.ensure_groups(&name, spec).await?;
@@ -330,12 +340,12 @@ impl LoadBalancers for Aws {
             }
         }
         match balancer.hostname.as_str() {
-            "" => Err(ProviderError::Transient(format!("load balancer {name} has no name yet"))),
+            "" => Err(ProviderError::Transient(format!("load balancer {name} has no DNS name yet"))),
             hostname => Ok(vec![Ingress { ip: None, hostname: Some(hostname.to_owned()) }]),
         }
     }
 
-    async fn update(&self, spec: &LoadBalancerSpec) -> Answer<()> {
+    async fn update(&self, spec: &LoadBalancerSpec) -> ProviderResult<()> {
         let name = base_name(&self.cluster, &spec.service);
         let there = self.target_groups(&name).await?;
         for port in &spec.ports {
@@ -348,7 +358,7 @@ impl LoadBalancers for Aws {
         Ok(())
     }
 
-    async fn delete(&self, service: &ServiceId) -> Answer<()> {
+    async fn delete(&self, service: &ServiceId) -> ProviderResult<()> {
         let name = base_name(&self.cluster, service);
         for balancer in self.balancers(&name).await? {
             self.delete_balancer(&balancer.arn).await?;
@@ -356,9 +366,9 @@ impl LoadBalancers for Aws {
         for group in self.target_groups(&name).await? {
             self.delete_target_group(&group.arn).await?;
         }
-        // What was answered is checked: the Service is let go after this, and nobody would look again.
+        // Verify the deletion: the finalizer is removed next, and nothing would check again.
         match self.balancers(&name).await?.is_empty() {
-            false => Err(ProviderError::Transient(format!("load balancer {name} is still there"))),
+            false => Err(ProviderError::Transient(format!("load balancer {name} is not deleted yet"))),
             true => self.delete_security_group(&name).await,
         }
     }

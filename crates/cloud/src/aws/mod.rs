@@ -1,9 +1,8 @@
-//! AWS: EC2 instances, routes and EBS volumes, and network load balancers (ELBv2), by hand-signed query-API requests.
+//! The AWS provider: EC2 instances, routes, EBS volumes and network load balancers (ELBv2), through the query APIs
+//! without the SDK.
 //!
-//! What it makes is tagged `kubernetes.io/cluster/NAME = owned`. The security groups of nodes must admit node ports and
-//! health checks: they are not changed.
-//!
-//! Deliberately absent: classic and application load balancers, IPv6, and the generated SDK.
+//! Resources are tagged `kubernetes.io/cluster/NAME = owned`. The nodes' security groups are not changed, and must
+//! admit node ports and health checks. Classic and application load balancers and IPv6 are not supported.
 
 pub mod client;
 pub mod connect;
@@ -29,22 +28,21 @@ use client::{Client, Endpoint, Parameters};
 use connect::{Connector, TrustError};
 use sign::Credentials;
 
-/// The provisioner that StorageClasses name for EBS volumes.
-/// It is the name of their driver, too, so it has no slash.
+/// The provisioner name for EBS volumes. It is also their CSI driver name, so it has no slash.
 pub const PROVISIONER: &str = "ebs.aws.skiff.dev";
 
-/// Where the system keeps the authorities that it trusts.
+/// The system's CA bundle.
 fn system_authorities() -> PathBuf {
     PathBuf::from("/etc/ssl/certs/ca-certificates.crt")
 }
 
-/// The section `aws` of the cloud's configuration.
+/// The `aws` section of `--cloud-config`.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AwsConfig {
     /// As `eu-central-1`.
     pub region: String,
-    /// The network of the nodes.
+    /// The VPC of the nodes.
     pub vpc: String,
     /// Where load balancers have their addresses; those tagged `kubernetes.io/role/elb` (or `internal-elb`) if empty.
     #[serde(default)]
@@ -52,13 +50,14 @@ pub struct AwsConfig {
     /// The route table for pod ranges; routes are refused without one.
     #[serde(default)]
     pub route_table: Option<String>,
-    /// Where volumes are made when nobody says where; the first zone that a node is in, if empty.
+    /// The zone of volumes for which neither pod nor StorageClass gives one. Defaults to the first zone that has a
+    /// node.
     #[serde(default)]
     pub default_zone: Option<String>,
-    /// Another address of EC2.
+    /// Overrides the EC2 endpoint.
     #[serde(default)]
     pub ec2_endpoint: Option<String>,
-    /// Another address of ELB.
+    /// Overrides the ELB endpoint.
     #[serde(default)]
     pub elb_endpoint: Option<String>,
     /// PEM file of certificate authorities.
@@ -66,10 +65,10 @@ pub struct AwsConfig {
     pub ca_bundle: PathBuf,
 }
 
-/// Why AWS cannot be used.
+/// An invalid AWS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum AwsError {
-    /// An address is none.
+    /// An endpoint is invalid.
     #[error("{field}: {what}")]
     Endpoint {
         /// The field of the configuration.
@@ -82,7 +81,7 @@ pub enum AwsError {
     Trust(#[from] TrustError),
 }
 
-/// The provider.
+/// The AWS provider.
 pub struct Aws {
     client: Client,
     ec2: Endpoint,
@@ -128,12 +127,12 @@ impl Aws {
         })
     }
 
-    /// The tag by which the cluster knows what is its own.
+    /// The tag that marks this cluster's resources.
     fn cluster_tag(&self) -> String {
         format!("kubernetes.io/cluster/{}", self.cluster)
     }
 
-    /// The tags of something new of EC2's.
+    /// Adds the tags of a new EC2 resource.
     fn ec2_tags(&self, parameters: Parameters, kind: &str, tags: &[(&str, &str)]) -> Parameters {
         let owned = self.cluster_tag();
         let parameters = parameters.with("TagSpecification.1.ResourceType", kind);

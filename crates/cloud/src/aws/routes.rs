@@ -1,4 +1,4 @@
-//! Routes to pod ranges, in one route table that the configuration names.
+//! Routes to pod CIDRs, in the configured route table.
 
 use async_trait::async_trait;
 
@@ -6,16 +6,21 @@ use super::Aws;
 use super::client::Parameters;
 use super::instances::instance_id;
 use super::xml::{items, text};
-use crate::provider::{Answer, ProviderError, Route, Routes};
+use crate::provider::{ProviderError, ProviderResult, Route, Routes};
 
 impl Aws {
-    fn table(&self) -> Answer<&str> {
+    fn table(&self) -> ProviderResult<&str> {
         let table = self.config.route_table.as_deref();
-        table.ok_or_else(|| ProviderError::Permanent("the configuration names no routeTable".to_owned()))
+        table.ok_or_else(|| {
+            ProviderError::Permanent(
+                "--cloud-config has no routeTable; set one, or pass --configure-cloud-routes=false"
+                    .to_owned(),
+            )
+        })
     }
 
-    /// A machine that forwards for pods must not drop what is not addressed to itself.
-    async fn let_forward(&self, instance: &str) -> Answer<()> {
+    /// Disables the source/destination check, so that the instance can forward pod traffic.
+    async fn disable_source_dest_check(&self, instance: &str) -> ProviderResult<()> {
         let parameters =
             Parameters::default().with("InstanceId", instance).with("SourceDestCheck.Value", "false");
         self.client.call(&self.ec2, "ModifyInstanceAttribute", &parameters).await?;
@@ -25,7 +30,7 @@ impl Aws {
 
 #[async_trait]
 impl Routes for Aws {
-    async fn list(&self) -> Answer<Vec<Route>> {
+    async fn list(&self) -> ProviderResult<Vec<Route>> {
         let parameters = Parameters::default().with("RouteTableId.1", self.table()?);
         let token = ("NextToken", &["nextToken"][..]);
         let tables = self.client.pages(&self.ec2, "DescribeRouteTables", parameters, token, |page| {
@@ -44,9 +49,9 @@ impl Routes for Aws {
         Ok(tables.await?)
     }
 
-    async fn create(&self, route: &Route) -> Answer<()> {
+    async fn create(&self, route: &Route) -> ProviderResult<()> {
         let instance = instance_id(&route.provider_id)?;
-        self.let_forward(instance).await?;
+        self.disable_source_dest_check(instance).await?;
         let parameters = Parameters::default()
             .with("RouteTableId", self.table()?)
             .with("DestinationCidrBlock", &route.cidr)
@@ -61,7 +66,7 @@ impl Routes for Aws {
         }
     }
 
-    async fn delete(&self, route: &Route) -> Answer<()> {
+    async fn delete(&self, route: &Route) -> ProviderResult<()> {
         let parameters = Parameters::default()
             .with("RouteTableId", self.table()?)
             .with("DestinationCidrBlock", &route.cidr);

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use roxmltree::Node;
 
-use super::client::{Parameters, Refusal};
+use super::client::{Parameters, RequestError};
 use super::xml::{items, parse, text};
 use super::{Aws, exposure};
-use crate::provider::{Answer, LoadBalancerSpec, ProviderError};
+use crate::provider::{LoadBalancerSpec, ProviderError, ProviderResult};
 
 /// A security group and its IPv4 ingress rules.
 pub(super) struct SecurityGroup {
@@ -50,7 +50,7 @@ fn desired_rules(spec: &LoadBalancerSpec) -> BTreeSet<IngressRule> {
 }
 
 impl Aws {
-    async fn security_groups(&self, name: &str) -> Result<Vec<SecurityGroup>, Refusal> {
+    async fn security_groups(&self, name: &str) -> Result<Vec<SecurityGroup>, RequestError> {
         let parameters = Parameters::default()
             .filter(1, "vpc-id", &[&self.config.vpc])
             .filter(2, "group-name", &[name])
@@ -67,7 +67,7 @@ impl Aws {
         &self,
         name: &str,
         spec: &LoadBalancerSpec,
-    ) -> Answer<SecurityGroup> {
+    ) -> ProviderResult<SecurityGroup> {
         let Some(group) = self.security_groups(name).await?.pop() else {
             return self.create_security_group(name, spec).await;
         };
@@ -78,13 +78,21 @@ impl Aws {
     }
 
     /// Adds the rules that the group lacks.
-    pub(super) async fn admit_clients(&self, group: &SecurityGroup, spec: &LoadBalancerSpec) -> Answer<()> {
+    pub(super) async fn admit_clients(
+        &self,
+        group: &SecurityGroup,
+        spec: &LoadBalancerSpec,
+    ) -> ProviderResult<()> {
         let desired = desired_rules(spec);
         let missing = desired.difference(&group.rules).collect();
         self.change_rules("AuthorizeSecurityGroupIngress", &group.id, missing).await
     }
 
-    async fn create_security_group(&self, name: &str, spec: &LoadBalancerSpec) -> Answer<SecurityGroup> {
+    async fn create_security_group(
+        &self,
+        name: &str,
+        spec: &LoadBalancerSpec,
+    ) -> ProviderResult<SecurityGroup> {
         let service = spec.service.key.to_string();
         let parameters = Parameters::default()
             .with("GroupName", name)
@@ -103,7 +111,7 @@ impl Aws {
         Ok(group)
     }
 
-    async fn change_rules(&self, action: &str, group: &str, rules: Vec<&IngressRule>) -> Answer<()> {
+    async fn change_rules(&self, action: &str, group: &str, rules: Vec<&IngressRule>) -> ProviderResult<()> {
         if rules.is_empty() {
             return Ok(());
         }
@@ -122,7 +130,7 @@ impl Aws {
     }
 
     /// Deletes the group, if there is one. EC2 refuses until the load balancer's network interfaces are gone.
-    pub(super) async fn delete_security_group(&self, name: &str) -> Answer<()> {
+    pub(super) async fn delete_security_group(&self, name: &str) -> ProviderResult<()> {
         let groups = match self.security_groups(name).await {
             // Only source ranges need this permission, and no group is created without it.
             Err(refusal) if refusal.code == "UnauthorizedOperation" => {
@@ -143,7 +151,7 @@ impl Aws {
 }
 
 /// EC2 is eventually consistent: these errors mean that the last read was out of date.
-fn retry_if_stale(refusal: Refusal) -> ProviderError {
+fn retry_if_stale(refusal: RequestError) -> ProviderError {
     if refusal.code.ends_with(".Duplicate") || refusal.code.ends_with(".NotFound") {
         return ProviderError::Transient(refusal.error.to_string());
     }

@@ -1,13 +1,13 @@
-//! Signature Version 4, by which AWS knows who sent a request. For query-API requests: everything is in the body.
+//! AWS Signature Version 4, for query API requests with all parameters in the body.
 //!
-//! Deliberately absent: signed query strings, chunked bodies and session-token refresh.
+//! Signed query strings, chunked bodies and session token refresh are not supported.
 
 use std::fmt::Write;
 
 use jiff::Timestamp;
 use ring::{digest, hmac};
 
-/// Who signs.
+/// AWS credentials.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
     /// The access key's public part.
@@ -24,7 +24,7 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// What a signature is valid for.
+/// The credential scope of a signature.
 pub struct Scope<'a> {
     /// As `eu-central-1`.
     pub region: &'a str,

@@ -1,4 +1,4 @@
-//! Target groups: for each port of a Service, the nodes that take its connections.
+//! ELB target groups: one per Service port, with the nodes as targets.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use super::Aws;
 use super::client::{Parameters, call_and_read};
 use super::instances::instance_id;
 use super::xml::{items, text};
-use crate::provider::{Answer, LoadBalancerPort, LoadBalancerSpec, NodeRef, ProviderError};
+use crate::provider::{LoadBalancerPort, LoadBalancerSpec, NodeRef, ProviderError, ProviderResult};
 
-/// Targets named in one request.
-const BATCH: usize = 100;
+/// The most targets in one request.
+const MAX_TARGETS_PER_REQUEST: usize = 100;
 
 /// A target group, as ELB describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ fn read(node: roxmltree::Node<'_, '_>) -> TargetGroup {
 
 impl Aws {
     /// The target groups of a Service, whichever ports they are for.
-    pub(super) async fn target_groups(&self, base: &str) -> Answer<Vec<TargetGroup>> {
+    pub(super) async fn target_groups(&self, base: &str) -> ProviderResult<Vec<TargetGroup>> {
         let prefix = format!("{base}-");
         let all = self.elb_pages("DescribeTargetGroups", Parameters::default(), read, "TargetGroups").await?;
         Ok(all.into_iter().filter(|group| group.name.starts_with(&prefix)).collect())
@@ -59,7 +59,7 @@ impl Aws {
         spec: &LoadBalancerSpec,
         port: &LoadBalancerPort,
         there: &mut [TargetGroup],
-    ) -> Answer<TargetGroup> {
+    ) -> ProviderResult<TargetGroup> {
         let (protocol, check) = health(spec, port);
         let checks = |parameters: Parameters| {
             let parameters =
@@ -84,12 +84,12 @@ impl Aws {
         let document = super::xml::parse(&answer)?;
         let made = items(document.root_element(), &["CreateTargetGroupResult", "TargetGroups"]);
         made.into_iter().next().map(read).filter(|group| !group.arn.is_empty()).ok_or_else(|| {
-            ProviderError::Transient("CreateTargetGroup: the answer names no target group".to_owned())
+            ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned())
         })
     }
 
-    /// Only gone is deleted: what is in use is tried again.
-    pub(super) async fn delete_target_group(&self, arn: &str) -> Answer<()> {
+    /// Succeeds only if the group is gone. One that is in use is retried.
+    pub(super) async fn delete_target_group(&self, arn: &str) -> ProviderResult<()> {
         let parameters = Parameters::default().with("TargetGroupArn", arn);
         match self.client.call(&self.elb, "DeleteTargetGroup", &parameters).await {
             Ok(_) => Ok(()),
@@ -104,14 +104,14 @@ impl Aws {
         group: &str,
         port: &LoadBalancerPort,
         nodes: &[NodeRef],
-    ) -> Answer<()> {
+    ) -> ProviderResult<()> {
         let mut wanted = BTreeSet::new();
         for provider_id in nodes.iter().filter_map(|node| node.provider_id.as_deref()) {
             match instance_id(provider_id) {
                 Ok(id) => wanted.insert((id.to_owned(), port.node_port)),
-                // A node elsewhere does not keep those here from serving.
+                // A node outside AWS must not block the others.
                 Err(error) => {
-                    tracing::debug!(%error, "not a target");
+                    tracing::debug!(%error, "skipping a node that is not an EC2 instance");
                     false
                 }
             };
@@ -131,13 +131,18 @@ impl Aws {
             .await?;
         let new: Vec<_> = wanted.difference(&there).collect();
         let old: Vec<_> = there.difference(&wanted).collect();
-        // New ones first: the load balancer is never without a target because of us.
+        // Register first, so that the load balancer is never without targets.
         self.change_targets("RegisterTargets", group, &new).await?;
         self.change_targets("DeregisterTargets", group, &old).await
     }
 
-    async fn change_targets(&self, action: &str, group: &str, targets: &[&(String, u16)]) -> Answer<()> {
-        for batch in targets.chunks(BATCH) {
+    async fn change_targets(
+        &self,
+        action: &str,
+        group: &str,
+        targets: &[&(String, u16)],
+    ) -> ProviderResult<()> {
+        for batch in targets.chunks(MAX_TARGETS_PER_REQUEST) {
             let mut parameters = Parameters::default().with("TargetGroupArn", group);
             for (index, (id, port)) in batch.iter().enumerate() {
                 let at = format!("Targets.member.{}", index + 1);

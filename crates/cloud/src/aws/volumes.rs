@@ -1,8 +1,8 @@
-//! EBS volumes. A volume is found by the tag that holds its PersistentVolume's name, so that a creation whose answer was
-//! lost is found again even after its token has expired.
+//! EBS volumes. A volume is found by a tag with its PersistentVolume's name, so a creation whose response was lost is
+//! found even after its idempotency token has expired.
 //!
-//! Parameters of a StorageClass: `type` (gp3 if absent), `iops`, `throughput`, `encrypted`, `kmsKeyId`, `zone`. How volumes are
-//! formatted and mounted is the node's business.
+//! StorageClass parameters: `type` (default gp3), `iops`, `throughput`, `encrypted`, `kmsKeyId`, `zone`. Formatting and
+//! mounting are up to the node.
 
 use async_trait::async_trait;
 use roxmltree::Node;
@@ -11,14 +11,14 @@ use super::client::{Parameters, call_and_read};
 use super::instances::instance_id;
 use super::xml::{items, tag, text};
 use super::{Aws, PROVISIONER};
-use crate::provider::{Answer, NodeRef, Progress, ProviderError, Volume, VolumeSpec, Volumes};
+use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
 
 /// The tag that holds the PersistentVolume's name.
-const NAME: &str = "skiff.dev/persistent-volume";
+const VOLUME_NAME_TAG: &str = "skiff.dev/persistent-volume";
 
 /// A volume, as EC2 describes it.
 #[derive(Debug)]
-struct Described {
+struct EbsVolume {
     volume: Volume,
     state: String,
     owned: bool,
@@ -26,12 +26,12 @@ struct Described {
     attachments: Vec<(String, String, String)>,
 }
 
-fn read(node: Node<'_, '_>, cluster_tag: &str) -> Described {
+fn read(node: Node<'_, '_>, cluster_tag: &str) -> EbsVolume {
     let attachment = |node| {
         let field = |name: &str| text(node, &[name]).to_owned();
         (field("instanceId"), field("device"), field("status"))
     };
-    Described {
+    EbsVolume {
         volume: Volume {
             handle: text(node, &["volumeId"]).to_owned(),
             gibibytes: text(node, &["size"]).parse().unwrap_or(0),
@@ -57,7 +57,7 @@ fn free_device(taken: &[String]) -> Option<String> {
 }
 
 impl Aws {
-    async fn describe(&self, parameters: Parameters) -> Answer<Vec<Described>> {
+    async fn describe(&self, parameters: Parameters) -> ProviderResult<Vec<EbsVolume>> {
         let owned = self.cluster_tag();
         let token = ("NextToken", &["nextToken"][..]);
         let found = self.client.pages(&self.ec2, "DescribeVolumes", parameters, token, |page| {
@@ -70,15 +70,16 @@ impl Aws {
         }
     }
 
-    async fn by_name(&self, name: &str) -> Answer<Vec<Described>> {
-        let mut found =
-            self.describe(Parameters::default().filter(1, &format!("tag:{NAME}"), &[name])).await?;
+    async fn by_name(&self, name: &str) -> ProviderResult<Vec<EbsVolume>> {
+        let mut found = self
+            .describe(Parameters::default().filter(1, &format!("tag:{VOLUME_NAME_TAG}"), &[name]))
+            .await?;
         found.retain(|one| one.owned && !matches!(one.state.as_str(), "deleting" | "deleted"));
         Ok(found)
     }
 
-    /// That there is none is believed when it is said twice: nobody would look for the volume again.
-    async fn by_handle(&self, handle: &str) -> Answer<Option<Described>> {
+    /// A volume counts as missing only after two lookups, because nothing would look for it again.
+    async fn by_handle(&self, handle: &str) -> ProviderResult<Option<EbsVolume>> {
         for _ in 0..2 {
             let found = self.describe(Parameters::default().with("VolumeId.1", handle)).await?;
             let found = found.into_iter().find(|one| one.volume.handle == handle);
@@ -89,7 +90,7 @@ impl Aws {
         Ok(None)
     }
 
-    async fn remove(&self, handle: &str) -> Answer<()> {
+    async fn remove(&self, handle: &str) -> ProviderResult<()> {
         let parameters = Parameters::default().with("VolumeId", handle);
         match self.client.call(&self.ec2, "DeleteVolume", &parameters).await {
             Ok(_) => Ok(()),
@@ -99,16 +100,15 @@ impl Aws {
     }
 
     /// The zone that was asked for, or the one of the configuration.
-    fn zone_of(&self, spec: &VolumeSpec) -> Answer<String> {
+    fn zone_of(&self, spec: &VolumeSpec) -> ProviderResult<String> {
         let named = spec.parameters.get("zone").or(spec.zone.as_ref()).or(self.config.default_zone.as_ref());
         named.cloned().ok_or_else(|| {
-            let what = "nobody says in which zone: no node has a zone, and neither the StorageClass (zone) nor \
-                        the configuration (defaultZone) names one";
+            let what = "no zone for the volume: no node has one; set zone in the StorageClass or defaultZone in --cloud-config";
             ProviderError::Permanent(what.to_owned())
         })
     }
 
-    fn creation(&self, spec: &VolumeSpec) -> Answer<Parameters> {
+    fn creation(&self, spec: &VolumeSpec) -> ProviderResult<Parameters> {
         let kind = spec.parameters.get("type").map_or("gp3", String::as_str);
         let mut parameters = Parameters::default()
             .with("AvailabilityZone", self.zone_of(spec)?)
@@ -130,13 +130,14 @@ impl Aws {
             };
         }
         let claim = spec.claim.to_string();
-        let tags = [(NAME, spec.name.as_str()), ("Name", &spec.name), ("kubernetes.io/claim", &claim)];
+        let tags =
+            [(VOLUME_NAME_TAG, spec.name.as_str()), ("Name", &spec.name), ("kubernetes.io/claim", &claim)];
         Ok(self.ec2_tags(parameters, "volume", &tags))
     }
 }
 
-/// What a volume's state means to who waits for it.
-fn usable(found: Described) -> Answer<Progress<Volume>> {
+/// Converts a volume's state to a result for a caller that waits for it.
+fn usable(found: EbsVolume) -> ProviderResult<Progress<Volume>> {
     match found.state.as_str() {
         "creating" => Ok(Progress::Pending),
         "available" | "in-use" => Ok(Progress::Done(found.volume)),
@@ -150,13 +151,13 @@ impl Volumes for Aws {
         PROVISIONER
     }
 
-    async fn create(&self, spec: &VolumeSpec) -> Answer<Progress<Volume>> {
+    async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>> {
         let creation = self.creation(spec)?;
         let mut found = self.by_name(&spec.name).await?;
         if let Some(found) = found.pop() {
             if found.volume.gibibytes < spec.gibibytes {
                 let (handle, size) = (&found.volume.handle, found.volume.gibibytes);
-                let what = format!("volume {handle}, made for this claim before, has only {size} GiB");
+                let what = format!("the existing volume {handle} of this PVC has only {size} GiB");
                 return Err(ProviderError::Permanent(what));
             }
             return usable(found);
@@ -166,26 +167,26 @@ impl Volumes for Aws {
             call_and_read(&self.client, &self.ec2, "CreateVolume", &creation, |root| read(root, &owned));
         let made = made.await?;
         match made.volume.handle.as_str() {
-            "" => Err(ProviderError::Transient("CreateVolume: the answer names no volume".to_owned())),
+            "" => Err(ProviderError::Transient("CreateVolume: no volume in the response".to_owned())),
             _ => usable(made),
         }
     }
 
-    async fn delete(&self, handle: &str) -> Answer<()> {
+    async fn delete(&self, handle: &str) -> ProviderResult<()> {
         let Some(found) = self.by_handle(handle).await? else { return Ok(()) };
         if !found.owned {
             return Err(ProviderError::Permanent(format!(
-                "volume {handle} has no tag {}: it is not this cluster's to delete",
+                "refusing to delete volume {handle}: it lacks this cluster's tag {}",
                 self.cluster_tag()
             )));
         }
         self.remove(handle).await
     }
 
-    async fn delete_by_name(&self, name: &str) -> Answer<()> {
+    async fn delete_by_name(&self, name: &str) -> ProviderResult<()> {
         let mut all = self.by_name(name).await?;
         if all.is_empty() {
-            // Believed when it is said twice.
+            // An empty result is confirmed by a second lookup.
             all = self.by_name(name).await?;
         }
         for found in all {
@@ -194,7 +195,7 @@ impl Volumes for Aws {
         Ok(())
     }
 
-    async fn attach(&self, handle: &str, node: &NodeRef) -> Answer<Progress<String>> {
+    async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
         let Some(found) = self.by_handle(handle).await? else {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };
@@ -222,7 +223,7 @@ impl Volumes for Aws {
         }
         let Some(device) = free_device(&instance.devices) else {
             return Err(ProviderError::Transient(format!(
-                "node {} has no room for one more volume",
+                "node {} has no free device name for another volume",
                 node.name
             )));
         };
@@ -233,12 +234,12 @@ impl Volumes for Aws {
         let state = call_and_read(&self.client, &self.ec2, "AttachVolume", &parameters, |root| {
             text(root, &["status"]).to_owned()
         });
-        // Only a description that says so is believed.
+        // Only the volume's description proves the state.
         state.await?;
         Ok(Progress::Pending)
     }
 
-    async fn detach(&self, handle: &str, node: &NodeRef) -> Answer<Progress<()>> {
+    async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
         let Some(found) = self.by_handle(handle).await? else { return Ok(Progress::Done(())) };
         let id = match &node.provider_id {
             Some(provider_id) => instance_id(provider_id)?.to_owned(),
@@ -260,7 +261,7 @@ impl Volumes for Aws {
         }
     }
 
-    async fn resize(&self, handle: &str, gibibytes: i64) -> Answer<Progress<i64>> {
+    async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
         let Some(found) = self.by_handle(handle).await? else {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };

@@ -1,17 +1,17 @@
-//! Answers of the query API, which are XML: looked at by element names, whatever the namespace.
+//! Reads the XML responses of the query APIs by element name, ignoring namespaces.
 
 use roxmltree::{Document, Node, ParsingOptions};
 
 use crate::provider::ProviderError;
 
-/// More elements than any bounded page has.
-const NODES: u32 = 2_000_000;
+/// The most XML nodes in a response; more than any page has.
+const MAX_XML_NODES: u32 = 2_000_000;
 
-/// Parses an answer.
+/// Parses a response.
 pub fn parse(text: &str) -> Result<Document<'_>, ProviderError> {
-    let options = ParsingOptions { nodes_limit: NODES, ..ParsingOptions::default() };
+    let options = ParsingOptions { nodes_limit: MAX_XML_NODES, ..ParsingOptions::default() };
     Document::parse_with_options(text, options)
-        .map_err(|error| ProviderError::Transient(format!("the cloud's answer is not XML: {error}")))
+        .map_err(|error| ProviderError::Transient(format!("the AWS response is not valid XML: {error}")))
 }
 
 /// The first child element with this name.
@@ -28,7 +28,7 @@ pub fn text<'a>(node: Node<'a, '_>, path: &[&str]) -> &'a str {
         .trim()
 }
 
-/// The elements of a list somewhere below: `item` in EC2's answers, `member` in ELB's.
+/// The elements of a nested list: `item` in EC2's responses, `member` in ELB's.
 pub fn items<'a, 'i>(node: Node<'a, 'i>, path: &[&str]) -> Vec<Node<'a, 'i>> {
     let list = path.iter().try_fold(node, |node, name| child(node, name));
     let is_item = |child: &Node<'a, 'i>| matches!(child.tag_name().name(), "item" | "member");

@@ -1,10 +1,8 @@
-//! Nodes get from the cloud what they cannot know of themselves: provider ID, addresses, and labels for zone, region and
-//! instance type. Then the taint goes that kept pods away until now.
+//! The cloud node controller: sets a Node's provider ID, addresses, and zone, region and instance type labels, then
+//! removes the uninitialized taint.
 //!
-//! Reads Nodes and instances; writes nodes' `spec.providerID`, labels, taints and `status.addresses`. Woken by new nodes and
-//! changes of that taint; addresses are compared again every few minutes, since clouds tell nobody.
-//!
-//! Deliberately absent: nodes whose kubelet does not wait for a cloud (no taint, no provider ID) are left alone.
+//! It runs for new nodes and when that taint changes. Addresses are polled every few minutes, since clouds send no
+//! notifications. Nodes with neither the taint nor a provider ID are left alone.
 
 pub(crate) mod plan;
 #[cfg(test)]
@@ -22,10 +20,10 @@ use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 
-use crate::Config;
-use crate::answers::{Failure, Retries, is_not_found, when};
+use crate::config::Config;
 use crate::informers::Informers;
 use crate::provider::{Instances, Provider, ProviderError};
+use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
 
 const WORKERS: usize = 4;
 
@@ -34,7 +32,7 @@ struct Controller {
     nodes: Informer<Node>,
     provider: Arc<dyn Provider>,
     again: Duration,
-    retries: Retries,
+    retries: ProviderBackoff,
     events: Recorder,
 }
 
@@ -53,11 +51,11 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
         again: config.node_status_update_frequency,
-        retries: Retries::default(),
+        retries: ProviderBackoff::default(),
         events: Recorder::new(context, "cloud-node-controller", None),
     });
     let (tasks, shutdown, nodes) = (context.tasks.clone(), context.shutdown.clone(), informers.nodes.clone());
-    when(context, async move { nodes.synced().await }, move || {
+    start_when_synced(context, async move { nodes.synced().await }, move || {
         controller::run(&tasks, shutdown, "cloud-node", queue, WORKERS, move |name: String| {
             let controller = controller.clone();
             async move {
@@ -74,7 +72,7 @@ impl Controller {
         self.provider.instances().ok_or_else(none)
     }
 
-    async fn reconcile(&self, name: &str) -> Result<Next, Failure> {
+    async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let waits = plan::is_uninitialized(&node);
         if node.metadata.deletion_timestamp.is_some() || (!waits && plan::provider_id(&node).is_none()) {
@@ -82,7 +80,7 @@ impl Controller {
         }
         let metadata = self.instances()?.metadata(&plan::node_ref(&node)).await;
         let metadata = match metadata {
-            // It was initialized: whether it still exists is the lifecycle controller's question.
+            // The lifecycle controller handles initialized nodes whose instance is gone.
             Err(ProviderError::NotFound(_)) if !waits => return Ok(Next::After(self.again)),
             other => other?,
         };

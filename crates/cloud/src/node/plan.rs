@@ -1,18 +1,18 @@
-//! What a node lacks of what the cloud knows. Pure.
+//! Computes the patches that bring a Node in line with its instance. Pure.
 
 use k8s_openapi::api::core::v1::{Node, NodeAddress};
 use serde_json::{Value, json};
 
 use crate::provider::{InstanceMetadata, NodeRef, ProviderError};
 
-/// Keeps pods away until the cloud has said what the node is.
-pub(crate) const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
-/// The address that the kubelet was told to use.
-const PROVIDED: &str = "alpha.kubernetes.io/provided-node-ip";
+/// The taint that keeps pods off a node until it is initialized.
+pub(crate) const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+/// The annotation with the kubelet's `--node-ip`.
+const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 
 /// Whether the node waits for the cloud.
 pub(crate) fn is_uninitialized(node: &Node) -> bool {
-    has_taint(node, UNINITIALIZED)
+    has_taint(node, UNINITIALIZED_TAINT)
 }
 
 /// Whether it has a taint with this key.
@@ -44,7 +44,7 @@ pub(crate) fn node_ref(node: &Node) -> NodeRef {
 pub(super) struct Plan {
     /// For the status.
     pub(super) status: Option<Value>,
-    /// For all else. Applies only to the node as it was seen: it replaces the list of taints.
+    /// The patch for everything else. It replaces the taints, so it is conditional on the resourceVersion.
     pub(super) node: Option<Value>,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn plan(node: &Node, metadata: &InstanceMetadata) -> Result<Plan, Pro
     let waits = is_uninitialized(node);
     if waits {
         let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-        let others: Vec<_> = taints.filter(|taint| taint.key != UNINITIALIZED).collect();
+        let others: Vec<_> = taints.filter(|taint| taint.key != UNINITIALIZED_TAINT).collect();
         change["spec"]["taints"] = json!(others);
     }
     if provider_id(node).is_none() && !metadata.provider_id.is_empty() {
@@ -74,11 +74,11 @@ pub(super) fn plan(node: &Node, metadata: &InstanceMetadata) -> Result<Plan, Pro
     Ok(Plan { status, node: something.then_some(change) })
 }
 
-/// The cloud's addresses; the one that the kubelet was told to use comes first.
+/// The instance's addresses, with the kubelet's `--node-ip` first.
 fn wanted_addresses(node: &Node, cloud: &[(String, String)]) -> Result<Vec<(String, String)>, ProviderError> {
     let annotations = node.metadata.annotations.as_ref();
     let mut wanted = cloud.to_vec();
-    if let Some(provided) = annotations.and_then(|annotations| annotations.get(PROVIDED)) {
+    if let Some(provided) = annotations.and_then(|annotations| annotations.get(PROVIDED_IP_ANNOTATION)) {
         if !cloud.iter().any(|(_, address)| address == provided) {
             let what = format!("failed to get node address from cloud provider that matches ip: {provided}");
             return Err(ProviderError::Permanent(what));

@@ -1,4 +1,4 @@
-//! Cases of the plan.
+//! Tests of the node plan.
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};

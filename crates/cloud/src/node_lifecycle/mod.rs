@@ -1,10 +1,8 @@
-//! Nodes whose machine is gone are deleted; nodes whose machine is switched off are tainted.
+//! The cloud node lifecycle controller: deletes Nodes whose instance is gone, and taints those whose instance is
+//! stopped with `node.cloudprovider.kubernetes.io/shutdown`.
 //!
-//! Reads Nodes and instances; deletes nodes, and writes the taint `node.cloudprovider.kubernetes.io/shutdown`. Woken when a
-//! node's readiness changes; while it is not ready its machine is looked at every few seconds, since clouds tell nobody.
-//!
-//! A cloud's word that a machine is gone is believed when it is said twice, one period apart: a node that is deleted
-//! takes its pods with it.
+//! The instance of a node that is not ready is polled every few seconds. It must be missing twice, one period apart,
+//! because deleting a Node also deletes its pods.
 
 mod plan;
 #[cfg(test)]
@@ -24,12 +22,12 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use tokio::time::Instant;
 
-use crate::Config;
-use crate::answers::{Failure, Retries, is_not_found, when};
+use crate::config::Config;
 use crate::informers::Informers;
 use crate::node::plan::node_ref;
 use crate::provider::Provider;
-use plan::{Action, Machine};
+use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
+use plan::{Action, InstanceState};
 
 const WORKERS: usize = 4;
 
@@ -38,9 +36,9 @@ struct Controller {
     nodes: Informer<Node>,
     provider: Arc<dyn Provider>,
     period: Duration,
-    /// Nodes, by UID, whose machine is said to be gone, and since when.
+    /// When each node's instance was first reported missing, by UID.
     missing: Mutex<BTreeMap<String, Instant>>,
-    retries: Retries,
+    retries: ProviderBackoff,
     events: Recorder,
 }
 
@@ -60,11 +58,11 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         provider: config.provider.clone(),
         period: config.node_monitor_period,
         missing: Mutex::default(),
-        retries: Retries::default(),
+        retries: ProviderBackoff::default(),
         events: Recorder::new(context, "cloud-node-lifecycle-controller", None),
     });
     let (tasks, shutdown, nodes) = (context.tasks.clone(), context.shutdown.clone(), informers.nodes.clone());
-    when(context, async move { nodes.synced().await }, move || {
+    start_when_synced(context, async move { nodes.synced().await }, move || {
         controller::run(&tasks, shutdown, "cloud-node-lifecycle", queue, WORKERS, move |name: String| {
             let controller = controller.clone();
             async move {
@@ -80,12 +78,12 @@ impl Controller {
         self.missing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn reconcile(&self, name: &str) -> Result<Next, Failure> {
+    async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let machine = if plan::asks(&node) { self.look(&node).await? } else { Machine::NotAsked };
+        let machine = if plan::asks(&node) { self.look(&node).await? } else { InstanceState::NotAsked };
         let before = match machine {
-            Machine::Gone => {
+            InstanceState::Gone => {
                 let since = *self.missing().entry(uid.clone()).or_insert_with(Instant::now);
                 since.elapsed() >= self.period
             }
@@ -107,24 +105,24 @@ impl Controller {
                     Err(error) if is_not_found(&error) => {}
                     other => drop(other?),
                 }
-                Ok(if machine == Machine::NotAsked { Next::Done } else { Next::After(self.period) })
+                Ok(if machine == InstanceState::NotAsked { Next::Done } else { Next::After(self.period) })
             }
         }
     }
 
-    async fn look(&self, node: &Node) -> Result<Machine, Failure> {
-        let Some(instances) = self.provider.instances() else { return Ok(Machine::NotAsked) };
+    async fn look(&self, node: &Node) -> Result<InstanceState, ReconcileError> {
+        let Some(instances) = self.provider.instances() else { return Ok(InstanceState::NotAsked) };
         let node = node_ref(node);
         if !instances.exists(&node).await? {
-            return Ok(Machine::Gone);
+            return Ok(InstanceState::Gone);
         }
-        Ok(if instances.is_shut_down(&node).await? { Machine::Off } else { Machine::On })
+        Ok(if instances.is_shut_down(&node).await? { InstanceState::Off } else { InstanceState::On })
     }
 
-    async fn delete(&self, node: &Node, name: &str) -> Result<(), Failure> {
+    async fn delete(&self, node: &Node, name: &str) -> Result<(), ReconcileError> {
         let note = format!("Deleting node {name} because it does not exist in the cloud provider");
         self.events.event(&reference(node), EventType::Normal, "DeletingNode", note);
-        // Not a namesake that has come meanwhile.
+        // Do not delete a new Node of the same name.
         let only = Preconditions { uid: node.metadata.uid.clone(), resource_version: None };
         match self.api.delete(name, &DeleteParams::default().preconditions(only)).await {
             Err(error) if !is_not_found(&error) => Err(error.into()),

@@ -1,23 +1,23 @@
-//! What to do about a node, given what the cloud says of its machine. Pure.
+//! Decides what to do with a Node, given the state of its instance. Pure.
 
 use k8s_openapi::api::core::v1::{Node, Taint};
 use serde_json::{Value, json};
 
 use crate::node::plan::{has_taint, is_uninitialized};
 
-/// Marks a node whose machine is switched off.
-pub(super) const SHUTDOWN: &str = "node.cloudprovider.kubernetes.io/shutdown";
+/// The taint of a node whose instance is stopped.
+pub(super) const SHUTDOWN_TAINT: &str = "node.cloudprovider.kubernetes.io/shutdown";
 
-/// What the cloud says.
+/// The state of a node's instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Machine {
+pub(super) enum InstanceState {
     NotAsked,
     On,
     Off,
     Gone,
 }
 
-/// What to do.
+/// The change to make to a Node.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Action {
     Nothing,
@@ -31,38 +31,38 @@ pub(super) fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
 }
 
-/// Whether the node says, and is believed, that it works.
+/// Whether the node's `Ready` condition is true.
 pub(super) fn is_ready(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// Whether the cloud is asked about the node's machine: not before it has told what the node is.
+/// Whether to check the node's instance. Uninitialized nodes are skipped.
 pub(super) fn asks(node: &Node) -> bool {
     !is_ready(node) && !is_uninitialized(node) && node.metadata.deletion_timestamp.is_none()
 }
 
-/// What to do. `before`: the last answer said that the machine is gone.
-pub(super) fn plan(node: &Node, machine: Machine, before: bool) -> Action {
-    let tainted = has_taint(node, SHUTDOWN);
+/// Decides the action. `before` says that the previous check also found the instance missing.
+pub(super) fn plan(node: &Node, machine: InstanceState, before: bool) -> Action {
+    let tainted = has_taint(node, SHUTDOWN_TAINT);
     match machine {
-        Machine::Gone if before => Action::Delete,
-        Machine::Gone => Action::LookAgain,
-        Machine::Off if !tainted => {
+        InstanceState::Gone if before => Action::Delete,
+        InstanceState::Gone => Action::LookAgain,
+        InstanceState::Off if !tainted => {
             let mut all: Vec<Value> = taints(node).iter().map(|taint| json!(taint)).collect();
-            all.push(json!({"key": SHUTDOWN, "effect": "NoSchedule"}));
+            all.push(json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"}));
             change(node, &all)
         }
-        Machine::NotAsked | Machine::On if tainted => {
-            let kept = taints(node).iter().filter(|taint| taint.key != SHUTDOWN);
+        InstanceState::NotAsked | InstanceState::On if tainted => {
+            let kept = taints(node).iter().filter(|taint| taint.key != SHUTDOWN_TAINT);
             change(node, &kept.map(|taint| json!(taint)).collect::<Vec<_>>())
         }
-        Machine::NotAsked => Action::Nothing,
-        Machine::On | Machine::Off => Action::LookAgain,
+        InstanceState::NotAsked => Action::Nothing,
+        InstanceState::On | InstanceState::Off => Action::LookAgain,
     }
 }
 
-/// Applies only to the node as it was seen: it replaces the list of taints.
+/// The patch replaces the taints, so it is conditional on the resourceVersion.
 fn change(node: &Node, taints: &[Value]) -> Action {
     Action::Taint(json!({
         "metadata": {"resourceVersion": node.metadata.resource_version}, "spec": {"taints": taints},

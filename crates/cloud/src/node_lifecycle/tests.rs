@@ -1,9 +1,9 @@
-//! Cases of the plan.
+//! Tests of the node lifecycle plan.
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use super::plan::{Action, Machine, SHUTDOWN, asks, plan};
+use super::plan::{Action, InstanceState, SHUTDOWN_TAINT, asks, plan};
 
 fn node(ready: &str, taints: &[&str]) -> Node {
     let taints: Vec<Value> = taints.iter().map(|key| json!({"key": key, "effect": "NoSchedule"})).collect();
@@ -30,10 +30,10 @@ fn the_cloud_is_asked_about_nodes_that_are_not_ready_and_known_to_it() {
 #[test]
 fn a_machine_is_gone_when_it_is_said_twice() {
     let silent = node("Unknown", &[]);
-    assert_eq!(plan(&silent, Machine::Gone, false), Action::LookAgain);
-    assert_eq!(plan(&silent, Machine::Gone, true), Action::Delete);
-    assert_eq!(plan(&silent, Machine::On, true), Action::LookAgain);
-    assert_eq!(plan(&node("True", &[]), Machine::NotAsked, true), Action::Nothing);
+    assert_eq!(plan(&silent, InstanceState::Gone, false), Action::LookAgain);
+    assert_eq!(plan(&silent, InstanceState::Gone, true), Action::Delete);
+    assert_eq!(plan(&silent, InstanceState::On, true), Action::LookAgain);
+    assert_eq!(plan(&node("True", &[]), InstanceState::NotAsked, true), Action::Nothing);
 }
 
 #[test]
@@ -45,11 +45,13 @@ fn the_taint_comes_and_goes_and_others_stay() {
         }
         other => panic!("{other:?}"),
     };
-    let (own, off) =
-        (json!({"key": "own", "effect": "NoSchedule"}), json!({"key": SHUTDOWN, "effect": "NoSchedule"}));
-    assert_eq!(taints(plan(&node("Unknown", &["own"]), Machine::Off, false)), json!([own, off]));
-    let marked = node("Unknown", &["own", SHUTDOWN]);
-    assert_eq!(plan(&marked, Machine::Off, false), Action::LookAgain);
-    assert_eq!(taints(plan(&marked, Machine::On, false)), json!([own]));
-    assert_eq!(taints(plan(&node("True", &[SHUTDOWN]), Machine::NotAsked, false)), json!([]));
+    let (own, off) = (
+        json!({"key": "own", "effect": "NoSchedule"}),
+        json!({"key": SHUTDOWN_TAINT, "effect": "NoSchedule"}),
+    );
+    assert_eq!(taints(plan(&node("Unknown", &["own"]), InstanceState::Off, false)), json!([own, off]));
+    let marked = node("Unknown", &["own", SHUTDOWN_TAINT]);
+    assert_eq!(plan(&marked, InstanceState::Off, false), Action::LookAgain);
+    assert_eq!(taints(plan(&marked, InstanceState::On, false)), json!([own]));
+    assert_eq!(taints(plan(&node("True", &[SHUTDOWN_TAINT]), InstanceState::NotAsked, false)), json!([]));
 }

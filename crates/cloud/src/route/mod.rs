@@ -1,9 +1,8 @@
-//! Routes in the cloud's network to the pods of each node.
+//! The route controller: maintains a cloud route to each node's pod CIDR, and the nodes' `NetworkUnavailable`
+//! condition.
 //!
-//! Reads Nodes and the cloud's routes; writes routes, and the condition `NetworkUnavailable` of nodes. Woken by nodes that
-//! come, go, or get their pod ranges or provider ID; all routes are compared every few minutes, since clouds tell nobody.
-//!
-//! Deliberately absent: routes outside the cluster's range are never touched, and without `--cluster-cidr` none is deleted.
+//! It runs when a node is added or removed or gets its pod CIDR or provider ID, and every few minutes. Routes outside
+//! `--cluster-cidr` are never touched, and without that flag none is deleted.
 
 mod plan;
 #[cfg(test)]
@@ -18,25 +17,25 @@ use component::controller::{self, Next};
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::queue::Queue;
+use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 
-use crate::Config;
-use crate::answers::{Failure, Retries, is_not_found, when};
+use crate::config::Config;
 use crate::informers::Informers;
 use crate::provider::{Provider, ProviderError};
-use plan::Cidr;
+use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
 
-/// All routes are compared this often.
-const AGAIN: Duration = Duration::from_secs(300);
+/// The interval at which all routes are compared.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 
 struct Controller {
     api: Api<Node>,
     nodes: Informer<Node>,
     provider: Arc<dyn Provider>,
-    range: Option<Cidr>,
+    range: Option<Ipv4Net>,
     clock: api_machinery::clock::Clock,
-    retries: Retries,
+    retries: ProviderBackoff,
     events: Recorder,
 }
 
@@ -55,13 +54,13 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         api: Api::all(context.client.clone()),
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
-        range: config.cluster_cidr.as_deref().and_then(Cidr::parse),
+        range: config.cluster_cidr.as_deref().and_then(|cidr| cidr.parse().ok()),
         clock: context.clock.clone(),
-        retries: Retries::default(),
+        retries: ProviderBackoff::default(),
         events: Recorder::new(context, "route_controller", None),
     });
     let (tasks, shutdown, nodes) = (context.tasks.clone(), context.shutdown.clone(), informers.nodes.clone());
-    when(context, async move { nodes.synced().await }, move || {
+    start_when_synced(context, async move { nodes.synced().await }, move || {
         controller::run(&tasks, shutdown, "route", queue, 1, move |key| {
             let controller = controller.clone();
             async move {
@@ -73,12 +72,12 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 }
 
 impl Controller {
-    async fn reconcile(&self) -> Result<Next, Failure> {
+    async fn reconcile(&self) -> Result<Next, ReconcileError> {
         let none = || ProviderError::Permanent("the provider has no routes".to_owned());
         let cloud = self.provider.routes().ok_or_else(none)?;
         let nodes = self.nodes.list();
         let plan = plan::plan(&nodes, &cloud.list().await?, self.range);
-        // What one route lacks does not keep the others from being made.
+        // One failed route must not block the others.
         let mut failed: Option<ProviderError> = None;
         // A route without a known node may belong to an unreadable one.
         let all_known = self.nodes.unreadable().is_empty();
@@ -102,12 +101,12 @@ impl Controller {
         }
         match failed {
             Some(error) => Err(error.into()),
-            None => Ok(Next::After(AGAIN)),
+            None => Ok(Next::After(RESYNC_INTERVAL)),
         }
     }
 
-    /// Tells by the node's condition whether its pods can be reached.
-    async fn mark(&self, node: &Node, available: bool) -> Result<(), Failure> {
+    /// Sets the node's `NetworkUnavailable` condition.
+    async fn mark(&self, node: &Node, available: bool) -> Result<(), ReconcileError> {
         let Some(change) = plan::condition(node, available, self.clock.now()) else { return Ok(()) };
         match self.api.patch_status(name(node), &PatchParams::default(), &Patch::Strategic(change)).await {
             Err(error) if !is_not_found(&error) => Err(error.into()),

@@ -1,8 +1,8 @@
-//! Which routes are missing and which are too many. Pure.
+//! Computes the routes to create and delete. Pure.
 
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use ipnet::Ipv4Net;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
@@ -10,41 +10,16 @@ use serde_json::{Value, json};
 use crate::node::plan::provider_id;
 use crate::provider::Route;
 
-/// A range of addresses.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Cidr {
-    base: u32,
-    bits: u32,
-}
-
-impl Cidr {
-    /// IPv4 only, as clouds' route tables for pods are.
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        let (base, bits) = text.split_once('/')?;
-        let bits: u32 = bits.parse().ok().filter(|bits| *bits <= 32)?;
-        let base = u32::from(base.parse::<Ipv4Addr>().ok()?);
-        Some(Self { base: base & mask(bits), bits })
-    }
-
-    fn contains(self, other: Self) -> bool {
-        other.bits >= self.bits && other.base & mask(self.bits) == self.base
-    }
-}
-
-fn mask(bits: u32) -> u32 {
-    u32::MAX.checked_shl(32 - bits).unwrap_or(0)
-}
-
-/// What to do.
+/// The route changes to make.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Routes of nobody.
+    /// Routes that belong to no node.
     pub(super) delete: Vec<Route>,
-    /// Nodes that should be reached, and what they lack.
+    /// The nodes that need routes, each with its missing ones.
     pub(super) nodes: Vec<(Arc<Node>, Vec<Route>)>,
 }
 
-/// The routes that a node should have.
+/// The routes that a node should have. Only IPv4 pod CIDRs get one.
 pub(super) fn routes_of(node: &Node) -> Vec<Route> {
     let Some((spec, machine)) = node.spec.as_ref().zip(provider_id(node)) else { return Vec::new() };
     let several = spec.pod_cidrs.iter().flatten();
@@ -54,7 +29,7 @@ pub(super) fn routes_of(node: &Node) -> Vec<Route> {
     }
     let route =
         |cidr: &&String| Route { provider_id: machine.to_owned(), cidr: (*cidr).clone(), blackhole: false };
-    cidrs.iter().filter(|cidr| Cidr::parse(cidr).is_some()).map(route).collect()
+    cidrs.iter().filter(|cidr| cidr.parse::<Ipv4Net>().is_ok()).map(route).collect()
 }
 
 /// Whether two provider IDs name one machine: zones do not count.
@@ -63,7 +38,7 @@ fn same_machine(one: &str, other: &str) -> bool {
 }
 
 /// Compares. Only routes within `range` are deleted.
-pub(super) fn plan(nodes: &[Arc<Node>], there: &[Route], range: Option<Cidr>) -> Plan {
+pub(super) fn plan(nodes: &[Arc<Node>], there: &[Route], range: Option<Ipv4Net>) -> Plan {
     let serves = |there: &Route, wanted: &Route| {
         there.cidr == wanted.cidr && !there.blackhole && same_machine(&there.provider_id, &wanted.provider_id)
     };
@@ -79,7 +54,7 @@ pub(super) fn plan(nodes: &[Arc<Node>], there: &[Route], range: Option<Cidr>) ->
         plan.nodes.push((node.clone(), missing.collect()));
     }
     let ours = |route: &&Route| {
-        range.zip(Cidr::parse(&route.cidr)).is_some_and(|(range, cidr)| range.contains(cidr))
+        range.zip(route.cidr.parse::<Ipv4Net>().ok()).is_some_and(|(range, cidr)| range.contains(&cidr))
     };
     plan.delete = there.iter().filter(ours).filter(|route| !taken.contains(&route.cidr)).cloned().collect();
     plan

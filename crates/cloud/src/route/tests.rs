@@ -1,11 +1,11 @@
-//! Cases of the plan.
+//! Tests of the route plan.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use super::plan::{Cidr, condition, plan};
+use super::plan::{condition, plan};
 use crate::provider::Route;
 
 fn node(name: &str, machine: &str, cidr: &str) -> Arc<Node> {
@@ -32,7 +32,7 @@ fn missing_routes_are_made_and_those_of_nobody_go() {
         route("i-y", "192.168.0.0/24", false),
         route("i-z", "10.0.0.0/8", false),
     ];
-    let made = plan(&nodes, &there, Cidr::parse("10.42.0.0/16"));
+    let made = plan(&nodes, &there, "10.42.0.0/16".parse().ok());
     let missing: Vec<&str> =
         made.nodes.iter().flat_map(|(_, routes)| routes.iter().map(|r| r.cidr.as_str())).collect();
     assert_eq!(missing, ["10.42.1.0/24", "10.42.2.0/24"]);

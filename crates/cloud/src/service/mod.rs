@@ -1,10 +1,8 @@
-//! Services of type LoadBalancer get a load balancer of the cloud's, and its addresses in their status.
+//! The service controller: maintains a cloud load balancer for each Service of type LoadBalancer, and its
+//! `status.loadBalancer`.
 //!
-//! Reads Services and Nodes; writes Services' finalizer and `status.loadBalancer`, and events. Woken by Services, and by
-//! nodes that come, go, are excluded or get their provider ID.
-//!
-//! Nothing leaks: the finalizer is there before the cloud is asked for anything, and goes when the cloud has nothing left.
-//! Services with a `loadBalancerClass` belong to somebody else.
+//! It runs when a Service or the set of eligible nodes changes. The finalizer is added before the first provider call
+//! and removed after the load balancer is deleted, so nothing leaks. Services with a `loadBalancerClass` are ignored.
 
 mod plan;
 #[cfg(test)]
@@ -24,10 +22,10 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use kube::api::{Patch, PatchParams};
 use serde_json::Value;
 
-use crate::Config;
-use crate::answers::{Failure, Retries, is_not_found, when};
+use crate::config::Config;
 use crate::informers::Informers;
-use crate::provider::{Answer, LoadBalancerSpec, LoadBalancers, Provider, ProviderError};
+use crate::provider::{LoadBalancerSpec, LoadBalancers, Provider, ProviderError, ProviderResult};
+use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
 use plan::Step;
 
 const WORKERS: usize = 4;
@@ -39,10 +37,10 @@ struct Controller {
     services: Informer<Service>,
     nodes: Informer<Node>,
     provider: Arc<dyn Provider>,
-    /// What the cloud was last told, successfully. A hint: without it, the cloud is told again.
-    told: Mutex<BTreeMap<ObjectKey, LoadBalancerSpec>>,
+    /// The last spec that was applied successfully. Only a cache: without it, the spec is applied again.
+    applied: Mutex<BTreeMap<ObjectKey, LoadBalancerSpec>>,
     written: Freshness<ObjectKey>,
-    retries: Retries,
+    retries: ProviderBackoff,
     events: Recorder,
 }
 
@@ -55,9 +53,9 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         services: informers.services.clone(),
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
-        told: Mutex::default(),
+        applied: Mutex::default(),
         written: Freshness::default(),
-        retries: Retries::default(),
+        retries: ProviderBackoff::default(),
         events: Recorder::new(context, "service-controller", None),
     });
     let waiting = controller.clone();
@@ -66,7 +64,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         waiting.nodes.synced().await;
     };
     let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
-    when(context, synced, move || {
+    start_when_synced(context, synced, move || {
         if let Some(balancers) = controller.provider.load_balancers() {
             let held = controller.services.list();
             balancers.restore(&held.iter().filter_map(|service| plan::held(service)).collect::<Vec<_>>());
@@ -84,7 +82,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
 fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
     let (keys, services) = (queue.clone(), informers.services.clone());
     informers.services.on_change(move |change: Change<'_, Service>| {
-        // An address was given back: somebody may wait for one.
+        // An address was released, and another Service may be waiting for one.
         let has = |service: &Arc<Service>| plan::held(service).is_some();
         if change.old.is_some_and(has) && !change.new.is_some_and(has) {
             let waiting = |service: &&Arc<Service>| plan::wants(service) && !has(service);
@@ -108,34 +106,35 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
 }
 
 impl Controller {
-    fn told(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, LoadBalancerSpec>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn applied(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, LoadBalancerSpec>> {
+        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn balancers(&self) -> Answer<&dyn LoadBalancers> {
+    fn balancers(&self) -> ProviderResult<&dyn LoadBalancers> {
         let none = || ProviderError::Permanent("the provider has no load balancers".to_owned());
         self.provider.load_balancers().ok_or_else(none)
     }
 
-    async fn reconcile(&self, key: &ObjectKey) -> Result<Next, Failure> {
+    async fn reconcile(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         if !self.written.ready(key, self.services.revision()) {
             return Ok(Next::Done);
         }
         let service = self.services.get(key);
-        let told = self.told().get(key).cloned();
-        // Somebody took the finalizer away, or a namesake came: what there was for the old one goes first.
-        if let Some(told) =
-            told.as_ref().filter(|told| service.as_ref().is_none_or(|now| plan::id(now) != told.service))
+        let applied = self.applied().get(key).cloned();
+        // The finalizer was removed or the Service recreated: delete the old load balancer first.
+        if let Some(applied) = applied
+            .as_ref()
+            .filter(|applied| service.as_ref().is_none_or(|now| plan::id(now) != applied.service))
         {
-            self.balancers()?.delete(&told.service).await?;
-            self.told().remove(key);
+            self.balancers()?.delete(&applied.service).await?;
+            self.applied().remove(key);
         }
         let Some(service) = service else {
             self.written.forget(key);
             return Ok(Next::Done);
         };
-        let told = told.filter(|told| told.service == plan::id(&service));
-        match plan::plan(&service, &self.nodes.list(), told.as_ref())? {
+        let applied = applied.filter(|applied| applied.service == plan::id(&service));
+        match plan::plan(&service, &self.nodes.list(), applied.as_ref())? {
             Step::Nothing => {}
             Step::Delete => self.delete(key, &service).await?,
             Step::Ensure(spec) => self.ensure(key, &service, spec).await?,
@@ -148,14 +147,14 @@ impl Controller {
         self.events.event(&reference(service), kind, reason, note);
     }
 
-    async fn delete(&self, key: &ObjectKey, service: &Service) -> Result<(), Failure> {
+    async fn delete(&self, key: &ObjectKey, service: &Service) -> Result<(), ReconcileError> {
         self.event(service, EventType::Normal, "DeletingLoadBalancer", "Deleting load balancer".to_owned());
         if let Err(error) = self.balancers()?.delete(&plan::id(service)).await {
             let note = format!("Error syncing load balancer: failed to delete load balancer: {error}");
             self.event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
             return Err(error.into());
         }
-        self.told().remove(key);
+        self.applied().remove(key);
         let mut current = service.clone();
         if let Some(status) = plan::status_change(service, &[]) {
             let Some(written) = self.patch(key, &status, true).await? else { return Ok(()) };
@@ -173,9 +172,9 @@ impl Controller {
         key: &ObjectKey,
         service: &Service,
         spec: LoadBalancerSpec,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ReconcileError> {
         if let Some(change) = plan::with_finalizer(service) {
-            // If it is gone, or another by now, the cloud is not asked: the change queues the key again.
+            // If the Service was deleted or replaced, skip the provider; that change requeues the key.
             if self.patch(key, &change, false).await?.is_none() {
                 return Ok(());
             }
@@ -191,8 +190,8 @@ impl Controller {
         let ingress = match self.balancers()?.ensure(&spec).await {
             Ok(ingress) => ingress,
             Err(error) => {
-                // What the cloud has now is not known any more.
-                self.told().remove(key);
+                // The load balancer's state is now unknown.
+                self.applied().remove(key);
                 let note = format!("Error syncing load balancer: failed to ensure load balancer: {error}");
                 self.event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
                 return Err(error.into());
@@ -201,7 +200,7 @@ impl Controller {
         if let Some(status) = plan::status_change(service, &ingress) {
             self.patch(key, &status, true).await?;
         }
-        self.told().insert(key.clone(), spec);
+        self.applied().insert(key.clone(), spec);
         self.event(service, EventType::Normal, "EnsuredLoadBalancer", "Ensured load balancer".to_owned());
         Ok(())
     }
@@ -211,26 +210,31 @@ impl Controller {
         key: &ObjectKey,
         service: &Service,
         spec: LoadBalancerSpec,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ReconcileError> {
         if spec.nodes.is_empty() {
             let note = "There are no available nodes for LoadBalancer".to_owned();
             self.event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
         }
         if let Err(error) = self.balancers()?.update(&spec).await {
-            self.told().remove(key);
+            self.applied().remove(key);
             let names: Vec<&str> = spec.nodes.iter().map(|node| node.name.as_str()).collect();
             let note = format!("Error updating load balancer with new hosts {names:?}: {error}");
             self.event(service, EventType::Warning, "UpdateLoadBalancerFailed", note);
             return Err(error.into());
         }
-        self.told().insert(key.clone(), spec);
+        self.applied().insert(key.clone(), spec);
         let note = "Updated load balancer with new hosts".to_owned();
         self.event(service, EventType::Normal, "UpdatedLoadBalancer", note);
         Ok(())
     }
 
     /// The Service as it is now; `None` if it is gone.
-    async fn patch(&self, key: &ObjectKey, change: &Value, status: bool) -> Result<Option<Service>, Failure> {
+    async fn patch(
+        &self,
+        key: &ObjectKey,
+        change: &Value,
+        status: bool,
+    ) -> Result<Option<Service>, ReconcileError> {
         let api: Api<Service> = Api::namespaced(self.client.clone(), &key.namespace);
         let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
         let written = match status {

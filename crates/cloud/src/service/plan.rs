@@ -1,4 +1,4 @@
-//! Whether a Service wants a load balancer, which, and what is to be done now. Pure.
+//! Computes a Service's desired load balancer and the next step. Pure.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -10,16 +10,16 @@ use serde_json::{Value, json};
 use crate::node::plan::node_ref;
 use crate::provider::{Ingress, LoadBalancerPort, LoadBalancerSpec, NodeRef, ProviderError, ServiceId};
 
-/// Holds a Service until the cloud has nothing left for it.
+/// The finalizer that keeps a Service until its load balancer is deleted.
 pub(super) const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// Nodes with this label take no connections from load balancers.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// The label that excludes a node from load balancers.
+const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
-/// What to do now.
+/// The next step for a Service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Nothing,
-    /// It wants none (any more), and may have one.
+    /// Delete any load balancer that the Service has.
     Delete,
     /// Something has changed, or nothing is known.
     Ensure(LoadBalancerSpec),
@@ -51,7 +51,7 @@ pub(super) fn id(service: &Service) -> ServiceId {
     ServiceId { key: ObjectKey::of(service), uid: service.metadata.uid.clone().unwrap_or_default() }
 }
 
-/// What it has, by its status.
+/// The addresses in its status.
 pub(super) fn held(service: &Service) -> Option<(ServiceId, Vec<Ingress>)> {
     let ingress = ingress(service);
     (concerns(service) && !ingress.is_empty()).then(|| (id(service), ingress))
@@ -70,19 +70,19 @@ fn ingress(service: &Service) -> Vec<Ingress> {
 /// The node as a target of load balancers, if it is one. Readiness does not matter: health checks are the load balancer's, and
 /// a set of nodes that flaps would cut connections.
 pub(super) fn target(node: &Arc<Node>) -> Option<NodeRef> {
-    let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDED));
+    let excluded = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(EXCLUDE_LABEL));
     let leaves = node.metadata.deletion_timestamp.is_some();
-    // The cloud does not know it before its own controller has.
+    // An uninitialized node has no provider ID yet.
     let unknown = crate::node::plan::is_uninitialized(node);
     // Addresses are not what targets are found by, and change more often.
     (!excluded && !leaves && !unknown).then(|| NodeRef { addresses: Vec::new(), ..node_ref(node) })
 }
 
-/// What to do, given what the cloud was last told.
+/// The next step, given the last applied spec.
 pub(super) fn plan(
     service: &Service,
     nodes: &[Arc<Node>],
-    told: Option<&LoadBalancerSpec>,
+    applied: Option<&LoadBalancerSpec>,
 ) -> Result<Step, ProviderError> {
     if !concerns(service) {
         return Ok(Step::Nothing);
@@ -91,13 +91,13 @@ pub(super) fn plan(
         return Ok(Step::Delete);
     }
     let spec = wanted(service, nodes.iter().filter_map(target).collect())?;
-    let Some(told) = told.filter(|_| !ingress(service).is_empty() && has_finalizer(service)) else {
+    let Some(applied) = applied.filter(|_| !ingress(service).is_empty() && has_finalizer(service)) else {
         return Ok(Step::Ensure(spec));
     };
-    if *told == spec {
+    if *applied == spec {
         return Ok(Step::Nothing);
     }
-    let others = LoadBalancerSpec { nodes: spec.nodes.clone(), ..told.clone() };
+    let others = LoadBalancerSpec { nodes: spec.nodes.clone(), ..applied.clone() };
     Ok(if others == spec { Step::Update(spec) } else { Step::Ensure(spec) })
 }
 
@@ -146,7 +146,7 @@ pub(super) fn status_change(service: &Service, wanted: &[Ingress]) -> Option<Val
         [] => Value::Null,
         some => some.iter().map(one).collect(),
     };
-    // The UID: a namesake's status is another's.
+    // The UID guards against a recreated Service.
     Some(json!({"metadata": {"uid": service.metadata.uid}, "status": {"loadBalancer": {"ingress": list}}}))
 }
 
@@ -166,7 +166,7 @@ pub(super) fn without_finalizer(service: &Service) -> Option<Value> {
     has_finalizer(service).then(|| finalizers(service, &all))
 }
 
-/// The list is replaced as a whole: only in the object as it was seen, or somebody else's finalizer may get lost.
+/// The patch replaces the list, so it is conditional on the resourceVersion to keep other finalizers.
 fn finalizers(service: &Service, all: &[String]) -> Value {
     let metadata = &service.metadata;
     json!({"metadata": {"uid": metadata.uid, "resourceVersion": metadata.resource_version, "finalizers": all}})

@@ -1,4 +1,4 @@
-//! Cases of the plan.
+//! Tests of the service plan.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ fn node(changes: &Value) -> Arc<Node> {
     Arc::new(serde_json::from_value(api_machinery::patch::merge::apply(&plain, changes)).expect("a node"))
 }
 
-fn told(service: &Service, nodes: &[Arc<Node>]) -> LoadBalancerSpec {
+fn applied(service: &Service, nodes: &[Arc<Node>]) -> LoadBalancerSpec {
     match plan(service, nodes, None) {
         Ok(Step::Ensure(spec)) => spec,
         other => panic!("{other:?}"),
@@ -55,7 +55,7 @@ fn who_wants_a_load_balancer_from_us() {
 #[test]
 fn the_cloud_is_told_what_it_was_not_told_before() {
     let (plain, one) = (service(&json!({})), [node(&json!({}))]);
-    let before = told(&plain, &one);
+    let before = applied(&plain, &one);
     assert_eq!(before.nodes.len(), 1);
     let step = |changes: Value, nodes: &[Arc<Node>]| match plan(&service(&changes), nodes, Some(&before)) {
         Ok(Step::Nothing) => "nothing",
@@ -84,7 +84,7 @@ fn the_cloud_is_told_what_it_was_not_told_before() {
 fn health_checks_are_for_the_local_policy() {
     let port = |policy: &str| {
         let changes = json!({"spec": {"externalTrafficPolicy": policy, "healthCheckNodePort": 31000}});
-        told(&service(&changes), &[]).health_check_port
+        applied(&service(&changes), &[]).health_check_port
     };
     assert_eq!((port("Local"), port("Cluster")), (Some(31000), None));
 }

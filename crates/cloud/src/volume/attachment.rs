@@ -1,4 +1,4 @@
-//! VolumeAttachments are carried out: attached while they are there, detached when they go.
+//! Attaches and detaches volumes as VolumeAttachments are created and deleted.
 
 use component::Api;
 use component::ObjectKey;
@@ -8,16 +8,16 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 
-use super::{Controller, UNDER_WAY, plan};
-use crate::answers::{Failure, is_not_found};
+use super::{Controller, POLL_INTERVAL, plan};
 use crate::node::plan::node_ref;
 use crate::provider::{NodeRef, Progress, ProviderError};
+use crate::reconcile::{ReconcileError, is_not_found};
 
-/// Where a volume was attached, for when the node is gone.
-const MACHINE: &str = "skiff.dev/provider-id";
+/// The annotation with the instance's provider ID, for detaching after the Node is deleted.
+const PROVIDER_ID_ANNOTATION: &str = "skiff.dev/provider-id";
 
 impl Controller {
-    pub(super) async fn reconcile_attachment(&self, key: &ObjectKey) -> Result<Next, Failure> {
+    pub(super) async fn reconcile_attachment(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         let Some(attachment) = self.attachments.get(key) else { return Ok(Next::Done) };
         let held = plan::has_finalizer(&attachment.metadata, self.provisioner);
         if attachment.spec.attacher != self.provisioner || !held {
@@ -30,7 +30,7 @@ impl Controller {
             false if attached => return Ok(Next::Done),
             false => self.attach(key, &attachment).await,
         };
-        if let Err(Failure::Cloud(error)) = &done {
+        if let Err(ReconcileError::Cloud(error)) = &done {
             let what = if leaves { "detachError" } else { "attachError" };
             let said = json!({"time": self.clock.now_rfc3339(), "message": error.to_string()});
             self.patch_attachment(key, &json!({"status": {"attached": attached, what: said}}), true).await?;
@@ -40,13 +40,15 @@ impl Controller {
         done
     }
 
-    /// The machine: as the node says, or as was noted when the volume was attached.
+    /// The instance, from the Node or else from the attachment's annotation.
     fn machine(&self, attachment: &VolumeAttachment) -> NodeRef {
         let name = &attachment.spec.node_name;
         let node = self.nodes.get(&ObjectKey::new("", name.as_str()));
         let mut node =
             node.map_or_else(|| NodeRef { name: name.clone(), ..NodeRef::default() }, |node| node_ref(&node));
-        if let Some(noted) = attachment.metadata.annotations.as_ref().and_then(|all| all.get(MACHINE)) {
+        if let Some(noted) =
+            attachment.metadata.annotations.as_ref().and_then(|all| all.get(PROVIDER_ID_ANNOTATION))
+        {
             node.provider_id = Some(noted.clone());
         }
         node
@@ -57,19 +59,27 @@ impl Controller {
         plan::handle(&volume, self.provisioner).map(str::to_owned)
     }
 
-    async fn attach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, Failure> {
+    async fn attach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
         let Some(handle) = self.handle(attachment) else {
             let volume = plan::attached(attachment);
             return Err(ProviderError::NotFound(format!("PersistentVolume {volume}")).into());
         };
         let machine = self.machine(attachment);
-        let noted = attachment.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MACHINE));
+        let noted = attachment
+            .metadata
+            .annotations
+            .as_ref()
+            .is_some_and(|all| all.contains_key(PROVIDER_ID_ANNOTATION));
         if let Some(provider_id) = machine.provider_id.as_ref().filter(|_| !noted) {
-            self.patch_attachment(key, &json!({"metadata": {"annotations": {MACHINE: provider_id}}}), false)
-                .await?;
+            self.patch_attachment(
+                key,
+                &json!({"metadata": {"annotations": {PROVIDER_ID_ANNOTATION: provider_id}}}),
+                false,
+            )
+            .await?;
         }
         match self.cloud()?.attach(&handle, &machine).await? {
-            Progress::Pending => Ok(Next::After(UNDER_WAY)),
+            Progress::Pending => Ok(Next::After(POLL_INTERVAL)),
             Progress::Done(device) => {
                 let status = json!({
                     "attached": true, "attachError": null, "attachmentMetadata": {"devicePath": device},
@@ -80,11 +90,11 @@ impl Controller {
         }
     }
 
-    async fn detach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, Failure> {
+    async fn detach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
         // A PersistentVolume that is gone was deleted with its volume, which is attached nowhere.
         if let Some(handle) = self.handle(attachment) {
             match self.cloud()?.detach(&handle, &self.machine(attachment)).await? {
-                Progress::Pending => return Ok(Next::After(UNDER_WAY)),
+                Progress::Pending => return Ok(Next::After(POLL_INTERVAL)),
                 Progress::Done(()) => {}
             }
         }
@@ -93,7 +103,12 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    async fn patch_attachment(&self, key: &ObjectKey, change: &Value, status: bool) -> Result<(), Failure> {
+    async fn patch_attachment(
+        &self,
+        key: &ObjectKey,
+        change: &Value,
+        status: bool,
+    ) -> Result<(), ReconcileError> {
         let api: Api<VolumeAttachment> = Api::all(self.client.clone());
         let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
         let written = match status {

@@ -1,4 +1,4 @@
-//! Claims: a volume is made, a PersistentVolume for it, the claim is bound to it; and it grows when more is asked for.
+//! Provisions, binds and expands the volumes of PVCs.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
 use super::plan::{self, ClaimStep};
-use super::{Controller, UNDER_WAY};
-use crate::answers::{Failure, is_already_exists, is_not_found};
+use super::{Controller, POLL_INTERVAL};
 use crate::provider::{Progress, ProviderError, VolumeSpec};
+use crate::reconcile::{ReconcileError, is_already_exists, is_not_found};
 
 impl Controller {
-    pub(super) async fn reconcile_claim(&self, key: &ObjectKey) -> Result<Next, Failure> {
+    pub(super) async fn reconcile_claim(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         if !self.claim_writes.ready(key, self.claims.revision()) {
             return Ok(Next::Done);
         }
@@ -51,7 +51,7 @@ impl Controller {
             (Ok(ClaimStep::Nothing | ClaimStep::Provision(_)), _) => Ok(Next::Done),
             (Err(error), _) => Err(error.into()),
         };
-        if let Err(Failure::Cloud(error)) = &done {
+        if let Err(ReconcileError::Cloud(error)) = &done {
             let bound = plan::volume_of(&claim).is_some();
             let reason = if bound { "VolumeResizeFailed" } else { "ProvisioningFailed" };
             let what = if bound { "failed to resize volume" } else { "failed to provision volume" };
@@ -72,7 +72,7 @@ impl Controller {
         claim: &PersistentVolumeClaim,
         class: &StorageClass,
         spec: VolumeSpec,
-    ) -> Result<Next, Failure> {
+    ) -> Result<Next, ReconcileError> {
         if !plan::has_finalizer(&claim.metadata, self.provisioner) {
             let note = format!("External provisioner is provisioning volume for claim \"{key}\"");
             self.events.event(&reference(claim), EventType::Normal, "Provisioning", note);
@@ -81,7 +81,7 @@ impl Controller {
             return self.patch_claim(key, &change, false).await.map(|_| Next::Done);
         }
         let Progress::Done(made) = self.cloud()?.create(&spec).await? else {
-            return Ok(Next::After(UNDER_WAY));
+            return Ok(Next::After(POLL_INTERVAL));
         };
         let volumes: Api<PersistentVolume> = Api::all(self.client.clone());
         let volume = plan::persistent_volume(claim, class, self.provisioner, &made);
@@ -101,8 +101,8 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    /// The claim goes before it was bound.
-    async fn clean_up(&self, key: &ObjectKey, claim: &PersistentVolumeClaim) -> Result<Next, Failure> {
+    /// Cleans up after a PVC that is deleted before it was bound.
+    async fn clean_up(&self, key: &ObjectKey, claim: &PersistentVolumeClaim) -> Result<Next, ReconcileError> {
         let name = plan::volume_name(claim);
         // Not the cache: it may not show yet what was created a moment ago.
         if Api::<PersistentVolume>::all(self.client.clone()).get_opt(&name).await?.is_none() {
@@ -118,7 +118,7 @@ impl Controller {
         key: &ObjectKey,
         claim: &PersistentVolumeClaim,
         class: Option<Arc<StorageClass>>,
-    ) -> Result<Next, Failure> {
+    ) -> Result<Next, ReconcileError> {
         let Some(name) = plan::volume_of(claim) else { return Ok(Next::Done) };
         // A volume that is not in the cache yet queues its claim when it is.
         let Some(volume) = self.volumes.get(&name) else { return Ok(Next::Done) };
@@ -150,9 +150,9 @@ impl Controller {
         claim: &PersistentVolumeClaim,
         (name, handle): (&ObjectKey, &str),
         wanted: i64,
-    ) -> Result<Next, Failure> {
+    ) -> Result<Next, ReconcileError> {
         let Progress::Done(size) = self.cloud()?.resize(handle, wanted).await? else {
-            return Ok(Next::After(UNDER_WAY));
+            return Ok(Next::After(POLL_INTERVAL));
         };
         let capacity = json!({"storage": format!("{size}Gi")});
         self.patch_volume(name, &json!({"spec": {"capacity": capacity}}), false).await?;
@@ -172,7 +172,7 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    async fn patch_claim(&self, key: &ObjectKey, change: &Value, status: bool) -> Result<(), Failure> {
+    async fn patch_claim(&self, key: &ObjectKey, change: &Value, status: bool) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
         let written = match status {
@@ -192,7 +192,7 @@ impl Controller {
         key: &ObjectKey,
         change: &Value,
         status: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ReconcileError> {
         let api: Api<PersistentVolume> = Api::all(self.client.clone());
         let (parameters, change) = (PatchParams::default(), Patch::Merge(change));
         let written = match status {

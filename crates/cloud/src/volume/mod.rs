@@ -1,22 +1,20 @@
-//! Volumes of the cloud's for claims of a StorageClass that names its provisioner; for other classes nothing is done.
+//! The volume controllers, for PVCs whose StorageClass names the provider's provisioner.
 //!
-//! - [`claim`]: a claim gets a volume and a PersistentVolume, is bound to it, and grows.
-//! - [`release`]: a PersistentVolume whose claim is gone is deleted, with the cloud's volume, or kept, as its policy says.
-//! - [`wanted`]: a VolumeAttachment for each node where pods use a volume.
-//! - [`attachment`]: VolumeAttachments are carried out.
+//! - [`claim`] provisions, binds and expands.
+//! - [`release`] applies the reclaim policy once a PVC is deleted.
+//! - [`desired_attachments`] creates a VolumeAttachment for each node whose pods use a volume.
+//! - [`attachment`] attaches and detaches.
 //!
-//! Nothing leaks: a finalizer is on the claim before the cloud is asked for a volume, and on the PersistentVolume from then on;
-//! volumes are found by the tag that holds the PersistentVolume's name.
-//!
-//! Deliberately absent: binding claims to volumes that exist already, snapshots, and what happens on nodes.
+//! Nothing leaks: the PVC gets a finalizer before the volume is created, and the PersistentVolume takes it over.
+//! Binding to existing volumes, snapshots and mounting are not handled here.
 
 mod attachment;
 mod claim;
+mod desired_attachments;
 mod plan;
 mod release;
 #[cfg(test)]
 mod tests;
-mod wanted;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,16 +28,16 @@ use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 
-use crate::Config;
-use crate::answers::{Failure, Retries, when};
+use crate::config::Config;
 use crate::informers::{Informers, follow};
-use crate::provider::{Answer, Provider, ProviderError, Volumes};
+use crate::provider::{Provider, ProviderError, ProviderResult, Volumes};
+use crate::reconcile::{ProviderBackoff, ReconcileError, start_when_synced};
 
 const WORKERS: usize = 4;
-/// How soon something that the cloud has under way is looked at again.
-const UNDER_WAY: Duration = Duration::from_secs(1);
+/// The interval at which a pending cloud operation is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What all four share.
+/// The state that the four controllers share.
 struct Controller {
     client: kube::Client,
     clock: api_machinery::clock::Clock,
@@ -54,11 +52,11 @@ struct Controller {
     claim_writes: Freshness<ObjectKey>,
     volume_writes: Freshness<ObjectKey>,
     attachment_writes: Freshness<ObjectKey>,
-    retries: Retries,
+    retries: ProviderBackoff,
     events: Recorder,
 }
 
-/// The queues, by what their keys name.
+/// The workqueues, by the kind of their keys.
 #[derive(Clone, Default)]
 struct Queues {
     claims: Queue<ObjectKey>,
@@ -84,7 +82,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         claim_writes: Freshness::default(),
         volume_writes: Freshness::default(),
         attachment_writes: Freshness::default(),
-        retries: Retries::default(),
+        retries: ProviderBackoff::default(),
         events: Recorder::new(context, volumes.provisioner(), None),
     });
     let queues = Queues::default();
@@ -92,7 +90,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let waiting = controller.clone();
     let synced = async move { waiting.synced().await };
     let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
-    when(context, synced, move || {
+    start_when_synced(context, synced, move || {
         // Each kind of key with the reconciler that understands it.
         macro_rules! run {
             ($name:literal, $queue:expr, $reconcile:ident) => {
@@ -100,7 +98,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
                 controller::run(&tasks, shutdown.clone(), $name, $queue, WORKERS, move |key: ObjectKey| {
                     let it = it.clone();
                     async move {
-                        let result: Result<Next, Failure> = it.$reconcile(&key).await;
+                        let result: Result<Next, ReconcileError> = it.$reconcile(&key).await;
                         it.retries.settle(&format!("{} {key}", $name), result)
                     }
                 });
@@ -108,13 +106,13 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         }
         run!("volume-claim", queues.claims, reconcile_claim);
         run!("volume-release", queues.released, reconcile_release);
-        run!("volume-wanted", queues.wanted, reconcile_wanted);
+        run!("volume-wanted", queues.wanted, reconcile_desired_attachments);
         run!("volume-attachment", queues.attachments, reconcile_attachment);
     });
 }
 
 impl Controller {
-    fn cloud(&self) -> Answer<&dyn Volumes> {
+    fn cloud(&self) -> ProviderResult<&dyn Volumes> {
         let none = || ProviderError::Permanent("the provider has no volumes".to_owned());
         self.provider.volumes().ok_or_else(none)
     }

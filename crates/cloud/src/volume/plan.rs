@@ -1,4 +1,4 @@
-//! What claims, volumes, pods and nodes say about each other. Pure.
+//! Decisions about PVCs, PersistentVolumes and their attachments. Pure.
 
 use std::sync::Arc;
 
@@ -11,19 +11,19 @@ use serde_json::{Value, json};
 
 use crate::provider::{ProviderError, Volume, VolumeSpec};
 
-/// Who made a volume.
+/// The annotation that names a volume's provisioner.
 pub(super) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The node that the scheduler chose for the first pod of a claim.
+/// The annotation with the node that the scheduler chose for a PVC's first pod.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const GIB: i64 = 1 << 30;
 
-/// What a claim is in need of.
+/// The next step for a PVC.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ClaimStep {
     Nothing,
-    /// The first pod decides in which zone, and there is none yet.
+    /// The first pod decides the zone, and there is none yet.
     Wait,
-    /// It goes, and what was made for it may have no PersistentVolume.
+    /// It is being deleted, and its volume may have no PersistentVolume.
     CleanUp,
     Provision(VolumeSpec),
     /// It is bound: its status, and its size, may be behind.
@@ -73,22 +73,23 @@ pub(super) fn uses(pod: &Arc<Pod>) -> Vec<(ObjectKey, String)> {
         .collect()
 }
 
-/// By which a provisioner holds claims, volumes and attachments. The API wants a path behind the domain.
+/// The provisioner's finalizer on PVCs, PersistentVolumes and VolumeAttachments. The API requires a path after the
+/// domain.
 pub(super) fn finalizer(provisioner: &str) -> String {
     format!("{provisioner}/volume")
 }
 
-/// Whether a finalizer is a provisioner's. What it held before the API insisted on a path has its bare name.
+/// Whether a finalizer is the provisioner's. Older objects have its bare name.
 fn is_own(one: &str, provisioner: &str) -> bool {
     one == provisioner || one == finalizer(provisioner)
 }
 
-/// Whether a provisioner holds the object.
+/// Whether the object has the provisioner's finalizer.
 pub(super) fn has_finalizer(metadata: &ObjectMeta, provisioner: &str) -> bool {
     metadata.finalizers.iter().flatten().any(|one| is_own(one, provisioner))
 }
 
-/// Metadata for a merge patch by which a provisioner holds the object, or lets it go, for the object as it was seen.
+/// The metadata of a conditional merge patch that adds or removes the provisioner's finalizer.
 pub(super) fn finalizers(metadata: &ObjectMeta, provisioner: &str, present: bool) -> Value {
     let mut all = metadata.finalizers.clone().unwrap_or_default();
     all.retain(|one| !is_own(one, provisioner));
@@ -143,7 +144,7 @@ pub(super) fn claim(
     }
     if let Some(mode) = spec.access_modes.iter().flatten().find(|mode| !mode.starts_with("ReadWriteOnce")) {
         return Err(ProviderError::Permanent(format!(
-            "access mode {mode} is not supported: one node has a volume"
+            "access mode {mode} is not supported: a volume attaches to one node"
         )));
     }
     let selected = claim.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));

@@ -1,4 +1,4 @@
-//! PersistentVolumes that were made for claims: bound as long as the claim is there, then deleted or kept.
+//! Applies the reclaim policy to provisioned PersistentVolumes whose PVC is deleted.
 
 use component::Api;
 use component::ObjectKey;
@@ -9,10 +9,10 @@ use kube::api::{DeleteParams, Preconditions};
 use serde_json::json;
 
 use super::{Controller, plan};
-use crate::answers::{Failure, is_not_found};
+use crate::reconcile::{ReconcileError, is_not_found};
 
 impl Controller {
-    pub(super) async fn reconcile_release(&self, key: &ObjectKey) -> Result<Next, Failure> {
+    pub(super) async fn reconcile_release(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         if !self.volume_writes.ready(key, self.volumes.revision()) {
             return Ok(Next::Done);
         }
@@ -35,14 +35,14 @@ impl Controller {
         let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
         match policy {
             Some("Delete") => self.delete(key, &volume, handle).await,
-            // Kept: whoever deletes the object keeps the cloud's volume.
+            // With the Retain policy, deleting the object keeps the cloud volume.
             _ if volume.metadata.deletion_timestamp.is_some() => self.let_go(key, &volume).await,
             _ => Ok(Next::Done),
         }
     }
 
-    /// Asks the API, and not a cache that may be older than the volume, before a volume is given up.
-    async fn is_claimed(&self, volume: &PersistentVolume) -> Result<bool, Failure> {
+    /// Checks the API, because the cache may be older than the volume that is about to be deleted.
+    async fn is_claimed(&self, volume: &PersistentVolume) -> Result<bool, ReconcileError> {
         let uid = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.clone());
         let key = plan::claim_of(volume);
         if self.claims.get(&key).is_some_and(|claim| claim.metadata.uid == uid) {
@@ -57,7 +57,7 @@ impl Controller {
         key: &ObjectKey,
         volume: &PersistentVolume,
         handle: &str,
-    ) -> Result<Next, Failure> {
+    ) -> Result<Next, ReconcileError> {
         if let Err(error) = self.cloud()?.delete(handle).await {
             let note = error.to_string();
             self.events.event(&reference(volume), EventType::Warning, "VolumeFailedDelete", note);
@@ -75,7 +75,7 @@ impl Controller {
         self.let_go(key, volume).await
     }
 
-    async fn let_go(&self, key: &ObjectKey, volume: &PersistentVolume) -> Result<Next, Failure> {
+    async fn let_go(&self, key: &ObjectKey, volume: &PersistentVolume) -> Result<Next, ReconcileError> {
         let change = json!({"metadata": plan::finalizers(&volume.metadata, self.provisioner, false)});
         self.patch_volume(key, &change, false).await?;
         Ok(Next::Done)

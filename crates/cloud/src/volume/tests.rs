@@ -1,4 +1,4 @@
-//! Cases of the plan.
+//! Tests of the volume plan.
 
 use api_machinery::patch::merge;
 use component::ObjectKey;
@@ -60,7 +60,7 @@ fn what_a_claim_needs() {
     let cloned = json!({"spec": {"dataSource": {"kind": "PersistentVolumeClaim", "name": "a"}}});
     assert!(step(cloned, &now, None).starts_with("dataSource is not supported"));
     let many = step(json!({"spec": {"accessModes": ["ReadWriteMany"]}}), &now, None);
-    assert_eq!(many, "access mode ReadWriteMany is not supported: one node has a volume");
+    assert_eq!(many, "access mode ReadWriteMany is not supported: a volume attaches to one node");
 }
 
 #[test]

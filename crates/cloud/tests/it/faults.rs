@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use cloud::aws::client::Parameters;
 use cloud::provider::{
-    Answer, LoadBalancerPort, LoadBalancerSpec, LoadBalancers, NodeRef, Progress, ProviderError, Route,
-    Routes, ServiceId, VolumeSpec, Volumes,
+    LoadBalancerPort, LoadBalancerSpec, LoadBalancers, NodeRef, Progress, ProviderError, ProviderResult,
+    Route, Routes, ServiceId, VolumeSpec, Volumes,
 };
 use component::ObjectKey;
 
@@ -156,7 +156,7 @@ async fn answers_that_cannot_be_believed_change_nothing() {
     let nonsense = ["not XML", "<Response>", "", "<!DOCTYPE a [<!ENTITY b 'c'>]><a>&b;</a>"];
     for body in nonsense {
         moto.fail("DescribeVolumes", [Fault::Lie(body.to_owned())]);
-        let failed = aws.delete("vol-1").await.expect_err("no answer");
+        let failed = aws.delete("vol-1").await.expect_err("no response");
         assert!(matches!(failed, ProviderError::Transient(_)), "{failed}");
     }
     // Larger than any page, and pages without end.
@@ -165,7 +165,7 @@ async fn answers_that_cannot_be_believed_change_nothing() {
     let page = "<R><volumeSet/><nextToken>again</nextToken></R>".to_owned();
     moto.fail("DescribeVolumes", [Fault::Lie(page.clone()), Fault::Lie(page)]);
     let endless = aws.delete("vol-1").await.expect_err("endless");
-    assert!(endless.to_string().contains("does not end"), "{endless}");
+    assert!(endless.to_string().contains("too many pages"), "{endless}");
     // Permanent refusals are not repeated.
     let before = moto.count("DescribeVolumes");
     moto.fail("DescribeVolumes", [Fault::Refuse(403, None, error("UnauthorizedOperation"))]);
@@ -251,7 +251,7 @@ async fn a_volume_is_made_once_attached_grown_and_removed() {
 /// Tries until something is done, as controllers do, whatever goes wrong meanwhile for a moment.
 async fn insist<T, F>(mut ask: impl FnMut() -> F) -> T
 where
-    F: Future<Output = Answer<Progress<T>>>,
+    F: Future<Output = ProviderResult<Progress<T>>>,
 {
     for _ in 0..20 {
         match ask().await {
@@ -334,7 +334,7 @@ async fn what_is_not_the_clusters_is_not_deleted() {
     let parameters = Parameters::default().with("AvailabilityZone", "us-east-1a").with("Size", "1");
     let foreign = moto.value("CreateVolume", parameters, "volumeId").await;
     let refused = aws.delete(&foreign).await.expect_err("refused");
-    assert!(refused.to_string().contains("not this cluster's"), "{refused}");
+    assert!(refused.to_string().contains("lacks this cluster's tag"), "{refused}");
     let unknown =
         VolumeSpec { parameters: BTreeMap::from([("speed".to_owned(), "9".to_owned())]), ..volume("pvc-2") };
     let refused = aws.create(&unknown).await.expect_err("refused");

@@ -354,7 +354,7 @@ fn answer(status: u16, retry: Option<u64>, body: String) -> Response<Full<Bytes>
 /// Tries until something is done; it is asked again without delay, as it is in progress only because it is asked for.
 pub async fn settle<T, F>(mut ask: impl FnMut() -> F) -> T
 where
-    F: Future<Output = cloud::provider::Answer<cloud::provider::Progress<T>>>,
+    F: Future<Output = cloud::provider::ProviderResult<cloud::provider::Progress<T>>>,
 {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     loop {

@@ -1,4 +1,4 @@
-//! What refusals mean to a controller: the API server's, and a cloud's (how long to wait).
+//! Error handling and backoff that the cloud controllers share.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,13 +15,13 @@ pub(crate) fn is_not_found(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
 }
 
-/// A namesake exists. (A conflict of revisions has the same code.)
+/// The name is taken. A resourceVersion conflict has the same status code.
 pub(crate) fn is_already_exists(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.reason == "AlreadyExists")
 }
 
-/// Starts something when `synced` is done, unless the component ends before.
-pub(crate) fn when<S>(context: &Context, synced: S, start: impl FnOnce() + Send + 'static)
+/// Calls `start` once `synced` completes, unless the component shuts down first.
+pub(crate) fn start_when_synced<S>(context: &Context, synced: S, start: impl FnOnce() + Send + 'static)
 where
     S: Future<Output = ()> + Send + 'static,
 {
@@ -33,46 +33,46 @@ where
     });
 }
 
-/// Why a reconciler did not get to its end.
+/// A failed reconciliation.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
-    /// The API server refused, or is away: the queue tries again soon.
+pub(crate) enum ReconcileError {
+    /// An API error. The workqueue retries soon.
     #[error(transparent)]
     Api(#[from] kube::Error),
-    /// The cloud refused, or is away: clouds are asked less often.
+    /// A provider error, which is retried with a longer backoff.
     #[error(transparent)]
     Cloud(#[from] ProviderError),
 }
 
-/// How long keys wait after a cloud's refusals: as upstream, 5 s at first and 5 min at last.
+/// Per-key backoff after provider errors: as upstream, from 5 s to 5 min.
 #[derive(Debug, Default)]
-pub(crate) struct Retries {
+pub(crate) struct ProviderBackoff {
     failures: Mutex<BTreeMap<String, u32>>,
 }
 
-const FIRST: Duration = Duration::from_secs(5);
-const LAST: Duration = Duration::from_secs(300);
+const MIN_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 
-impl Retries {
-    /// Turns what a reconciler returned into what its queue does.
-    pub(crate) fn settle(&self, key: &str, result: Result<Next, Failure>) -> kube::Result<Next> {
+impl ProviderBackoff {
+    /// Converts a reconciler's result to the workqueue's next step.
+    pub(crate) fn settle(&self, key: &str, result: Result<Next, ReconcileError>) -> kube::Result<Next> {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         match result {
             Ok(next) => {
                 failures.remove(key);
                 Ok(next)
             }
-            Err(Failure::Api(error)) => Err(error),
-            Err(Failure::Cloud(error)) => {
+            Err(ReconcileError::Api(error)) => Err(error),
+            Err(ReconcileError::Cloud(error)) => {
                 let count = failures.entry(key.to_owned()).or_default();
-                let backoff = retry::Backoff::new(FIRST, LAST).delay(*count);
+                let backoff = retry::Backoff::new(MIN_BACKOFF, MAX_BACKOFF).delay(*count);
                 *count += 1;
                 let delay = match error {
-                    ProviderError::Throttled { retry_after, .. } => retry_after.max(FIRST),
-                    ProviderError::Permanent(_) => LAST,
+                    ProviderError::Throttled { retry_after, .. } => retry_after.max(MIN_BACKOFF),
+                    ProviderError::Permanent(_) => MAX_BACKOFF,
                     ProviderError::NotFound(_) | ProviderError::Transient(_) => backoff,
                 };
-                tracing::info!(key, %error, seconds = delay.as_secs(), "the cloud refused; trying again");
+                tracing::warn!(key, %error, seconds = delay.as_secs(), "cloud provider request failed; retrying");
                 Ok(Next::After(delay))
             }
         }
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_cloud_is_asked_ever_later_and_as_it_says() {
-        let retries = Retries::default();
+        let retries = ProviderBackoff::default();
         let wait = |error: ProviderError| match retries.settle("k", Err(error.into())) {
             Ok(Next::After(delay)) => delay.as_secs(),
             other => panic!("{other:?}"),

@@ -1,4 +1,4 @@
-//! VolumeAttachments: there is one for the node whose pods use a volume.
+//! Creates and deletes VolumeAttachments, so that each volume is attached where its pods run.
 
 use std::collections::BTreeSet;
 
@@ -13,11 +13,14 @@ use pod_rules::attachments;
 use serde_json::json;
 
 use super::{Controller, plan};
-use crate::answers::{Failure, is_already_exists, is_not_found};
+use crate::reconcile::{ReconcileError, is_already_exists, is_not_found};
 
 impl Controller {
-    /// The key is a PersistentVolume's; the empty one stands for claims without.
-    pub(super) async fn reconcile_wanted(&self, key: &ObjectKey) -> Result<Next, Failure> {
+    /// The key is a PersistentVolume's name. The empty key stands for unbound PVCs.
+    pub(super) async fn reconcile_desired_attachments(
+        &self,
+        key: &ObjectKey,
+    ) -> Result<Next, ReconcileError> {
         if !self.attachment_writes.ready(key, self.attachments.revision()) {
             return Ok(Next::Done);
         }
@@ -61,7 +64,7 @@ impl Controller {
         key: &ObjectKey,
         handle: &str,
         node: &str,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), ReconcileError> {
         let attachment = json!({
             "metadata": {
                 "name": attachments::name(self.provisioner, handle, node), "finalizers": [plan::finalizer(self.provisioner)],

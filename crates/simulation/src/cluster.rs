@@ -1,7 +1,7 @@
-//! The cluster that scenarios run on: the real API server on a simulated disk, the real scheduler and controllers as its
-//! clients, hollow nodes. Every part can be killed and started anew.
+//! The simulated cluster: the real API server on a simulated disk, the real scheduler and controllers, and hollow
+//! nodes. Each can be killed and restarted.
 //!
-//! A killed part can do nothing any more: its client leads nowhere from that moment on, whatever its tasks still try.
+//! A killed component's client is disconnected at once, so its remaining tasks have no effect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,32 +23,32 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::faults::{Faults, Network, Who};
+use crate::faults::{Caller, Faults, Network};
 use crate::loads::Loads;
 use crate::observer::Observer;
 use crate::sabotage::Sabotage;
 
-/// When simulated time begins.
-const BEGINNING: i64 = 1_767_225_600;
+/// The start of simulated time, in Unix seconds.
+const START_TIME: i64 = 1_767_225_600;
 
-/// Why something could not be done to the cluster.
+/// A failed operation on the simulated cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// The store refused.
-    #[error("store: {0}")]
+    /// A store error.
+    #[error(transparent)]
     Store(#[from] StoreError),
     /// The API server did not start.
-    #[error("API server: {0}")]
+    #[error(transparent)]
     Start(#[from] apiserver::StartError),
     /// There is no key for tokens.
-    #[error("tokens: {0}")]
+    #[error(transparent)]
     Tokens(#[from] TokenError),
-    /// The API server answered with an error.
+    /// The API server returned an error.
     #[error("{code}: {message}")]
     Api {
         /// HTTP status.
         code: u16,
-        /// Its words.
+        /// The error message.
         message: String,
     },
     /// The scenario names something that does not exist.
@@ -56,21 +56,21 @@ pub enum ClusterError {
     Unknown(String),
 }
 
-/// A part of the cluster that is killed and started as a whole.
-struct Part {
+/// A simulated process, which is killed and started as a whole.
+struct Process {
     alive: CancellationToken,
     shutdown: CancellationToken,
 }
 
-impl Part {
-    /// From one moment to the next: nothing that it still does reaches anybody.
+impl Process {
+    /// Kills it at once: none of its later requests arrive.
     fn kill(self) {
         self.alive.cancel();
         self.shutdown.cancel();
     }
 }
 
-/// What can be killed and started, and how many of it there are: more than one elect a leader.
+/// The components that can be killed and replicated. Replicas elect a leader.
 const COMPONENTS: [&str; 2] = ["controllers", "scheduler"];
 
 /// A running cluster.
@@ -84,18 +84,18 @@ pub struct Cluster {
     seen: store::Revision,
     started: tokio::time::Instant,
     network: Network,
-    /// Components that died at a write of theirs and have to be started anew.
+    /// Components that crashed at a write and must be restarted.
     dead: mpsc::UnboundedReceiver<String>,
     administrator: kube::Client,
     tasks: TaskTracker,
     /// Running components: `scheduler/1`.
-    parts: BTreeMap<String, Part>,
+    parts: BTreeMap<String, Process>,
     /// How many of each component there are.
     instances: BTreeMap<&'static str, usize>,
-    /// How many instances were ever started, so that none is taken for its predecessor.
+    /// The number of instances ever started, which gives each a unique identity.
     started_instances: u64,
     scripts: BTreeMap<String, NodeScript>,
-    kubelets: BTreeMap<String, (HollowNode, Part)>,
+    kubelets: BTreeMap<String, (HollowNode, Process)>,
     loads: Loads,
     observer: Observer,
 }
@@ -103,7 +103,7 @@ pub struct Cluster {
 impl Cluster {
     /// An API server on an empty disk, a scheduler and controllers.
     pub async fn start(seed: u64) -> Result<Self, ClusterError> {
-        let beginning = jiff::Timestamp::from_second(BEGINNING).expect("a time that exists");
+        let beginning = jiff::Timestamp::from_second(START_TIME).expect("a time that exists");
         let clock = Clock::simulated(beginning);
         let entropy = Entropy::seeded(seed);
         let disk = SimDisk::new(seed);
@@ -123,7 +123,7 @@ impl Cluster {
             store,
             watch,
             started: tokio::time::Instant::now(),
-            administrator: network.client(Who::Administrator, administrator, nobody_kills),
+            administrator: network.client(Caller::Administrator, administrator, nobody_kills),
             network,
             dead,
             tasks: TaskTracker::new(),
@@ -152,7 +152,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The gate of a real cluster; its tokens are worth nothing after a restart, and nobody here has any.
+    /// Real authentication and authorization. Its token key changes at each restart, and no client here uses tokens.
     fn gate(&self) -> Result<GateConfig, ClusterError> {
         let tokens = Tokens::ephemeral("https://kubernetes.default.svc", self.entropy.clone())?;
         Ok(GateConfig {
@@ -171,12 +171,12 @@ impl Cluster {
         }
     }
 
-    /// Starts one instance of a component. Several stand for election; one alone need not.
+    /// Starts one instance of a component, with leader election if there are several.
     fn start_component(&mut self, name: &'static str, number: usize) {
         let account = if name == "scheduler" { "kube-scheduler" } else { "kube-controller-manager" };
         let user = UserInfo::new(&format!("system:{account}"), &["system:authenticated"]);
         let key = format!("{name}/{number}");
-        let (context, part) = self.context(Who::Component(key.clone()), user);
+        let (context, part) = self.context(Caller::Component(key.clone()), user);
         self.parts.insert(key.clone(), part);
         self.started_instances += 1;
         let identity = format!("{key}_{}", self.started_instances);
@@ -189,10 +189,10 @@ impl Cluster {
         });
     }
 
-    fn context(&self, who: Who, user: UserInfo) -> (Context, Part) {
-        let part = Part { alive: CancellationToken::new(), shutdown: CancellationToken::new() };
+    fn context(&self, caller: Caller, user: UserInfo) -> (Context, Process) {
+        let part = Process { alive: CancellationToken::new(), shutdown: CancellationToken::new() };
         let context = Context {
-            client: self.network.client(who, user, part.alive.clone()),
+            client: self.network.client(caller, user, part.alive.clone()),
             clock: self.clock.clone(),
             entropy: self.entropy.clone(),
             tasks: self.tasks.clone(),
@@ -212,17 +212,17 @@ impl Cluster {
         Ok(())
     }
 
-    /// Kills the instance that leads, for good.
+    /// Kills the leader permanently.
     pub fn kill_leader(&mut self, what: &str) -> Result<(), ClusterError> {
-        self.take_leader(what).map(Part::kill)
+        self.take_leader(what).map(Process::kill)
     }
 
-    /// Tells the instance that leads to end, for good.
+    /// Stops the leader gracefully and permanently.
     pub fn stop_leader(&mut self, what: &str) -> Result<(), ClusterError> {
         self.take_leader(what).map(|part| part.shutdown.cancel())
     }
 
-    fn take_leader(&mut self, what: &str) -> Result<Part, ClusterError> {
+    fn take_leader(&mut self, what: &str) -> Result<Process, ClusterError> {
         let lease =
             if component(what)? == "scheduler" { "kube-scheduler" } else { "kube-controller-manager" };
         let key = format!("/registry/coordination.k8s.io/leases/kube-system/{lease}");
@@ -251,13 +251,13 @@ impl Cluster {
     fn switch_on(&mut self, name: &str) {
         let script = self.scripts[name].clone();
         let user = UserInfo::new(&format!("system:node:{name}"), &["system:nodes", "system:authenticated"]);
-        let (context, part) = self.context(Who::Node(name.to_owned()), user);
+        let (context, part) = self.context(Caller::Node(name.to_owned()), user);
         let kubelet = HollowNode::start(context, script);
         self.loads.node(name, Some(kubelet.pods().clone()));
         self.kubelets.insert(name.to_owned(), (kubelet, part));
     }
 
-    /// The machine is gone from one moment to the next.
+    /// Powers a node off at once.
     pub fn power_off(&mut self, name: &str) -> Result<(), ClusterError> {
         let (kubelet, part) = self
             .kubelets
@@ -269,7 +269,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The machine comes back.
+    /// Powers a node on.
     pub fn power_on(&mut self, name: &str) -> Result<(), ClusterError> {
         if !self.scripts.contains_key(name) || self.kubelets.contains_key(name) {
             return Err(ClusterError::Unknown(format!("stopped node: {name}")));
@@ -283,7 +283,7 @@ impl Cluster {
         self.kubelets.get(name).map(|(kubelet, _)| kubelet)
     }
 
-    /// Kills a part and starts it anew. The API server loses power together with its disk.
+    /// Kills and restarts a component. For the API server, the disk loses power too.
     pub async fn restart(&mut self, what: &str) -> Result<(), ClusterError> {
         if what == "apiserver" {
             self.stop_server().await?;
@@ -292,7 +292,7 @@ impl Cluster {
         self.elect(what, self.instances[component(what)?])
     }
 
-    /// The whole control plane is gone from one moment to the next.
+    /// Kills the whole control plane.
     pub async fn stop_control_plane(&mut self) -> Result<(), ClusterError> {
         for part in std::mem::take(&mut self.parts).into_values() {
             part.kill();
@@ -300,7 +300,7 @@ impl Cluster {
         self.stop_server().await
     }
 
-    /// The control plane comes back with what its disk kept.
+    /// Restarts the control plane from its disk.
     pub async fn start_control_plane(&mut self) -> Result<(), ClusterError> {
         self.start_stored().await?;
         self.start_components();
@@ -321,17 +321,17 @@ impl Cluster {
         self.start_server().await
     }
 
-    /// From now on the pods with these labels have so much to do together, in thousandths of a CPU.
+    /// Sets the total CPU usage, in millicores, of the pods with these labels.
     pub fn load(&self, labels: BTreeMap<String, String>, millis: u64) {
         self.loads.set(labels, millis);
     }
 
-    /// What goes wrong by chance from now on.
+    /// Sets the random faults.
     pub fn set_faults(&self, faults: Faults) {
         self.network.set_faults(faults);
     }
 
-    /// Plants a bug, for tests of the checkers.
+    /// Injects a bug, to test the checkers.
     pub fn sabotage(&self, sabotage: Sabotage) {
         self.network.sabotage(sabotage);
     }
@@ -348,7 +348,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes in what was committed before the power went, without waiting.
+    /// Observes the changes that were committed before the power loss, without waiting.
     async fn drain(&mut self) -> Result<(), ClusterError> {
         use futures::FutureExt;
         while let Some(Some(event)) = self.watch.next().now_or_never() {
@@ -357,7 +357,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits for the next single change of the store and takes it into account.
+    /// Waits for the next change in the store, and observes it.
     pub async fn changed(&mut self) -> Result<(), ClusterError> {
         let event = tokio::select! {
             biased;
@@ -374,7 +374,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts anew what died at a write, unless that has been done already.
+    /// Restarts a component that crashed at a write, unless it already runs again.
     fn revive(&mut self, key: &str) {
         let Some(part) = self.parts.remove(key) else { return };
         if !part.alive.is_cancelled() {
@@ -397,7 +397,7 @@ impl Cluster {
         );
     }
 
-    /// What exists now is not new from here on.
+    /// Marks the existing objects as not new.
     pub fn mark(&mut self) {
         self.observer.mark();
     }
@@ -407,7 +407,7 @@ impl Cluster {
         &*self.store
     }
 
-    /// Looks at what is stored.
+    /// Inspects the stored objects.
     pub fn observe<T>(&self, look: impl FnOnce(&Observer) -> T) -> T {
         look(&self.observer)
     }
@@ -438,7 +438,7 @@ impl Cluster {
         }
     }
 
-    /// Ends everything in good order.
+    /// Shuts everything down cleanly.
     pub async fn stop(mut self) {
         let kubelets = std::mem::take(&mut self.kubelets).into_values().map(|(_, part)| part);
         for part in std::mem::take(&mut self.parts).into_values().chain(kubelets) {

@@ -1,7 +1,7 @@
-//! The network between the API server and its clients: who is cut off, what is lost, what arrives late, and who dies at
-//! which write. Everything that chance decides here is decided by the seed.
+//! The simulated network between the API server and its clients: partitions, lost requests and responses, delayed
+//! watches, and crashes at writes. The seed decides every fault.
 //!
-//! Deliberately absent: broken or reordered answers. A stream keeps its order and its bytes, as TLS does.
+//! As with TLS, responses are never corrupted or reordered.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::pin::Pin;
@@ -22,16 +22,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::sabotage::Sabotage;
 
-/// How long a request is on its way. Without it, a component that writes again and again until it sees something that comes
-/// later would never see it: virtual time stands still while anybody has something to do.
-const WAY: Duration = Duration::from_millis(1);
+/// The latency of a request. Virtual time advances only while all tasks are idle, so without it a component that
+/// retries in a loop would never see a delayed event.
+const REQUEST_LATENCY: Duration = Duration::from_millis(1);
 
-/// What goes wrong by chance. Probabilities are between 0 and 1.
+/// Random faults. Probabilities are between 0 and 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Faults {
     /// A request never reaches the server.
     pub drop: f64,
-    /// A request is carried out, and its answer is lost.
+    /// A request is executed, and its response is lost.
     pub lose: f64,
     /// A control-plane component dies right before or right after one of its writes.
     pub crash: f64,
@@ -39,15 +39,15 @@ pub struct Faults {
     pub delay: Duration,
 }
 
-/// Nobody answers.
+/// The API server is unreachable.
 #[derive(Debug, thiserror::Error)]
 #[error("connection refused")]
-pub struct Away;
+pub struct Unreachable;
 
-/// Whose requests these are.
+/// The sender of a request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Who {
-    /// Nothing ever happens to the administrator.
+pub enum Caller {
+    /// The administrator, who is exempt from faults.
     Administrator,
     /// A component of the control plane, by its name.
     Component(String),
@@ -67,9 +67,9 @@ pub struct Network {
 struct State {
     server: Option<Arc<ApiServer>>,
     faults: Faults,
-    /// A planted bug.
+    /// An injected bug.
     sabotage: Option<Sabotage>,
-    /// Machines that reach nobody.
+    /// Partitioned nodes.
     cut: BTreeSet<String>,
     /// Ends the streams of a machine that is cut off.
     streams: std::collections::BTreeMap<String, CancellationToken>,
@@ -92,17 +92,17 @@ impl Network {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where requests go from now on; returns where they went.
+    /// Replaces the server, and returns the previous one.
     pub fn set_server(&self, server: Option<Arc<ApiServer>>) -> Option<Arc<ApiServer>> {
         std::mem::replace(&mut self.state().server, server)
     }
 
-    /// What goes wrong from now on.
+    /// Sets the random faults.
     pub fn set_faults(&self, faults: Faults) {
         self.state().faults = faults;
     }
 
-    /// Plants a bug into what components send.
+    /// Injects a bug into the components' requests.
     pub fn sabotage(&self, sabotage: Sabotage) {
         self.state().sabotage = Some(sabotage);
     }
@@ -122,13 +122,14 @@ impl Network {
     }
 
     /// A client that acts as `user` until `alive` is cancelled, through whichever server runs at the time.
-    pub fn client(&self, who: Who, user: UserInfo, alive: CancellationToken) -> kube::Client {
+    pub fn client(&self, caller: Caller, user: UserInfo, alive: CancellationToken) -> kube::Client {
         let network = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
-            let (network, who, user, alive) = (network.clone(), who.clone(), user.clone(), alive.clone());
+            let (network, caller, user, alive) =
+                (network.clone(), caller.clone(), user.clone(), alive.clone());
             async move {
-                let passed = network.pass(&who, user, request, &alive);
-                alive.run_until_cancelled(passed).await.unwrap_or_else(|| Err(Away))
+                let passed = network.pass(&caller, user, request, &alive);
+                alive.run_until_cancelled(passed).await.unwrap_or_else(|| Err(Unreachable))
             }
         });
         kube::Client::new(service, "default")
@@ -136,23 +137,23 @@ impl Network {
 
     async fn pass(
         &self,
-        who: &Who,
+        caller: &Caller,
         user: UserInfo,
         request: Request<Body>,
         alive: &CancellationToken,
-    ) -> Result<Response<AnswerBody>, Away> {
-        let (server, faults, cut) = self.road(who).ok_or(Away)?;
-        if *who == Who::Administrator {
+    ) -> Result<Response<AnswerBody>, Unreachable> {
+        let (server, faults, cut) = self.route(caller).ok_or(Unreachable)?;
+        if *caller == Caller::Administrator {
             return Ok(server.call(user, request).await);
         }
-        tokio::time::sleep(WAY).await;
+        tokio::time::sleep(REQUEST_LATENCY).await;
         let happens = |probability: f64| probability > 0.0 && self.entropy.unit_f64() < probability;
         if happens(faults.drop) {
-            return Err(Away);
+            return Err(Unreachable);
         }
         let write = *request.method() != Method::GET;
-        let crash = match who {
-            Who::Component(name) if write && happens(faults.crash) => Some(name),
+        let crash = match caller {
+            Caller::Component(name) if write && happens(faults.crash) => Some(name),
             _ => None,
         };
         let before = happens(0.5);
@@ -160,7 +161,7 @@ impl Network {
             return self.die(name, alive);
         }
         let sabotage = self.state().sabotage.clone();
-        let answer = match sabotage.filter(|_| matches!(who, Who::Component(_))) {
+        let answer = match sabotage.filter(|_| matches!(caller, Caller::Component(_))) {
             Some(sabotage) => sabotage.call(&server, user, request).await,
             None => server.call(user, request).await,
         };
@@ -168,29 +169,29 @@ impl Network {
             return self.die(name, alive);
         }
         if cut.is_cancelled() || (write && happens(faults.lose)) {
-            return Err(Away);
+            return Err(Unreachable);
         }
-        Ok(Late::answer(answer, self.clone(), cut))
+        Ok(DelayedBody::answer(answer, self.clone(), cut))
     }
 
-    /// The server, what goes wrong on the way, and what tells that the way is no more; `None` without a way.
-    fn road(&self, who: &Who) -> Option<(Arc<ApiServer>, Faults, CancellationToken)> {
+    /// The server, the faults and the token that signals a partition; `None` if the server is unreachable.
+    fn route(&self, caller: &Caller) -> Option<(Arc<ApiServer>, Faults, CancellationToken)> {
         let mut state = self.state();
-        let streams = match who {
-            Who::Node(name) if state.cut.contains(name) => return None,
-            Who::Node(name) => state.streams.entry(name.clone()).or_default().clone(),
-            Who::Administrator | Who::Component(_) => CancellationToken::new(),
+        let streams = match caller {
+            Caller::Node(name) if state.cut.contains(name) => return None,
+            Caller::Node(name) => state.streams.entry(name.clone()).or_default().clone(),
+            Caller::Administrator | Caller::Component(_) => CancellationToken::new(),
         };
         Some((state.server.clone()?, state.faults, streams))
     }
 
-    fn die(&self, name: &str, alive: &CancellationToken) -> Result<Response<AnswerBody>, Away> {
+    fn die(&self, name: &str, alive: &CancellationToken) -> Result<Response<AnswerBody>, Unreachable> {
         alive.cancel();
-        // Nobody hears it any more when the whole cluster is being taken down.
+        // The receiver is gone while the cluster shuts down.
         if self.dead.send(name.to_owned()).is_err() {
-            tracing::debug!(name, "died while the cluster ends");
+            tracing::debug!(name, "a component crashed during shutdown");
         }
-        Err(Away)
+        Err(Unreachable)
     }
 
     fn lag(&self) -> Duration {
@@ -202,8 +203,8 @@ impl Network {
     }
 }
 
-/// A body whose parts arrive late, but in order, and that ends when its machine is cut off.
-struct Late {
+/// A response body whose frames arrive late but in order. It ends when its node is partitioned.
+struct DelayedBody {
     inner: AnswerBody,
     network: Network,
     cut: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -213,8 +214,8 @@ struct Late {
     sleep: Pin<Box<Sleep>>,
 }
 
-impl Late {
-    /// The answer as it arrives.
+impl DelayedBody {
+    /// Applies delays and partitions to a response.
     fn answer(
         answer: Response<AnswerBody>,
         network: Network,
@@ -222,7 +223,7 @@ impl Late {
     ) -> Response<AnswerBody> {
         let (head, inner) = answer.into_parts();
         if inner.size_hint().exact().is_some() {
-            // Whole answers are no streams: they come at once or not at all.
+            // A response that is not a stream arrives at once or not at all.
             return Response::from_parts(head, inner);
         }
         let now = Instant::now();
@@ -244,7 +245,7 @@ impl Late {
         wakers: &mut Wakers<'_>,
     ) -> Poll<Option<Result<Frame<bytes::Bytes>, apiserver::types::BoxError>>> {
         if self.cut.as_mut().poll(wakers).is_ready() {
-            return Poll::Ready(Some(Err(Box::new(Away))));
+            return Poll::Ready(Some(Err(Box::new(Unreachable))));
         }
         while !self.ended {
             match Pin::new(&mut self.inner).poll_frame(wakers) {

@@ -1,15 +1,15 @@
 //! A whole cluster in one thread on virtual time: the real API server on a simulated disk, the real scheduler and
-//! controllers, hollow nodes. A seed decides everything that chance decides, so a seed gives the same trace twice.
+//! controllers, and hollow nodes. A seed always gives the same trace.
 //!
-//! Scenarios are text (`scenarios/`), and what they check is read from the store's raw bytes: the checkers know nothing of
-//! the code that they check. Test-only; nothing here ships.
+//! Scenarios are text files (`scenarios/`). Their checks read the store's raw bytes and share no code with the
+//! components. This crate is for tests only.
 
 pub mod cluster;
 pub mod faults;
-mod laws;
+mod invariants;
 mod loads;
 pub mod observer;
 pub mod run;
 pub mod sabotage;
 pub mod scenario;
-mod volume_laws;
+mod volume_invariants;

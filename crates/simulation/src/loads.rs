@@ -1,5 +1,5 @@
-//! What scripted pods use: each load is shared by the ready pods that have its label, wherever they are. Kubelets say it when
-//! they are asked for a summary, and nothing else.
+//! Simulated CPU usage. Each load is shared by the ready pods that have its label, and is reported in the kubelets'
+//! stats summaries.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pod_rules::status;
 use serde_json::{Value, json};
 
-/// What every container has in memory.
+/// The memory usage of every container.
 const MEMORY: u64 = 64 << 20;
 
 /// The loads, and the pods of the nodes that run.
@@ -29,7 +29,7 @@ pub(crate) struct Loads {
 
 #[derive(Default)]
 struct State {
-    /// Thousandths of a CPU by what pods must be labelled with.
+    /// Millicores by pod label.
     loads: BTreeMap<(String, String), u64>,
     nodes: BTreeMap<String, Informer<Pod>>,
 }
@@ -43,7 +43,7 @@ impl Loads {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on the pods with these labels have so much to do together, in thousandths of a CPU.
+    /// Sets the total CPU usage, in millicores, of the pods with these labels.
     pub(crate) fn set(&self, labels: BTreeMap<String, String>, millis: u64) {
         self.state().loads.extend(labels.into_iter().map(|label| (label, millis)));
     }
@@ -95,7 +95,7 @@ impl Kubelets for Loads {
     ) -> Result<Exchanged, KubeletError> {
         let summary = self.summary(&kubelet.node).filter(|_| request.uri().path() == "/stats/summary");
         let summary =
-            summary.ok_or_else(|| KubeletError(format!("node {} does not answer", kubelet.node)))?;
+            summary.ok_or_else(|| KubeletError(format!("node {} does not respond", kubelet.node)))?;
         let body = Full::new(Bytes::from(summary.to_string())).map_err(|never| match never {}).boxed_unsync();
         let mut response = Response::new(body);
         *response.status_mut() = StatusCode::OK;

@@ -1,5 +1,5 @@
-//! Reads what is stored, as raw bytes, and judges conditions on it. Knows the store's keys and JSON, and deliberately
-//! nothing of the API server, the scheduler or the controllers.
+//! Follows the store's raw bytes and evaluates scenario conditions on them. It deliberately uses no code of the API
+//! server, the scheduler or the controllers.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::laws::Laws;
-use crate::scenario::{Condition, Operator, Test};
+use crate::invariants::Invariants;
+use crate::scenario::{Condition, FieldTest, Operator};
 
-/// Where objects are stored whose folder is not named as scenarios name their kind: folder and kind.
-const FOLDERS: &[(&str, &str)] = &[
+/// Store prefixes that differ from a scenario's name for the kind: prefix and kind.
+const KEY_PREFIXES: &[(&str, &str)] = &[
     ("clusterroles", "rbac.authorization.k8s.io/clusterroles"),
     ("controllerrevisions", "apps/controllerrevisions"),
     ("controllers", "replicationcontrollers"),
@@ -37,7 +37,7 @@ const FOLDERS: &[(&str, &str)] = &[
 /// A key of the store, with the kind as scenarios name it.
 fn by_kind(key: &str) -> Cow<'_, str> {
     let Some(rest) = key.strip_prefix("/registry/") else { return key.into() };
-    let found = FOLDERS.iter().find_map(|(folder, kind)| {
+    let found = KEY_PREFIXES.iter().find_map(|(folder, kind)| {
         let below = rest.strip_prefix(folder).filter(|below| below.starts_with('/'))?;
         Some(format!("/registry/{kind}{below}"))
     });
@@ -51,8 +51,8 @@ pub struct Observer {
     /// A running fingerprint of everything that happened, and when.
     trace: u64,
     changes: u64,
-    /// What must hold in every scenario.
-    laws: Laws,
+    /// The invariants of every scenario.
+    invariants: Invariants,
     /// Uids of the objects that existed at the last `mark`.
     marked: BTreeSet<String>,
     /// The key of the last change.
@@ -60,7 +60,7 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Takes one change into account. `millis` is the simulated time.
+    /// Observes one change. `millis` is the simulated time.
     pub fn see(&mut self, millis: u128, revision: u64, key: &str, value: Option<&[u8]>) {
         self.changes += 1;
         let mut mix = |bytes: &[u8]| {
@@ -76,19 +76,19 @@ impl Observer {
         key.clone_into(&mut self.last);
         // Allocations and the like are no objects; they count for the trace only.
         let object: Option<Value> = value.and_then(|bytes| serde_json::from_slice(bytes).ok());
-        self.laws.see(key, object.as_ref());
+        self.invariants.see(key, object.as_ref());
         match object {
             Some(object) => drop(self.objects.insert(key.to_owned(), object)),
             None => drop(self.objects.remove(key)),
         }
     }
 
-    /// The first law that was broken, in words.
+    /// The first violated invariant.
     pub fn broken(&self) -> Option<&str> {
-        self.laws.broken()
+        self.invariants.broken()
     }
 
-    /// What exists now is not new from here on.
+    /// Marks the existing objects as not new.
     pub fn mark(&mut self) {
         let uids = self.objects.values().filter_map(|object| object["metadata"]["uid"].as_str());
         self.marked = uids.map(str::to_owned).collect();
@@ -131,7 +131,7 @@ impl Observer {
     }
 
     /// Whether a condition holds; the text says what was found.
-    pub fn judge(&self, condition: &Condition) -> (bool, String) {
+    pub fn evaluate(&self, condition: &Condition) -> (bool, String) {
         match condition {
             Condition::Field { kind, name, test } => match self.get(kind, name) {
                 Some(object) => {
@@ -170,14 +170,14 @@ fn verdict(operator: Operator, number: usize, count: usize) -> (bool, String) {
     (ordered(operator, count.cmp(&number)), format!("there are {count}"))
 }
 
-/// A condition that is judged change by change: what it counts is kept, not counted anew among thousands.
+/// A condition that is evaluated incrementally, so that a change does not recount thousands of objects.
 #[derive(Debug)]
-pub struct Watched {
+pub struct TrackedCondition {
     condition: Condition,
     counted: BTreeSet<String>,
 }
 
-impl Watched {
+impl TrackedCondition {
     /// Counts once.
     pub fn new(condition: Condition, observer: &Observer) -> Self {
         let counted = observer.counted(&condition).map(str::to_owned).collect();
@@ -204,9 +204,9 @@ impl Watched {
     }
 
     /// Whether the condition holds; the text says what was found.
-    pub fn judge(&self, observer: &Observer) -> (bool, String) {
+    pub fn evaluate(&self, observer: &Observer) -> (bool, String) {
         match &self.condition {
-            Condition::Field { .. } => observer.judge(&self.condition),
+            Condition::Field { .. } => observer.evaluate(&self.condition),
             Condition::Count { operator, number, .. } => verdict(*operator, *number, self.counted.len()),
         }
     }
@@ -239,7 +239,7 @@ fn text(value: &Value) -> String {
     }
 }
 
-fn holds(value: &Value, test: &Test) -> bool {
+fn holds(value: &Value, test: &FieldTest) -> bool {
     let found = text(value);
     match (test.operator, value.as_f64(), test.value.parse::<f64>()) {
         (Operator::Contains, ..) => found.contains(&test.value),
@@ -279,18 +279,18 @@ mod tests {
         };
         observer.see(0, 1, "/registry/pods/default/a", Some(pod("n1", "True").as_bytes()));
         observer.see(0, 2, "/registry/pods/default/b", Some(pod("n2", "False").as_bytes()));
-        let judge = |line: &str| {
+        let evaluate = |line: &str| {
             let scenario: crate::scenario::Scenario = format!("always {line}").parse().unwrap();
             let crate::scenario::Step::Always(condition) = &scenario.steps[0].1 else { panic!() };
-            observer.judge(condition).0
+            observer.evaluate(condition).0
         };
-        assert!(judge("count pods app=web is = 2"));
-        assert!(judge("count pods app=web where .spec.nodeName != n1 is = 1"));
-        assert!(judge("count pods where .status.conditions[type=Ready].status = True is = 1"));
-        assert!(judge("get pods a .spec.nodeName = n1"));
-        assert!(judge("get pods a .status.restarts = 0"), "a counter that is not written is zero");
-        assert!(judge("get pods gone .spec = null"));
-        assert!(!judge("count pods app=other is >= 1"));
+        assert!(evaluate("count pods app=web is = 2"));
+        assert!(evaluate("count pods app=web where .spec.nodeName != n1 is = 1"));
+        assert!(evaluate("count pods where .status.conditions[type=Ready].status = True is = 1"));
+        assert!(evaluate("get pods a .spec.nodeName = n1"));
+        assert!(evaluate("get pods a .status.restarts = 0"), "a counter that is not written is zero");
+        assert!(evaluate("get pods gone .spec = null"));
+        assert!(!evaluate("count pods app=other is >= 1"));
     }
 
     #[test]
@@ -299,7 +299,7 @@ mod tests {
         let scenario: crate::scenario::Scenario = condition.parse().unwrap();
         let crate::scenario::Step::Always(condition) = &scenario.steps[0].1 else { panic!() };
         let mut observer = Observer::default();
-        let mut watched = Watched::new(condition.clone(), &observer);
+        let mut watched = TrackedCondition::new(condition.clone(), &observer);
         let pod = |node: &str| {
             format!(r#"{{"metadata":{{"labels":{{"app":"web"}}}},"spec":{{"nodeName":"{node}"}}}}"#)
         };
@@ -309,7 +309,7 @@ mod tests {
             let key = format!("/registry/pods/default/{name}");
             observer.see(0, revision, &key, stored.as_ref().map(String::as_bytes));
             assert!(watched.follow(&observer));
-            assert_eq!(watched.judge(&observer), observer.judge(condition), "after {name} at {node:?}");
+            assert_eq!(watched.evaluate(&observer), observer.evaluate(condition), "after {name} at {node:?}");
         }
         observer.see(0, 9, "/registry/minions/n1", Some(b"{}"));
         assert!(!watched.follow(&observer), "a node is no pod");

@@ -1,4 +1,4 @@
-//! Carries a scenario out: every step through the API as its administrator, every condition on what is stored.
+//! Runs a scenario: steps go through the API as the administrator, and conditions are evaluated on the store.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use component::ObjectKey;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, ClusterError};
-use crate::observer::{Observer, Watched};
+use crate::observer::{Observer, TrackedCondition};
 use crate::scenario::{Condition, PodFault, Scenario, Step, labels};
 
-/// How a run went that went well.
+/// The result of a successful run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Report {
     /// Simulated time from beginning to end.
@@ -18,11 +18,11 @@ pub struct Report {
     pub trace: (u64, u64),
 }
 
-/// A step that did not do what the scenario says.
+/// A failed step.
 #[derive(Debug, thiserror::Error)]
 #[error("seed {seed}, line {line}, at {at:?}: {what}")]
 pub struct Failed {
-    /// The seed that shows it.
+    /// The seed that reproduces it.
     pub seed: u64,
     /// The line of the scenario.
     pub line: usize,
@@ -32,7 +32,7 @@ pub struct Failed {
     pub what: String,
 }
 
-/// Plural with group -> path of the collection and whether it is namespaced.
+/// The kinds that scenarios can name: plural with group, collection path, and whether it is namespaced.
 const KINDS: &[(&str, &str, &str, bool)] = &[
     ("pods", "Pod", "/api/v1", true),
     ("services", "Service", "/api/v1", true),
@@ -83,7 +83,7 @@ pub fn run(scenario: &Scenario, seed: u64) -> Result<Report, Failed> {
 
 struct Run {
     cluster: Cluster,
-    always: Vec<Watched>,
+    always: Vec<TrackedCondition>,
 }
 
 impl Run {
@@ -125,19 +125,20 @@ impl Run {
         self.check(|_, _| true)
     }
 
-    fn watched(&self, condition: &Condition) -> Watched {
-        self.cluster.observe(|observer| Watched::new(condition.clone(), observer))
+    fn watched(&self, condition: &Condition) -> TrackedCondition {
+        self.cluster.observe(|observer| TrackedCondition::new(condition.clone(), observer))
     }
 
-    /// What must always hold, holds: of the scenario's conditions, those that are `due`.
-    fn check(&mut self, mut due: impl FnMut(&mut Watched, &Observer) -> bool) -> Result<(), String> {
+    /// Checks the invariants, and those `always` conditions that are `due`.
+    fn check(&mut self, mut due: impl FnMut(&mut TrackedCondition, &Observer) -> bool) -> Result<(), String> {
         let always = &mut self.always;
         self.cluster.observe(|observer| {
             if let Some(broken) = observer.broken() {
-                return Err(format!("a law was broken: {broken}"));
+                return Err(format!("an invariant was violated: {broken}"));
             }
             for watched in always {
-                let (holds, found) = if due(watched, observer) { watched.judge(observer) } else { continue };
+                let (holds, found) =
+                    if due(watched, observer) { watched.evaluate(observer) } else { continue };
                 if !holds {
                     return Err(format!("must always hold: {:?}, but {found}", watched.condition()));
                 }
@@ -149,25 +150,25 @@ impl Run {
     async fn wait(&mut self, time: Duration, condition: &Condition) -> Result<(), String> {
         let deadline = tokio::time::Instant::now() + time;
         let mut watched = self.watched(condition);
-        let mut judged = self.cluster.observe(|observer| watched.judge(observer));
+        let mut judged = self.cluster.observe(|observer| watched.evaluate(observer));
         while !judged.0 {
             if !self.change_before(deadline).await? {
                 return Err(format!("not within {time:?}: {condition:?}; {}", judged.1));
             }
             if self.cluster.observe(|observer| watched.follow(observer)) {
-                judged = self.cluster.observe(|observer| watched.judge(observer));
+                judged = self.cluster.observe(|observer| watched.evaluate(observer));
             }
         }
         Ok(())
     }
 
-    /// Takes in the next change and checks what must always hold; `false` if none came in time.
+    /// Observes and checks the next change; `false` if none came in time.
     async fn change_before(&mut self, deadline: tokio::time::Instant) -> Result<bool, String> {
         let Ok(change) = tokio::time::timeout_at(deadline, self.cluster.changed()).await else {
             return Ok(false);
         };
         change.map_err(words)?;
-        self.check(Watched::follow)?;
+        self.check(TrackedCondition::follow)?;
         Ok(true)
     }
 

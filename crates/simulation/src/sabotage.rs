@@ -1,7 +1,7 @@
-//! Bugs that are planted on purpose, to see that the checkers find them: what a component sends is changed on its way, as if
-//! the component, or the API server, had been written wrongly.
+//! Injected bugs that test the checkers. A component's requests are altered in transit, as if it or the API server were
+//! faulty.
 //!
-//! Deliberately absent: any use outside the tests of the checkers. Nothing in `scenarios/` is sabotaged.
+//! No scenario in `scenarios/` uses them.
 
 use std::sync::Arc;
 
@@ -12,19 +12,19 @@ use http_body_util::BodyExt;
 use kube::client::Body;
 use serde_json::Value;
 
-/// What is wrong.
+/// An injected bug.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Sabotage {
     /// Every pod that a component creates is created twice.
     Doubles,
     /// Every pod is bound to this node, whatever the scheduler says.
     Crowding(String),
-    /// Pods that a component deletes are said to be deleted, and are not.
+    /// Pod deletions are acknowledged but not executed.
     LostDeletes,
 }
 
 impl Sabotage {
-    /// Carries a component's request out, wrongly if it is one of those that this is about.
+    /// Executes a component's request, incorrectly if the bug applies to it.
     pub(crate) async fn call(
         &self,
         server: &Arc<ApiServer>,

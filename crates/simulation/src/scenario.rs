@@ -1,10 +1,11 @@
-//! The language of scenarios: one step a line, manifests as indented blocks. See `scenarios/README.md` for the words.
+//! Parses scenarios: one step per line, with manifests as indented blocks. See `scenarios/README.md` for the syntax.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+use api_machinery::duration::parse_setting as duration;
 use hollow_node::NodeScript;
 
 use crate::faults::Faults;
@@ -19,7 +20,7 @@ pub struct Scenario {
     pub steps: Vec<(usize, Step)>,
 }
 
-/// One line.
+/// One step of a scenario.
 #[derive(Debug)]
 pub enum Step {
     /// `node NAME [cpu=4] [memory=8Gi] [pods=110] [start=1s] [stop=1s] [label:KEY=VALUE]`
@@ -74,7 +75,7 @@ pub enum Step {
     Forget,
 }
 
-/// What a scenario does to pods without asking the API.
+/// A change to pods that bypasses the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodFault {
     /// The container ends and is started again.
@@ -85,7 +86,7 @@ pub enum PodFault {
     Ready,
 }
 
-/// Something that is true of the stored objects, or not.
+/// A predicate on the stored objects.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Condition {
     /// `get KIND NAME PATH OPERATOR VALUE`
@@ -95,7 +96,7 @@ pub enum Condition {
         /// Name of the object.
         name: String,
         /// What is compared.
-        test: Test,
+        test: FieldTest,
     },
     /// `count|new KIND [SELECTOR] [where PATH OPERATOR VALUE [and …]] is OPERATOR NUMBER`
     Count {
@@ -104,7 +105,7 @@ pub enum Condition {
         /// Labels that the objects have.
         labels: BTreeMap<String, String>,
         /// What else is so of them.
-        tests: Vec<Test>,
+        tests: Vec<FieldTest>,
         /// Only those that came after the last `mark`.
         new: bool,
         /// How many there are.
@@ -116,7 +117,7 @@ pub enum Condition {
 
 /// `PATH OPERATOR VALUE`
 #[derive(Clone, Debug, PartialEq)]
-pub struct Test {
+pub struct FieldTest {
     /// Dotted path below the object; a number is an index, `[type=Ready]` picks from a list.
     pub path: String,
     /// How the value is compared.
@@ -140,10 +141,10 @@ pub enum Operator {
     Contains,
 }
 
-/// A line that is not a step.
+/// A syntax error in a scenario.
 #[derive(Debug, thiserror::Error)]
 #[error("line {line}: {what}")]
-pub struct Malformed {
+pub struct SyntaxError {
     line: usize,
     what: String,
 }
@@ -158,15 +159,15 @@ impl Condition {
 }
 
 impl FromStr for Scenario {
-    type Err = Malformed;
+    type Err = SyntaxError;
 
-    fn from_str(text: &str) -> Result<Self, Malformed> {
+    fn from_str(text: &str) -> Result<Self, SyntaxError> {
         let mut scenario = Self { seeds: 1..=1, steps: Vec::new() };
         let mut nodes = 0;
         let mut lines = text.lines().enumerate().peekable();
         while let Some((index, line)) = lines.next() {
             let number = index + 1;
-            let malformed = |what: String| Malformed { line: number, what };
+            let malformed = |what: String| SyntaxError { line: number, what };
             let words: Vec<&str> = line.split_whitespace().collect();
             match words.as_slice() {
                 [] => {}
@@ -213,7 +214,7 @@ impl FromStr for Scenario {
 }
 
 fn node(name: &str, number: usize, settings: &[&str]) -> Result<NodeScript, String> {
-    let number = u16::try_from(number).ok().filter(|number| *number <= hollow_node::MOST);
+    let number = u16::try_from(number).ok().filter(|number| *number <= hollow_node::MAX_NODE_NUMBER);
     let number = number.ok_or("more nodes than there are addresses for")?;
     let mut node = NodeScript {
         name: name.to_owned(),
@@ -330,9 +331,9 @@ fn condition(words: &[&str]) -> Result<Condition, String> {
     }
 }
 
-fn test(words: &[&str]) -> Result<Test, String> {
+fn test(words: &[&str]) -> Result<FieldTest, String> {
     let [path, operator, value @ ..] = words else { return Err("PATH OPERATOR VALUE".to_owned()) };
-    Ok(Test { path: (*path).to_owned(), operator: self::operator(operator)?, value: value.join(" ") })
+    Ok(FieldTest { path: (*path).to_owned(), operator: self::operator(operator)?, value: value.join(" ") })
 }
 
 fn operator(word: &str) -> Result<Operator, String> {
@@ -355,19 +356,6 @@ pub fn labels(selector: &str) -> Result<BTreeMap<String, String>, String> {
             None => Err(format!("KEY=VALUE, not {pair}")),
         })
         .collect()
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("not a time: {text}");
-    let split = text.find(|letter: char| letter.is_ascii_alphabetic()).ok_or_else(wrong)?;
-    let number: u64 = text[..split].parse().map_err(|_| wrong())?;
-    match &text[split..] {
-        "ms" => Ok(Duration::from_millis(number)),
-        "s" => Ok(Duration::from_secs(number)),
-        "m" => Ok(Duration::from_secs(number * 60)),
-        "h" => Ok(Duration::from_secs(number * 3600)),
-        _ => Err(wrong()),
-    }
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ fn a_sound_cluster_passes() {
 fn planted_bugs_are_found() {
     let table = [
         ("sabotage doubles", "must always hold"),
-        ("sabotage crowding n1", "a law was broken: n1 has"),
+        ("sabotage crowding n1", "an invariant was violated: n1 has"),
         ("sabotage lost-deletes", "not within 120s"),
     ];
     for (sabotage, expected) in table {

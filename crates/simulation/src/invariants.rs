@@ -1,46 +1,46 @@
-//! What holds in every scenario, whatever it is about: no node has more than it can hold, and no pod changes its node.
-//! Judged change by change on the stored bytes, with arithmetic of its own.
+//! Invariants of every scenario: no node is overcommitted, and no pod changes its node. They are checked after each
+//! change on the stored bytes, with arithmetic that shares no code with the scheduler.
 
 use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::volume_laws::VolumeLaws;
+use crate::volume_invariants::VolumeInvariants;
 
-/// What one pod takes of its node, or what a node has.
+/// A pod's requests, or a node's allocatable resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Room {
+struct Resources {
     milli_cpu: i128,
     memory: i128,
     pods: i128,
 }
 
 #[derive(Debug)]
-struct Placed {
+struct BoundPod {
     uid: String,
     node: String,
-    takes: Room,
+    takes: Resources,
 }
 
-/// The books.
+/// The state needed to check the invariants.
 #[derive(Debug, Default)]
-pub(crate) struct Laws {
+pub(crate) struct Invariants {
     /// Pods on nodes, by key.
-    placed: BTreeMap<String, Placed>,
-    taken: BTreeMap<String, Room>,
-    allocatable: BTreeMap<String, Room>,
-    volumes: VolumeLaws,
+    placed: BTreeMap<String, BoundPod>,
+    taken: BTreeMap<String, Resources>,
+    allocatable: BTreeMap<String, Resources>,
+    volumes: VolumeInvariants,
     broken: Option<String>,
 }
 
-impl Laws {
-    /// Takes in one change.
+impl Invariants {
+    /// Observes one change.
     pub(crate) fn see(&mut self, key: &str, object: Option<&Value>) {
         if let Some(name) = key.strip_prefix("/registry/nodes/") {
             let room = object.map(|node| &node["status"]["allocatable"]).filter(|room| room.is_object());
             self.allocatable.remove(name);
             self.allocatable
-                .extend(room.map(|room| (name.to_owned(), Room::of(room, amount(&room["pods"])))));
+                .extend(room.map(|room| (name.to_owned(), Resources::of(room, amount(&room["pods"])))));
         } else if key.starts_with("/registry/pods/") {
             self.pod(key, object);
         } else if let Some(what) = self.volumes.see(key, object) {
@@ -48,7 +48,7 @@ impl Laws {
         }
     }
 
-    /// The first law that was broken, in words.
+    /// The first violated invariant.
     pub(crate) fn broken(&self) -> Option<&str> {
         self.broken.as_deref()
     }
@@ -80,7 +80,7 @@ impl Laws {
         if let Some(has) = has.filter(|has| !taken.fits(*has)) {
             self.tell(format!("{node} has {has:?} and its pods take {taken:?} with {key}"));
         }
-        self.placed.insert(key.to_owned(), Placed { uid, node, takes });
+        self.placed.insert(key.to_owned(), BoundPod { uid, node, takes });
     }
 
     fn tell(&mut self, what: String) {
@@ -88,7 +88,7 @@ impl Laws {
     }
 }
 
-impl Room {
+impl Resources {
     fn of(amounts: &Value, pods: i128) -> Self {
         Self { milli_cpu: amount(&amounts["cpu"]) / 1_000_000, memory: amount(&amounts["memory"]), pods }
             .whole()
@@ -121,14 +121,14 @@ impl Room {
 }
 
 /// The sum of the containers, or the largest init container if that is more.
-fn takes(spec: &Value) -> Room {
-    let of = |containers: &Value| -> Vec<Room> {
+fn takes(spec: &Value) -> Resources {
+    let of = |containers: &Value| -> Vec<Resources> {
         let all = containers.as_array().map(Vec::as_slice).unwrap_or_default();
-        all.iter().map(|container| Room::of(&container["resources"]["requests"], 0)).collect()
+        all.iter().map(|container| Resources::of(&container["resources"]["requests"], 0)).collect()
     };
-    let sum = of(&spec["containers"]).into_iter().fold(Room::default(), |sum, one| sum.plus(one, 1));
-    let most = of(&spec["initContainers"]).into_iter().fold(sum, Room::most);
-    Room { pods: 1, ..most }
+    let sum = of(&spec["containers"]).into_iter().fold(Resources::default(), |sum, one| sum.plus(one, 1));
+    let most = of(&spec["initContainers"]).into_iter().fold(sum, Resources::most);
+    Resources { pods: 1, ..most }
 }
 
 const NANO: i128 = 1_000_000_000;
@@ -168,40 +168,40 @@ mod tests {
         json!({"metadata": {"uid": uid}, "spec": {"nodeName": node, "containers": [{"resources": {"requests": requests}}]}})
     }
 
-    fn books() -> Laws {
-        let mut laws = Laws::default();
+    fn books() -> Invariants {
+        let mut invariants = Invariants::default();
         let room = json!({"cpu": "1.5", "memory": "8Gi", "pods": "2"});
-        laws.see("/registry/nodes/n1", Some(&json!({"status": {"allocatable": room}})));
-        laws
+        invariants.see("/registry/nodes/n1", Some(&json!({"status": {"allocatable": room}})));
+        invariants
     }
 
     #[test]
     fn a_node_holds_what_it_can_and_no_more() {
-        let mut laws = books();
-        laws.see("/registry/pods/default/a", Some(&pod("a", "n1", "1")));
-        laws.see("/registry/pods/default/b", Some(&pod("b", "n1", "500m")));
-        assert_eq!(laws.broken(), None);
-        laws.see("/registry/pods/default/a", None);
-        laws.see("/registry/pods/default/c", Some(&pod("c", "n1", "1001m")));
-        assert!(laws.broken().is_some_and(|what| what.contains("n1 has")), "{:?}", laws.broken());
+        let mut invariants = books();
+        invariants.see("/registry/pods/default/a", Some(&pod("a", "n1", "1")));
+        invariants.see("/registry/pods/default/b", Some(&pod("b", "n1", "500m")));
+        assert_eq!(invariants.broken(), None);
+        invariants.see("/registry/pods/default/a", None);
+        invariants.see("/registry/pods/default/c", Some(&pod("c", "n1", "1001m")));
+        assert!(invariants.broken().is_some_and(|what| what.contains("n1 has")), "{:?}", invariants.broken());
     }
 
     #[test]
     fn a_pod_stays_where_it_is() {
-        let mut laws = books();
-        laws.see("/registry/pods/default/a", Some(&pod("a", "n1", "1")));
-        laws.see("/registry/pods/default/a", Some(&pod("z", "n2", "1")));
-        assert_eq!(laws.broken(), None, "another pod of that name may be elsewhere");
-        laws.see("/registry/pods/default/a", Some(&pod("z", "n1", "1")));
-        assert!(laws.broken().is_some());
+        let mut invariants = books();
+        invariants.see("/registry/pods/default/a", Some(&pod("a", "n1", "1")));
+        invariants.see("/registry/pods/default/a", Some(&pod("z", "n2", "1")));
+        assert_eq!(invariants.broken(), None, "another pod of that name may be elsewhere");
+        invariants.see("/registry/pods/default/a", Some(&pod("z", "n1", "1")));
+        assert!(invariants.broken().is_some());
     }
 
     #[test]
     fn too_many_pods_are_too_many() {
-        let mut laws = books();
+        let mut invariants = books();
         for name in ["a", "b", "c"] {
-            laws.see(&format!("/registry/pods/default/{name}"), Some(&pod(name, "n1", "1m")));
+            invariants.see(&format!("/registry/pods/default/{name}"), Some(&pod(name, "n1", "1m")));
         }
-        assert!(laws.broken().is_some());
+        assert!(invariants.broken().is_some());
     }
 }

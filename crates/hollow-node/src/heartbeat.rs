@@ -1,4 +1,4 @@
-//! That a node is there: its Node object and its Lease.
+//! Registers a hollow node, and keeps its Lease and status current.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use kube::api::{Patch, PatchParams, PostParams};
 use pod_rules::local_path::{self, Removal};
 use serde_json::json;
 
-use crate::{NodeScript, from};
+use crate::script::{NodeScript, from_json};
 
-/// A node of which nothing is there but what it says of itself: by itself it lets nothing run that is placed on it.
-pub struct Presence {
+/// The heartbeat of a node. On its own, it makes a node that is Ready but starts no pods.
+pub struct NodeHeartbeat {
     context: Context,
     script: NodeScript,
 }
 
-impl Presence {
+impl NodeHeartbeat {
     /// Registers the node, and keeps it ready until `context.shutdown`.
     pub fn start(context: Context, script: NodeScript) {
         let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
@@ -32,9 +32,9 @@ impl Presence {
     async fn beat(&self) {
         loop {
             if let Err(error) = self.register().await {
-                tracing::debug!(node = self.script.name, %error, "not registered; trying again");
+                tracing::debug!(node = self.script.name, %error, "failed to register the node; retrying");
             } else if let Err(error) = self.renew().await {
-                tracing::debug!(node = self.script.name, %error, "lease not renewed; trying again");
+                tracing::debug!(node = self.script.name, %error, "failed to renew the node's Lease; retrying");
             }
             tokio::time::sleep(Duration::from_secs(10)).await;
         }
@@ -43,15 +43,15 @@ impl Presence {
     async fn register(&self) -> kube::Result<()> {
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         match nodes.get_opt(&self.script.name).await? {
-            // Said already, and nobody has said otherwise since.
-            Some(node) if is_told(&node) => return self.remove_folders(&node).await,
+            // The status is already current.
+            Some(node) if is_reported_ready(&node) => return self.acknowledge_removals(&node).await,
             Some(_) => {}
             None => {
                 let node = json!({
                     "metadata": {"name": self.script.name, "labels": self.labels(),
                                  "annotations": {local_path::FOLDER: "/storage"}},
                 });
-                nodes.create(&PostParams::default(), &from(node)).await?;
+                nodes.create(&PostParams::default(), &from_json(node)).await?;
             }
         }
         let now = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(self.context.clock.now());
@@ -67,8 +67,8 @@ impl Presence {
         Ok(())
     }
 
-    /// Says of folders that shall go that they have gone.
-    async fn remove_folders(&self, node: &Node) -> kube::Result<()> {
+    /// Acknowledges requests to remove local-path directories.
+    async fn acknowledge_removals(&self, node: &Node) -> kube::Result<()> {
         let wanted = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
         let done: BTreeMap<String, &str> =
             wanted.map(|(volume, _)| (local_path::removal_key(volume), Removal::Done.as_str())).collect();
@@ -95,7 +95,7 @@ impl Presence {
         match leases.patch(&self.script.name, &PatchParams::default(), &patch).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 let lease = json!({"metadata": {"name": self.script.name}, "spec": spec});
-                leases.create(&PostParams::default(), &from(lease)).await.map(drop)
+                leases.create(&PostParams::default(), &from_json(lease)).await.map(drop)
             }
             renewed => renewed.map(drop),
         }
@@ -103,7 +103,7 @@ impl Presence {
 }
 
 /// Whether the node is known to be ready.
-fn is_told(node: &Node) -> bool {
+fn is_reported_ready(node: &Node) -> bool {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }

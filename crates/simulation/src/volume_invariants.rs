@@ -1,5 +1,5 @@
-//! What holds of volumes in every scenario: a volume is one claim's, and a pod only comes to a node from which the volumes of
-//! its claims can be reached. Judged on the stored bytes, by reading them anew.
+//! Volume invariants of every scenario: a volume is bound to at most one PVC, and a pod is scheduled only to a node
+//! that can reach its volumes.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use serde_json::Value;
 
 const BOUND: &str = "pv.kubernetes.io/bind-completed";
 
-/// The books.
+/// The state needed to check the volume invariants.
 #[derive(Debug, Default)]
-pub(crate) struct VolumeLaws {
+pub(crate) struct VolumeInvariants {
     /// The volume that each claim is bound to, by key.
     claims: BTreeMap<String, String>,
     /// The hosts that reach a volume, of those that are not reached from everywhere.
     hosts: BTreeMap<String, Vec<String>>,
 }
 
-impl VolumeLaws {
-    /// Takes in a change of a claim or a volume; says what it breaks.
+impl VolumeInvariants {
+    /// Observes a change of a PVC or volume, and returns any violation.
     pub(crate) fn see(&mut self, key: &str, object: Option<&Value>) -> Option<String> {
         if let Some(name) = key.strip_prefix("/registry/persistentvolumes/") {
             self.hosts.remove(name);
@@ -37,7 +37,7 @@ impl VolumeLaws {
         other.map(|other| format!("{volume} is bound to {other} and to {claim}"))
     }
 
-    /// What a pod breaks that has just come to a node.
+    /// Any violation by a pod that was just bound to a node.
     pub(crate) fn placed(&self, key: &str, spec: &Value, node: &str) -> Option<String> {
         let namespace = key.strip_prefix("/registry/pods/")?.split('/').next()?;
         let volumes = spec["volumes"].as_array()?.iter();
@@ -59,18 +59,23 @@ mod tests {
 
     #[test]
     fn a_pod_goes_where_its_volume_is() {
-        let mut laws = VolumeLaws::default();
+        let mut invariants = VolumeInvariants::default();
         let values = json!({"matchExpressions": [{"key": "kubernetes.io/hostname", "values": ["n1"]}]});
         let volume = json!({"spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [values]}}}});
-        assert_eq!(laws.see("/registry/persistentvolumes/v", Some(&volume)), None);
+        assert_eq!(invariants.see("/registry/persistentvolumes/v", Some(&volume)), None);
         let pod = json!({"volumes": [{"name": "a", "persistentVolumeClaim": {"claimName": "c"}}]});
         assert!(
-            laws.placed("/registry/pods/default/p", &pod, "n1").is_some_and(|told| told.contains("before c"))
+            invariants
+                .placed("/registry/pods/default/p", &pod, "n1")
+                .is_some_and(|told| told.contains("before c"))
         );
         let claim = json!({"metadata": {"annotations": {BOUND: "yes"}}, "spec": {"volumeName": "v"}});
-        assert_eq!(laws.see("/registry/persistentvolumeclaims/default/c", Some(&claim)), None);
-        assert_eq!(laws.placed("/registry/pods/default/p", &pod, "n1"), None);
-        assert!(laws.placed("/registry/pods/default/p", &pod, "n2").is_some());
-        assert!(laws.see("/registry/persistentvolumeclaims/default/d", Some(&claim)).is_some(), "two claims");
+        assert_eq!(invariants.see("/registry/persistentvolumeclaims/default/c", Some(&claim)), None);
+        assert_eq!(invariants.placed("/registry/pods/default/p", &pod, "n1"), None);
+        assert!(invariants.placed("/registry/pods/default/p", &pod, "n2").is_some());
+        assert!(
+            invariants.see("/registry/persistentvolumeclaims/default/d", Some(&claim)).is_some(),
+            "two claims"
+        );
     }
 }

@@ -1,0 +1,292 @@
+//! A hollow node's kubelet: moves its pods through their phases.
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api_machinery::duration;
+use component::Api;
+use component::controller::{self, Next};
+use component::informer::{Informer, Selection};
+use component::queue::Queue;
+use component::{Context, ObjectKey};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use crate::heartbeat::NodeHeartbeat;
+use crate::script::NodeScript;
+
+/// The retry interval while the API server is unreachable.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of pod addresses per node.
+const POD_ADDRESSES_PER_NODE: u16 = 2048;
+
+/// A running hollow node. Dropping it simulates a power loss.
+pub struct HollowNode {
+    alive: CancellationToken,
+    faults: Arc<Mutex<PodFaults>>,
+    pods: Informer<Pod>,
+    queue: Queue<ObjectKey>,
+}
+
+/// The pod state that a scenario can change.
+#[derive(Debug, Default)]
+struct PodFaults {
+    /// Pods that are not ready, by key.
+    unready: BTreeMap<ObjectKey, ()>,
+    /// How often a pod's container was made to crash.
+    crashes: BTreeMap<ObjectKey, i32>,
+    /// The number of addresses allocated.
+    addresses: u16,
+}
+
+#[derive(Clone)]
+struct Kubelet {
+    context: Context,
+    script: NodeScript,
+    pods: Informer<Pod>,
+    faults: Arc<Mutex<PodFaults>>,
+    /// When each pod was first seen, and first seen to be deleted, on the simulated clock.
+    seen: Arc<Mutex<BTreeMap<String, PodTimes>>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct PodTimes {
+    bound: Option<tokio::time::Instant>,
+    deleted: Option<tokio::time::Instant>,
+}
+
+/// Errors of the API are retried by the queue.
+type Outcome = Result<Next, kube::Error>;
+
+impl HollowNode {
+    /// Starts a kubelet for a node. It ends with `context.shutdown`, or when it is dropped.
+    pub fn start(mut context: Context, script: NodeScript) -> Self {
+        let alive = context.shutdown.child_token();
+        context.shutdown = alive.clone();
+        let faults: Arc<Mutex<PodFaults>> = Arc::default();
+        let selection = Selection { fields: Some(format!("spec.nodeName={}", script.name)), labels: None };
+        let api = Api::all(context.client.clone());
+        let pods = Informer::start(&context.tasks, alive.clone(), api, selection);
+        let queue = Queue::new();
+        let keys = queue.clone();
+        pods.on_change(move |change: component::informer::Change<'_, Pod>| {
+            keys.add(ObjectKey::of(&**change.latest()));
+        });
+        let kubelet = Kubelet {
+            context: context.clone(),
+            script: script.clone(),
+            pods: pods.clone(),
+            faults: faults.clone(),
+            seen: Arc::default(),
+        };
+        NodeHeartbeat::start(context.clone(), script);
+        controller::run(&context.tasks, alive.clone(), "hollow-node", queue.clone(), 1, move |key| {
+            let kubelet = kubelet.clone();
+            async move { kubelet.sync(&key).await }
+        });
+        Self { alive, faults, pods, queue }
+    }
+
+    /// The pods that it knows.
+    pub fn pods(&self) -> &Informer<Pod> {
+        &self.pods
+    }
+
+    /// Makes a pod ready or not.
+    pub fn set_ready(&self, pod: &ObjectKey, ready: bool) {
+        let mut faults = lock(&self.faults);
+        if ready {
+            faults.unready.remove(pod);
+        } else {
+            faults.unready.insert(pod.clone(), ());
+        }
+        self.queue.add(pod.clone());
+    }
+
+    /// Crashes a pod's container once; it runs again at once, with its restart count one higher.
+    pub fn crash(&self, pod: &ObjectKey) {
+        *lock(&self.faults).crashes.entry(pod.clone()).or_default() += 1;
+        self.queue.add(pod.clone());
+    }
+}
+
+impl Drop for HollowNode {
+    fn drop(&mut self) {
+        self.alive.cancel();
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Kubelet {
+    /// Advances one pod by one step. While the API server is unreachable, it retries at a fixed interval.
+    async fn sync(&self, key: &ObjectKey) -> Outcome {
+        match self.step(key).await {
+            Err(kube::Error::Service(_)) => Ok(Next::After(RETRY_INTERVAL)),
+            outcome => outcome,
+        }
+    }
+
+    async fn step(&self, key: &ObjectKey) -> Outcome {
+        let Some(pod) = self.pods.get(key) else { return Ok(Next::Done) };
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let now = tokio::time::Instant::now();
+        let seen = {
+            let mut all = lock(&self.seen);
+            let seen = all.entry(uid.clone()).or_default();
+            seen.bound.get_or_insert(now);
+            if pod.metadata.deletion_timestamp.is_some() {
+                seen.deleted.get_or_insert(now);
+            }
+            *seen
+        };
+        if let Some(deleted) = seen.deleted {
+            return self.stop(key, &pod, deleted + self.script.stop).await;
+        }
+        let ready_at = seen.bound.unwrap_or(now) + self.script.start;
+        if now < ready_at {
+            return Ok(Next::After(ready_at - now));
+        }
+        let Some(end) = ScriptedExit::of(&pod) else { return self.report(key, &pod).await };
+        let ends_at = ready_at + end.after;
+        if now < ends_at {
+            self.report(key, &pod).await?;
+            return Ok(Next::After(ends_at - now));
+        }
+        self.end(key, &pod, end.code).await
+    }
+
+    /// Reports that all containers exited with this code and are not restarted.
+    async fn end(&self, key: &ObjectKey, pod: &Pod, code: i32) -> Outcome {
+        if pod_rules::status::is_terminal(pod) {
+            return Ok(Next::Done);
+        }
+        let now = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(self.context.clock.now());
+        let containers = pod.spec.as_ref().map(|spec| spec.containers.as_slice()).unwrap_or_default();
+        let statuses: Vec<Value> = containers
+            .iter()
+            .map(|container| {
+                let state = json!({"terminated": {"exitCode": code, "finishedAt": now, "startedAt": now}});
+                json!({"name": container.name, "image": container.image, "imageID": "", "ready": false,
+                       "restartCount": 0, "state": state})
+            })
+            .collect();
+        let patch = Patch::Strategic(json!({"metadata": {"uid": pod.metadata.uid}, "status": {
+            "phase": if code == 0 { "Succeeded" } else { "Failed" },
+            "conditions": [{"type": "Ready", "status": "False", "lastTransitionTime": now}],
+            "containerStatuses": statuses,
+        }}));
+        let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        match pods.patch_status(&key.name, &PatchParams::default(), &patch).await {
+            Ok(_) => Ok(Next::Done),
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(Next::Done),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn stop(&self, key: &ObjectKey, pod: &Pod, at: tokio::time::Instant) -> Outcome {
+        let now = tokio::time::Instant::now();
+        if now < at {
+            return Ok(Next::After(at - now));
+        }
+        if pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref()) != Some("Always") {
+            self.end(key, pod, 143).await?;
+        }
+        let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
+        let parameters = DeleteParams::default().grace_period(0).preconditions(preconditions);
+        match pods.delete(&key.name, &parameters).await {
+            Ok(_) => Ok(Next::Done),
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(Next::Done),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes the pod's status if it changed.
+    async fn report(&self, key: &ObjectKey, pod: &Pod) -> Outcome {
+        let (ready, restarts) = {
+            let faults = lock(&self.faults);
+            (!faults.unready.contains_key(key), faults.crashes.get(key).copied().unwrap_or(0))
+        };
+        let known = pod.status.clone().unwrap_or_default();
+        let address = match known.pod_ip {
+            Some(address) => address,
+            None => self.next_address(),
+        };
+        let was = |kind: &str| {
+            let conditions = known.conditions.as_deref().unwrap_or_default();
+            conditions
+                .iter()
+                .find(|condition| condition.type_ == kind)
+                .map(|condition| condition.status == "True")
+        };
+        let told =
+            known.container_statuses.as_ref().and_then(|all| all.first()).map(|first| first.restart_count);
+        if was("Ready") == Some(ready) && told == Some(restarts) {
+            return Ok(Next::Done);
+        }
+        let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let patch = Patch::Strategic(self.status(pod, &address, ready, restarts));
+        match pods.patch_status(&key.name, &PatchParams::default(), &patch).await {
+            Ok(_) => Ok(Next::Done),
+            Err(kube::Error::Api(status)) if status.code == 404 => Ok(Next::Done),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn next_address(&self) -> String {
+        let mut faults = lock(&self.faults);
+        faults.addresses = faults.addresses % (POD_ADDRESSES_PER_NODE - 1) + 1;
+        let first = u32::from(Ipv4Addr::new(10, 0, 0, 0))
+            + u32::from(self.script.number) * u32::from(POD_ADDRESSES_PER_NODE);
+        Ipv4Addr::from(first + u32::from(faults.addresses)).to_string()
+    }
+
+    fn status(&self, pod: &Pod, address: &str, ready: bool, restarts: i32) -> Value {
+        let now = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(self.context.clock.now());
+        let truth = |value: bool| if value { "True" } else { "False" };
+        let condition = |kind: &str, value: bool| json!({"type": kind, "status": truth(value), "lastTransitionTime": now});
+        let containers = pod.spec.as_ref().map(|spec| spec.containers.as_slice()).unwrap_or_default();
+        let statuses: Vec<Value> = containers
+            .iter()
+            .map(|container| {
+                json!({"name": container.name, "image": container.image, "imageID": "", "ready": ready,
+                       "started": true, "restartCount": restarts, "state": {"running": {"startedAt": now}}})
+            })
+            .collect();
+        json!({"metadata": {"uid": pod.metadata.uid}, "status": {
+            "phase": "Running", "podIP": address, "podIPs": [{"ip": address}],
+            "hostIP": self.script.address(), "startTime": now,
+            "conditions": [condition("Initialized", true), condition("ContainersReady", ready), condition("Ready", ready)],
+            "containerStatuses": statuses,
+        }})
+    }
+}
+
+/// When and how a pod exits, from its annotations: `simulation/ends-after: 5s`, `simulation/exit: "1"`, and
+/// `simulation/fails: "0,3"` for the Job indexes that exit with that code while the others succeed.
+#[derive(Clone, Copy, Debug)]
+struct ScriptedExit {
+    after: Duration,
+    code: i32,
+}
+
+impl ScriptedExit {
+    fn of(pod: &Pod) -> Option<ScriptedExit> {
+        let annotation = |key: &str| pod.metadata.annotations.as_ref()?.get(key).map(String::as_str);
+        let after = duration::nanoseconds(annotation("simulation/ends-after")?)?;
+        let after = Duration::from_nanos(u64::try_from(after).ok()?);
+        let code = annotation("simulation/exit").and_then(|code| code.parse().ok()).unwrap_or(0);
+        let index = annotation("batch.kubernetes.io/job-completion-index").unwrap_or_default();
+        let fails = annotation("simulation/fails");
+        let fails = fails.is_none_or(|indexes| indexes.split(',').any(|failing| failing == index));
+        Some(ScriptedExit { after, code: if fails { code } else { 0 } })
+    }
+}

@@ -59,11 +59,8 @@ pub(crate) async fn run(bootstrap: &Bootstrap, config: &Config, range: Value) ->
     ensure_all(bootstrap, objects).await?;
     for object in namespaces.into_iter().chain(kept) {
         let (_, cache) = resolve_kind(&bootstrap.context.cache, &object)?;
-        bootstrap.context.lifecycle.spawn_until_shutdown(restore_when_deleted(
-            bootstrap.clone(),
-            cache,
-            object,
-        ));
+        let restoring = restore_when_deleted(bootstrap.clone(), cache, object);
+        bootstrap.context.lifecycle.spawn_until_shutdown(restoring);
     }
     Ok(())
 }
@@ -126,10 +123,8 @@ async fn ensure_all(bootstrap: &Bootstrap, objects: Vec<Value>) -> Result<(), St
 /// An unreadable object, a webhook or a policy can block a write, and removing it takes a running server. In that case the start
 /// goes on and the write is retried.
 async fn ensure_at_start(bootstrap: Bootstrap, wanted: Value) -> Result<(), StartError> {
-    let result = ensure(&bootstrap, &wanted).await;
-    if result.is_ok()
-        || (bootstrap.context.cache.unreadable_count() == 0 && !has_dynamic_admission(&bootstrap))
-    {
+    let (result, cache) = (ensure(&bootstrap, &wanted).await, &bootstrap.context.cache);
+    if result.is_ok() || (cache.unreadable_count() == 0 && !has_dynamic_admission(cache)) {
         return result;
     }
     bootstrap.context.lifecycle.clone().spawn_until_shutdown(async move {
@@ -142,20 +137,16 @@ async fn ensure_at_start(bootstrap: Bootstrap, wanted: Value) -> Result<(), Star
     Ok(())
 }
 
-fn has_dynamic_admission(bootstrap: &Bootstrap) -> bool {
-    let kinds = [
-        "MutatingWebhookConfiguration",
-        "ValidatingWebhookConfiguration",
-        "MutatingAdmissionPolicy",
-        "ValidatingAdmissionPolicy",
+fn has_dynamic_admission(cache: &Cache) -> bool {
+    let plurals = [
+        "mutatingwebhookconfigurations",
+        "validatingwebhookconfigurations",
+        "mutatingadmissionpolicies",
+        "validatingadmissionpolicies",
     ];
-    kinds.iter().any(|kind| {
-        let found = resolve_kind(
-            &bootstrap.context.cache,
-            &json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind}),
-        );
-        found.is_ok_and(|(_, cache)| !cache.list(&Selection::all("")).is_empty())
-    })
+    let mut caches =
+        plurals.iter().filter_map(|plural| cache.by_name("admissionregistration.k8s.io", plural));
+    caches.any(|cache| !cache.list(&Selection::all("")).is_empty())
 }
 
 /// Creates or updates one object.

@@ -60,7 +60,7 @@ impl BackendClient {
             let config = self.insecure_tls.clone().ok_or("TLS to pods is not configured")?;
             ClientConfig::clone(&config)
         } else {
-            webhook::trusting(&endpoint.authorities)?
+            webhook::tls_config(&endpoint.authorities)?
         };
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         if let Some(client) = &self.proxy_client {

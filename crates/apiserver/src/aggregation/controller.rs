@@ -246,7 +246,7 @@ impl AvailabilityProber {
 
     fn note(&self, remote: &RemoteApiService, discovery_state: BackendDiscovery) {
         if remote.set_discovery_state(discovery_state) {
-            self.index.has_learned();
+            self.index.invalidate_discovery();
         }
     }
 

@@ -22,7 +22,7 @@ pub struct ApiServiceIndex {
     held: RwLock<Snapshot>,
     merged: RwLock<Option<MergedDiscovery>>,
     /// Incremented when a backend's discovery changes.
-    learned: AtomicU64,
+    discovery_generation: AtomicU64,
 }
 
 /// The revision of an APIService, and its backend unless it is local.
@@ -42,7 +42,7 @@ struct Snapshot {
 struct MergedDiscovery {
     catalog: Arc<Catalog>,
     at: u64,
-    learned: u64,
+    discovery_generation: u64,
     whole: Arc<RootDiscovery>,
 }
 
@@ -113,14 +113,16 @@ impl ApiServiceIndex {
 
     /// The root discovery documents, including the remote APIServices.
     pub fn whole(&self, catalog: &Arc<Catalog>) -> Arc<RootDiscovery> {
-        let learned = self.learned.load(Ordering::Acquire);
+        let discovery_generation = self.discovery_generation.load(Ordering::Acquire);
         let held = self.current();
         if held.remotes.is_empty() {
             return catalog.whole().clone();
         }
         let merged = self.merged.read().unwrap_or_else(PoisonError::into_inner);
         let fits = |known: &&MergedDiscovery| {
-            Arc::ptr_eq(&known.catalog, catalog) && known.at == held.at && known.learned == learned
+            Arc::ptr_eq(&known.catalog, catalog)
+                && known.at == held.at
+                && known.discovery_generation == discovery_generation
         };
         if let Some(known) = merged.as_ref().filter(fits) {
             return known.whole.clone();
@@ -128,13 +130,13 @@ impl ApiServiceIndex {
         drop(merged);
         let whole = Arc::new(discovery::merge(catalog, held.remotes.values()));
         let (catalog, at) = (catalog.clone(), held.at);
-        let made = MergedDiscovery { catalog, at, learned, whole: whole.clone() };
+        let made = MergedDiscovery { catalog, at, discovery_generation, whole: whole.clone() };
         *self.merged.write().unwrap_or_else(PoisonError::into_inner) = Some(made);
         whole
     }
 
     /// Invalidates the merged documents after a backend's discovery changed.
-    pub(super) fn has_learned(&self) {
-        self.learned.fetch_add(1, Ordering::AcqRel);
+    pub(super) fn invalidate_discovery(&self) {
+        self.discovery_generation.fetch_add(1, Ordering::AcqRel);
     }
 }

@@ -119,7 +119,7 @@ impl RemoteApiService {
     ) -> Result<Exchanged, String> {
         let backend = self.backend.as_ref().map_err(Clone::clone)?;
         let headers = request.headers_mut();
-        front_proxy::vouch(&user, headers).map_err(|error| error.message().to_owned())?;
+        front_proxy::set_user_headers(&user, headers).map_err(|error| error.message().to_owned())?;
         let host =
             HeaderValue::from_str(&backend.endpoint.server_name()).map_err(|error| error.to_string())?;
         headers.insert(HOST, host);

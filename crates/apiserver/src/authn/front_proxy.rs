@@ -123,7 +123,7 @@ pub fn user(proxy: &FrontProxy, headers: &HeaderMap, now: Timestamp) -> Result<O
 }
 
 /// Writes the user into front proxy headers. Fails if a value is not valid in a header.
-pub fn vouch(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), ApiError> {
+pub fn set_user_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), ApiError> {
     let mut put = |name: &str, value: &str| {
         let bad = || ApiError::internal(format_args!("{name}: {value:?} is not a valid header value"));
         let name: HeaderName = name.parse().map_err(|_| bad())?;
@@ -162,17 +162,17 @@ mod tests {
         ann.uid = "7".to_owned();
         ann.extra.insert("acme.com/project%".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
         let mut headers = HeaderMap::new();
-        vouch(&ann, &mut headers).expect("headers");
+        set_user_headers(&ann, &mut headers).expect("headers");
         assert!(headers.contains_key("x-remote-extra-acme.com%2fproject%25"), "{headers:?}");
         let understood = user(&proxy("front", &["front"]), &headers, now()).expect("allowed");
         assert_eq!(understood, Some(ann));
-        assert!(vouch(&UserInfo::new("a\nb", &[]), &mut headers).is_err());
+        assert!(set_user_headers(&UserInfo::new("a\nb", &[]), &mut headers).is_err());
     }
 
     #[test]
     fn who_may_not_vouch_is_refused() {
         let mut headers = HeaderMap::new();
-        vouch(&UserInfo::new("ann", &[]), &mut headers).expect("headers");
+        set_user_headers(&UserInfo::new("ann", &[]), &mut headers).expect("headers");
         let code = |proxy: &FrontProxy, headers: &HeaderMap, now| {
             user(proxy, headers, now).map(|user| user.is_some()).map_err(|error| error.code())
         };
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn nobody_stays_nobody() {
         let mut headers = HeaderMap::new();
-        vouch(&UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]), &mut headers).expect("headers");
+        set_user_headers(&UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]), &mut headers).expect("headers");
         let understood = user(&proxy("front", &[]), &headers, now()).expect("allowed").expect("somebody");
         assert_eq!(understood.groups, [UNAUTHENTICATED]);
     }

@@ -270,7 +270,7 @@ mod tests {
         assert_eq!(servers.next(&own), Some(at(15)));
         assert_eq!(servers.gone(&own, at(14)), []);
         assert_eq!(servers.gone(&own, at(20)), [(lease(3, 3).0, "3".to_owned())]);
-        // Nobody could write in between.
+        // No server could write in between.
         servers.restart_timeouts(at(20));
         assert_eq!(servers.gone(&own, at(34)), []);
         servers.observe(vec![lease(2, 4)], at(21));

@@ -84,7 +84,7 @@ pub async fn post(
 
 /// Opens a verified TLS connection to an endpoint. Errors are worded as upstream's client does.
 pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> Result<Stream, String> {
-    let config = endpoint.tls.get_or_init(|| trusting(&endpoint.authorities).map(Arc::new)).clone()?;
+    let config = endpoint.tls.get_or_init(|| tls_config(&endpoint.authorities).map(Arc::new)).clone()?;
     let name = endpoint.server_name();
     let name = ServerName::try_from(name.clone()).map_err(|error| format!("{name}: {error}"))?;
     let stream = match &endpoint.target {
@@ -101,7 +101,7 @@ pub async fn connect(routes: &Routes, endpoint: &Endpoint) -> Result<Stream, Str
         }
         Target::Url { host, port } => dial_host(routes, host, *port).await?,
     };
-    exchange::secure(stream, config, name).await.map_err(|error| untrusted(&error))
+    exchange::secure(stream, config, name).await.map_err(|error| describe_tls_error(&error))
 }
 
 /// Connects to the first reachable address of a host.
@@ -120,7 +120,7 @@ async fn dial_host(routes: &Routes, host: &str, port: u16) -> Result<Stream, Str
 }
 
 /// A TLS configuration that trusts these CAs, or the system's if there are none.
-pub fn trusting(authorities: &[u8]) -> Result<ClientConfig, String> {
+pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
     let unusable = |why: &dyn std::fmt::Display| format!("unable to load root certificates: {why}");
     if authorities.is_empty() {
@@ -147,7 +147,7 @@ pub fn trusting(authorities: &[u8]) -> Result<ClientConfig, String> {
 }
 
 /// Describes a certificate error, in Go's wording where there is one.
-fn untrusted(error: &ExchangeError) -> String {
+fn describe_tls_error(error: &ExchangeError) -> String {
     let ExchangeError::Tls(io) = error else { return error.to_string() };
     let inner = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let Some(rustls::Error::InvalidCertificate(why)) = inner else { return error.to_string() };

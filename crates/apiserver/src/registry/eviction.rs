@@ -72,7 +72,9 @@ async fn attempt(
     }
     let mut unasked = false;
     match budgets.first() {
-        Some(budget) if must_ask(&pod, budget) => spend(registry, call, budget, &delete).await?,
+        Some(budget) if consumes_budget(&pod, budget) => {
+            consume_disruption(registry, call, budget, &delete).await?
+        }
         // The budget is skipped because of the pod's state, so that state must not change.
         Some(_) if !meta::is_deleting(&pod) && delete.resource_version.is_none() => {
             unasked = true;
@@ -173,7 +175,7 @@ fn ignores_budgets(pod: &Value) -> bool {
 
 /// Whether the eviction consumes the budget. An unhealthy pod does not while enough others are healthy, or under
 /// `AlwaysAllow`.
-fn must_ask(pod: &Value, budget: &Value) -> bool {
+fn consumes_budget(pod: &Value, budget: &Value) -> bool {
     if ignores_budgets(pod) {
         return false;
     }
@@ -188,7 +190,7 @@ fn must_ask(pod: &Value, budget: &Value) -> bool {
 }
 
 /// Consumes one disruption with a compare-and-swap on the budget's status, so that two evictions never share one.
-async fn spend(
+async fn consume_disruption(
     registry: &Registry,
     call: &ResourceCall,
     budget: &Value,
@@ -320,7 +322,7 @@ mod tests {
             ("Succeeded", "False", short, false),
         ];
         for (phase, ready, budget, asks) in table {
-            assert_eq!(must_ask(&pod(phase, ready), &budget), asks, "{phase} {ready} {budget}");
+            assert_eq!(consumes_budget(&pod(phase, ready), &budget), asks, "{phase} {ready} {budget}");
         }
     }
 }

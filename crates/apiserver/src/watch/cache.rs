@@ -141,11 +141,11 @@ impl Cache {
 
     fn values(&self, group: &str, plural: &str, selection: &Selection) -> Vec<Arc<Value>> {
         let objects = self.by_name(group, plural).map(|cache| cache.list(selection)).unwrap_or_default();
-        objects.iter().filter_map(|object| self.looked_up(object)).collect()
+        objects.iter().filter_map(|object| self.decode_recent(object)).collect()
     }
 
     /// Decodes an object, and keeps it decoded while it is among the recent ones.
-    fn looked_up(&self, object: &Cached) -> Option<Arc<Value>> {
+    fn decode_recent(&self, object: &Cached) -> Option<Arc<Value>> {
         let value = object.content()?;
         if object.bytes.len() <= MAX_RECENT_OBJECT_BYTES {
             let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
@@ -422,7 +422,7 @@ impl Lookup for Cache {
         let Some(cache) = self.by_name(group, plural) else { return Ok(None) };
         let found = self.find(&cache, &key(namespace, name)).await?;
         found
-            .map(|found| self.looked_up(&found).ok_or_else(|| found.read_error(cache.resource())))
+            .map(|found| self.decode_recent(&found).ok_or_else(|| found.read_error(cache.resource())))
             .transpose()
     }
 
@@ -436,7 +436,7 @@ impl Lookup for Cache {
         let objects = cache.list(&Selection::all(namespace.unwrap_or_default()));
         objects
             .iter()
-            .map(|object| self.looked_up(object).ok_or_else(|| object.read_error(cache.resource())))
+            .map(|object| self.decode_recent(object).ok_or_else(|| object.read_error(cache.resource())))
             .collect()
     }
 

@@ -126,7 +126,7 @@ impl Cached {
             let fields = resource.selectable.iter().flat_map(|field| &field.pointers);
             let places: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
             let read = places::read(&self.bytes, &places);
-            let read = read.inspect_err(|error| self.complain(error));
+            let read = read.inspect_err(|error| self.log_decode_error(error));
             Box::new(read.map(|value| Index::of(resource, &value)).unwrap_or_default())
         })
     }
@@ -169,13 +169,14 @@ impl Cached {
 
     fn written(&self, outcome: Result<(), encode::EncodeError>, out: &mut BytesMut) {
         if let Err(error) = outcome {
-            self.complain(&error);
+            self.log_decode_error(&error);
             out.extend_from_slice(b"null");
         }
     }
 
     fn decode(&self, parse: fn(&[u8], u64) -> Result<Value, encode::EncodeError>) -> Option<Value> {
-        let mut value = parse(&self.bytes, self.revision).inspect_err(|error| self.complain(error)).ok()?;
+        let mut value =
+            parse(&self.bytes, self.revision).inspect_err(|error| self.log_decode_error(error)).ok()?;
         if self.revision == 0 {
             api_machinery::meta::set_text(&mut value, "resourceVersion", "");
         }
@@ -183,7 +184,7 @@ impl Cached {
     }
 
     /// The store verifies checksums, so this is a bug and not corruption.
-    fn complain(&self, error: &encode::EncodeError) {
+    fn log_decode_error(&self, error: &encode::EncodeError) {
         if self.is_unreadable() {
             // Logged once, when it entered the cache.
             return;

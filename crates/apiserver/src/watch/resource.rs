@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::field_index::FieldIndices;
 use super::object::{Cached, Entry};
-use super::selection::Selection;
+use super::selection::{Interest, Selection};
 
 /// Events that a ring keeps at most.
 const RING_EVENTS: usize = 2048;
@@ -43,19 +43,6 @@ pub struct Found {
     pub remaining: usize,
     /// A revision of which this is the state.
     pub revision: u64,
-}
-
-/// The events that a ring receives.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Interest {
-    /// Everything.
-    All,
-    /// One namespace.
-    Namespace(String),
-    /// One object, by key.
-    Object(String),
-    /// One value of the selectable field at this position, such as the pods of a node.
-    Field(usize, String),
 }
 
 /// The requested revision is older than the history.

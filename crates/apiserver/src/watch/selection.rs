@@ -5,7 +5,6 @@ use api_machinery::selector::{FieldSelector, FieldTerm, LabelSelector};
 use api_machinery::status::ApiError;
 
 use super::object::Cached;
-use super::resource::Interest;
 
 /// A namespace or all, a label selector and a field selector, checked against the resource.
 #[derive(Clone, Debug)]
@@ -174,4 +173,17 @@ fn fields_match(fields: &FieldSelector, resource: &Resource, object: &Cached) ->
             object.selected(resource).field(at)
         }
     })
+}
+
+/// The events that a ring receives.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Interest {
+    /// Everything.
+    All,
+    /// One namespace.
+    Namespace(String),
+    /// One object, by key.
+    Object(String),
+    /// One value of the selectable field at this position, such as the pods of a node.
+    Field(usize, String),
 }

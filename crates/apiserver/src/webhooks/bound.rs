@@ -64,14 +64,14 @@ pub fn compile([policies, bindings]: [Vec<Arc<Value>>; 2]) -> Vec<BoundPolicy> {
 
 impl BoundPolicy {
     /// The resource as which the request matches the policy, if it does.
-    pub async fn concerns(
+    pub async fn matching_resource(
         &self,
         cache: &Cache,
         subject: &Subject<'_>,
         object: Option<&Value>,
     ) -> Result<Option<Arc<Resource>>, String> {
         let matching = self.matching.as_ref().map_err(Clone::clone)?;
-        let form = matching.concerns(cache, subject, object).await;
+        let form = matching.matching_resource(cache, subject, object).await;
         form.map_err(|error| error.message().to_owned())
     }
 
@@ -156,8 +156,8 @@ impl Binding {
         object: Option<&Value>,
     ) -> Result<bool, String> {
         let Some(matching) = self.matching.as_ref().map_err(Clone::clone)? else { return Ok(true) };
-        let concerned = matching.concerns(cache, subject, object).await;
-        concerned.map(|form| form.is_some()).map_err(|error| error.message().to_owned())
+        let matched = matching.matching_resource(cache, subject, object).await;
+        matched.map(|form| form.is_some()).map_err(|error| error.message().to_owned())
     }
 
     fn of(binding: &Value) -> Binding {

@@ -93,7 +93,7 @@ pub async fn evaluate<T>(
         if answers.len() >= MAX_AUTHORIZER_CHECKS {
             return Err(ApiError::internal("too many authorization checks in one expression"));
         }
-        let decision = ask(gate, input.user, &question).await;
+        let decision = authorize_check(gate, input.user, &question).await;
         answers.push((question, decision));
     }
 }
@@ -127,7 +127,7 @@ impl Input<'_> {
     }
 }
 
-async fn ask(gate: &dyn Gate, user: &UserInfo, question: &Question) -> Decision {
+async fn authorize_check(gate: &dyn Gate, user: &UserInfo, question: &Question) -> Decision {
     let account =
         question.service_account.as_ref().map(|(namespace, name)| account_user(namespace, name, ""));
     let info = RequestInfo {

@@ -132,7 +132,7 @@ impl MatchCriteria {
     }
 
     /// The resource as which a request matches, if the rules and both selectors match.
-    pub async fn concerns(
+    pub async fn matching_resource(
         &self,
         cache: &Cache,
         subject: &Subject<'_>,
@@ -142,7 +142,7 @@ impl MatchCriteria {
         if form.is_none() || self.is_for_all_namespaces(subject) {
             return Ok(form);
         }
-        if let Some(namespace) = object.filter(|_| brings_its_labels(subject)) {
+        if let Some(namespace) = object.filter(|_| carries_namespace_labels(subject)) {
             return Ok(form.filter(|_| self.selects_namespace(namespace)));
         }
         let name = subject.namespace();
@@ -197,7 +197,7 @@ pub fn is_exempt(resource: &Resource) -> bool {
 }
 
 /// Whether the labels of the namespace in a request count, and not those that are stored.
-fn brings_its_labels(subject: &Subject<'_>) -> bool {
+fn carries_namespace_labels(subject: &Subject<'_>) -> bool {
     subject.is_about_namespaces()
         && subject.subresource().is_empty()
         && matches!(subject.operation(), Operation::Create | Operation::Update)

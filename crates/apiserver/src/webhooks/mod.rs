@@ -130,10 +130,11 @@ impl<'a> Mutation<'a> {
         let hooks = self.hooks.clone();
         let hook = &hooks[index];
         let subject = Subject::new(self.admission, object.as_deref());
-        let Some(form) = concerns(self.dynamic, hook, &subject, object.as_deref()).await? else {
+        let Some(form) = matching_resource(self.dynamic, hook, &subject, object.as_deref()).await? else {
             return Ok(false);
         };
-        let asked = ask(self.dynamic, hook, &subject, &form, object.as_deref(), true, warnings).await;
+        let asked =
+            call_webhook(self.dynamic, hook, &subject, &form, object.as_deref(), true, warnings).await;
         let changed = match asked {
             CallOutcome::Allowed(patch) => {
                 change(self.dynamic, hook, &subject, &form, &patch, object).await?
@@ -194,7 +195,7 @@ pub async fn validate(
     // Boxed: the future is large, and most writes match no webhook.
     let asking = async {
         if let Some(policies) = policies {
-            policies::judge(dynamic, &policies, &subject, object, warnings).await?;
+            policies::validate(dynamic, &policies, &subject, object, warnings).await?;
         }
         validate_by_webhooks(dynamic, &hooks.unwrap_or_default(), &subject, object, warnings).await
     };
@@ -208,22 +209,22 @@ async fn validate_by_webhooks(
     object: Option<&Value>,
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
-    let mut concerned = Vec::new();
+    let mut matched = Vec::new();
     for hook in hooks.iter() {
-        if let Some(form) = concerns(dynamic, hook, subject, object).await? {
-            concerned.push((hook, form));
+        if let Some(form) = matching_resource(dynamic, hook, subject, object).await? {
+            matched.push((hook, form));
         }
     }
-    let asking = concerned.iter().map(|(hook, form)| async move {
+    let asking = matched.iter().map(|(hook, form)| async move {
         let mut said = Vec::new();
-        let asked = ask(dynamic, hook, subject, form, object, false, &mut said).await;
+        let asked = call_webhook(dynamic, hook, subject, form, object, false, &mut said).await;
         (asked, said)
     });
     let answers = join_all(asking).await;
     for (_, said) in &answers {
         said.iter().for_each(|warning| warn(warnings, warning));
     }
-    for ((hook, _), (asked, _)) in concerned.iter().zip(answers) {
+    for ((hook, _), (asked, _)) in matched.iter().zip(answers) {
         match asked {
             CallOutcome::Allowed(_) => {}
             CallOutcome::Denied(error) => return Err(error),
@@ -234,13 +235,15 @@ async fn validate_by_webhooks(
 }
 
 /// The resource as which a request matches a webhook, including its `matchConditions`.
-async fn concerns(
+async fn matching_resource(
     dynamic: &DynamicAdmission,
     hook: &Hook,
     subject: &Subject<'_>,
     object: Option<&Value>,
 ) -> Result<Option<Arc<Resource>>, ApiError> {
-    let Some(form) = hook.matching.concerns(&dynamic.cache, subject, object).await? else { return Ok(None) };
+    let Some(form) = hook.matching.matching_resource(&dynamic.cache, subject, object).await? else {
+        return Ok(None);
+    };
     if hook.conditions.is_empty() {
         return Ok(Some(form));
     }
@@ -255,7 +258,7 @@ async fn concerns(
 }
 
 /// Calls a webhook.
-async fn ask(
+async fn call_webhook(
     dynamic: &DynamicAdmission,
     hook: &Hook,
     subject: &Subject<'_>,

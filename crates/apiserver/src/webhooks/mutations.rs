@@ -130,7 +130,7 @@ async fn invocations<'p>(
         Failure::of(bound, binding, &format!("failed to configure {what}: {why}"), None)
     };
     for bound in policies {
-        let form = match bound.concerns(&dynamic.cache, subject, Some(object)).await {
+        let form = match bound.matching_resource(&dynamic.cache, subject, Some(object)).await {
             Ok(Some(form)) => form,
             Ok(None) => continue,
             Err(why) => {
@@ -183,7 +183,7 @@ async fn invoke(
             conditions::evaluate(&*dynamic.gate, &input, mutate).await?
         };
         let carried = match change {
-            Ok(change) => carry_out(dynamic, subject, &invocation.form, change, object).await?,
+            Ok(change) => apply_mutation(dynamic, subject, &invocation.form, change, object).await?,
             Err(why) => Err(why),
         };
         failures.extend(carried.err());
@@ -192,7 +192,7 @@ async fn invoke(
 }
 
 /// Applies one mutation to the object.
-async fn carry_out(
+async fn apply_mutation(
     dynamic: &DynamicAdmission,
     subject: &Subject<'_>,
     form: &Resource,

@@ -28,7 +28,7 @@ struct PolicyEvaluation<'a, 'b> {
 }
 
 /// Evaluates all matching policies.
-pub async fn judge(
+pub async fn validate(
     dynamic: &DynamicAdmission,
     policies: &[BoundPolicy],
     subject: &Subject<'_>,
@@ -53,7 +53,7 @@ impl PolicyEvaluation<'_, '_> {
     /// Evaluates the policy with all of its bindings.
     async fn by_policy(&mut self, object: Option<&Value>) -> Result<(), ApiError> {
         let (dynamic, bound, subject) = (self.dynamic, self.bound, self.subject);
-        let form = match bound.concerns(&dynamic.cache, subject, object).await {
+        let form = match bound.matching_resource(&dynamic.cache, subject, object).await {
             Ok(Some(form)) => form,
             Ok(None) => return Ok(()),
             Err(why) => {

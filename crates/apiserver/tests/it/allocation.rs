@@ -1,4 +1,4 @@
-//! Addresses and node ports of Services when many ask at once, and when there are few.
+//! Allocation of cluster IPs and node ports under concurrency and in nearly full ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

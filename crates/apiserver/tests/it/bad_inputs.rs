@@ -1,5 +1,5 @@
-//! Inputs that would cost a careless server its memory, its stack or its time: what each gets, and that nothing is lost. Memory
-//! is that of this process, client included, which runs one test.
+//! Inputs that could exhaust memory, stack or time: the response to each, and that no data is lost. Memory is measured
+//! for this whole process, client included, which runs one test.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Many definitions at a time. That what is settled is not judged again is a test beside the code; here it is seen from
-//! outside, by a time that is ten times what it takes.
+//! Many CRDs at once. A unit test checks that settled CRDs are not recomputed; this checks it from outside, with ten
+//! times the time that it needs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::fixture::Fixture;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const MANY: usize = 400;
-/// For all of them together, made and judged.
+/// The time to create and establish all of them.
 const SOON: Duration = Duration::from_secs(25);
 
 /// Each has names of its own in the same group. Judging one must not mean judging all of them again.

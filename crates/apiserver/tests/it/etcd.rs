@@ -1,5 +1,4 @@
-//! Several API servers on one etcd: what one writes the other reads, nothing is given out twice, and what is promised
-//! while the quorum is lost.
+//! Several API servers on one etcd: consistent reads, unique allocations, and the guarantees without a quorum.
 
 #[path = "../../../store/tests/it/etcd/harness.rs"]
 mod harness;

@@ -1,4 +1,4 @@
-//! What a component's recorder makes of a burst of events, on a real server.
+//! How a component's event recorder handles a burst of Events, against a real server.
 
 use api_machinery::entropy::Entropy;
 use component::Context;

@@ -1,9 +1,9 @@
-//! Disks that are full or broken, and clients that go away.
+//! Full or failing disks, and clients that disconnect.
 
 use serde_json::json;
 use store::simdisk::Operation;
 
-use crate::fixture::{Fixture, PATIENCE, request};
+use crate::fixture::{Fixture, WAIT_TIMEOUT, request};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -81,7 +81,8 @@ async fn a_client_that_goes_away_leaves_nothing_half_done() {
     fixture.must("POST", MAPS, Some(&json!({"metadata": {"name": "last"}}))).await;
     let mut seen = Vec::new();
     loop {
-        let event = tokio::time::timeout(PATIENCE, watch.next()).await.expect("in time").expect("an event");
+        let event =
+            tokio::time::timeout(WAIT_TIMEOUT, watch.next()).await.expect("in time").expect("an event");
         let name = event["object"]["metadata"]["name"].as_str().expect("a name").to_owned();
         assert!(event["object"]["metadata"]["uid"].is_string());
         if name == "last" {

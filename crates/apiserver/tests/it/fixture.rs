@@ -1,5 +1,4 @@
-//! A server over an embedded store on a simulated disk, behind a gate that lets everybody in who is known, and ways to
-//! talk to it.
+//! A server over an embedded store on a simulated disk, behind a permissive gate, with client helpers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,16 +21,16 @@ use serde_json::{Value, json};
 use store::simdisk::SimDisk;
 use store::{EmbeddedStore, Options};
 
-/// How long anything here may take before it counts as not happening.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a test waits for something that should happen.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What tests act as.
 pub fn tester() -> UserInfo {
     UserInfo::new("tester", &["system:masters", "system:authenticated"])
 }
 
-/// A gate without rules: whoever has a certificate or the token `good` may do anything, `nobody` may do nothing, and
-/// strangers may read health and version.
+/// A gate without RBAC: a certificate or the token `good` may do anything, the user `nobody` may do nothing, and
+/// anonymous clients may read health and version.
 pub struct OpenGate;
 
 #[async_trait]
@@ -104,7 +103,7 @@ impl Gate for OpenGate {
     }
 }
 
-/// A server and what it stands on.
+/// A server with its store.
 pub struct Fixture {
     pub server: Arc<ApiServer>,
     pub store: Arc<EmbeddedStore>,
@@ -181,7 +180,7 @@ pub async fn read(response: Response<Body>) -> (u16, Value) {
 
 /// All bytes of an answer.
 pub async fn text(response: Response<Body>) -> Bytes {
-    let body = tokio::time::timeout(PATIENCE, response.into_body().collect()).await;
+    let body = tokio::time::timeout(WAIT_TIMEOUT, response.into_body().collect()).await;
     body.expect("the answer ends").expect("the answer is whole").to_bytes()
 }
 
@@ -203,7 +202,7 @@ impl Events {
                 let line: Vec<u8> = self.pending.drain(..=end).collect();
                 return Some(serde_json::from_slice(&line).expect("an event is a line of JSON"));
             }
-            let frame = tokio::time::timeout(PATIENCE, self.body.frame()).await;
+            let frame = tokio::time::timeout(WAIT_TIMEOUT, self.body.frame()).await;
             match frame.expect("an event, or the end") {
                 Some(frame) => {
                     let data = frame.expect("the watch goes on").into_data().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Logs: the way from a client through the server to a kubelet and back, over TLS.
+//! Pod logs, from a client through the server to a kubelet, over TLS.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -21,12 +21,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
-use crate::fixture::{Fixture, PATIENCE, request};
+use crate::fixture::{Fixture, WAIT_TIMEOUT, request};
 use crate::tls::Authority;
 
 type Answer = Response<UnsyncBoxBody<Bytes, BoxError>>;
 
-/// A kubelet that answers by the name of the container, and notes what it was asked.
+/// A fake kubelet that responds according to the container name and records its requests.
 pub struct Kubelet {
     pub address: SocketAddr,
     pub asked: Arc<Mutex<Vec<String>>>,
@@ -208,11 +208,12 @@ async fn a_followed_log_arrives_as_it_is_written_and_ends_with_its_reader() {
     let mut body = response.into_body();
     for line in ["first\n", "second\n"] {
         kubelet.lines.send(line).await.expect("the kubelet reads");
-        let frame = tokio::time::timeout(PATIENCE, body.frame()).await.expect("in time").expect("a frame");
+        let frame =
+            tokio::time::timeout(WAIT_TIMEOUT, body.frame()).await.expect("in time").expect("a frame");
         assert_eq!(frame.expect("a good one").into_data().expect("data"), line);
     }
     drop(body);
-    tokio::time::timeout(PATIENCE, kubelet.lines.closed())
+    tokio::time::timeout(WAIT_TIMEOUT, kubelet.lines.closed())
         .await
         .expect("the kubelet hears that nobody reads");
 }

@@ -1,4 +1,4 @@
-//! The request path over a real store: scenarios as text in this process and over TLS, and what needs more than text.
+//! The request path over a real store: text scenarios, in process and over TLS, and tests that need code.
 
 mod allocation;
 mod bad_inputs;

@@ -36,7 +36,7 @@ use store::simdisk::SimDisk;
 use crate::fixture::{Events, Fixture, text};
 use crate::tls::{Secured, Version};
 
-/// A way to a server.
+/// A transport to a server.
 #[async_trait]
 pub trait Transport: Send + Sync {
     async fn send(&self, request: Request<Bytes>) -> Response<Body>;

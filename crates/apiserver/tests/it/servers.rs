@@ -1,4 +1,4 @@
-//! Several servers on one store: where the Service `kubernetes` leads while they come and go.
+//! The endpoints of the `kubernetes` Service while several servers on one store start and stop.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The same server behind its listener: who may come in, what is bounded, and how it ends.
+//! The listener: client authentication, limits and shutdown.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::fixture::{Events, Fixture, PATIENCE, read, request};
+use crate::fixture::{Events, Fixture, WAIT_TIMEOUT, read, request};
 use crate::scenario::Transport;
 
 /// A certificate authority.
@@ -90,8 +90,11 @@ impl Secured {
 
     pub async fn stop(self) {
         self.shutdown.cancel();
-        tokio::time::timeout(PATIENCE, self.listening).await.expect("the listener ends").expect("in peace");
-        tokio::time::timeout(PATIENCE, self.fixture.server.stop()).await.expect("the server ends");
+        tokio::time::timeout(WAIT_TIMEOUT, self.listening)
+            .await
+            .expect("the listener ends")
+            .expect("in peace");
+        tokio::time::timeout(WAIT_TIMEOUT, self.fixture.server.stop()).await.expect("the server ends");
     }
 }
 
@@ -258,7 +261,7 @@ async fn a_connection_waits_for_its_place() {
     drop(answer);
     drop(sender);
     driver.await.expect("the first connection ends");
-    tokio::time::timeout(PATIENCE, second).await.expect("a place").expect("a connection");
+    tokio::time::timeout(WAIT_TIMEOUT, second).await.expect("a place").expect("a connection");
     secured.stop().await;
 }
 
@@ -293,7 +296,7 @@ async fn a_flood_of_resets_ends_its_connection_only() {
             eprintln!("the connection was cut off: {error}");
         }
     };
-    tokio::time::timeout(PATIENCE, flooding).await.expect("the connection ends");
+    tokio::time::timeout(WAIT_TIMEOUT, flooding).await.expect("the connection ends");
     let other = secured.client(Version::Http2).await;
     assert_eq!(other.send(request("GET", "/livez", None)).await.status(), 200);
     secured.stop().await;
@@ -344,7 +347,7 @@ async fn a_selector_of_a_mebibyte_is_not_read() {
             eprintln!("the connection was cut off: {error}");
         }
     };
-    tokio::time::timeout(PATIENCE, exchange).await.expect("the connection ends");
+    tokio::time::timeout(WAIT_TIMEOUT, exchange).await.expect("the connection ends");
     let answer = String::from_utf8_lossy(&answer);
     assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431 "), "{answer}");
     let other = secured.client(Version::Http1).await;

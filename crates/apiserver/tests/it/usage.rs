@@ -1,5 +1,4 @@
-//! What nodes and pods use, and how components are: objects that are worked out when somebody asks, over the same path as all
-//! others.
+//! The computed resources: node and pod metrics, and component statuses.
 
 use std::sync::{Arc, Mutex};
 
@@ -20,7 +19,7 @@ use crate::fixture::{Fixture, request};
 const NODES: &str = "/apis/metrics.k8s.io/v1beta1/nodes";
 const PODS: &str = "/apis/metrics.k8s.io/v1beta1/namespaces/default/pods";
 
-/// Kubelets that tell of one pod each, by its uid, and note who was asked. That of node `b` is away.
+/// Fake kubelets that each report one pod and record their requests. That of node `b` is down.
 #[derive(Default)]
 struct Telling {
     asked: Mutex<Vec<String>>,

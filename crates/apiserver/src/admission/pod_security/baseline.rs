@@ -93,8 +93,7 @@ fn app_armor(pod: &Value, _: u32) -> Option<Violation> {
 }
 
 fn capabilities(pod: &Value, _: u32) -> Option<Violation> {
-    super::restricted::added(pod, &CAPABILITIES)
-        .map(|detail| Violation::new("non-default capabilities", detail))
+    added(pod, &CAPABILITIES).map(|detail| Violation::new("non-default capabilities", detail))
 }
 
 fn host_namespaces(pod: &Value, _: u32) -> Option<Violation> {
@@ -234,4 +233,18 @@ fn host_process(pod: &Value, _: u32) -> Option<Violation> {
         setters(pod, |holder| security(holder, "/windowsOptions/hostProcess") == Some(&Value::Bool(true)))?;
     let detail = format!("{who} must not set securityContext.windowsOptions.hostProcess=true");
     Some(Violation::new("hostProcess", detail))
+}
+
+/// Which containers add which capabilities that are not allowed.
+pub(super) fn added(pod: &Value, allowed: &[&str]) -> Option<String> {
+    let others = |container: &Value| -> Vec<String> {
+        let added = security(container, "/capabilities/add").and_then(Value::as_array).into_iter().flatten();
+        let others = added.filter_map(Value::as_str).filter(|name| !allowed.contains(name));
+        others.map(str::to_owned).collect()
+    };
+    let bad = which(pod, |container| !others(container).is_empty());
+    let all: BTreeSet<String> = containers(pod).flat_map(others).collect();
+    let list = quoted(all.iter().map(String::as_str));
+    (!bad.is_empty())
+        .then(|| format!("{} must not include {list} in securityContext.capabilities.add", named(&bad)))
 }

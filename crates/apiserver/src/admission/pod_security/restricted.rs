@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::baseline::{masked_proc, seccomp_fields};
+use super::baseline::{added, masked_proc, seccomp_fields};
 use super::violation::{Violation, has_own_users, named, plural, quoted, security, setters, which};
-use crate::references::{containers, items, spec, text};
+use crate::references::{items, spec, text};
 
 type Check = (&'static str, u32, fn(&Value, u32) -> Option<Violation>);
 
@@ -54,20 +54,6 @@ fn escalation(pod: &Value, minor: u32) -> Option<Violation> {
     let detail = || format!("{} must set securityContext.allowPrivilegeEscalation=false", named(&bad));
     let broken = !bad.is_empty() && !is_windows(pod, minor);
     broken.then(|| Violation::new("allowPrivilegeEscalation != false", detail()))
-}
-
-/// Which containers add which capabilities that are not allowed.
-pub(super) fn added(pod: &Value, allowed: &[&str]) -> Option<String> {
-    let others = |container: &Value| -> Vec<String> {
-        let added = security(container, "/capabilities/add").and_then(Value::as_array).into_iter().flatten();
-        let others = added.filter_map(Value::as_str).filter(|name| !allowed.contains(name));
-        others.map(str::to_owned).collect()
-    };
-    let bad = which(pod, |container| !others(container).is_empty());
-    let all: BTreeSet<String> = containers(pod).flat_map(others).collect();
-    let list = quoted(all.iter().map(String::as_str));
-    (!bad.is_empty())
-        .then(|| format!("{} must not include {list} in securityContext.capabilities.add", named(&bad)))
 }
 
 fn capabilities(pod: &Value, minor: u32) -> Option<Violation> {

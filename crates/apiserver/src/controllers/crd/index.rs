@@ -50,7 +50,7 @@ impl CrdIndex {
     }
 
     /// Whether a CRD's custom resources are due for deletion.
-    pub fn is_to_be_cleared(&self, name: &str) -> bool {
+    pub fn needs_cleanup(&self, name: &str) -> bool {
         self.0.get(name).is_some_and(|known| known.summary.cleanup)
     }
 

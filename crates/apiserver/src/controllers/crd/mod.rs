@@ -95,7 +95,7 @@ impl Controller {
         let now = rfc3339(self.context.clock.now());
         let by_name: BTreeMap<&str, &Arc<Cached>> = all.iter().map(|one| (one.name(), one)).collect();
         for one in all {
-            if self.crds.is_to_be_cleared(one.name()) {
+            if self.crds.needs_cleanup(one.name()) {
                 self.clear(one);
             }
         }

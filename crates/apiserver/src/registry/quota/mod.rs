@@ -91,7 +91,7 @@ pub async fn charge<'a>(
         charged: Vec::new(),
         _turn: registry.quota_locks.take(&call.namespace).await,
     };
-    due.judge().await?;
+    due.evaluate().await?;
     Ok(Charge(Some(due)))
 }
 
@@ -112,7 +112,7 @@ impl Charge<'_> {
             match backend.attempt(whole).await? {
                 Outcome::Committed { revision } => return Ok(Committed::Done(revision)),
                 Outcome::Conflict { key, .. } if due.charged.iter().any(|quota| quota.key == key) => {
-                    due.judge().await?;
+                    due.evaluate().await?;
                 }
                 Outcome::Conflict { .. } => return Ok(Committed::Conflict),
             }
@@ -128,7 +128,7 @@ impl PendingCharge<'_> {
     }
 
     /// Evaluates the write against the quotas currently in the store.
-    async fn judge(&mut self) -> Result<(), ApiError> {
+    async fn evaluate(&mut self) -> Result<(), ApiError> {
         self.charged.clear();
         let mut charged = Vec::new();
         for name in &self.quotas {

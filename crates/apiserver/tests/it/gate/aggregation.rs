@@ -1,5 +1,5 @@
-//! Aggregated servers: a small one of our own behind a Service, which believes nobody but the front proxy and does not know
-//! who its clients are otherwise; and whom the API server itself believes.
+//! Aggregation, with a small extension API server that trusts only the front proxy; and request header authentication
+//! of the API server itself.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 use super::proxies::{NodeEnd, ask, endpoint, endpoints, message, pod, read, root, service};
 use super::tunnels::Machine;
 use super::{RBAC, admin, user};
-use crate::fixture::PATIENCE;
+use crate::fixture::WAIT_TIMEOUT;
 use crate::kubelets::local;
 use crate::tls::Authority;
 
@@ -46,7 +46,7 @@ const AUTHENTICATION: &str = "/api/v1/namespaces/kube-system/configmaps/extensio
 
 type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
-/// An API server of its own: toys in memory, with a watch.
+/// An extension API server with in-memory objects and a watch.
 #[derive(Clone)]
 struct Toys {
     stored: Arc<Mutex<BTreeMap<String, Value>>>,
@@ -217,7 +217,7 @@ async fn reason(machine: &Machine, name: &str, wanted: &str) -> (String, String)
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, found).await.unwrap_or_else(|_| panic!("{name} is not {wanted}"))
+    tokio::time::timeout(WAIT_TIMEOUT, found).await.unwrap_or_else(|_| panic!("{name} is not {wanted}"))
 }
 
 /// A machine whose toys are served, and the toys.
@@ -321,7 +321,7 @@ async fn requests_are_answered_as_whoever_asks() {
     let mut watch = watch.into_body();
     let toy = json!({"apiVersion": "toys.example.com/v1", "kind": "Toy", "metadata": {"name": "ball"}});
     assert_eq!(machine.cluster.must(&ann, "POST", TOYS, Some(&toy)).await, toy);
-    let line = tokio::time::timeout(PATIENCE, watch.frame()).await.expect("in time").expect("an event");
+    let line = tokio::time::timeout(WAIT_TIMEOUT, watch.frame()).await.expect("in time").expect("an event");
     let line = line.expect("a line").into_data().expect("data");
     let event: Value = serde_json::from_slice(&line).expect("JSON");
     assert_eq!((&event["type"], &event["object"]), (&json!("ADDED"), &toy));
@@ -437,7 +437,7 @@ async fn connections_are_upgraded_or_closed_and_redirects_end_here() {
     let mut stream = TokioIo::new(hyper::upgrade::on(answer).await.expect("an upgrade"));
     stream.write_all(b"hello").await.expect("written");
     let mut heard = [0; 5];
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut heard)).await.expect("in time").expect("bytes");
+    tokio::time::timeout(WAIT_TIMEOUT, stream.read_exact(&mut heard)).await.expect("in time").expect("bytes");
     assert_eq!(&heard, b"hello");
     drop(stream);
 
@@ -548,6 +548,6 @@ async fn what_this_server_answers_for_is_listed() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone).await.expect("gone with the definition");
+    tokio::time::timeout(WAIT_TIMEOUT, gone).await.expect("gone with the definition");
     machine.stop().await;
 }

@@ -1,4 +1,4 @@
-//! What somebody may do, and how he comes to it.
+//! RBAC: permissions, and how they are granted.
 
 use apiserver::gate::{controller_manager, scheduler};
 use apiserver::types::UserInfo;

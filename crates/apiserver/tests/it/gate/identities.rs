@@ -1,4 +1,4 @@
-//! Who somebody is: certificates, tokens, nobody, and somebody else.
+//! Authentication: certificates, tokens, anonymous requests and impersonation.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
 use super::{Client, Cluster, ISSUER, admin, user};
-use crate::fixture::PATIENCE;
+use crate::fixture::WAIT_TIMEOUT;
 
 const WHOAMI: &str = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
 
@@ -304,7 +304,7 @@ async fn a_token_that_upstreams_controller_signed_is_good_while_its_secret_holds
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, noted).await.expect("its use is noted");
+    tokio::time::timeout(WAIT_TIMEOUT, noted).await.expect("its use is noted");
 
     let change = async |part: &str, field: &str, value: &str| {
         let mut secret = cluster.must(&admin(), "GET", SECRET, None).await;

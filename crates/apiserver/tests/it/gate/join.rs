@@ -1,4 +1,4 @@
-//! Joining: tokens as users, what nobody may read, and certificates by request.
+//! Joining nodes: bootstrap tokens, anonymous discovery, and certificate signing requests.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Limits of a namespace from outside: defaults come before quotas, levels are kept, and what is refused costs nothing.
+//! Namespace limits end to end: LimitRange defaults precede quotas, Pod Security is enforced, and rejected writes use
+//! no quota.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! The server behind the gate of a real cluster: certificates, tokens, roles, nodes and admission, asked from outside.
+//! The server behind the production gate: certificates, tokens, RBAC, node authorization and admission.
 
 mod aggregation;
 mod grants;

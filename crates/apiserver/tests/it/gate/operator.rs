@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::tunnels::Machine;
 use super::{RBAC, admin};
-use crate::fixture::PATIENCE;
+use crate::fixture::WAIT_TIMEOUT;
 use crate::kubelets::local;
 use crate::webhooks::receiver::{Receiver, bundle};
 
@@ -151,7 +151,7 @@ async fn charts(user: &kube::Client, wanted: &[(&str, Option<&str>)]) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let looked = tokio::time::timeout(PATIENCE, looking).await;
+    let looked = tokio::time::timeout(WAIT_TIMEOUT, looking).await;
     assert!(looked.is_ok(), "{last:?} and not {wanted:?}");
 }
 
@@ -210,7 +210,7 @@ async fn an_operator_on_kube_rs_converges() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, drawn).await.expect("its status says so");
+    tokio::time::timeout(WAIT_TIMEOUT, drawn).await.expect("its status says so");
 
     for (patch, why) in [
         (json!({"note": "second"}), "note: Invalid value: \"string\": a note stays"),
@@ -227,11 +227,11 @@ async fn an_operator_on_kube_rs_converges() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, gone)
+    tokio::time::timeout(WAIT_TIMEOUT, gone)
         .await
         .expect("the finalizer is taken away, and the record before it");
     stop.cancel();
-    let failures = tokio::time::timeout(PATIENCE, running).await.expect("it ends").expect("in peace");
+    let failures = tokio::time::timeout(WAIT_TIMEOUT, running).await.expect("it ends").expect("in peace");
     // What was deleted while it was looked at is looked at once more.
     let others: Vec<&String> = failures
         .iter()

@@ -1,5 +1,5 @@
-//! `pods|services|nodes/proxy`: from a client over TLS through the server and a node's tunnel to what runs on the node, and what
-//! is never reached that way.
+//! `pods|services|nodes/proxy`, from a client over TLS through a node's tunnel to a backend, and the targets that must
+//! stay unreachable.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -27,16 +27,16 @@ use tokio_rustls::TlsAcceptor;
 
 use super::tunnels::Machine;
 use super::{RBAC, admin};
-use crate::fixture::PATIENCE;
+use crate::fixture::WAIT_TIMEOUT;
 use crate::kubelets::local;
 use crate::tls::Authority;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const SERVICES: &str = "/api/v1/namespaces/default/services";
-/// Where the pod says that it is. Nobody is there: only the node's end knows who serves it.
+/// The pod's address. Nothing listens there: the node's end of the tunnel redirects it.
 const POD: &str = "10.42.7.7";
 
-/// What runs in the pod: answers with what it was asked, unless the path says otherwise.
+/// The server in the pod: echoes its request, unless the path says otherwise.
 struct Backend {
     address: SocketAddr,
     asked: Arc<Mutex<Vec<String>>>,
@@ -158,7 +158,7 @@ async fn answer(
     }
 }
 
-/// The node's end of a tunnel that takes every address for one on loopback, and notes where it was to go.
+/// The node's end of a tunnel, which redirects every address to loopback and records the original.
 pub(super) struct NodeEnd {
     dialed: Arc<Mutex<Vec<String>>>,
 }
@@ -248,13 +248,13 @@ pub(super) async fn ask(
     let request = request.body(Full::new(Bytes::from(body))).expect("a request");
     let answer = sender(machine, identity).await.send_request(request);
     // Whoever lets go of the sender ends the connection once the answer has come.
-    tokio::time::timeout(PATIENCE, answer).await.expect("in time").expect("an answer")
+    tokio::time::timeout(WAIT_TIMEOUT, answer).await.expect("in time").expect("an answer")
 }
 
 pub(super) async fn read(response: Response<Incoming>) -> (u16, HeaderMap, String) {
     let (parts, body) = response.into_parts();
     let body =
-        tokio::time::timeout(PATIENCE, body.collect()).await.expect("in time").expect("the whole body");
+        tokio::time::timeout(WAIT_TIMEOUT, body.collect()).await.expect("in time").expect("the whole body");
     (parts.status.as_u16(), parts.headers, String::from_utf8_lossy(&body.to_bytes()).into_owned())
 }
 
@@ -479,11 +479,14 @@ async fn an_answer_arrives_as_it_is_written_and_ends_with_its_reader() {
     let mut body = response.into_body();
     for line in ["first\n", "second\n"] {
         backend.lines.send(line).await.expect("the pod writes");
-        let frame = tokio::time::timeout(PATIENCE, body.frame()).await.expect("in time").expect("a frame");
+        let frame =
+            tokio::time::timeout(WAIT_TIMEOUT, body.frame()).await.expect("in time").expect("a frame");
         assert_eq!(frame.expect("a good one").into_data().expect("data"), line);
     }
     drop(body);
-    tokio::time::timeout(PATIENCE, backend.lines.closed()).await.expect("the pod hears that nobody reads");
+    tokio::time::timeout(WAIT_TIMEOUT, backend.lines.closed())
+        .await
+        .expect("the pod hears that nobody reads");
     machine.stop().await;
 }
 
@@ -659,7 +662,7 @@ async fn an_upgraded_connection_is_bytes_in_both_directions() {
         stream.write_all(b"again").await.expect("written");
         stream.shutdown().await.expect("half closed");
         let mut answer = Vec::new();
-        let ended = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await;
+        let ended = tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut answer)).await;
         ended.expect("it ends when the pod does").expect("in peace");
         assert_eq!(answer, b"hello again");
     }
@@ -711,7 +714,8 @@ async fn nothing_behind_a_failed_upgrade_is_forwarded() {
         String::from_utf8_lossy(&answer).into_owned()
     };
     let both = async { tokio::join!(refusing, reading) };
-    let ((head, rest), answer) = tokio::time::timeout(PATIENCE, both).await.expect("both connections end");
+    let ((head, rest), answer) =
+        tokio::time::timeout(WAIT_TIMEOUT, both).await.expect("both connections end");
     assert!(head.starts_with("GET /x HTTP/1.1\r\n") && !head.contains("smuggled"), "{head}");
     assert!(rest.is_empty(), "{rest:?}");
     assert!(answer.starts_with("HTTP/1.1 403 Forbidden\r\n") && answer.ends_with("\r\n\r\nno"), "{answer}");

@@ -1,5 +1,5 @@
-//! exec, attach and port-forward: from a client over TLS through the server to a kubelet that echoes, who may, and what is
-//! asked of the kubelet.
+//! exec, attach and port-forward, from a client over TLS to an echoing kubelet: authorization, and the requests that
+//! the kubelet gets.
 
 use component::connect;
 use http::Method;
@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::proxies::{ask, message, read, root};
 use super::tunnels::Machine;
 use super::{RBAC, admin};
-use crate::fixture::PATIENCE;
+use crate::fixture::WAIT_TIMEOUT;
 use crate::kubelets::local;
 
 const POD: &str = "/api/v1/namespaces/default/pods/p";
@@ -46,7 +46,7 @@ async fn streams_are_bytes_between_the_client_and_the_kubelet() {
         stream.shutdown().await.expect("half closed");
         let mut heard = String::new();
         let reading = stream.read_to_string(&mut heard);
-        tokio::time::timeout(PATIENCE, reading).await.expect("it ends").expect("text");
+        tokio::time::timeout(WAIT_TIMEOUT, reading).await.expect("it ends").expect("text");
         assert_eq!(heard, "hello");
         drop(stream);
         let notes = std::mem::take(&mut *machine.kubelet.asked.lock().expect("notes"));
@@ -188,7 +188,7 @@ async fn websockets_that_no_runtime_understands_are_translated() {
                 assert_ne!(stream.read_buf(&mut heard).await.expect("an answer"), 0, "{path} {heard:?}");
             }
         };
-        tokio::time::timeout(PATIENCE, hearing).await.expect("it is said");
+        tokio::time::timeout(WAIT_TIMEOUT, hearing).await.expect("it is said");
     }
     let headers = [&WEBSOCKET[..3], &[("sec-websocket-protocol", "v5.channel.k8s.io")]].concat();
     let (code, _, text) = read(ask(&machine, &root, &format!("GET {POD}/{exec}"), &headers, "").await).await;
@@ -213,7 +213,7 @@ async fn what_follows_a_refused_upgrade_is_never_read() {
         stream.write_all(request.as_bytes()).await.expect("written");
         let mut heard = Vec::new();
         // It may be cut off: there is something that nobody has read.
-        drop(tokio::time::timeout(PATIENCE, stream.read_to_end(&mut heard)).await.expect("it ends"));
+        drop(tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut heard)).await.expect("it ends"));
         let heard = String::from_utf8_lossy(&heard);
         assert!(heard.starts_with("HTTP/1.1 500") && heard.ends_with("it broke"), "{heard}");
         let asked = std::mem::take(&mut *machine.kubelet.asked.lock().expect("notes"));

@@ -1,5 +1,5 @@
-//! Tunnels: the node's end (of the crate `component`) and the server's, over TLS on loopback. Who may open one, what may be
-//! reached through it, and what ends it.
+//! Tunnels between `component`'s node end and the server, over TLS on loopback: who may open one, what it reaches, and
+//! when it closes.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{Cluster, admin};
-use crate::fixture::PATIENCE;
+use crate::fixture::WAIT_TIMEOUT;
 use crate::kubelets::{Kubelet, LOG, local, objects, way};
 use crate::tls::Authority;
 
@@ -124,7 +124,7 @@ impl Machine {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        let waited = tokio::time::timeout(2 * PATIENCE, there).await;
+        let waited = tokio::time::timeout(2 * WAIT_TIMEOUT, there).await;
         let now = self.cluster.server.routes().tunnels("a");
         waited.unwrap_or_else(|_| panic!("{now} tunnels and not {count}"));
     }
@@ -136,8 +136,8 @@ impl Machine {
     pub(super) async fn stop(self) {
         self.shutdown.cancel();
         self.tasks.close();
-        tokio::time::timeout(PATIENCE, self.tasks.wait()).await.expect("everything ends");
-        tokio::time::timeout(PATIENCE, self.cluster.server.stop()).await.expect("the server ends");
+        tokio::time::timeout(WAIT_TIMEOUT, self.tasks.wait()).await.expect("everything ends");
+        tokio::time::timeout(WAIT_TIMEOUT, self.cluster.server.stop()).await.expect("the server ends");
     }
 
     /// What is answered to somebody who asks for a tunnel.
@@ -302,16 +302,18 @@ async fn a_node_that_is_deleted_loses_its_tunnel_and_what_goes_through_it() {
     assert_eq!(response.status(), 200);
     let mut body = response.into_body();
     machine.kubelet.lines.send("first\n").await.expect("the kubelet reads");
-    let frame = tokio::time::timeout(PATIENCE, body.frame()).await.expect("in time").expect("a frame");
+    let frame = tokio::time::timeout(WAIT_TIMEOUT, body.frame()).await.expect("in time").expect("a frame");
     assert_eq!(frame.expect("a good one").into_data().expect("data"), "first\n");
 
     let path = "/api/v1/nodes/a";
     let node = machine.cluster.must(&admin(), "GET", path, None).await;
     machine.cluster.must(&admin(), "DELETE", path, None).await;
     machine.tunnels(0).await;
-    let end = tokio::time::timeout(PATIENCE, body.frame()).await.expect("it does not hang");
+    let end = tokio::time::timeout(WAIT_TIMEOUT, body.frame()).await.expect("it does not hang");
     assert!(end.is_none_or(|frame| frame.is_err()), "the log ends");
-    tokio::time::timeout(PATIENCE, machine.kubelet.lines.closed()).await.expect("the kubelet hears of it");
+    tokio::time::timeout(WAIT_TIMEOUT, machine.kubelet.lines.closed())
+        .await
+        .expect("the kubelet hears of it");
 
     // It comes back by itself when the node does.
     let node = json!({"metadata": {"name": "a"}, "status": node["status"]});
@@ -364,7 +366,8 @@ async fn a_dead_tunnel_is_noticed_within_30_seconds_and_old_ones_make_room() {
         machine.tunnels(count).await;
     }
     let mut rest = Vec::new();
-    let ended = tokio::time::timeout(PATIENCE, first.read_to_end(&mut rest)).await.expect("the oldest ends");
+    let ended =
+        tokio::time::timeout(WAIT_TIMEOUT, first.read_to_end(&mut rest)).await.expect("the oldest ends");
     assert!(ended.is_ok() || ended.is_err_and(|error| error.kind() == std::io::ErrorKind::UnexpectedEof));
     // From here on time passes whenever everybody waits.
     tokio::time::pause();

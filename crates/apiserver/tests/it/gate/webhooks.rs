@@ -1,5 +1,4 @@
-//! Webhooks in the cluster: asked at the endpoints of their Services, through the tunnels of the nodes that these are on; and
-//! what they are told of connections.
+//! In-cluster webhooks, called at their Services' endpoints through node tunnels, including for CONNECT operations.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Webhooks that convert custom resources: objects are stored in one version, and everybody who speaks another sees that one.
+//! Conversion webhooks: objects are stored in one version, and clients see the version that they request.
 
 use serde_json::{Value, json};
 

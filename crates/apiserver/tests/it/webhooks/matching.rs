@@ -1,4 +1,4 @@
-//! Which requests webhooks are asked about.
+//! Which requests match a webhook.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! Admission webhooks, asked over TLS on loopback.
+//! Admission webhooks, called over TLS on loopback.
 
 mod conversion;
 mod matching;
@@ -156,7 +156,7 @@ async fn refusals_and_warnings_reach_the_client() {
     assert_eq!(fixture.send("GET", "/api/v1/namespaces/default/secrets/s", None).await.0, 404);
 }
 
-/// What a webhook does wrong, and what the client hears of it, `…` being the address.
+/// Webhook failures and the errors that the client gets; `…` stands for the address.
 const FAILURES: [(&str, &str); 11] = [
     (
         "redirect",

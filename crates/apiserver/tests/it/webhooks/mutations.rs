@@ -1,4 +1,4 @@
-//! Mutating admission policies: what they make of objects, in which order, and what becomes of a request when they cannot.
+//! MutatingAdmissionPolicies: their mutations, their order, and their failures.
 
 use serde_json::{Value, json};
 

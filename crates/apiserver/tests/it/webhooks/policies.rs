@@ -1,4 +1,4 @@
-//! Validating admission policies: what they refuse, in which words, and what their bindings make of it.
+//! ValidatingAdmissionPolicies: denials, messages and validation actions.
 
 use http::HeaderMap;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! A webhook server on loopback that answers by the path it is asked at, well or badly, and notes what it was asked.
+//! A webhook server on loopback whose response depends on the path, and which records its requests.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

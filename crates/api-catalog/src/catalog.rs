@@ -8,6 +8,12 @@ use std::sync::{Arc, LazyLock};
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Arena, Descriptions};
 
+use crate::{
+    admission, apiextensions, apps, autoscaling, batch, certificates, core, devices, explanations,
+    flow_control, groups, migration, networking, rbac, registration, schemas, storage, storage_options,
+    usage, warnings,
+};
+
 /// Every built-in resource.
 pub struct Catalog {
     arena: Arc<Arena>,
@@ -24,8 +30,8 @@ pub fn catalog() -> &'static Catalog {
 
 impl Catalog {
     fn build() -> Catalog {
-        let arena = crate::schemas::load();
-        let resources: Vec<Arc<Resource>> = crate::entries(&arena).into_iter().map(Arc::new).collect();
+        let arena = Arc::clone(schemas::arena());
+        let resources: Vec<Arc<Resource>> = entries(&arena).into_iter().map(Arc::new).collect();
         let key = |r: &Resource| (r.group.to_string(), r.version.to_string(), r.plural.to_string());
         let index = resources.iter().enumerate().map(|(i, r)| (key(r), i)).collect();
         Catalog { arena, resources, index }
@@ -73,6 +79,39 @@ impl Catalog {
 
     /// Descriptions for OpenAPI: decompressed on each call, so keep the document and not these.
     pub fn descriptions(&self) -> Descriptions {
-        crate::schemas::descriptions(&self.arena)
+        schemas::descriptions(&self.arena)
     }
+}
+
+/// All entries, in discovery's order of groups.
+fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
+    let mut all = core::entries(arena);
+    all.push(apps::replication_controller(arena));
+    all.sort_by(|a, b| a.plural.cmp(&b.plural));
+    all.extend(registration::entries(arena));
+    all.extend(apps::entries(arena));
+    all.extend(groups::events(arena));
+    all.extend(groups::authentication(arena));
+    all.extend(groups::authorization(arena));
+    all.extend(autoscaling::entries(arena));
+    all.extend(batch::entries(arena));
+    all.extend(certificates::entries(arena));
+    all.extend(networking::entries(arena));
+    all.extend(groups::policy(arena));
+    all.extend(rbac::entries(arena));
+    all.extend(storage::entries(arena));
+    all.extend(admission::entries(arena));
+    all.extend(apiextensions::entries(arena));
+    all.extend(groups::scheduling(arena));
+    all.extend(groups::coordination(arena));
+    all.extend(groups::node(arena));
+    all.extend(groups::discovery(arena));
+    all.extend(flow_control::entries(arena));
+    all.extend(devices::entries(arena));
+    all.extend(migration::entries(arena));
+    all.extend(usage::entries(arena));
+    all.extend(explanations::entries(arena));
+    all.iter_mut().for_each(warnings::install);
+    all.iter_mut().for_each(storage_options::install);
+    all
 }

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use api_machinery::resource::{
     Cell, Column, Resource, Rules, ScalePaths, Scope, Selectable, Storage, Subresource, Subresources, Text,
-    Verbs,
+    Verbs, keep_all_but_status,
 };
 use api_machinery::schema::{Arena, SchemaRef};
 use jiff::Timestamp;
 use serde_json::Value;
+
+use crate::fill::keep_old;
 
 /// The kinds of one group and version.
 pub(crate) struct Family<'a> {
@@ -135,4 +137,18 @@ pub(crate) fn selectable(fields: &[&'static str]) -> Vec<Selectable> {
 /// The same for a flag: absent reads `false`.
 pub(crate) fn selectable_flag(field: &'static str) -> Selectable {
     Selectable { absent: "false".into(), ..Selectable::plain(field) }
+}
+
+/// Restores the labels, annotations, finalizers and owner references, for subresources that may not change them.
+pub(crate) fn keep_metadata(new: &mut Value, old: &Value) {
+    let Some(metadata) = new.get_mut("metadata") else { return };
+    for field in ["labels", "annotations", "ownerReferences", "finalizers"] {
+        keep_old(metadata, &old["metadata"], field);
+    }
+}
+
+/// `prepare_status` of the kinds whose `/status` changes nothing but the status.
+pub(crate) fn keep_spec_and_metadata(new: &mut Value, old: &Value) {
+    keep_all_but_status(new, old);
+    keep_metadata(new, old);
 }

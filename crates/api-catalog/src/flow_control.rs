@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, columns, computed, with_status};
+use crate::entry::{Family, columns, computed, keep_spec_and_metadata, with_status};
 use crate::fill::{Fill, at, fill, object_at, text};
 use crate::print::NONE;
 
@@ -50,6 +50,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             },
             validate: flow_schema,
             validate_status_update: status,
+            prepare_status: keep_spec_and_metadata,
             ..Rules::default()
         },
         ..family.cluster_kind("FlowSchema", "flowschemas")
@@ -81,6 +82,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             default: level_defaults,
             validate: priority_level,
             validate_status_update: status,
+            prepare_status: keep_spec_and_metadata,
             ..Rules::default()
         },
         ..family.cluster_kind("PriorityLevelConfiguration", "prioritylevelconfigurations")

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use api_machinery::field::Errors;
-use api_machinery::names;
 use api_machinery::resource::{Cell, Resource, Rules, Scope};
 use api_machinery::schema::Arena;
+use api_machinery::{meta, names};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -84,12 +84,12 @@ fn validate_attributes(review: &Value, e: &mut Errors) {
         _ => {}
     }
     for selector in ["fieldSelector", "labelSelector"] {
-        selector_attributes(&resource.get(selector), e);
+        selector_attributes(&resource.get(selector), selector == "labelSelector", e);
     }
 }
 
 /// The selector that a request would have: in one text or in parts.
-fn selector_attributes(selector: &At, e: &mut Errors) {
+fn selector_attributes(selector: &At, of_labels: bool, e: &mut Errors) {
     if !selector.is_set() {
         return;
     }
@@ -113,7 +113,10 @@ fn selector_attributes(selector: &At, e: &mut Errors) {
             }
             _ => {}
         }
-        if key.is_empty() {
+        if of_labels {
+            key.all_invalid(e, names::is_qualified_name(key.text()));
+            values.items().for_each(|value| check::name(&value, names::is_valid_label_value, e));
+        } else if key.is_empty() {
             key.required(e, "must be specified");
         }
     }
@@ -215,7 +218,6 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
         Family { arena, group: "scheduling.k8s.io", version: "v1", package: "io.k8s.api.scheduling.v1" };
     vec![Resource {
         short_names: texts(&["pc"]),
-        has_generation: true,
         columns: columns(&[
             ("Value", "integer", 0, Cell::Path(".value".into())),
             ("Global-Default", "boolean", 0, computed(|c, _| Value::from(c["globalDefault"] == true))),
@@ -224,7 +226,9 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
         ]),
         rules: Rules {
             default: |class| fill(class, &[("preemptionPolicy", Fill::TextIfAbsent("PreemptLowerPriority"))]),
-            validate: validate_priority_class,
+            // The generation never advances.
+            prepare_create: |class| meta::set_generation(class, 1),
+            validate_create: validate_priority_class,
             validate_update: |new, old, e| {
                 let (new, old) = (At::root(new), At::root(old));
                 if new.get("value").int().unwrap_or(0) != old.get("value").int().unwrap_or(0) {
@@ -299,10 +303,12 @@ fn validate_lease(lease: &Value, e: &mut Errors) {
         spec.get("leaseTransitions").invalid(e, "must be greater than or equal to 0");
     }
     let (strategy, preferred) = (spec.get("strategy"), spec.get("preferredHolder"));
+    // Upstream's path has the field twice.
+    let named = strategy.at("strategy", strategy.value());
     if strategy.text().contains('/') {
-        strategy.all_invalid(e, names::is_qualified_name(strategy.text()));
+        check::name(&named, names::is_qualified_name, e);
     } else {
-        check::one_of(&strategy, &["OldestEmulationVersion"], e);
+        check::one_of(&named, &["OldestEmulationVersion"], e);
     }
     if !preferred.is_empty() && strategy.is_empty() {
         preferred.forbidden(e, "may only be specified if `strategy` is defined");
@@ -322,6 +328,8 @@ pub(crate) fn node(arena: &Arc<Arena>) -> Vec<Resource> {
                 let (new, old) = (At::root(new), At::root(old));
                 check::immutable(&new.get("handler"), &old.get("handler"), e);
             },
+            allow_create_on_update: true,
+            allow_unconditional_update: false,
             ..Rules::default()
         },
         ..family.cluster_kind("RuntimeClass", "runtimeclasses")
@@ -337,8 +345,9 @@ fn validate_runtime_class(class: &Value, e: &mut Errors) {
     let tolerations = scheduling.get("tolerations");
     // Upstream's way to what is wrong in one has the field twice.
     crate::core::pod::scheduling::tolerations(&tolerations.at("tolerations", tolerations.value()), e);
-    for (place, toleration) in tolerations.items().enumerate() {
-        if tolerations.array()[..place].iter().any(|other| Some(other) == toleration.value()) {
+    let mut seen = std::collections::BTreeSet::new();
+    for toleration in tolerations.items() {
+        if !seen.insert(["key", "operator", "value", "effect"].map(|field| toleration.get(field).text())) {
             toleration.duplicate(e);
         }
     }
@@ -359,13 +368,17 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
         rules: Rules {
             default: slice_defaults,
             prepare_create: |slice| drop_deprecated_topology(slice, &Value::Null),
-            prepare_update: drop_deprecated_topology,
+            prepare_update: |new, old| {
+                drop_deprecated_topology(new, old);
+                if meta::labels(new) != meta::labels(old) {
+                    meta::set_generation(new, meta::generation(old) + 1);
+                }
+            },
             validate: validate_slice,
             validate_update: |new, old, e| {
                 let (new, old) = (At::root(new), At::root(old));
                 check::immutable(&new.get("addressType"), &old.get("addressType"), e);
             },
-            allow_create_on_update: true,
             ..Rules::default()
         },
         ..family.kind("EndpointSlice", "endpointslices")
@@ -428,13 +441,12 @@ fn validate_slice(slice: &Value, e: &mut Errors) {
     let endpoints = root.get("endpoints");
     if endpoints.len() > 1000 {
         endpoints.too_many(e, endpoints.len(), 1000);
-    }
-    for endpoint in endpoints.items() {
-        slice_endpoint(&endpoint, kind.text(), e);
+    } else {
+        endpoints.items().for_each(|endpoint| slice_endpoint(&endpoint, kind.text(), e));
     }
     let ports = root.get("ports");
     if ports.len() > 20_000 {
-        ports.too_many(e, ports.len(), 20_000);
+        return ports.too_many(e, ports.len(), 20_000);
     }
     let mut seen = std::collections::BTreeSet::new();
     for port in ports.items() {
@@ -459,18 +471,19 @@ fn slice_endpoint(endpoint: &At, kind: &str, e: &mut Errors) {
         addresses.too_many(e, addresses.len(), 100);
     }
     for address in addresses.items() {
-        match (kind, check::parse_ip(address.text())) {
-            ("FQDN", _) => address.all_invalid(e, names::is_dns1123_subdomain(address.text())),
-            ("IPv4" | "IPv6", None) => check::ip(&address, e),
+        let before = e.len();
+        match kind {
+            "FQDN" => domain_name(&address, e),
+            "IPv4" => _ = check::ip(&address, e),
+            "IPv6" => address.all_invalid(e, check::canonical_ip(address.text())),
+            _ => continue,
+        }
+        if kind != "FQDN" && e.len() == before {
             // Upstream names the list here.
-            ("IPv4", Some(ip)) if !ip.is_ipv4() => {
-                addresses.invalid_as(e, address.text(), "must be an IPv4 address");
+            if address.text().contains(':') != (kind == "IPv6") {
+                addresses.invalid_as(e, address.text(), format!("must be an {kind} address"));
             }
-            ("IPv6", Some(ip)) if !ip.is_ipv6() => {
-                addresses.invalid_as(e, address.text(), "must be an IPv6 address");
-            }
-            ("IPv4" | "IPv6", Some(_)) => endpoint_ip(&address, e),
-            _ => {}
+            endpoint_ip(&address, e);
         }
     }
     check::name_if_set(&endpoint.get("hostname"), names::is_dns1123_label, e);
@@ -488,5 +501,20 @@ fn slice_endpoint(endpoint: &At, kind: &str, e: &mut Errors) {
         for hint in list.items() {
             hint.get("name").all_invalid(e, check(hint.get("name").text()));
         }
+    }
+}
+
+/// A fully qualified domain name, with or without a final dot.
+fn domain_name(address: &At, e: &mut Errors) {
+    let name = address.text().strip_suffix('.').unwrap_or(address.text());
+    let messages = names::is_dns1123_subdomain(name);
+    if address.is_empty() {
+        address.required(e, "");
+    } else if !messages.is_empty() {
+        address.invalid_as(e, name, messages.join(","));
+    } else if !name.contains('.') {
+        address.invalid_as(e, name, "should be a domain with at least two segments separated by dots");
+    } else if let Some((label, messages)) = check::first_invalid_label(name) {
+        address.invalid_as(e, label, messages.join(","));
     }
 }

@@ -31,6 +31,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             validate_update,
             validate_status_update,
             allow_unconditional_update: false,
+            prepare_status: crate::entry::keep_spec_and_metadata,
             ..Rules::default()
         },
         ..family.cluster_kind("StorageVersionMigration", "storageversionmigrations")

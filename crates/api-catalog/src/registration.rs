@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, columns, computed, texts, with_status};
+use crate::entry::{Family, columns, computed, keep_spec_and_metadata, texts, with_status};
 use crate::fill::{Fill, fill, text};
 
 /// What is said of one whose version this server answers for.
@@ -42,6 +42,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             },
             validate,
             validate_status_update,
+            prepare_status: keep_spec_and_metadata,
             prepare_create: |registration| {
                 drop_status(registration);
                 let is_local = !registration["spec"]["service"].is_object();
@@ -61,9 +62,11 @@ fn validate(registration: &Value, e: &mut Errors) {
     let root = At::root(registration);
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
     let (group, version) = (spec.get("group"), spec.get("version"));
-    let (name, wanted) = (metadata.get("name"), format!("{}.{}", version.text(), group.text()));
-    if !name.is_empty() && names::is_path_segment(name.text()).is_empty() && name.text() != wanted {
-        name.invalid(e, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+    let wanted = format!("{}.{}", version.text(), group.text());
+    for name in [metadata.get("generateName"), metadata.get("name")] {
+        if !name.is_empty() && names::is_path_segment(name.text()).is_empty() && name.text() != wanted {
+            name.invalid(e, format!("must be `spec.version+\".\"+spec.group`: {wanted:?}"));
+        }
     }
     if group.is_empty() && version.text() != "v1" {
         group.required(e, "only v1 may have an empty group and it better be legacy kube");

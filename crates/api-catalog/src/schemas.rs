@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 use std::io::Read as _;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use api_machinery::schema::{
     Arena, Descriptions, Field, Format, Kind, ListType, Node, NodeId, PatchStrategy, Presence,
@@ -26,8 +26,13 @@ const EMPTY_STRUCTS: [&str; 4] = [
     "WorkloadPodGroupSingleDisruptionMode",
 ];
 
-/// Reads the structure of all definitions.
-pub(crate) fn load() -> Arc<Arena> {
+/// The structure of all built-in types, read on first use.
+pub(crate) fn arena() -> &'static Arc<Arena> {
+    static ARENA: LazyLock<Arc<Arena>> = LazyLock::new(load);
+    &ARENA
+}
+
+fn load() -> Arc<Arena> {
     let text = decompress(STRUCTURE);
     let mut arena = Arena::new();
     let lines: Vec<(&str, &str)> = text.lines().map(split_line).collect();

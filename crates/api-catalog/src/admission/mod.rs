@@ -14,7 +14,7 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{Family, columns, computed, texts, with_status};
+use crate::entry::{Family, columns, computed, keep_spec_and_metadata, texts, with_status};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
@@ -106,6 +106,11 @@ fn policies(family: &Family) -> Vec<Resource> {
         ),
         Resource {
             subresources: with_status(),
+            rules: Rules {
+                validate_status_update: policy::validate_status,
+                prepare_status: keep_spec_and_metadata,
+                ..validating.rules
+            },
             columns: shown("Validations", computed(|policy, _| count(&policy["spec"]["validations"]))),
             ..validating
         },

@@ -59,6 +59,17 @@ pub fn validate_policy(policy: &Value, e: &mut Errors) {
     compile(&spec, e);
 }
 
+pub fn validate_status(new: &Value, _: &Value, e: &mut Errors) {
+    let status = At::named("status", &new["status"]);
+    for warning in status.get("typeChecking").get("expressionWarnings").items() {
+        warning.get("warning").must_be_set(e);
+        if warning.get("fieldRef").text().trim().is_empty() {
+            warning.get("fieldRef").required(e, "");
+        }
+    }
+    check::conditions(&status.get("conditions"), usize::MAX, e);
+}
+
 pub fn validate_mutating_policy(policy: &Value, e: &mut Errors) {
     let root = At::root(policy);
     let spec = root.get("spec");
@@ -111,7 +122,7 @@ fn mutation(one: &At, e: &mut Errors) {
 
 /// What policies of both kinds say of the requests that they are about.
 fn constraints(spec: &At, e: &mut Errors) {
-    check::required_one_of(&spec.get("failurePolicy"), &["Fail", "Ignore"], e);
+    check::supported(&spec.get("failurePolicy"), &["Fail", "Ignore"], e);
     let kind = spec.get("paramKind");
     if kind.is_set() {
         param_kind(&kind, e);
@@ -143,8 +154,12 @@ fn said(expression: &At, field: &str, e: &mut Errors) {
 }
 
 fn is_identifier(name: &str) -> bool {
+    const RESERVED: &str = "true false null in as break const continue else for function if import let loop package namespace \
+                            return var void while";
     let begins = |first: char| first.is_ascii_alphabetic() || first == '_';
-    name.starts_with(begins) && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+    !RESERVED.split(' ').any(|word| word == name)
+        && name.starts_with(begins)
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
 }
 
 fn param_kind(kind: &At, e: &mut Errors) {
@@ -176,7 +191,7 @@ fn param_kind(kind: &At, e: &mut Errors) {
 }
 
 fn match_resources(resources: &At, e: &mut Errors) {
-    check::required_one_of(&resources.get("matchPolicy"), &["Equivalent", "Exact"], e);
+    check::supported(&resources.get("matchPolicy"), &["Equivalent", "Exact"], e);
     for field in ["namespaceSelector", "objectSelector"] {
         let selector = resources.get(field);
         if selector.is_set() {

@@ -52,6 +52,12 @@ pub fn validate(conversion: &Value, old: Option<&Value>, e: &mut Errors) {
     review_versions(&reviews, before.is_none_or(is_known_or_empty), e);
 }
 
+/// Whether a CRD's conversion webhook has a usable CA bundle, or none. A CRD does not become Established otherwise.
+pub fn has_valid_ca_bundle(crd: &Value) -> bool {
+    authorities(crd["spec"]["conversion"]["webhook"]["clientConfig"]["caBundle"].as_str().unwrap_or_default())
+        .is_ok()
+}
+
 /// Whether there is an authority in a bundle, or none is meant. The reasons are those of upstream's client.
 fn authorities(bundle: &str) -> Result<(), String> {
     if bundle.is_empty() {

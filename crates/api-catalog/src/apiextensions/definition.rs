@@ -18,9 +18,11 @@ const REVIEW: &str = "see https://github.com/kubernetes/enhancements/pull/1111";
 pub fn validate_create(definition: &Value, e: &mut Errors) {
     let root = At::root(definition);
     let (metadata, spec) = (root.get("metadata"), root.get("spec"));
-    let (names, name) = (spec.get("names"), metadata.get("name"));
-    if name.text() != format!("{}.{}", names.get("plural").text(), spec.get("group").text()) {
-        name.invalid(e, "must be spec.names.plural+\".\"+spec.group");
+    let wanted = format!("{}.{}", spec.get("names").get("plural").text(), spec.get("group").text());
+    for name in [metadata.get("generateName"), metadata.get("name")] {
+        if !name.is_empty() && name.text() != wanted {
+            name.invalid(e, "must be spec.names.plural+\".\"+spec.group");
+        }
     }
     validate(definition, None, e);
     approval(&root, None, e);
@@ -76,6 +78,10 @@ fn validate(definition: &Value, old: Option<&Value>, e: &mut Errors) {
     let unknown = spec.get("preserveUnknownFields");
     if unknown.flag() && versions.array().iter().any(|version| has_default(&version["schema"])) {
         unknown.invalid(e, "must be false in order to use defaults in the schema");
+    }
+    let conversion = spec.get("conversion");
+    if unknown.flag() && conversion.get("strategy").text() != "None" {
+        conversion.get("strategy").invalid_text(e, "must be None if spec.preserveUnknownFields is true");
     }
     if unknown.flag() && was.is_none_or(|was| was["preserveUnknownFields"] != true) {
         let instead = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema \
@@ -145,8 +151,9 @@ fn stored_versions(definition: &At, e: &mut Errors) {
     let mut known: BTreeSet<&str> = BTreeSet::new();
     for version in versions.items() {
         let name = version.get("name").text();
-        known.insert(name);
-        if version.get("storage").flag() && !stored.texts().any(|stored| stored == name) {
+        // A stored version accounts for only the first version of its name.
+        let is_stored = known.insert(name) && stored.texts().any(|stored| stored == name);
+        if version.get("storage").flag() && !is_stored {
             stored.invalid(e, format!("must have the storage version {name}"));
         }
     }

@@ -9,6 +9,8 @@ mod schema;
 mod structural;
 mod version;
 
+pub use conversion::has_valid_ca_bundle;
+
 use std::sync::Arc;
 
 use api_machinery::resource::{Cell, Resource, Rules, drop_status, keep_status};
@@ -64,6 +66,12 @@ fn default(definition: &mut Value) {
     }
     let Some(conversion) = object_at(spec, &["conversion"]) else { return };
     set_if_absent(conversion, "strategy", "None");
+    let webhook = &conversion["webhook"];
+    if webhook["clientConfig"].is_null()
+        && webhook["conversionReviewVersions"].as_array().is_none_or(Vec::is_empty)
+    {
+        remove(conversion, "webhook");
+    }
     if let Some(service) = conversion.pointer_mut("/webhook/clientConfig/service") {
         fill(service, &[("port", Fill::Int(443))]);
     }

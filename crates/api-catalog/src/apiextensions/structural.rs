@@ -21,9 +21,34 @@ const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 pub fn validate(schema: &At, e: &mut Errors) {
     let mut wrong = Errors::new();
     invariants(schema, Level::Root, &mut wrong);
+    junctors_are_declared(schema, schema, &mut wrong);
     let mut wrong = wrong.into_vec();
     wrong.sort_by_cached_key(ToString::to_string);
     e.extend(wrong);
+}
+
+/// Checks that `schema` declares every field and item that the junctors of `checks` restrict.
+fn junctors_are_declared(checks: &At, schema: &At, e: &mut Errors) {
+    is_declared(&checks.get("not"), schema, e);
+    for junctor in JUNCTORS {
+        for one in checks.get(junctor).items() {
+            is_declared(&one, schema, e);
+        }
+    }
+}
+
+fn is_declared(checks: &At, schema: &At, e: &mut Errors) {
+    if checks.object().is_none() {
+        return;
+    }
+    if schema.object().is_none() {
+        return schema.required(e, &format!("because it is defined in {}", checks.path()));
+    }
+    junctors_are_declared(checks, schema, e);
+    is_declared(&checks.get("items"), &schema.get("items"), e);
+    for (name, property) in checks.get("properties").entries() {
+        is_declared(&property, &schema.get("properties").key(name), e);
+    }
 }
 
 fn flag(schema: &At, extension: &str) -> bool {
@@ -163,7 +188,9 @@ fn values_of(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
 }
 
 /// Fields that only the schema itself may have, and what those below are told.
-const FORBIDDEN: [(&str, &str); 11] = [
+const FORBIDDEN: [(&str, &str); 13] = [
+    ("additionalProperties", "must be undefined to be structural"),
+    ("x-kubernetes-validations", "must be empty to be structural"),
     ("type", "must be empty to be structural"),
     ("default", "must be undefined to be structural"),
     ("title", "must be empty to be structural"),
@@ -179,11 +206,9 @@ const FORBIDDEN: [(&str, &str); 11] = [
 
 fn nested(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
     values_of(schema, exception, level, e);
-    for field in ["items", "additionalProperties"] {
-        let inner = schema.get(field);
-        if inner.object().is_some() {
-            nested(&inner, Exception::None, level, e);
-        }
+    let items = schema.get("items");
+    if items.object().is_some() {
+        nested(&items, Exception::None, level, e);
     }
     let properties = schema.get("properties");
     for (name, property) in properties.entries() {
@@ -194,12 +219,9 @@ fn nested(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
     }
     for (field, detail) in FORBIDDEN {
         let said = schema.get(field);
-        if !said.is_empty() && said.value() != Some(&Value::Bool(false)) {
+        let is_set = !said.is_empty() || said.object().is_some();
+        if is_set && said.value() != Some(&Value::Bool(false)) {
             said.forbidden(e, detail);
         }
-    }
-    let values = schema.get("additionalProperties");
-    if values.value().is_some_and(Value::is_boolean) {
-        values.forbidden(e, "must be undefined to be structural");
     }
 }

@@ -44,7 +44,7 @@ pub fn validate(versions: &At, old: Option<&Value>, e: &mut Errors) {
     }
     // Upstream names the first version a second time.
     let first = versions.array().first().map(|first| first["name"].as_str().unwrap_or_default());
-    let wrong = first.map(names::is_dns1035_label).unwrap_or_default();
+    let wrong = first.filter(|name| !name.is_empty()).map(names::is_dns1035_label).unwrap_or_default();
     if !wrong.is_empty() {
         e.invalid(&Path::new("spec.version"), first, wrong.join(","));
     }
@@ -155,9 +155,12 @@ fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
         if !path.must_be_set(e) {
             continue;
         }
-        let Some(found) = found(schema, path.text()) else {
-            path.invalid(e, "is an invalid path: does not refer to a valid field");
-            continue;
+        let found = match found(schema, path.text()) {
+            Ok(found) => found,
+            Err(problem) => {
+                path.invalid(e, format!("is an invalid path: {problem}"));
+                continue;
+            }
         };
         if path.text().trim_start_matches('.').split('.').next() == Some("metadata") {
             path.invalid(e, "must not point to fields in metadata");
@@ -176,11 +179,22 @@ fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
     }
 }
 
-/// The schema of a field. Items of lists and entries of maps are no fields.
-fn found<'a>(schema: &'a Value, path: &str) -> Option<&'a Value> {
-    let mut at = schema;
-    for name in path.strip_prefix('.')?.split('.') {
-        at = at["properties"].get(name)?;
+/// The schema at a path of `.name` steps, each a property or a key of a map.
+fn found<'a>(mut schema: &'a Value, mut path: &str) -> Result<&'a Value, String> {
+    fn token(path: &str) -> (&str, &str) {
+        path.split_at(path.find(['.', '[', ']']).map_or(path.len(), |end| end.max(1)))
     }
-    Some(at)
+    while !path.is_empty() {
+        let name;
+        (name, path) = match token(path) {
+            (".", "") => return Err("unexpected end of JSON path".to_owned()),
+            (".", rest) => token(rest),
+            ("[", _) => return Err("array notation is not allowed".to_owned()),
+            (other, _) => return Err(format!("expected [ or . but got: {other}")),
+        };
+        let inner =
+            schema.get("properties").map_or(&schema["additionalProperties"], |properties| &properties[name]);
+        schema = Some(inner).filter(|inner| inner.is_object()).ok_or("does not refer to a valid field")?;
+    }
+    Ok(schema)
 }

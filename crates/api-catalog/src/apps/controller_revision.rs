@@ -29,12 +29,17 @@ fn controller(revision: &Value) -> Value {
 }
 
 pub(crate) fn validate(revision: &Value, e: &mut Errors) {
-    let root = At::root(revision);
-    let data = root.get("data");
-    if !data.is_set() {
-        data.required(e, "data is mandatory");
+    check::not_negative(&At::root(revision).get("revision"), e);
+}
+
+pub(crate) fn validate_create(revision: &Value, e: &mut Errors) {
+    let data = At::named("data", &revision["data"]);
+    if data.object().is_none() {
+        data.required(
+            e,
+            if data.is_set() { "data must be a valid JSON object" } else { "data is mandatory" },
+        );
     }
-    check::not_negative(&root.get("revision"), e);
 }
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {

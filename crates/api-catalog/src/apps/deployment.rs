@@ -1,14 +1,14 @@
 //! Deployments.
 
 use api_machinery::field::Errors;
-use api_machinery::resource::{Cell, Column};
+use api_machinery::resource::{Cell, Column, keep_all_but_status};
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
 use crate::entry::{columns, computed};
-use crate::fill::{Fill, fill, object_at, set_if_absent, text};
+use crate::fill::{Fill, fill, keep_old, object_at, set_if_absent, text};
 use crate::print::{container_names, images, number, selector};
 
 pub(crate) fn table() -> Vec<Column> {
@@ -46,6 +46,14 @@ pub(crate) fn default(deployment: &mut Value) {
     {
         set_if_absent(rolling, "maxUnavailable", "25%");
         set_if_absent(rolling, "maxSurge", "25%");
+    }
+}
+
+/// `/status` may change annotations, as the controller does, but not labels.
+pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
+    keep_all_but_status(new, old);
+    if let Some(metadata) = new.get_mut("metadata") {
+        keep_old(metadata, &old["metadata"], "labels");
     }
 }
 

@@ -3,13 +3,13 @@
 mod controller_revision;
 mod daemon_set;
 mod deployment;
-pub(crate) mod replica_set;
+mod replica_set;
 mod stateful_set;
 
 use std::sync::Arc;
 
 use api_machinery::field::Errors;
-use api_machinery::resource::{Resource, Rules};
+use api_machinery::resource::{Propagation, Resource, Rules};
 use api_machinery::schema::Arena;
 use serde_json::{Value, json};
 
@@ -35,6 +35,7 @@ fn controller_revision(apps: &Family) -> Resource {
         columns: controller_revision::table(),
         rules: Rules {
             validate: controller_revision::validate,
+            validate_create: controller_revision::validate_create,
             validate_update: controller_revision::validate_update,
             ..Rules::default()
         },
@@ -79,6 +80,7 @@ fn deployment(apps: &Family) -> Resource {
                 counts(new, old, &["replicas", "unavailableReplicas"], &of_replicas, "readyReplicas", e);
             },
             prepare_create: |object| set(object, "status", json!({})),
+            prepare_status: deployment::prepare_status,
             ..Rules::default()
         },
         ..apps.kind("Deployment", "deployments")
@@ -102,6 +104,28 @@ fn replica_set(apps: &Family) -> Resource {
             ..Rules::default()
         },
         ..apps.kind("ReplicaSet", "replicasets")
+    }
+}
+
+/// The core group's predecessor of ReplicaSet, whose rules it shares.
+pub(crate) fn replication_controller(arena: &Arc<Arena>) -> Resource {
+    let v1 = Family { arena, group: "", version: "v1", package: "io.k8s.api.core.v1" };
+    Resource {
+        short_names: texts(&["rc"]),
+        categories: texts(&["all"]),
+        subresources: with_scale(),
+        has_generation: true,
+        columns: replica_set::table(),
+        selectable: selectable(&["status.replicas"]),
+        rules: Rules {
+            default: replica_set::controller_defaults,
+            validate: replica_set::validate_controller,
+            validate_status_update: replica_set::validate_status,
+            prepare_create: empty_replica_status,
+            propagation: Propagation::Orphan,
+            ..Rules::default()
+        },
+        ..v1.kind("ReplicationController", "replicationcontrollers")
     }
 }
 
@@ -158,7 +182,10 @@ pub(crate) fn selector_and_template(spec: &At, kind: &str, e: &mut Errors) {
     if e.len() > before {
         match kind {
             "DaemonSet" => template_of_controller(&template, kind, e),
-            "StatefulSet" => selector.invalid(e, ""),
+            "StatefulSet" => {
+                selector.invalid(e, "");
+                keeps_running(&template, kind, e);
+            }
             _ => selector.invalid(e, "invalid label selector"),
         }
         return;
@@ -190,6 +217,10 @@ fn does_not_match(template: &At, e: &mut Errors) {
 /// A pod template under a controller that keeps pods: they always restart, and cannot have a deadline.
 pub(crate) fn template_of_controller(template: &At, kind: &str, e: &mut Errors) {
     pod::validate::template(template, e);
+    keeps_running(template, kind, e);
+}
+
+fn keeps_running(template: &At, kind: &str, e: &mut Errors) {
     let spec = template.get("spec");
     let policy = spec.get("restartPolicy");
     check::one_of(&policy, &["Always"], e);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::core::volume_claim_defaults;
+use crate::core::{claim_defaults, mirror_data_source};
 use crate::entry::{columns, computed};
 use crate::fill::{Fill, at_mut, each_mut, fill, items, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, number};
@@ -54,7 +54,7 @@ pub(crate) fn default(object: &mut Value) {
     for claim in each_mut(spec, "volumeClaimTemplates") {
         set(claim, "apiVersion", "v1");
         set(claim, "kind", "PersistentVolumeClaim");
-        volume_claim_defaults(claim);
+        claim_defaults(claim);
     }
 }
 
@@ -149,6 +149,8 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
         if let Some(map) = spec.as_object_mut() {
             map.retain(|field, _| !MUTABLE.contains(&field.as_str()));
         }
+        // Earlier releases stored claim templates with both forms of their data source.
+        each_mut(&mut spec, "volumeClaimTemplates").for_each(|claim| mirror_data_source(claim, &Value::Null));
         spec
     };
     if !check::same(Some(&rest(new)), Some(&rest(old))) {

@@ -143,6 +143,7 @@ fn resource(source: &At, of_container: bool, e: &mut Errors) {
     if of_container && source.get("container").is_empty() {
         source.get("container").required(e, "must specify a container");
     }
+    check::name(&source.get("container"), names::is_dns1123_label, e);
     let target = source.get("target");
     aim(&target, e);
     match (target.get("averageUtilization").is_set(), target.get("averageValue").is_set()) {

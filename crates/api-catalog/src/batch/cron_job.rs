@@ -121,7 +121,8 @@ fn check_zone(at: &At, e: &mut Errors) {
         at.invalid(e, "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones");
     }
     // What `Local` means is known, but not what it means elsewhere.
-    if name != "Local" && TimeZone::get(name).is_err() {
+    // The lookup ignores case; upstream's does not.
+    if name != "Local" && !TimeZone::get(name).is_ok_and(|zone| zone.iana_name() == Some(name)) {
         at.invalid(e, format!("unknown time zone {name}"));
     }
 }

@@ -43,7 +43,8 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
         for field in ["active", "terminating"].into_iter().filter(|field| status.get(field).int() > Some(0)) {
             status.get(field).invalid(e, format!("{field}>0 is invalid for finished job"));
         }
-        if !status.get("startTime").is_set() && !spec.get("suspend").flag() {
+        let never_started = spec.get("suspend").flag() && spec.get("completions").int() == Some(0);
+        if !status.get("startTime").is_set() && !never_started {
             status.get("startTime").required(e, "startTime is required for finished job");
         }
         if !seen.is_empty() {

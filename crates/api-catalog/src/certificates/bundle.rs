@@ -31,6 +31,7 @@ pub(super) fn entry(family: &Family) -> Resource {
             validate: names_and_signer,
             validate_create: |bundle, e| anchors(&At::root(bundle).get("spec").get("trustBundle"), e),
             validate_update,
+            allow_unconditional_update: false,
             ..Rules::default()
         },
         ..family.cluster_kind("ClusterTrustBundle", "clustertrustbundles")

@@ -11,7 +11,7 @@ pub(crate) use pod::projected;
 
 use std::sync::Arc;
 
-use api_machinery::field::Errors;
+use api_machinery::field::{Errors, go_quote};
 use api_machinery::names;
 use api_machinery::resource::{Cell, Part, Resource, Rules, Verbs, copy_field};
 use api_machinery::schema::Arena;
@@ -87,7 +87,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
                     keep_decisions(new, old);
                 },
                 validate_status_update,
-                parts: &[Part { name: "approval", prepare: prepare_approval, validate: validate_approval }],
+                parts: &[Part { name: "approval", prepare: prepare_approval, validate: validate_conditions }],
                 ..Rules::default()
             },
             ..family.cluster_kind(KIND, "certificatesigningrequests")
@@ -123,15 +123,21 @@ fn conditions(request: &Value) -> &[Value] {
     request.pointer("/status/conditions").and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-fn is_decision(condition: &Value) -> bool {
-    matches!(text(condition, "type"), "Approved" | "Denied")
+const DECISIONS: [&str; 2] = ["Approved", "Denied"];
+
+fn of_type<'a>(request: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    conditions(request).iter().filter(move |condition| condition["type"] == kind)
 }
 
-/// `/status` neither adds nor drops a decision.
+/// `/status` cannot modify an Approved or Denied condition. Adding or removing one is left for validation to refuse.
 fn keep_decisions(new: &mut Value, old: &Value) {
-    let kept = conditions(old).iter().filter(|condition| is_decision(condition));
-    let said = conditions(new).iter().filter(|condition| !is_decision(condition));
-    let all: Vec<Value> = kept.chain(said).cloned().collect();
+    let mut all = conditions(new).to_vec();
+    for kind in DECISIONS.into_iter().filter(|kind| of_type(new, kind).count() == of_type(old, kind).count())
+    {
+        for (sent, stored) in all.iter_mut().filter(|sent| sent["type"] == kind).zip(of_type(old, kind)) {
+            sent.clone_from(stored);
+        }
+    }
     set_conditions(new, all);
 }
 
@@ -160,7 +166,7 @@ fn validate(request: &Value, e: &mut Errors) {
     let root = At::root(request);
     let spec = root.get("spec");
     if let Err(why) = parse(spec.get("request").text()) {
-        spec.get("request").invalid_text(e, why);
+        spec.get("request").invalid(e, why);
     }
     let usages = spec.get("usages");
     usages.must_be_set(e);
@@ -174,12 +180,10 @@ fn validate(request: &Value, e: &mut Errors) {
         }
     }
     let signer = spec.get("signerName");
-    if signer.must_be_set(e) {
-        if signer.text() == "kubernetes.io/legacy-unknown" {
-            signer.invalid(e, "the legacy signerName is not allowed via this API version");
-        } else {
-            validate_signer(&signer, e);
-        }
+    if signer.text() == "kubernetes.io/legacy-unknown" {
+        signer.invalid(e, "the legacy signerName is not allowed via this API version");
+    } else {
+        validate_signer(&signer, e);
     }
     let seconds = spec.get("expirationSeconds");
     if seconds.int().is_some_and(|seconds| seconds < LEAST_SECONDS) {
@@ -197,24 +201,34 @@ fn parse(encoded: &str) -> Result<(), String> {
     if rest.is_empty() { Ok(()) } else { Err("asn1: syntax error: trailing data".to_owned()) }
 }
 
-/// A domain, a slash, and a name that is made like one.
+/// A signer name: a domain of at least two labels, a slash, and a dotted path.
 pub(crate) fn validate_signer(signer: &At, e: &mut Errors) {
-    let form = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-    match signer.text().split_once('/') {
-        Some((domain, path)) if !domain.is_empty() && !path.is_empty() && !path.contains('/') => {
-            signer.all_invalid(e, names::is_dns1123_subdomain(domain));
-            if !domain.contains('.') {
-                signer.invalid_as(
-                    e,
-                    domain,
-                    "should be a domain with at least two segments separated by dots",
-                );
-            }
-            for segment in path.split('.') {
-                signer.all_invalid(e, names::is_dns1123_label(&segment.to_lowercase()));
-            }
+    const MAX_DOMAIN_BYTES: usize = 253;
+    const MAX_BYTES: usize = 571;
+    if !signer.must_be_set(e) {
+        return;
+    }
+    let Some((domain, path)) = signer.text().split_once('/').filter(|(_, path)| !path.contains('/')) else {
+        return signer
+            .invalid(e, "must be a fully qualified domain and path of the form 'example.com/signer-name'");
+    };
+    let report = |part: &str, invalid: Option<(&str, Vec<String>)>, e: &mut Errors| {
+        let Some((label, messages)) = invalid else { return };
+        for message in messages {
+            signer.invalid_as(e, part, format!("validating label {}: {message}", go_quote(label)));
         }
-        _ => signer.invalid_text(e, form),
+    };
+    if domain.len() > MAX_DOMAIN_BYTES {
+        signer.too_long(e, MAX_DOMAIN_BYTES);
+    }
+    report(domain, check::first_invalid_label(domain), e);
+    if !domain.contains('.') {
+        signer.invalid_as(e, domain, "should be a domain with at least two segments separated by dots");
+    }
+    let mut labels = path.split('.').map(|label| (label, names::is_dns1123_subdomain(label)));
+    report(path, labels.find(|(_, messages)| !messages.is_empty()), e);
+    if signer.text().len() > MAX_BYTES {
+        signer.too_long(e, MAX_BYTES);
     }
 }
 
@@ -233,7 +247,7 @@ fn validate_conditions(new: &Value, old: &Value, e: &mut Errors) {
             "Approved" | "Denied" | "Failed" => {
                 check::required_one_of(&condition.get("status"), &["True"], e);
             }
-            _ => check::required_one_of(&condition.get("status"), &["True", "False", "Unknown"], e),
+            _ => check::required_one_of(&condition.get("status"), &["False", "True", "Unknown"], e),
         }
     }
     if seen.contains("Approved") && seen.contains("Denied") {
@@ -251,20 +265,13 @@ fn validate_conditions(new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-fn validate_approval(new: &Value, old: &Value, e: &mut Errors) {
-    validate_conditions(new, old, e);
-    let had = |kind: &str| conditions(old).iter().any(|condition| text(condition, "type") == kind);
-    if conditions(new).iter().any(|condition| text(condition, "type") == "Failed") && !had("Failed") {
-        let root = At::root(new);
-        let status = root.get("status");
-        status.get("conditions").forbidden(e, "updates may not add a condition of type \"Failed\"");
-    }
-}
-
 fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
     validate_conditions(new, old, e);
     let root = At::root(new);
     let status = root.get("status");
+    for kind in DECISIONS.into_iter().filter(|kind| of_type(new, kind).count() > of_type(old, kind).count()) {
+        status.get("conditions").forbidden(e, &format!("updates may not add a condition of type {kind:?}"));
+    }
     let certificate = status.get("certificate");
     let before = old.pointer("/status/certificate").and_then(Value::as_str).unwrap_or_default();
     if before == certificate.text() {
@@ -280,10 +287,12 @@ fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
 
 fn certificates(certificate: &At, e: &mut Errors) {
     let blocks = STANDARD.decode(certificate.text()).ok().and_then(|bytes| pem::parse_many(bytes).ok());
+    if let Some(other) = blocks.iter().flatten().find(|block| block.tag() != "CERTIFICATE") {
+        let detail = format!("only CERTIFICATE PEM blocks are allowed, found {}", go_quote(other.tag()));
+        return certificate.invalid_as(e, "<certificate data>", detail);
+    }
     let good = blocks.is_some_and(|blocks| {
-        let certificate = |block: &pem::Pem| {
-            block.tag() == "CERTIFICATE" && x509_parser::parse_x509_certificate(block.contents()).is_ok()
-        };
+        let certificate = |block: &pem::Pem| x509_parser::parse_x509_certificate(block.contents()).is_ok();
         !blocks.is_empty() && blocks.iter().all(certificate)
     });
     if !good {
@@ -321,13 +330,14 @@ mod tests {
             "status": {"certificate": "x", "conditions": [{"type": "Denied", "status": "True"}]},
         });
         let mut approval = new.clone();
+        new["status"]["conditions"] = json!([{"type": "Approved", "status": "False"}]);
         keep_decisions(&mut new, &old);
         assert_eq!(new["status"], json!({"certificate": "x", "conditions": old["status"]["conditions"]}));
         prepare_approval(&mut approval, &old);
         assert_eq!(approval["spec"], old["spec"]);
         assert_eq!(approval["status"], json!({"conditions": [{"type": "Denied", "status": "True"}]}));
         let mut errors = Errors::new();
-        validate_approval(&approval, &old, &mut errors);
+        validate_conditions(&approval, &old, &mut errors);
         let words = format!("{errors:?}");
         assert!(words.contains("may not remove a condition of type"), "{words}");
     }

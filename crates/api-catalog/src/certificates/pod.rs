@@ -19,7 +19,7 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, selectable, with_status};
+use crate::entry::{Family, keep_spec_and_metadata, selectable, with_status};
 use crate::fill::{Fill, fill, object_at};
 
 const DAY: i64 = 24 * 3600;
@@ -55,6 +55,8 @@ pub(super) fn entry(family: &Family) -> Resource {
                 check::immutable(&new.get("spec"), &old.get("spec"), e);
             },
             validate_status_update,
+            prepare_status: keep_spec_and_metadata,
+            allow_unconditional_update: false,
             ..Rules::default()
         },
         ..family.kind("PodCertificateRequest", "podcertificaterequests")

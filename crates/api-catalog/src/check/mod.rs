@@ -2,17 +2,21 @@
 //!
 //! Each takes a place and reports there. Checks of whole structures (pods, resources) have modules of their own.
 
+mod ip;
 pub(crate) mod resources;
 pub(crate) mod table;
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::{names, selector};
 use serde_json::Value;
 
 use crate::at::At;
+
+pub(crate) use ip::{
+    canonical_ip, cidr, cidr_has_leading_zeros, cidr_problem, ip, parse_cidr, parse_ip, parse_sloppy_ip,
+};
 
 /// The detail of a value below zero.
 pub const NEGATIVE: &str = "must be greater than or equal to 0";
@@ -78,6 +82,13 @@ pub(crate) fn required_name(at: &At, check: NameCheck, e: &mut Errors) {
     }
 }
 
+/// The first label of a dotted name that is not a DNS label, with the reasons.
+pub(crate) fn first_invalid_label(name: &str) -> Option<(&str, Vec<String>)> {
+    name.split('.')
+        .map(|label| (label, names::is_dns1123_label(label)))
+        .find(|(_, messages)| !messages.is_empty())
+}
+
 /// A map of labels.
 pub(crate) fn labels(at: &At, e: &mut Errors) {
     if let Some(map) = at.object() {
@@ -111,8 +122,8 @@ pub(crate) fn unique_field(list: &At, field: &str, e: &mut Errors) {
     let mut seen = BTreeSet::new();
     for item in list.items() {
         let value = item.get(field);
-        if !value.is_empty() && !seen.insert(value.text()) {
-            value.duplicate(e);
+        if !seen.insert(value.text()) {
+            value.duplicate_as(e, value.text());
         }
     }
 }
@@ -142,75 +153,6 @@ pub(crate) fn same(new: Option<&Value>, old: Option<&Value>) -> bool {
             new.len() == old.len() && new.iter().zip(old).all(|(n, o)| same(Some(n), Some(o)))
         }
         (new, old) => new == old,
-    }
-}
-
-/// An IP address as upstream reads one: no zone, no leading zeros.
-pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
-    text.parse().ok()
-}
-
-/// Whether a text would be an IPv4 address without the leading zeros of its octets.
-fn has_leading_zeros(text: &str) -> bool {
-    let octet = |part: &str| !part.starts_with('+') && part.parse::<u8>().is_ok();
-    parse_ip(text).is_none() && text.split('.').count() == 4 && text.split('.').all(octet)
-}
-
-fn is_ipv4_mapped(address: IpAddr) -> bool {
-    matches!(address, IpAddr::V6(v6) if v6.to_ipv4_mapped().is_some())
-}
-
-/// A text is an IP address that every parser reads the same way.
-pub(crate) fn ip(at: &At, e: &mut Errors) {
-    match parse_ip(at.text()) {
-        Some(address) if is_ipv4_mapped(address) => at.invalid(e, "must not be an IPv4-mapped IPv6 address"),
-        Some(_) => {}
-        None if has_leading_zeros(at.text()) => at.invalid(e, "must not have leading 0s"),
-        None => at.invalid_text(e, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
-    }
-}
-
-/// Whether a text is an IP address, leading zeros or not.
-pub(crate) fn looks_like_ip(text: &str) -> bool {
-    parse_ip(text).is_some() || has_leading_zeros(text)
-}
-
-/// An address range such as `10.0.0.0/8`: the address and the number of bits.
-pub(crate) fn parse_cidr(text: &str) -> Option<(IpAddr, u8)> {
-    let (address, bits) = text.split_once('/')?;
-    let address: IpAddr = address.parse().ok()?;
-    let plain = !bits.is_empty() && bits.len() <= 3 && bits.bytes().all(|b| b.is_ascii_digit());
-    let bits: u8 = bits.parse().ok().filter(|_| plain)?;
-    let max = if address.is_ipv4() { 32 } else { 128 };
-    (bits <= max).then_some((address, bits))
-}
-
-/// What keeps a text from being a CIDR that every parser reads the same way.
-pub(crate) fn cidr_problem(text: &str) -> Option<&'static str> {
-    let Some((address, bits)) = parse_cidr(text) else {
-        let padded = text.split_once('/').is_some_and(|(address, bits)| {
-            has_leading_zeros(address) && bits.parse::<u8>().is_ok_and(|bits| bits <= 32)
-        });
-        return Some(match padded {
-            true => "must not have leading 0s in IP or prefix length",
-            false => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
-        });
-    };
-    let left_aligned = match address {
-        IpAddr::V4(v4) => u128::from(v4.to_bits()) << 96,
-        IpAddr::V6(v6) => v6.to_bits(),
-    };
-    if is_ipv4_mapped(address) {
-        return Some("must not have an IPv4-mapped IPv6 address");
-    }
-    let host_bits = left_aligned.checked_shl(bits.into()).unwrap_or(0);
-    (host_bits != 0).then_some("must not have bits set beyond the prefix length")
-}
-
-/// A text is an address range.
-pub(crate) fn cidr(at: &At, e: &mut Errors) {
-    if let Some(problem) = cidr_problem(at.text()) {
-        at.invalid_text(e, problem);
     }
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::at::At;
 use crate::check::{immutable, same};
-use crate::fill::{Fill, fill, get, remove, set, text};
+use crate::fill::{Fill, fill, get, remove, set};
 use crate::print;
 
 /// What all data of one object may hold.
@@ -129,7 +129,9 @@ pub(crate) fn validate_secret(object: &Value, e: &mut Errors) {
     }
     let needed = NEEDED.iter().find(|(name, _)| *name == kind.text());
     for alternatives in needed.map(|(_, all)| *all).unwrap_or(&[]) {
-        if alternatives.iter().all(|key| !data.key(key).is_set()) {
+        let is_missing =
+            |key: &&str| !data.key(key).is_set() || *key == "ssh-privatekey" && data.key(key).is_empty();
+        if alternatives.iter().all(is_missing) {
             for key in *alternatives {
                 data.key(key).required(e, "");
             }
@@ -148,7 +150,7 @@ fn docker_config(data: &At, key: &str, e: &mut Errors) {
     }
     let bytes = base64::engine::general_purpose::STANDARD.decode(at.text()).unwrap_or_default();
     // The content is secret and is never shown.
-    if let Err(problem) = serde_json::from_slice::<Map<String, Value>>(&bytes) {
+    if let Err(problem) = serde_json::from_slice::<Option<Map<String, Value>>>(&bytes) {
         let detail = if problem.is_eof() { "unexpected end of JSON input" } else { "invalid JSON" };
         at.invalid_as(e, "<secret contents redacted>", detail);
     }
@@ -158,13 +160,6 @@ pub(crate) fn validate_secret_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new_at, old_at) = (At::root(new), At::root(old));
     immutable(&new_at.get("type"), &old_at.get("type"), e);
     frozen(new, old, &["data"], e);
-}
-
-/// An update without a type keeps the type.
-pub(crate) fn prepare_secret_update(new: &mut Value, old: &Value) {
-    if text(new, "type").is_empty() {
-        set(new, "type", text(old, "type"));
-    }
 }
 
 /// A ServiceAccount refers to its Secrets by name only.

@@ -75,13 +75,12 @@ pub(crate) fn validate(endpoints: &Value, e: &mut Errors) {
 pub(crate) fn endpoint_ip(at: &At, e: &mut Errors) {
     use std::net::IpAddr;
     check::ip(at, e);
-    if !check::looks_like_ip(at.text()) {
-        at.invalid_text(e, "must be a valid IP address");
-    }
-    let Some(ip) = check::parse_ip(at.text()) else { return };
+    let Some(ip) = check::parse_sloppy_ip(at.text()).map(|ip| ip.to_canonical()) else {
+        return at.invalid_text(e, "must be a valid IP address");
+    };
     let mut wrong = |detail: &str| at.invalid(e, detail);
     if ip.is_unspecified() {
-        wrong(&format!("may not be unspecified ({ip})"));
+        wrong(&format!("may not be unspecified ({})", at.text()));
     }
     if ip.is_loopback() {
         wrong("may not be in the loopback range (127.0.0.0/8, ::1/128)");

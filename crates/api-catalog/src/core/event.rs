@@ -1,6 +1,7 @@
 //! Events: one stored form, core's; `events.k8s.io` is a view of it.
 
 use api_machinery::field::Errors;
+use api_machinery::names;
 use api_machinery::resource::{Cell, Column, Selectable, ViewOf};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -164,7 +165,7 @@ fn reporting_controller(event: &Value, name: &str, e: &mut Errors) {
     let controller = At::named(name, &event["reportingComponent"]);
     if get(event, "eventTime").is_some() {
         controller.must_be_set(e);
-        controller.all_invalid(e, api_machinery::names::is_qualified_name(controller.text()));
+        controller.all_invalid(e, names::is_qualified_name(controller.text()));
     }
 }
 
@@ -181,6 +182,9 @@ pub(crate) fn validate_update(new: &Value, _: &Value, e: &mut Errors) {
 pub(crate) fn validate_view_create(event: &Value, e: &mut Errors) {
     reporting_controller(event, "reportingController", e);
     let root = At::root(event);
+    let metadata = root.get("metadata");
+    check::name(&metadata.get("generateName"), |prefix| names::dns_subdomain_name(prefix, true), e);
+    check::name(&metadata.get("name"), names::is_dns1123_subdomain, e);
     series(&root.get("series"), e);
     root.get("eventTime").must_be_set(e);
     let kind = root.get("type");

@@ -13,14 +13,10 @@ mod volume;
 
 use std::sync::Arc;
 
-use api_machinery::resource::{
-    Cell, Propagation, Resource, Rules, Scope, Subresources, Verb, Verbs, drop_status,
-};
+use api_machinery::resource::{Cell, Resource, Rules, Scope, Subresources, Verb, Verbs};
 use api_machinery::schema::Arena;
 
-use crate::entry::{
-    Family, columns, computed, selectable, selectable_flag, subresource, texts, with_scale, with_status,
-};
+use crate::entry::{Family, columns, computed, selectable, selectable_flag, subresource, texts, with_status};
 
 const GET: Verbs = Verbs::of(&[Verb::Get]);
 const CONNECT: Verbs = Verbs::of(&[Verb::Create, Verb::Get]);
@@ -32,8 +28,8 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all.extend([namespace(&v1), node(&v1)]);
     all.extend(config_entries(&v1));
     all.extend(volume_entries(&v1));
-    all.extend([pod(&v1), pod_template(&v1), replication_controller(&v1), resource_quota(&v1), service(&v1)]);
-    all.sort_by(|a, b| a.plural.cmp(&b.plural));
+    all.extend([pod(&v1), pod_template(&v1), resource_quota(&v1), service(&v1)]);
+
     all
 }
 
@@ -88,6 +84,8 @@ fn event(v1: &Family) -> Resource {
             validate: event::validate,
             validate_create: event::validate_create,
             validate_update: event::validate_update,
+            // Events are named after their object, which may be a ClusterRole with colons in its name.
+            name: api_machinery::names::path_segment_name,
             allow_create_on_update: true,
             ..Rules::default()
         },
@@ -154,7 +152,9 @@ fn node(v1: &Family) -> Resource {
             validate_update: node::validate_update,
             validate_status_update: node::validate_status_update,
             // A kubelet registers with its status.
-            prepare_create: |_| {},
+            prepare_create: node::drop_dynamic_config,
+            prepare_update: node::prepare_update,
+            prepare_status: node::prepare_status,
             ..Rules::default()
         },
         ..v1.kind("Node", "nodes")
@@ -189,7 +189,7 @@ fn config_entries(v1: &Family) -> [Resource; 3] {
             validate: config::validate_secret,
             validate_update: config::validate_secret_update,
             prepare_create: |_| {},
-            prepare_update: config::prepare_secret_update,
+            prepare_update: |_, _| {},
             ..Rules::default()
         },
         ..v1.kind("Secret", "secrets")
@@ -226,6 +226,7 @@ fn volume_entries(v1: &Family) -> [Resource; 2] {
             validate_update: volume::validate_claim_update,
             validate_status_update: volume::validate_claim_status,
             prepare_create: volume::prepare_claim_create,
+            prepare_update: volume::prepare_claim_update,
             ..Rules::default()
         },
         ..v1.kind("PersistentVolumeClaim", "persistentvolumeclaims")
@@ -300,30 +301,9 @@ fn pod_template(v1: &Family) -> Resource {
                 let root = crate::at::At::root(object);
                 pod::validate::template(&root.get("template"), e);
             },
-            allow_create_on_update: true,
             ..Rules::default()
         },
         ..v1.kind("PodTemplate", "podtemplates")
-    }
-}
-
-fn replication_controller(v1: &Family) -> Resource {
-    Resource {
-        short_names: texts(&["rc"]),
-        categories: texts(&["all"]),
-        subresources: with_scale(),
-        has_generation: true,
-        columns: crate::apps::replica_set::table(),
-        selectable: selectable(&["status.replicas"]),
-        rules: Rules {
-            default: crate::apps::replica_set::controller_defaults,
-            validate: crate::apps::replica_set::validate_controller,
-            validate_status_update: crate::apps::replica_set::validate_status,
-            prepare_create: crate::apps::empty_replica_status,
-            propagation: Propagation::Orphan,
-            ..Rules::default()
-        },
-        ..v1.kind("ReplicationController", "replicationcontrollers")
     }
 }
 
@@ -337,8 +317,7 @@ fn resource_quota(v1: &Family) -> Resource {
             validate: quota::validate_quota,
             validate_status_update: quota::validate_quota_status,
             validate_update: quota::validate_quota_update,
-            prepare_create: drop_status,
-            allow_create_on_update: true,
+
             ..Rules::default()
         },
         ..v1.kind("ResourceQuota", "resourcequotas")
@@ -363,6 +342,7 @@ fn service(v1: &Family) -> Resource {
             validate_status_update: service::validate_status,
             prepare_create: service::prepare_create,
             prepare_update: service::prepare_update,
+            allow_create_on_update: true,
             name: api_machinery::names::dns_label_name,
             ..Rules::default()
         },
@@ -371,9 +351,4 @@ fn service(v1: &Family) -> Resource {
 }
 
 pub(crate) use endpoints::endpoint_ip;
-pub(crate) use volume::{claim_spec, driver_name, inline_volume};
-
-/// Defaults of a volume claim template.
-pub(crate) fn volume_claim_defaults(claim: &mut serde_json::Value) {
-    volume::claim_defaults(claim);
-}
+pub(crate) use volume::{claim_defaults, claim_spec, driver_name, inline_volume, mirror_data_source};

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use api_machinery::names;
-use api_machinery::resource::{Cell, Column};
+use api_machinery::resource::{Cell, Column, keep_all_but_status, keep_status};
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::at::At;
 use crate::check::{self, resources};
 use crate::entry::{columns, computed};
-use crate::fill::{get, round_resources, set, set_if_absent, text};
+use crate::fill::{get, remove, round_resources, set, set_if_absent, text};
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
@@ -93,6 +93,32 @@ fn one_first_range(spec: &mut Value) {
     }
 }
 
+/// Drops the fields of dynamic kubelet configuration, a removed feature.
+pub(crate) fn drop_dynamic_config(node: &mut Value) {
+    drop_unused_config(node, &Value::Null);
+}
+
+/// A node that was stored with one of these fields may keep it.
+fn drop_unused_config(node: &mut Value, old: &Value) {
+    for (part, field) in [("spec", "configSource"), ("status", "config")] {
+        if old[part][field].is_null()
+            && let Some(part) = node.get_mut(part)
+        {
+            remove(part, field);
+        }
+    }
+}
+
+pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
+    keep_status(new, old);
+    drop_unused_config(new, old);
+}
+
+pub(crate) fn prepare_status(new: &mut Value, old: &Value) {
+    keep_all_but_status(new, old);
+    drop_unused_config(new, old);
+}
+
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 pub(crate) fn validate(node: &Value, e: &mut Errors) {
@@ -105,8 +131,9 @@ pub(crate) fn validate(node: &Value, e: &mut Errors) {
     for range in ranges.items() {
         check::cidr(&range, e);
     }
-    let families =
-        |v4: bool| ranges.texts().filter_map(check::parse_cidr).filter(|(ip, _)| ip.is_ipv4() == v4).count();
+    let families = |v4: bool| {
+        ranges.texts().filter_map(check::parse_cidr).filter(|net| net.addr().is_ipv4() == v4).count()
+    };
     if ranges.len() > 2 || (ranges.len() == 2 && (families(true) != 1 || families(false) != 1)) {
         ranges.invalid(e, "may specify no more than one CIDR for each IP family");
     }

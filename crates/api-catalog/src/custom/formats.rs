@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api_machinery::names;
 use api_machinery::quantity::Quantity;
-use cel::time::Duration;
 
 /// A format by the name that the schema has for it.
 #[derive(Debug)]
@@ -301,7 +300,7 @@ fn is_duration(text: &str) -> bool {
         "ns", "nano", "us", "µs", "micro", "ms", "milli", "s", "sec", "second", "m", "min", "minute", "h",
         "hr", "hour", "d", "day", "w", "wk", "week",
     ];
-    if Duration::parse(text).is_some() {
+    if api_machinery::duration::nanoseconds(text).is_some() {
         return true;
     }
     let mut rest = text.trim();

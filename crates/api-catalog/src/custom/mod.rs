@@ -111,7 +111,7 @@ fn read(definition: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition
 
 /// Checks a default of a part of a schema: it must be a value of that part, and nothing of it may be unknown there.
 pub(crate) fn judge_default(schema: &Value, default: &Value, path: &Path<'_>, errors: &mut Errors) {
-    let arena = structure::part(schema, crate::catalog().arena());
+    let arena = structure::part(schema, crate::schemas::arena());
     let mut pruned = default.clone();
     if !api_machinery::structural::prune(&mut pruned, arena.view(structure::ROOT)).is_empty() {
         return errors.invalid(path, default.clone(), "must not have unknown fields");

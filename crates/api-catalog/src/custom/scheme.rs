@@ -39,7 +39,7 @@ impl Scheme {
     /// What objects look like, worked out when it is first asked for.
     pub(super) fn structure(&self) -> SchemaRef {
         let text = self.text.clone();
-        let arena = SharedArena::later(move || structure::arena(&schema(&text), crate::catalog().arena()));
+        let arena = SharedArena::later(move || structure::arena(&schema(&text), crate::schemas::arena()));
         SchemaRef { arena, root: structure::ROOT }
     }
 

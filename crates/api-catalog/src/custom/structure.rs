@@ -171,7 +171,7 @@ mod tests {
     use serde_json::json;
 
     fn built(schema: &Value) -> Arena {
-        arena(schema, crate::catalog().arena())
+        arena(schema, crate::schemas::arena())
     }
 
     fn pruned(schema: &Value, mut value: Value) -> (Value, Vec<String>) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_machinery::field::{Errors, Path};
+use api_machinery::field::Errors;
 use api_machinery::meta;
 use serde_json::Value;
 
@@ -16,6 +16,8 @@ use crate::check;
 use crate::check::resources::is_extended;
 use crate::core::driver_name;
 use crate::core::pod::scheduling::node_selector;
+use crate::entry::keep_spec_and_metadata;
+use crate::fill::{items, text};
 
 const MOST_CONSTRAINTS: usize = 32;
 const MOST_ALTERNATIVES: usize = 8;
@@ -31,7 +33,7 @@ const NO_SUCH_REQUEST: &str =
     "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
 const NOT_A_UID: &str = "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters";
 
-pub(super) fn new_claim(claim: &Value, e: &mut Errors) {
+pub(super) fn claim_spec(claim: &Value, e: &mut Errors) {
     let root = At::root(claim);
     let spec = root.get("spec");
     devices(&spec.get("devices"), e);
@@ -42,19 +44,10 @@ pub(super) fn fixed_spec(new: &Value, old: &Value, e: &mut Errors) {
     check::immutable(&At::root(new).get("spec"), &At::root(old).get("spec"), e);
 }
 
-pub(super) fn new_template(template: &Value, e: &mut Errors) {
+pub(super) fn template_spec(template: &Value, e: &mut Errors) {
     let root = At::root(template);
     let spec = root.get("spec");
-    let metadata = spec.get("metadata");
-    if let Some(annotations) = metadata.get("annotations").object() {
-        meta::validate_annotations(annotations, &Path::new("spec.metadata.annotations"), e);
-    }
-    check::labels(&metadata.get("labels"), e);
-    for (field, at) in metadata.entries() {
-        if !matches!(field, "annotations" | "labels") && !at.is_empty() {
-            metadata.get(field).forbidden(e, "cannot be set");
-        }
-    }
+    check::template_metadata(&spec.get("metadata"), e);
     let inner = spec.get("spec");
     devices(&inner.get("devices"), e);
 }
@@ -71,8 +64,7 @@ pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
 fn class_spec(class: &Value, old: Option<&Value>, e: &mut Errors) {
     let root = At::root(class);
     let spec = root.get("spec");
-    let changed =
-        |at: &At, field: &str| old.is_none_or(|old| !check::same(at.value(), old["spec"].get(field)));
+    let changed = |at: &At, field: &str| old.is_none_or(|old| at.value() != old["spec"].get(field));
     let (all, config) = (spec.get("selectors"), spec.get("config"));
     if changed(&all, "selectors") {
         selectors(&all, e);
@@ -93,8 +85,8 @@ fn names_of<'v>(devices: &At<'_, 'v>) -> Names<'v> {
     let mut names = Names::new();
     for request in devices.get("requests").array() {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
-        let alternatives = alternatives.map(|alternative| crate::fill::text(alternative, "name"));
-        names.insert(crate::fill::text(request, "name"), alternatives.collect());
+        let alternatives = alternatives.map(|alternative| text(alternative, "name"));
+        names.insert(text(request, "name"), alternatives.collect());
     }
     names
 }
@@ -123,16 +115,17 @@ fn devices(devices: &At, e: &mut Errors) {
 fn request(request: &At, e: &mut Errors) {
     label(&request.get("name"), e);
     let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
+    each_once(&alternatives, MOST_ALTERNATIVES, "name", e, |alternative, e| {
+        label(&alternative.get("name"), e);
+        demand(alternative, e);
+    });
+    if exactly.is_set() {
+        demand(&exactly, e);
+    }
     match (exactly.is_set(), !alternatives.is_empty()) {
         (false, false) => request.required(e, ONE_OF),
-        (true, true) => {
-            request.invalid_as(e, Value::Null, format!("{ONE_OF}, but multiple fields are set"));
-        }
-        (true, false) => demand(&exactly, e),
-        (false, true) => each_once(&alternatives, MOST_ALTERNATIVES, "name", e, |alternative, e| {
-            label(&alternative.get("name"), e);
-            demand(alternative, e);
-        }),
+        (true, true) => request.invalid_as(e, Value::Null, format!("{ONE_OF}, but multiple fields are set")),
+        _ => {}
     }
 }
 
@@ -180,7 +173,22 @@ fn reference(name: &At, names: &Names, e: &mut Errors) {
 type Identity<'v> = [&'v str; 4];
 
 fn identity(device: &Value) -> Identity<'_> {
-    ["driver", "pool", "device", "shareID"].map(|field| crate::fill::text(device, field))
+    ["driver", "pool", "device", "shareID"].map(|field| text(device, field))
+}
+
+fn allocated_devices(claim: &Value) -> BTreeSet<Identity<'_>> {
+    items(&claim["status"]["allocation"]["devices"], "results").map(identity).collect()
+}
+
+/// Drops the status of the devices that this update deallocates: the deallocating client need not know that field.
+pub(super) fn prepare_status(new: &mut Value, old: &Value) {
+    keep_spec_and_metadata(new, old);
+    let (before, after) = (allocated_devices(old), allocated_devices(new));
+    let is_kept = |device: &&Value| !before.contains(&identity(device)) || after.contains(&identity(device));
+    let kept: Vec<Value> = items(&new["status"], "devices").filter(is_kept).cloned().collect();
+    if let Some(devices) = new.pointer_mut("/status/devices") {
+        *devices = kept.into();
+    }
 }
 
 pub(super) fn claim_status(new: &Value, old: &Value, e: &mut Errors) {
@@ -193,8 +201,7 @@ pub(super) fn claim_status(new: &Value, old: &Value, e: &mut Errors) {
             user.get(field).must_be_set(e);
         }
     });
-    let results = allocation.get("devices");
-    let allocated: BTreeSet<Identity> = results.get("results").array().iter().map(identity).collect();
+    let allocated = allocated_devices(new);
     let mut seen = BTreeSet::new();
     for device in status.get("devices").items() {
         device_status(&device, &allocated, e);
@@ -286,8 +293,8 @@ fn device_status(device: &At, allocated: &BTreeSet<Identity>, e: &mut Errors) {
                 address
                     .invalid(e, "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)");
             }
-            Some((ip, bits)) => {
-                let canonical = format!("{ip}/{bits}");
+            Some(net) => {
+                let canonical = net.to_string();
                 if canonical != address.text() {
                     address.invalid(e, format!("must be in canonical form (\"{canonical}\")"));
                 }

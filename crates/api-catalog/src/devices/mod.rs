@@ -64,7 +64,8 @@ fn claim(family: &Family) -> Resource {
                 keep_status(new, old);
                 drop_from_claim(new.get_mut("spec"));
             },
-            validate_create: claim::new_claim,
+            prepare_status: claim::prepare_status,
+            validate: claim::claim_spec,
             validate_update: claim::fixed_spec,
             validate_status_update: claim::claim_status,
             ..Rules::default()
@@ -79,7 +80,7 @@ fn template(family: &Family) -> Resource {
             default: |template| claim_defaults(template.pointer_mut("/spec/spec")),
             prepare_create: |template| drop_from_claim(template.pointer_mut("/spec/spec")),
             prepare_update: |new, _| drop_from_claim(new.pointer_mut("/spec/spec")),
-            validate_create: claim::new_template,
+            validate: claim::template_spec,
             validate_update: claim::fixed_spec,
             ..Rules::default()
         },

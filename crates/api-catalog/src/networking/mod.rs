@@ -11,7 +11,7 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::entry::{Family, columns, computed, selectable, texts, with_status};
+use crate::entry::{Family, columns, computed, keep_spec_and_metadata, selectable, texts, with_status};
 use crate::fill::{Fill, at_mut, each_mut, fill, get, set, text};
 use crate::print::{NONE, or_none, selector};
 
@@ -42,7 +42,7 @@ fn ingress_class(family: &Family) -> Resource {
                 }
             },
             validate: validate::class,
-            validate_update: |new, old, e| validate::same_in_spec(new, old, "controller", e),
+            validate_update: validate::class_update,
             ..Rules::default()
         },
         ..family.cluster_kind("IngressClass", "ingressclasses")
@@ -109,9 +109,9 @@ fn ip_address(family: &Family) -> Resource {
         columns: columns(&[("ParentRef", "string", 0, computed(parent))]),
         selectable: selectable(&[]),
         rules: Rules {
-            validate: validate::address,
-            validate_update: |new, old, e| validate::same_in_spec(new, old, "parentRef", e),
-            name: |name, _| validate::canonical_ip(name),
+            validate_create: validate::address,
+            validate_update: validate::address_update,
+            name: |name, _| crate::check::canonical_ip(name),
             ..Rules::default()
         },
         ..family.cluster_kind("IPAddress", "ipaddresses")
@@ -171,7 +171,8 @@ fn service_cidr(family: &Family) -> Resource {
             ("Age", "string", 0, Cell::Age),
         ]),
         rules: Rules {
-            validate: validate::service_ranges,
+            validate_create: validate::service_ranges,
+            prepare_status: keep_spec_and_metadata,
             validate_update: validate::service_ranges_update,
             ..Rules::default()
         },

@@ -1,22 +1,31 @@
 //! What ingresses, their classes, network policies and service address ranges must be.
 
-use std::net::IpAddr;
-
 use api_machinery::field::{Errors, Path};
 use api_machinery::names;
+use ipnet::IpNet;
 use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
+use crate::fill::text;
 
 /// The longest name of a class's controller, in bytes.
 const LONGEST_CONTROLLER: usize = 250;
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-pub(super) fn same_in_spec(new: &Value, old: &Value, field: &str, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    check::immutable(&spec.get(field), &before.get(field), e);
+pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
+    let controller = At::named("spec.controller", &new["spec"]["controller"]);
+    if controller.text() != text(&old["spec"], "controller") {
+        controller.invalid_text(e, check::IMMUTABLE);
+    }
+}
+
+pub(super) fn address_update(new: &Value, old: &Value, e: &mut Errors) {
+    check::immutable(
+        &At::root(new).get("spec").get("parentRef"),
+        &At::root(old).get("spec").get("parentRef"),
+        e,
+    );
 }
 
 pub(super) fn class(class: &Value, e: &mut Errors) {
@@ -143,7 +152,7 @@ pub(super) fn ingress_status(new: &Value, _: &Value, e: &mut Errors) {
 }
 
 fn not_an_address(host: &At, e: &mut Errors) {
-    if check::parse_ip(host.text()).is_some() {
+    if check::parse_sloppy_ip(host.text()).is_some() {
         host.invalid(e, "must be a DNS name, not an IP address");
     }
 }
@@ -279,27 +288,13 @@ fn ip_block(block: &At, e: &mut Errors) {
         return;
     }
     check::cidr(&range, e);
-    let Some((net, bits)) = check::parse_cidr(range.text()) else { return };
+    let Some(net) = check::parse_cidr(range.text()) else { return };
     for except in block.get("except").items() {
         check::cidr(&except, e);
-        if let Some((inner, inner_bits)) = check::parse_cidr(except.text())
-            && (inner_bits <= bits || !contains(net, bits, inner))
-        {
+        let is_outside = |inner: IpNet| inner.prefix_len() <= net.prefix_len() || !net.contains(&inner);
+        if check::parse_cidr(except.text()).is_some_and(is_outside) {
             except.invalid(e, "must be a strict subset of `cidr`");
         }
-    }
-}
-
-fn contains(net: IpAddr, bits: u8, address: IpAddr) -> bool {
-    let shift = |width: u32| width - u32::from(bits).min(width);
-    match (net, address) {
-        (IpAddr::V4(net), IpAddr::V4(ip)) => {
-            bits == 0 || u32::from(net) >> shift(32) == u32::from(ip) >> shift(32)
-        }
-        (IpAddr::V6(net), IpAddr::V6(ip)) => {
-            bits == 0 || u128::from(net) >> shift(128) == u128::from(ip) >> shift(128)
-        }
-        _ => false,
     }
 }
 
@@ -317,15 +312,6 @@ pub(super) fn address(address: &Value, e: &mut Errors) {
     check::name(&parent.get("namespace"), names::is_path_segment, e);
 }
 
-/// An address in the one spelling that names it.
-pub(super) fn canonical_ip(text: &str) -> Vec<String> {
-    match check::parse_ip(text) {
-        Some(ip) if ip.to_string() == text => Vec::new(),
-        Some(ip) => vec![format!("must be in canonical form (\"{ip}\")")],
-        None => vec!["must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)".to_owned()],
-    }
-}
-
 pub(super) fn service_ranges(object: &Value, e: &mut Errors) {
     let root = At::root(object);
     let spec = root.get("spec");
@@ -339,7 +325,7 @@ pub(super) fn service_ranges(object: &Value, e: &mut Errors) {
         canonical_cidr(&range, e);
     }
     let families: Vec<bool> =
-        ranges.texts().filter_map(check::parse_cidr).map(|(address, _)| address.is_ipv4()).collect();
+        ranges.texts().filter_map(check::parse_cidr).map(|net| net.addr().is_ipv4()).collect();
     if let [first, second] = families[..]
         && first == second
     {
@@ -348,34 +334,26 @@ pub(super) fn service_ranges(object: &Value, e: &mut Errors) {
     }
 }
 
-/// A range in the one spelling that names it: no bits beyond the prefix.
 fn canonical_cidr(range: &At, e: &mut Errors) {
-    let Some((address, bits)) = check::parse_cidr(range.text()) else { return check::cidr(range, e) };
-    let first = match address {
-        IpAddr::V4(ip) => IpAddr::from(
-            (u32::from(ip) & u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0)).to_be_bytes(),
-        ),
-        IpAddr::V6(ip) => IpAddr::from(
-            (u128::from(ip) & u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0)).to_be_bytes(),
-        ),
-    };
-    let canonical = format!("{first}/{bits}");
-    if first != address {
-        range.invalid(e, "must not have bits set beyond the prefix length");
-    } else if canonical != range.text() {
-        range.invalid(e, format!("must be in canonical form (\"{canonical}\")"));
+    if check::cidr(range, e)
+        && let Some(net) = check::parse_cidr(range.text()).filter(|net| net.to_string() != range.text())
+    {
+        range.invalid(e, format!("must be in canonical form (\"{net}\")"));
     }
 }
 
-/// Ranges stay, and one of the other family may come to one.
+/// The CIDRs are immutable, except that one of the other family may be added.
 pub(super) fn service_ranges_update(new: &Value, old: &Value, e: &mut Errors) {
-    let (new, old) = (At::root(new), At::root(old));
-    let (spec, before) = (new.get("spec"), old.get("spec"));
-    let (ranges, before) = (spec.get("cidrs"), before.get("cidrs"));
-    if ranges.len() < before.len() || (ranges.len() > before.len() && before.len() != 1) {
+    let (ranges, before) =
+        (At::named("spec.cidrs", &new["spec"]["cidrs"]), At::named("spec.cidrs", &old["spec"]["cidrs"]));
+    let becomes_dual_stack = (before.len(), ranges.len()) == (1, 2);
+    if ranges.len() != before.len() && !becomes_dual_stack {
         return ranges.invalid(e, check::IMMUTABLE);
     }
     for (range, before) in ranges.items().zip(before.items()) {
         check::immutable(&range, &before, e);
+    }
+    if becomes_dual_stack {
+        service_ranges(new, e);
     }
 }

@@ -4,12 +4,13 @@ mod validate;
 
 use std::sync::Arc;
 
-use api_machinery::resource::{Cell, Resource, Rules};
+use api_machinery::meta;
+use api_machinery::resource::{Cell, DerivedFields, Resource, Rules};
 use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{Family, columns, computed, texts, with_status};
+use crate::entry::{Family, columns, computed, keep_spec_and_metadata, texts, with_status};
 use crate::fill::{Fill, fill, get, object_at, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -40,11 +41,23 @@ fn driver(family: &Family) -> Resource {
             default: driver_defaults,
             validate: validate::driver,
             validate_update: validate::driver_update,
+            derive: &DRIVER_GENERATION,
+            allow_unconditional_update: false,
             ..Rules::default()
         },
         ..family.cluster_kind("CSIDriver", "csidrivers")
     }
 }
+
+/// A CSIDriver has no generation until its spec changes.
+const DRIVER_GENERATION: DerivedFields = DerivedFields {
+    on_update: |new, old, _| {
+        if new["spec"] != old["spec"] {
+            meta::set_generation(new, meta::generation(old) + 1);
+        }
+    },
+    ..DerivedFields::NONE
+};
 
 fn modes(driver: &Value) -> Vec<&str> {
     driver["spec"]["volumeLifecycleModes"]
@@ -92,7 +105,12 @@ fn node(family: &Family) -> Resource {
             ),
             ("Age", "string", 0, Cell::Age),
         ]),
-        rules: Rules { validate: validate::node, validate_update: validate::node_update, ..Rules::default() },
+        rules: Rules {
+            validate: validate::node,
+            validate_update: validate::node_update,
+            allow_unconditional_update: false,
+            ..Rules::default()
+        },
         ..family.cluster_kind("CSINode", "csinodes")
     }
 }
@@ -111,6 +129,7 @@ fn capacity(family: &Family) -> Resource {
         rules: Rules {
             validate: validate::capacity,
             validate_update: validate::capacity_update,
+            allow_unconditional_update: false,
             ..Rules::default()
         },
         ..family.kind("CSIStorageCapacity", "csistoragecapacities")
@@ -133,8 +152,8 @@ fn class(family: &Family) -> Resource {
         ("Age", "string", 0, Cell::Age),
     ]);
     all[0].cell = computed(|class, _| {
-        let name = api_machinery::meta::name(class);
-        match api_machinery::meta::annotation(class, DEFAULT_CLASS) {
+        let name = meta::name(class);
+        match meta::annotation(class, DEFAULT_CLASS) {
             Some("true") => Value::from(format!("{name} (default)")),
             _ => Value::from(name),
         }
@@ -178,6 +197,9 @@ fn attachment(family: &Family) -> Resource {
             validate: validate::attachment,
             validate_create: validate::new_attachment,
             validate_update: validate::attachment_update,
+            validate_status_update: validate::attachment_status,
+            prepare_status: keep_spec_and_metadata,
+            allow_unconditional_update: false,
             ..Rules::default()
         },
         ..family.cluster_kind("VolumeAttachment", "volumeattachments")

@@ -34,9 +34,13 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
     let root = At::root(class);
     provisioner(&root.get("provisioner"), e);
     parameters(&root.get("parameters"), e);
-    check::one_of(&root.get("reclaimPolicy"), &["Delete", "Retain"], e);
-    check::required_one_of(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"], e);
-    let mut terms = Vec::new();
+    let policy = root.get("reclaimPolicy");
+    if !policy.is_empty() {
+        check::supported(&policy, &["Delete", "Retain"], e);
+    }
+    check::supported(&root.get("volumeBindingMode"), &["Immediate", "WaitForFirstConsumer"], e);
+    // Upstream counts an empty term as a duplicate.
+    let mut terms = vec![BTreeSet::new()];
     for term in root.get("allowedTopologies").items() {
         let expressions = term.get("matchLabelExpressions");
         let known = topology_term(&expressions, e);
@@ -224,9 +228,24 @@ pub(super) fn attachment(attachment: &Value, e: &mut Errors) {
     }
     let node = spec.get("nodeName");
     node.all_invalid(e, names::is_dns1123_subdomain(node.text()));
-    let status = root.get("status");
+}
+
+pub(super) fn attachment_status(new: &Value, _: &Value, e: &mut Errors) {
+    const MAX_METADATA_BYTES: usize = 256 << 10;
+    const MAX_MESSAGE_BYTES: usize = 1 << 10;
+    let status = At::named("status", &new["status"]);
+    let metadata = status.get("attachmentMetadata");
+    if metadata.entries().map(|(key, value)| key.len() + value.text().len()).sum::<usize>()
+        > MAX_METADATA_BYTES
+    {
+        metadata.too_long(e, MAX_METADATA_BYTES);
+    }
     for field in ["attachError", "detachError"] {
         let error = status.get(field);
+        if error.get("message").text().len() > MAX_MESSAGE_BYTES {
+            // Upstream quotes the other limit.
+            error.get("message").too_long(e, MAX_METADATA_BYTES);
+        }
         let code = error.get("errorCode");
         if code.int().is_some_and(|code| code < 0) {
             code.invalid(e, names::inclusive_range(0, i64::from(i32::MAX)));

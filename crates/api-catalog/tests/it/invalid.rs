@@ -83,6 +83,10 @@ fn run(base: &Value, case: &Case) -> Vec<String> {
             meta::validate_meta(&object, resource.namespaced(), rules.name, &mut errors);
             meta::validate_owners_of_finalizers(&object, &mut errors);
         }
+        // Data sources are validated after each has been copied to the other field.
+        if resource.kind == "PersistentVolumeClaim" {
+            (rules.prepare_create)(&mut object);
+        }
         (rules.validate)(&object, &mut errors);
         (requested.rules.validate_create)(&object, &mut errors);
         return errors.iter().map(|e| e.to_string()).collect();

@@ -6,6 +6,7 @@ mod discovery;
 mod fixture;
 mod invalid;
 mod published;
+mod strategies;
 mod survive;
 mod tables;
 mod walk;

@@ -1,5 +1,5 @@
 //! The deprecated AppArmor annotations. They select a container's profile, so they are as immutable as the
-//! `appArmorProfile` field. Their format is checked only on create: stored pods stay updatable.
+//! `appArmorProfile` field. A pod's are validated only on create: stored pods stay updatable.
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
@@ -53,34 +53,38 @@ pub(super) fn copy_to_fields(pod: &mut Value) -> Vec<String> {
     warnings
 }
 
-/// Each annotation names a container and a profile, and agrees with that container's field.
-pub(super) fn validate_create(pod: &At, e: &mut Errors) {
-    let (metadata, spec) = (pod.get("metadata"), pod.get("spec"));
-    let annotations = metadata.get("annotations");
-    let lists = [spec.get("initContainers"), spec.get("containers")];
+/// Each annotation of a pod or template names a container and a profile, and agrees with that container's effective field.
+pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
+    let lists = ["initContainers", "containers", "ephemeralContainers"].map(|list| spec.get(list));
     for (key, annotation) in annotations.entries() {
         let Some(name) = key.strip_prefix(PREFIX) else { continue };
-        let Some(container) =
-            lists.iter().flat_map(|list| list.items()).find(|found| found.get("name").text() == name)
-        else {
+        let container =
+            lists.iter().flat_map(|list| list.items()).find(|found| found.get("name").text() == name);
+        if container.is_none() {
             annotation.invalid_as(e, name, "container not found");
-            continue;
-        };
+        }
         let (kind, profile) = match (annotation.text(), annotation.text().strip_prefix("localhost/")) {
             (_, Some(profile)) => ("Localhost", profile),
             ("runtime/default", _) => ("RuntimeDefault", ""),
             ("unconfined", _) => ("Unconfined", ""),
-            ("", _) => continue,
+            ("", _) => ("", ""),
             (other, _) => {
                 annotation.invalid(e, format!("invalid AppArmor profile name: {other:?}"));
-                continue;
+                ("", "")
             }
         };
+        let Some(container) = container.filter(|_| spec.get("os").get("name").text() != "windows") else {
+            continue;
+        };
         let context = container.get("securityContext");
-        let field = context.get("appArmorProfile");
-        if field.is_set() && field.get("type").text() != kind {
+        let of_pod = spec.get("securityContext").get("appArmorProfile").value();
+        let field = context.at("appArmorProfile", context.get("appArmorProfile").value().or(of_pod));
+        if !matches!(field.get("type").text(), "Localhost" | "RuntimeDefault" | "Unconfined") {
+            continue;
+        }
+        if field.get("type").text() != kind {
             field.get("type").forbidden(e, "apparmor type in annotation and field must match");
-        } else if field.is_set() && field.get("localhostProfile").text() != profile {
+        } else if kind == "Localhost" && field.get("localhostProfile").text() != profile {
             field.get("localhostProfile").forbidden(e, "apparmor profile in annotation and field must match");
         }
     }

@@ -45,7 +45,10 @@ pub(crate) fn all(spec: &At, volumes: &[&Value], e: &mut Errors) {
     host_ports(&main, main.array().iter().map(Some), e);
     for container in init.items() {
         common(&container, spec, volumes, e);
-        unique(&container, &mut names, e);
+        // Only a regular container makes the empty name taken.
+        if names.contains("") || !container.get("name").is_empty() {
+            unique(&container, &mut names, e);
+        }
         // Init containers run one at a time, so each may use the same host port.
         host_ports(&init, std::iter::once(container.value()), e);
         init_container(&container, spec, e);

@@ -10,6 +10,14 @@ use crate::fill::{Fill, at, each_mut, fill, get, object_at, round_resources, set
 
 /// Defaults of a `Pod`.
 pub fn pod(pod: &mut Value) {
+    if let Some(status) = pod.get_mut("status") {
+        for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
+            for container in each_mut(status, list) {
+                round_resources(container, &["allocatedResources"]);
+                round_requirements(container);
+            }
+        }
+    }
     let Some(spec) = pod.get_mut("spec").filter(|s| s.is_object()) else { return };
     pod_spec(spec);
     let host_network = get(spec, "hostNetwork") == Some(&Value::Bool(true));
@@ -154,7 +162,19 @@ fn is_repository(name: &str) -> bool {
     const MAX_PATH: usize = 255;
     let is_registry =
         |host: &str| host == "localhost" || host.contains(['.', ':']) || host.contains(char::is_uppercase);
-    let path = name.split_once('/').filter(|(host, _)| is_registry(host)).map_or(name, |(_, path)| path);
+    // What is not a host name is parsed as part of the path.
+    let is_label = |label: &str| {
+        !label.is_empty()
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+            && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+    };
+    let is_host =
+        |host: &str| host.starts_with('[') || host.split(':').next().unwrap_or(host).split('.').all(is_label);
+    let path = name
+        .split_once('/')
+        .filter(|(host, _)| is_registry(host) && is_host(host))
+        .map_or(name, |(_, path)| path);
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let is_component = |component: &str| {
         let is_separator =

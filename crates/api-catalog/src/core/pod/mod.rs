@@ -24,8 +24,8 @@ mod windows;
 use api_machinery::resource::{DerivedFields, Rules, Selectable, copy_field, drop_status};
 use serde_json::{Value, json};
 
-use crate::entry::{selectable as plain, selectable_flag};
-use crate::fill::{keep_old, set, text};
+use crate::entry::{keep_metadata, selectable as plain, selectable_flag};
+use crate::fill::{set, text};
 
 const DERIVED: DerivedFields = DerivedFields {
     on_create: |pod| {
@@ -85,9 +85,7 @@ fn restored(new: &mut Value, old: &Value) -> Value {
     for field in ["spec", "status"] {
         copy_field(new, old, field);
     }
-    for field in ["labels", "annotations", "ownerReferences", "finalizers"] {
-        keep_old(&mut new["metadata"], &old["metadata"], field);
-    }
+    keep_metadata(new, old);
     wanted
 }
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::security::MAX_ID;
 use crate::at::At;
 use crate::check;
-use crate::check::table::{QUALIFIED, SUBDOMAIN};
+use crate::check::table::{LABEL, QUALIFIED, SUBDOMAIN};
 use crate::fill::{at, each_mut, get, items, keep_old, object_at, set, text};
 
 const NOT_NEGATIVE: &str = "must be a non-negative integer";
@@ -58,6 +58,7 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     }
     no_revival(&status.get("containerStatuses"), &before.get("containerStatuses"), &old["spec"], e);
     claim_statuses(&status.get("resourceClaimStatuses"), &spec.get("resourceClaims"), e);
+    extended_resource_claim(&status.get("extendedResourceClaimStatus"), &new["spec"], e);
     addresses(&status.get("podIPs"), e);
     let hosts = status.get("hostIPs");
     if !hosts.is_empty() && hosts.index(0).get("ip").text() != status.get("hostIP").text() {
@@ -69,6 +70,24 @@ pub(super) fn validate(new: &Value, old: &Value, e: &mut Errors) {
             .get(list)
             .items()
             .for_each(|container| linux_user(&container.get("user").get("linux"), &spec, e));
+    }
+    for (list, containers) in
+        [("containerStatuses", "containers"), ("initContainerStatuses", "initContainers")]
+    {
+        for container in status.get(list).items() {
+            let declared =
+                items(&new["spec"], containers).find(|one| one["name"] == container.get("name").text());
+            container
+                .get("allocatedResourcesStatus")
+                .items()
+                .for_each(|resource| resource_health(&resource, declared, e));
+        }
+    }
+    for container in status.get("ephemeralContainerStatuses").items() {
+        let resources = container.get("allocatedResourcesStatus");
+        if !resources.is_empty() {
+            resources.forbidden(e, "must not be specified in container status");
+        }
     }
 }
 
@@ -104,6 +123,57 @@ fn claim_statuses(statuses: &At, claims: &At, e: &mut Errors) {
         }
         check::name_if_set(&status.at("name", status.get("resourceClaimName").value()), SUBDOMAIN, e);
     }
+}
+
+/// The ResourceClaim that serves extended resources: each mapping names a container and one of its requests.
+fn extended_resource_claim(status: &At, spec: &Value, e: &mut Errors) {
+    if !status.is_set() {
+        return;
+    }
+    let mappings = status.get("requestMappings");
+    if mappings.is_empty() {
+        mappings.required(e, "at least one request mapping is required");
+    }
+    let mut seen = BTreeSet::new();
+    for mapping in mappings.items() {
+        let (container, resource) = (mapping.get("containerName"), mapping.get("resourceName"));
+        let mut containers = items(spec, "containers").chain(items(spec, "initContainers"));
+        match containers.find(|one| one["name"] == container.text()) {
+None => container.invalid_text(e, "must match the name of an entry in spec.initContainers.name or spec.containers.name"),
+Some(found) if found["resources"]["requests"][resource.text()].is_null() => resource.invalid_text(e, "must match the extended resource name of an entry in spec.initContainers.resources.requests or spec.containers.resources.requests"),
+Some(_) => {}
+}
+        // Upstream's path leaves the mapping out.
+        let request = status.at("requestName", mapping.get("requestName").value());
+        request.all_invalid(e, LABEL(request.text()));
+        if !seen.insert((container.text(), resource.text())) {
+            container.duplicate(e);
+            resource.duplicate(e);
+        }
+    }
+    check::required_name(&status.get("resourceClaimName"), SUBDOMAIN, e);
+}
+
+/// An entry of `allocatedResourcesStatus`: it names a request or a claim of its container, and each device once.
+fn resource_health(status: &At, container: Option<&Value>, e: &mut Errors) {
+    let name = status.get("name");
+    if let Some(resources) = container.map(|container| &container["resources"]) {
+        let claim_name = |claim: &Value| match text(claim, "request") {
+            "" => format!("claim:{}", text(claim, "name")),
+            request => format!("claim:{}/{request}", text(claim, "name")),
+        };
+        let is_claim = name.text().starts_with("claim:");
+        if is_claim && !items(resources, "claims").any(|claim| claim_name(claim) == name.text()) {
+            name.invalid(e, "must match one of the container's resource claims in a format 'claim:<claimName>/<request>' or 'claim:<claimName>' if request is empty");
+        } else if !is_claim && resources["requests"][name.text()].is_null() {
+            name.invalid_text(e, "must match one of the container's resource requests");
+        }
+    }
+    let devices = status.get("resources");
+    devices
+        .items()
+        .for_each(|device| check::supported(&device.get("health"), &["Healthy", "Unhealthy", "Unknown"], e));
+    check::unique_field(&devices, "resourceID", e);
 }
 
 fn linux_user(user: &At, spec: &At, e: &mut Errors) {

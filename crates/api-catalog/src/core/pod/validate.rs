@@ -6,7 +6,9 @@
 use api_machinery::field::Errors;
 use serde_json::Value;
 
-use super::{containers, pod_resources, scheduling, seccomp_annotations, security, volumes, windows};
+use super::{
+    app_armor, containers, pod_resources, scheduling, seccomp_annotations, security, volumes, windows,
+};
 use crate::at::At;
 use crate::check::table::{LABEL, Rule, SUBDOMAIN, Table, follow};
 use crate::check::{self, resources};
@@ -20,6 +22,9 @@ pub(crate) fn pod(pod: &Value, e: &mut Errors) {
     let annotations = metadata.get("annotations");
     pod_annotations(&annotations, &spec, e);
     pod_spec(&spec, Some(metadata.get("name").text()), e);
+    if annotations.key(MIRROR).is_set() && !spec.get("resourceClaims").is_empty() {
+        root.forbidden(e, "static pods do not support resource claims");
+    }
     if spec.get("serviceAccountName").is_empty() {
         volumes::no_tokens(&spec.get("volumes"), e);
     }
@@ -33,8 +38,8 @@ pub(crate) fn pod(pod: &Value, e: &mut Errors) {
 /// What only a pod that exists may have.
 pub(crate) fn new_pod(pod: &Value, e: &mut Errors) {
     let root = At::root(pod);
-    super::app_armor::validate_create(&root, e);
     let spec = root.get("spec");
+    app_armor::validate(&root.get("metadata").get("annotations"), &spec, e);
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers").forbidden(e, "cannot be set on create");
     }
@@ -81,6 +86,7 @@ pub(crate) fn template(template: &At, e: &mut Errors) {
     pod_annotations(&annotations, &spec, e);
     pod_spec(&spec, None, e);
     seccomp_annotations::validate_against_fields(&annotations, &spec, e);
+    app_armor::validate(&annotations, &spec, e);
     if !spec.get("ephemeralContainers").is_empty() {
         spec.get("ephemeralContainers").forbidden(e, "ephemeral containers not allowed in pod template");
     }
@@ -236,8 +242,14 @@ pub(crate) fn overhead(overhead: &At, e: &mut Errors) {
 }
 
 fn resource_claims(claims: &At, e: &mut Errors) {
+    let mut seen = std::collections::BTreeSet::new();
     for claim in claims.items() {
-        check::required_name(&claim.get("name"), LABEL, e);
+        let name = claim.get("name");
+        if name.is_empty() || seen.insert(name.text()) {
+            check::required_name(&name, LABEL, e);
+        } else {
+            name.duplicate(e);
+        }
         let (claim_name, template) = (claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
         match (claim_name.is_set(), template.is_set()) {
             (true, true) => {
@@ -254,7 +266,6 @@ fn resource_claims(claims: &At, e: &mut Errors) {
         check::name_if_set(&claim_name, SUBDOMAIN, e);
         check::name_if_set(&template, SUBDOMAIN, e);
     }
-    check::unique_field(claims, "name", e);
 }
 
 /// Users of its own are of no use among the host's. Upstream names the fields so.

@@ -21,14 +21,14 @@ const FIXED: &str = "may not change once set";
 
 /// Fills in `ipFamilyPolicy` and `ipFamilies` of a Service that is new, or is to take the place of `old`, and gives up the
 /// second address and family where the policy says so. `configured` are the families that the cluster has ranges of, the usual
-/// one first. Fields that are wrong in themselves are left to validation.
+/// one first. Invalid address fields are reported before anything is derived from them.
 pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&str], e: &mut Errors) {
     let old = old.map(|old| &old["spec"]);
     let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else { return };
     if !needs_cluster_ip(spec) || old.is_some_and(|old| prefers_the_same(spec, old)) {
         return;
     }
-    if text(spec, "ipFamilyPolicy").is_empty() {
+    if spec["ipFamilyPolicy"].is_null() {
         let policy = match old.map_or("", |old| text(old, "ipFamilyPolicy")) {
             "" if is_free(spec) => REQUIRE,
             "" => SINGLE,
@@ -36,9 +36,8 @@ pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&
         };
         set(spec, "ipFamilyPolicy", policy);
     }
-    let mut wrong = Errors::new();
-    validate(&At::named("spec", spec), &mut wrong);
-    if !wrong.is_empty() {
+    validate(&At::named("spec", spec), e);
+    if !e.is_empty() {
         return;
     }
     give_up(spec, old, e);
@@ -140,7 +139,7 @@ pub(super) fn validate(spec: &At, e: &mut Errors) {
     }
     let families = spec.get("ipFamilies");
     for (index, family) in families.items().enumerate() {
-        check::required_one_of(&family, &["IPv4", "IPv6"], e);
+        check::supported(&family, &["IPv4", "IPv6"], e);
         if families.texts().take(index).any(|other| other == family.text()) {
             family.duplicate(e);
         }

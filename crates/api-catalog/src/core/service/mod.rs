@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::entry::{columns, computed};
-use crate::fill::{Fill, each_mut, fill, get, keep_old, object_at, remove, set, set_if_absent, text};
+use crate::fill::{Fill, each_mut, fill, get, items, keep_old, object_at, remove, set, set_if_absent, text};
 use crate::print::{NONE, number};
 
 pub use families::settle_families;
@@ -202,22 +202,23 @@ fn addresses(spec: &mut Value, old: &Value) {
     }
 }
 
+/// Restores omitted node ports by port name, and drops them all when the new type has none and the client chose no new one.
 fn node_ports(spec: &mut Value, old: &Value) {
-    let keep = needs_node_port(spec);
-    if !needs_node_port(old) {
-        return;
-    }
-    let before = old["ports"].as_array().map(Vec::as_slice).unwrap_or(&[]);
-    let mut taken: BTreeSet<i64> =
-        spec["ports"].as_array().into_iter().flatten().map(|p| number(&p["nodePort"])).collect();
-    for port in each_mut(spec, "ports") {
-        let same = before.iter().find(|before| text(before, "name") == text(port, "name"));
-        let Some(found) = same.map(|before| number(&before["nodePort"])) else { continue };
-        if keep && number(&port["nodePort"]) == 0 && found != 0 && taken.insert(found) {
-            set(port, "nodePort", found);
-        } else if !keep && number(&port["nodePort"]) == found {
-            remove(port, "nodePort");
+    let numbers = |spec: &Value| -> BTreeSet<i64> {
+        items(spec, "ports").map(|port| number(&port["nodePort"])).filter(|port| *port != 0).collect()
+    };
+    let may_have = |spec: &Value| matches!(text(spec, "type"), NODE_PORT | LOAD_BALANCER);
+    let mut taken = numbers(spec);
+    if needs_node_port(old) && needs_node_port(spec) {
+        for port in each_mut(spec, "ports").filter(|port| number(&port["nodePort"]) == 0) {
+            let before = items(old, "ports").find(|before| text(before, "name") == text(port, "name"));
+            let found = before.map_or(0, |before| number(&before["nodePort"]));
+            if found != 0 && taken.insert(found) {
+                set(port, "nodePort", found);
+            }
         }
+    } else if may_have(old) && !may_have(spec) && taken.is_subset(&numbers(old)) {
+        each_mut(spec, "ports").for_each(|port| drop(remove(port, "nodePort")));
     }
 }
 
@@ -243,9 +244,8 @@ pub(crate) fn validate(service: &Value, e: &mut Errors) {
         families::validate(&spec, e);
     }
     for ip in spec.get("externalIPs").items() {
-        match check::parse_ip(ip.text()) {
-            Some(_) => super::endpoint_ip(&ip, e),
-            None => check::ip(&ip, e),
+        if check::ip(&ip, e) {
+            super::endpoint_ip(&ip, e);
         }
     }
     // Upstream spells the field with a capital letter, and allows spaces around a range.
@@ -280,8 +280,10 @@ fn by_type(spec: &At, kind: &str, headless: bool, e: &mut Errors) {
                 }
             }
             let name = spec.get("externalName");
-            if name.must_be_set(e) {
-                let plain = name.text().strip_suffix('.').unwrap_or(name.text());
+            let plain = name.text().strip_suffix('.').unwrap_or(name.text());
+            if plain.is_empty() {
+                name.required(e, "");
+            } else {
                 for message in names::is_dns1123_subdomain(plain) {
                     name.invalid_as(e, plain, message);
                 }
@@ -384,6 +386,11 @@ pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     if stays && !check::same(class.value(), class_before.value()) {
         class.invalid(e, "may not change once set");
     }
+    let health = spec.get("healthCheckNodePort");
+    let keeps_health_check = [&spec, &before].iter().all(|spec| spec.value().is_some_and(needs_health_check));
+    if keeps_health_check && health.int() != before.get("healthCheckNodePort").int() {
+        health.forbidden(e, check::IMMUTABLE);
+    }
 }
 
 pub(crate) fn validate_status(new: &Value, _: &Value, e: &mut Errors) {
@@ -400,7 +407,7 @@ pub(crate) fn validate_status(new: &Value, _: &Value, e: &mut Errors) {
             mode.forbidden(e, "may not be specified when `ip` is not set");
         }
         check::name(&hostname, names::is_dns1123_subdomain, e);
-        if check::looks_like_ip(hostname.text()) {
+        if check::parse_sloppy_ip(hostname.text()).is_some() {
             hostname.invalid(e, "must be a DNS name, not an IP address");
         }
     }

@@ -34,8 +34,9 @@ pub(crate) fn validate(service: &Value, e: &mut Errors) {
     if annotation.is_empty() {
         return;
     }
-    if let Some(range) = annotation.split(',').map(str::trim).find(|range| check::parse_cidr(range).is_none())
-    {
-        used.invalid_as(e, range, "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)");
+    for range in annotation.split(',').map(str::trim) {
+        if let Some(problem) = check::cidr_problem(range) {
+            used.invalid_as(e, range, problem);
+        }
     }
 }

@@ -101,8 +101,16 @@ fn new_services() {
         (V4, with(headless(json!({})), "ipFamilies", json!(["IPv6"])), "RequireDualStack IPv6,IPv4 [None]"),
         (BOTH, headless(json!({"a": "b"})), "SingleStack IPv4 [None]"),
         (BOTH, json!({"type": "ExternalName"}), "-  []"),
-        // What is wrong in itself is for validation to say.
-        (BOTH, json!({"ipFamilies": ["IPv5"]}), "SingleStack IPv5 []"),
+        (
+            BOTH,
+            json!({"ipFamilies": [""]}),
+            r#"spec.ipFamilies[0]: Unsupported value: "": supported values: "IPv4", "IPv6""#,
+        ),
+        (
+            BOTH,
+            policy(""),
+            r#"spec.ipFamilyPolicy: Unsupported value: "": supported values: "PreferDualStack", "RequireDualStack", "SingleStack""#,
+        ),
     ];
     for (configured, spec, expected) in table {
         assert_eq!(settled(configured, None, spec.clone()), expected, "{configured:?} {spec}");

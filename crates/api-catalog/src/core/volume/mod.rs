@@ -2,7 +2,7 @@
 
 mod validate;
 
-use api_machinery::resource::{Cell, Column, DerivedFields};
+use api_machinery::resource::{Cell, Column, DerivedFields, keep_status};
 use serde_json::{Value, json};
 
 use crate::entry::{columns, computed};
@@ -112,16 +112,20 @@ pub(crate) fn claim_defaults(claim: &mut Value) {
     }
 }
 
-/// Also of claim templates in stateful sets and pods.
-pub(crate) fn claim_spec_defaults(spec: &mut Value) {
+fn claim_spec_defaults(spec: &mut Value) {
     fill(spec, &[("volumeMode", Fill::TextIfAbsent("Filesystem"))]);
     crate::core::pod::defaults::round_requirements(spec);
-    // The older name is for claims and snapshots only, and anything else there was never looked at.
-    let alone = get(spec, "dataSourceRef").is_none();
+}
+
+/// Copies `dataSource` to `dataSourceRef` or back. Alone, `dataSource` was always ignored unless it names a PVC or a
+/// VolumeSnapshot, so anything else is dropped from a claim that had no source before.
+pub(crate) fn mirror_data_source(claim: &mut Value, old: &Value) {
+    let Some(spec) = claim.get_mut("spec") else { return };
+    let had_source = ["dataSource", "dataSourceRef"].iter().any(|field| !old["spec"][field].is_null());
+    let alone = !had_source && get(spec, "dataSourceRef").is_none();
     if alone && get(spec, "dataSource").is_some_and(|source| !is_claim_or_snapshot(source)) {
         crate::fill::remove(spec, "dataSource");
     }
-    // One source of data has two names.
     if let Some(source) = get(spec, "dataSource").cloned() {
         set_if_absent(spec, "dataSourceRef", source);
     } else if let Some(mut source) = get(spec, "dataSourceRef").cloned()
@@ -139,6 +143,12 @@ fn is_claim_or_snapshot(source: &Value) -> bool {
 
 pub(crate) fn prepare_claim_create(claim: &mut Value) {
     set(claim, "status", json!({"phase": "Pending"}));
+    mirror_data_source(claim, &Value::Null);
+}
+
+pub(crate) fn prepare_claim_update(new: &mut Value, old: &Value) {
+    keep_status(new, old);
+    mirror_data_source(new, old);
 }
 
 pub(crate) fn volume_defaults(volume: &mut Value) {

@@ -43,18 +43,12 @@ pub(crate) fn claim_spec(spec: &At, e: &mut Errors) {
         Some(_) => {}
     }
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, e);
-    supported(&spec.get("volumeMode"), VOLUME_MODES, e);
+    check::one_of(&spec.get("volumeMode"), VOLUME_MODES, e);
     data_sources(spec, e);
     check::name(&spec.get("volumeAttributesClassName"), names::is_dns1123_subdomain, e);
 }
 
 const POSITIVE: &str = "must be greater than zero";
-
-fn supported(at: &At, values: &[&str], e: &mut Errors) {
-    if at.is_set() && !values.contains(&at.text()) {
-        at.not_supported(e, values);
-    }
-}
 
 fn data_sources(spec: &At, e: &mut Errors) {
     let (source, reference) = (spec.get("dataSource"), spec.get("dataSourceRef"));
@@ -139,8 +133,9 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
     smaller_size(new, old, e);
     same_volume_mode(&spec, &then, e);
     // Once a class is in force, there must be one.
-    if old.pointer("/status/currentVolumeAttributesClassName").is_some_and(Value::is_string) {
-        let class = spec.get("volumeAttributesClassName");
+    let class = spec.get("volumeAttributesClassName");
+    let changed = class.value() != then.get("volumeAttributesClassName").value();
+    if changed && old["status"]["currentVolumeAttributesClassName"].is_string() {
         let why = "is forbidden when status.currentVolumeAttributesClassName is not nil";
         match class.value() {
             None => class.forbidden(e, &format!("update to nil {why}")),
@@ -242,7 +237,7 @@ pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
         policy.forbidden(e, "may not be 'recycle' for a hostPath mount of '/'");
     }
     check::name(&spec.get("storageClassName"), names::is_dns1123_subdomain, e);
-    supported(&spec.get("volumeMode"), VOLUME_MODES, e);
+    check::one_of(&spec.get("volumeMode"), VOLUME_MODES, e);
     let class = spec.get("volumeAttributesClassName");
     if class.is_set() {
         match class.is_empty() {
@@ -369,7 +364,10 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, e: &mut Errors) {
     {
         remove(csi, "controllerExpandSecretRef");
     }
-    let changed = |source: &&&str| !check::same(allowed.get(**source), before.get(source).value());
+    let changed = |source: &&&str| {
+        spec.get(source).is_set() != before.get(source).is_set()
+            || !check::same(allowed.get(**source), before.get(source).value())
+    };
     if SOURCES.iter().find(changed).is_some() {
         spec.get("persistentvolumesource")
             .forbidden(e, "spec.persistentvolumesource is immutable after creation");
@@ -403,7 +401,8 @@ fn same_but_for_beta_labels(new: &Value, old: &Value) -> bool {
         for (index, requirement) in crate::fill::each_mut(term, "matchExpressions").enumerate() {
             let key =
                 text(&new["required"]["nodeSelectorTerms"][term_index]["matchExpressions"][index], "key");
-            if BETA_TO_GA_LABELS.iter().any(|(beta, ga)| *beta == text(requirement, "key") && *ga == key) {
+            // A missing key is reported as such, and not as a change.
+            if key.is_empty() || BETA_TO_GA_LABELS.contains(&(text(requirement, "key"), key)) {
                 set(requirement, "key", key);
             }
         }

@@ -1,0 +1,80 @@
+//! IP addresses and CIDRs. Validation accepts only the forms that every parser reads the same way.
+
+use std::net::IpAddr;
+
+use api_machinery::field::Errors;
+use ipnet::IpNet;
+
+use crate::at::At;
+
+/// Parses an address without a zone or leading zeros.
+pub(crate) fn parse_ip(text: &str) -> Option<IpAddr> {
+    text.parse().ok()
+}
+
+/// Also accepts IPv4 octets with leading zeros, as Go did before 1.17.
+pub(crate) fn parse_sloppy_ip(text: &str) -> Option<IpAddr> {
+    parse_ip(text).or_else(|| {
+        let octets: Vec<u8> = text.split('.').map(decimal).collect::<Option<_>>()?;
+        <[u8; 4]>::try_from(octets).ok().map(IpAddr::from)
+    })
+}
+
+fn decimal(text: &str) -> Option<u8> {
+    text.parse().ok().filter(|_| !text.starts_with('+'))
+}
+
+/// Parses a CIDR, with or without leading zeros and host bits.
+pub(crate) fn parse_cidr(text: &str) -> Option<IpNet> {
+    let (address, prefix) = text.split_once('/')?;
+    IpNet::new(parse_sloppy_ip(address)?, decimal(prefix)?).ok()
+}
+
+/// Whether the address or the prefix length of a parsable CIDR has leading zeros.
+pub(crate) fn cidr_has_leading_zeros(text: &str) -> bool {
+    text.split_once('/').is_some_and(|(address, prefix)| {
+        parse_ip(address).is_none() || prefix.len() > 1 && prefix.starts_with('0')
+    })
+}
+
+/// Why a string is not an unambiguous IP address.
+pub(crate) fn ip_problem(text: &str) -> Option<&'static str> {
+    match parse_ip(text) {
+        Some(address) => {
+            (address != address.to_canonical()).then_some("must not be an IPv4-mapped IPv6 address")
+        }
+        None if parse_sloppy_ip(text).is_some() => Some("must not have leading 0s"),
+        None => Some("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
+    }
+}
+
+/// Why a string is not an IP address in canonical form, which newer fields require.
+pub(crate) fn canonical_ip(text: &str) -> Vec<String> {
+    let canonical = parse_ip(text).filter(|address| address.to_string() != text);
+    let problem = ip_problem(text).map(str::to_owned);
+    Vec::from_iter(problem.or(canonical.map(|address| format!("must be in canonical form (\"{address}\")"))))
+}
+
+/// Why a string is not an unambiguous CIDR.
+pub(crate) fn cidr_problem(text: &str) -> Option<&'static str> {
+    match parse_cidr(text) {
+        None => Some("must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)"),
+        Some(_) if cidr_has_leading_zeros(text) => Some("must not have leading 0s in IP or prefix length"),
+        Some(net) if net.addr() != net.addr().to_canonical() => {
+            Some("must not have an IPv4-mapped IPv6 address")
+        }
+        Some(net) => {
+            (net.addr() != net.network()).then_some("must not have bits set beyond the prefix length")
+        }
+    }
+}
+
+/// Validates an IP address, and returns whether it is valid.
+pub(crate) fn ip(at: &At, e: &mut Errors) -> bool {
+    ip_problem(at.text()).inspect(|problem| at.invalid_text(e, *problem)).is_none()
+}
+
+/// Validates a CIDR, and returns whether it is valid.
+pub(crate) fn cidr(at: &At, e: &mut Errors) -> bool {
+    cidr_problem(at.text()).inspect(|problem| at.invalid_text(e, *problem)).is_none()
+}

@@ -1,8 +1,7 @@
-//! A place in an object: the value there (if any) and the way to it from the root.
+//! A cursor into an object: the value at a field path, if any, and that path.
 //!
-//! Rules walk objects with it. Places live on the stack and point to their parents, so a path is spelled out only
-//! when something is wrong. It does not know kinds, and never panics on a value of the wrong type: that reads as
-//! absent, since types were checked before.
+//! Validation walks objects with it. Cursors live on the stack and point to their parents, so a path is formatted only
+//! for an error. A value of the wrong type reads as absent, since types are checked during decoding.
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use serde_json::{Map, Value};
@@ -15,7 +14,7 @@ enum Step<'p> {
     Key(&'p str),
 }
 
-/// A place in an object.
+/// A field of an object, with its path.
 #[derive(Clone, Copy)]
 pub struct At<'p, 'v> {
     parent: Option<&'p At<'p, 'v>>,
@@ -24,12 +23,12 @@ pub struct At<'p, 'v> {
 }
 
 impl<'p, 'v> At<'p, 'v> {
-    /// The object itself.
+    /// The root of an object.
     pub fn root(value: &'v Value) -> At<'p, 'v> {
         At { parent: None, step: Step::Root, value: Some(value) }
     }
 
-    /// A part of an object, which errors call `name`; JSON null counts as absent.
+    /// A value that errors report at the path `name`. JSON null counts as absent.
     pub fn named(name: &'p str, value: &'v Value) -> At<'p, 'v> {
         At { parent: None, step: Step::Field(name), value: Some(value).filter(|value| !value.is_null()) }
     }
@@ -40,7 +39,7 @@ impl<'p, 'v> At<'p, 'v> {
         At { parent: Some(self), step: Step::Field(field), value }
     }
 
-    /// A value of this object that errors look for under another name.
+    /// A value that errors report as the child `name` of this field.
     pub fn at<'b>(&'b self, name: &'b str, value: Option<&'v Value>) -> At<'b, 'v> {
         At { parent: Some(self), step: Step::Field(name), value }
     }
@@ -51,7 +50,7 @@ impl<'p, 'v> At<'p, 'v> {
         At { parent: Some(self), step: Step::Key(key), value }
     }
 
-    /// An element of this list, or the place where it would be.
+    /// An item of this list, present or not.
     pub fn index<'b>(&'b self, index: usize) -> At<'b, 'v> {
         let value = self.value.and_then(|v| v.get(index)).filter(|v| !v.is_null());
         At { parent: Some(self), step: Step::Index(index), value }
@@ -67,57 +66,57 @@ impl<'p, 'v> At<'p, 'v> {
         self.object().into_iter().flatten().map(move |(key, _)| (key.as_str(), self.key(key)))
     }
 
-    /// The value here, if any.
+    /// The value, if set.
     pub fn value(&self) -> Option<&'v Value> {
         self.value
     }
 
-    /// Whether there is a value here.
+    /// Whether the field is set.
     pub fn is_set(&self) -> bool {
         self.value.is_some()
     }
 
-    /// The text here; empty if there is none.
+    /// The string; empty if unset.
     pub fn text(&self) -> &'v str {
         self.value.and_then(Value::as_str).unwrap_or("")
     }
 
-    /// The integer here.
+    /// The integer, if set.
     pub fn int(&self) -> Option<i64> {
         self.value.and_then(Value::as_i64)
     }
 
-    /// The flag here; false if there is none.
+    /// The boolean; false if unset.
     pub fn flag(&self) -> bool {
         self.value.and_then(Value::as_bool).unwrap_or(false)
     }
 
-    /// The map here.
+    /// The map, if set.
     pub fn object(&self) -> Option<&'v Map<String, Value>> {
         self.value.and_then(Value::as_object)
     }
 
-    /// The list here.
+    /// The list; empty if unset.
     pub fn array(&self) -> &'v [Value] {
         self.value.and_then(Value::as_array).map(Vec::as_slice).unwrap_or(&[])
     }
 
-    /// The texts of the list here.
+    /// The strings of a list.
     pub fn texts(&self) -> impl Iterator<Item = &'v str> + use<'v> {
         self.array().iter().filter_map(Value::as_str)
     }
 
-    /// How many elements the list here has.
+    /// The length of a list.
     pub fn len(&self) -> usize {
         self.array().len()
     }
 
-    /// How many entries the map here has.
+    /// The size of a map.
     pub fn len_of_map(&self) -> usize {
         self.object().map_or(0, Map::len)
     }
 
-    /// Nothing here, or an empty text, list or map.
+    /// Whether the field is unset, or an empty string, list or map.
     pub fn is_empty(&self) -> bool {
         match self.value {
             None | Some(Value::Null) => true,
@@ -128,15 +127,15 @@ impl<'p, 'v> At<'p, 'v> {
         }
     }
 
-    /// The way here, as errors spell it.
+    /// The field path, as errors print it.
     pub fn path(&self) -> String {
         let mut text = String::new();
         self.spell(&mut text);
-        // Upstream's name of the object itself.
+        // Upstream's spelling of the root path.
         if text.is_empty() { "[]".to_owned() } else { text }
     }
 
-    // Rules nest as deep as schemas do, so recursion ends soon.
+    // Recursion is bounded by the depth of the schemas.
     fn spell(&self, text: &mut String) {
         if let Some(parent) = self.parent {
             parent.spell(text);
@@ -158,12 +157,12 @@ impl<'p, 'v> At<'p, 'v> {
         self.value.cloned().unwrap_or(Value::Null)
     }
 
-    /// A value must be here.
+    /// Reports a `Required` error.
     pub fn required(&self, e: &mut Errors, detail: &str) {
         e.required(&Path::new(&self.path()), detail);
     }
 
-    /// A value must be here, and not be empty. Says whether it is.
+    /// Reports a `Required` error if the field is empty. Returns whether it is not.
     pub fn must_be_set(&self, e: &mut Errors) -> bool {
         if self.is_empty() {
             self.required(e, "");
@@ -171,27 +170,27 @@ impl<'p, 'v> At<'p, 'v> {
         !self.is_empty()
     }
 
-    /// The value here is wrong.
+    /// Reports an `Invalid` error.
     pub fn invalid(&self, e: &mut Errors, detail: impl Into<String>) {
         self.invalid_as(e, self.shown(), detail);
     }
 
-    /// The value here is wrong, and is shown as `shown`.
+    /// Reports an `Invalid` error with `shown` as the value.
     pub fn invalid_as(&self, e: &mut Errors, shown: impl Into<Value>, detail: impl Into<String>) {
         e.invalid(&Path::new(&self.path()), shown, detail);
     }
 
-    /// The value here is wrong, and is not shown.
+    /// Reports an `Invalid` error without the value.
     pub fn invalid_without_value(&self, e: &mut Errors, detail: &str) {
         e.push(FieldError::new(ErrorKind::Invalid, &Path::new(&self.path()), None, detail));
     }
 
-    /// The text here is wrong; absence is shown as an empty text.
+    /// Reports an `Invalid` error for a string; an unset one is shown as empty.
     pub fn invalid_text(&self, e: &mut Errors, detail: impl Into<String>) {
         self.invalid_as(e, self.text(), detail);
     }
 
-    /// The value here is wrong, and is shown as text whatever it is, as quantities are.
+    /// Reports an `Invalid` error with the value as a string, as quantities are shown.
     pub fn invalid_text_or_value(&self, e: &mut Errors, detail: &str) {
         let shown = match self.value {
             Some(Value::Number(number)) => Value::from(number.to_string()),
@@ -200,19 +199,19 @@ impl<'p, 'v> At<'p, 'v> {
         self.invalid_as(e, shown, detail);
     }
 
-    /// Every message is one error about the text here.
+    /// Reports one `Invalid` error per message.
     pub fn all_invalid(&self, e: &mut Errors, messages: Vec<String>) {
         for message in messages {
             self.invalid_text(e, message);
         }
     }
 
-    /// The value here must not be set or changed.
+    /// Reports a `Forbidden` error.
     pub fn forbidden(&self, e: &mut Errors, detail: &str) {
         e.forbidden(&Path::new(&self.path()), detail);
     }
 
-    /// The value here appears elsewhere as well.
+    /// Reports a `Duplicate` error.
     pub fn duplicate(&self, e: &mut Errors) {
         self.duplicate_as(e, self.shown());
     }
@@ -222,12 +221,12 @@ impl<'p, 'v> At<'p, 'v> {
         e.duplicate(&Path::new(&self.path()), shown);
     }
 
-    /// The text here refers to something that is not there.
+    /// Reports a `NotFound` error.
     pub fn not_found(&self, e: &mut Errors) {
         e.not_found(&Path::new(&self.path()), self.text());
     }
 
-    /// The text here is none of those that are supported.
+    /// Reports a `NotSupported` error.
     pub fn not_supported(&self, e: &mut Errors, supported: &[&str]) {
         e.not_supported(&Path::new(&self.path()), self.text(), supported);
     }
@@ -237,18 +236,18 @@ impl<'p, 'v> At<'p, 'v> {
         e.not_supported(&Path::new(&self.path()), shown, supported);
     }
 
-    /// A text must be here, and be one of these.
+    /// Reports a `Required` error that lists the valid values.
     pub fn required_value(&self, e: &mut Errors, valid: &[&str]) {
         let quoted: Vec<String> = valid.iter().map(|value| format!("\"{value}\"")).collect();
         self.required(e, &format!("valid values: {}", quoted.join(", ")));
     }
 
-    /// The value here is longer than `max` bytes.
+    /// Reports a `TooLong` error; `max` is in bytes.
     pub fn too_long(&self, e: &mut Errors, max: usize) {
         e.too_long(&Path::new(&self.path()), max);
     }
 
-    /// The list here has more than `max` elements.
+    /// Reports a `TooMany` error.
     pub fn too_many(&self, e: &mut Errors, count: usize, max: usize) {
         e.too_many(&Path::new(&self.path()), count, max);
     }

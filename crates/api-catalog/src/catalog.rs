@@ -1,6 +1,6 @@
-//! The catalogue: every built-in resource, found by group, version and plural, in discovery's order.
+//! The catalog of built-in resources, indexed by group, version and plural, in discovery order.
 //!
-//! Built on first use and the same for the whole process. It holds no state of a cluster.
+//! Built on first use and shared by the whole process. It holds no cluster state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -9,9 +9,8 @@ use api_machinery::resource::Resource;
 use api_machinery::schema::{Arena, Descriptions};
 
 use crate::{
-    admission, apiextensions, apps, autoscaling, batch, certificates, core, devices, explanations,
-    flow_control, groups, migration, networking, rbac, registration, schemas, storage, storage_options,
-    usage, warnings,
+    admission, api_service, apiextensions, apps, autoscaling, batch, certificates, core, dra, explanations,
+    flow_control, groups, metrics, migration, networking, rbac, schemas, storage, storage_options, warnings,
 };
 
 /// Every built-in resource.
@@ -72,7 +71,7 @@ impl Catalog {
         groups
     }
 
-    /// The schemas of all kinds and of what requests and answers hold.
+    /// The schemas of all kinds and of request and response bodies.
     pub fn arena(&self) -> &Arc<Arena> {
         &self.arena
     }
@@ -88,7 +87,7 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let mut all = core::entries(arena);
     all.push(apps::replication_controller(arena));
     all.sort_by(|a, b| a.plural.cmp(&b.plural));
-    all.extend(registration::entries(arena));
+    all.extend(api_service::entries(arena));
     all.extend(apps::entries(arena));
     all.extend(groups::events(arena));
     all.extend(groups::authentication(arena));
@@ -107,9 +106,9 @@ fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all.extend(groups::node(arena));
     all.extend(groups::discovery(arena));
     all.extend(flow_control::entries(arena));
-    all.extend(devices::entries(arena));
+    all.extend(dra::entries(arena));
     all.extend(migration::entries(arena));
-    all.extend(usage::entries(arena));
+    all.extend(metrics::entries(arena));
     all.extend(explanations::entries(arena));
     all.iter_mut().for_each(warnings::install);
     all.iter_mut().for_each(storage_options::install);

@@ -1,4 +1,4 @@
-//! Building catalogue entries with few words: a family of kinds (one group and version) and what most have in common.
+//! Helpers that build catalog entries for the kinds of one group version.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use serde_json::Value;
 
 use crate::fill::keep_old;
 
-/// The kinds of one group and version.
-pub(crate) struct Family<'a> {
+/// An API group and version.
+pub(crate) struct GroupVersion<'a> {
     pub arena: &'a Arc<Arena>,
     pub group: &'static str,
     pub version: &'static str,
@@ -21,8 +21,8 @@ pub(crate) struct Family<'a> {
     pub package: &'static str,
 }
 
-impl Family<'_> {
-    /// A namespaced, stored kind with all verbs and nothing special.
+impl GroupVersion<'_> {
+    /// A namespaced, stored kind with all verbs and default rules.
     pub fn kind(&self, kind: &'static str, plural: &'static str) -> Resource {
         let definition = format!("{}.{kind}", self.package);
         let schema = SchemaRef::of(self.arena, &definition)
@@ -58,12 +58,12 @@ impl Family<'_> {
         Resource { scope: Scope::Cluster, ..self.kind(kind, plural) }
     }
 
-    /// A kind whose objects the server works out when somebody asks.
+    /// A kind whose objects the server computes on request.
     pub fn computed(&self, kind: &'static str, plural: &'static str) -> Resource {
         Resource { verbs: Verbs::GET_LIST, storage: Storage::Computed, ..self.kind(kind, plural) }
     }
 
-    /// A kind that is answered and never stored.
+    /// A kind that only supports create, and is never stored.
     pub fn review(&self, kind: &'static str, plural: &'static str) -> Resource {
         Resource {
             scope: Scope::Cluster,
@@ -129,7 +129,7 @@ pub(crate) fn subresource(
     Subresource { name: name.into(), group: group.into(), version: version.into(), kind: kind.into(), verbs }
 }
 
-/// Fields for selectors that are where their names say.
+/// Field selectors whose names are their paths.
 pub(crate) fn selectable(fields: &[&'static str]) -> Vec<Selectable> {
     fields.iter().map(|field| Selectable::plain(field)).collect()
 }

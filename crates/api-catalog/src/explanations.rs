@@ -1,6 +1,6 @@
-//! `why.skiff.dev`: why objects do not do what their owners expect, for `kubectl get why`. Upstream has nothing like it.
+//! `why.skiff.dev`: explains why an object is not in its desired state, for `kubectl get why`. Specific to Skiff.
 //!
-//! An explanation is named after its object: `deployment.web`. Nothing of it is stored.
+//! An explanation is named after its object, such as `deployment.web`, and is never stored.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use api_machinery::resource::{Cell, Resource};
 use api_machinery::schema::Arena;
 use serde_json::Value;
 
-use crate::entry::{Family, columns, computed, texts};
+use crate::entry::{GroupVersion, columns, computed, texts};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family = Family { arena, group: "why.skiff.dev", version: "v1", package: "dev.skiff.why.v1" };
+    let family = GroupVersion { arena, group: "why.skiff.dev", version: "v1", package: "dev.skiff.why.v1" };
     vec![Resource {
         short_names: texts(&["why"]),
         columns: columns(&[
@@ -22,7 +22,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
-/// The first cause, and what it comes from in the end.
+/// The first cause, and its root cause.
 fn cause(object: &Value) -> Value {
     let mut chain = Vec::new();
     let mut next = object.pointer("/causes/0");

@@ -1,22 +1,21 @@
-//! Filling in what a client left out: small helpers on mutable objects for defaulting.
+//! Helpers for defaulting JSON objects.
 //!
-//! A field is left out when it is missing, null or (for texts) empty. Nothing here knows kinds; a value of the wrong
-//! type is left as it is.
+//! A field is unset when it is missing, null or an empty string. A value of the wrong type is left unchanged.
 
 use api_machinery::quantity::Quantity;
 use serde_json::{Map, Value};
 
-/// What a field gets when it was left out.
+/// The default of an unset field.
 pub enum Fill {
-    /// A text; replaces an empty one too.
+    /// A string; also replaces an empty one.
     Text(&'static str),
-    /// A text in a pointer field; replaces nothing but absence.
+    /// A string in a pointer field; set only if absent.
     TextIfAbsent(&'static str),
-    /// An integer; replaces nothing but absence.
+    /// An integer; set only if absent.
     Int(i64),
     /// An integer; replaces 0 too, as for fields where Go cannot tell 0 from absent.
     NonZero(i64),
-    /// A flag.
+    /// A boolean.
     Flag(bool),
     /// `{}`.
     Object,
@@ -55,22 +54,22 @@ pub fn get<'a>(object: &'a Value, field: &str) -> Option<&'a Value> {
     object.get(field).filter(|v| !v.is_null())
 }
 
-/// The text of a field; empty if it is not set.
+/// A string field; empty if unset.
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
     object.get(field).and_then(Value::as_str).unwrap_or("")
 }
 
-/// The value at a way of fields, if it is set.
+/// The value at a path, if it is set.
 pub fn at<'a>(object: &'a Value, way: &[&str]) -> Option<&'a Value> {
     way.iter().try_fold(object, |value, field| get(value, field))
 }
 
-/// The same, to change it.
+/// As [`at`], but mutable.
 pub fn at_mut<'a>(object: &'a mut Value, way: &[&str]) -> Option<&'a mut Value> {
     way.iter().try_fold(object, |value, field| value.get_mut(*field).filter(|v| !v.is_null()))
 }
 
-/// The object at a way of fields, made where it is missing; none if something else is in the way.
+/// The object at a path, created if missing. `None` if the path holds another type.
 pub fn object_at<'a>(object: &'a mut Value, way: &[&str]) -> Option<&'a mut Value> {
     let mut current = object;
     for field in way {
@@ -101,7 +100,7 @@ pub fn set(object: &mut Value, field: &str, value: impl Into<Value>) {
     }
 }
 
-/// Sets a field that was left out.
+/// Sets a field if it is unset.
 pub fn set_if_absent(object: &mut Value, field: &str, value: impl Into<Value>) {
     if get(object, field).is_none() {
         set(object, field, value);

@@ -1,5 +1,5 @@
-//! `flowcontrol.apiserver.k8s.io`: FlowSchemas and PriorityLevelConfigurations. Deliberately absent: queues. The server's own
-//! limits do not depend on these objects.
+//! `flowcontrol.apiserver.k8s.io`: FlowSchemas and PriorityLevelConfigurations. They are only stored: the API server's
+//! request limits do not depend on them.
 
 use std::sync::Arc;
 
@@ -11,22 +11,21 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, columns, computed, keep_spec_and_metadata, with_status};
+use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, with_status};
 use crate::fill::{Fill, at, fill, object_at, text};
 use crate::print::NONE;
 
-/// What comes last; nothing else may be as early as the schema `exempt`.
-const LAST: i64 = 10_000;
-/// The most queues of a level.
-const MOST_QUEUES: i64 = 10_000_000;
-/// How many bits of a hash choose a hand.
+/// The maximum `matchingPrecedence`, which is that of the FlowSchema `catch-all`.
+const MAX_PRECEDENCE: i64 = 10_000;
+const MAX_QUEUES: i64 = 10_000_000;
+/// The hash bits available for shuffle sharding.
 const HASH_BITS: f64 = 60.0;
 const VERBS: &[&str] =
     &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.flowcontrol.v1";
-    let family = Family { arena, group: "flowcontrol.apiserver.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "flowcontrol.apiserver.k8s.io", version: "v1", package };
     let schema = Resource {
         subresources: with_status(),
         has_generation: true,
@@ -133,7 +132,7 @@ fn level_defaults(level: &mut Value) {
     }
 }
 
-/// The specs of the two schemas that no cluster changes.
+/// The specs of the two mandatory FlowSchemas.
 fn mandatory_schema(name: &str) -> Option<Value> {
     let group = |name: &str| json!({"kind": "Group", "group": {"name": name}});
     let rules = |subjects: Value| {
@@ -151,7 +150,7 @@ fn mandatory_schema(name: &str) -> Option<Value> {
             "rules": rules(json!([group("system:masters")])),
         })),
         "catch-all" => Some(json!({
-            "priorityLevelConfiguration": {"name": "catch-all"}, "matchingPrecedence": LAST,
+            "priorityLevelConfiguration": {"name": "catch-all"}, "matchingPrecedence": MAX_PRECEDENCE,
             "distinguisherMethod": {"type": "ByUser"},
             "rules": rules(json!([group("system:unauthenticated"), group("system:authenticated")])),
         })),
@@ -166,7 +165,9 @@ fn flow_schema(schema: &Value, e: &mut Errors) {
     let precedence = spec.get("matchingPrecedence");
     match precedence.int().unwrap_or(0) {
         number if number <= 0 => precedence.invalid_as(e, number, "must be a positive value"),
-        number if number > LAST => precedence.invalid(e, format!("must not be greater than {LAST}")),
+        number if number > MAX_PRECEDENCE => {
+            precedence.invalid(e, format!("must not be greater than {MAX_PRECEDENCE}"))
+        }
         1 if name != "exempt" => {
             precedence.invalid(e, "only the schema named 'exempt' may have matchingPrecedence 1");
         }
@@ -231,7 +232,7 @@ fn policy_rule(rule: &At, e: &mut Errors) {
     }
 }
 
-/// The kind of a subject, and the field that is set for it and for no other.
+/// Each subject kind, and the field that only it may set.
 const SUBJECTS: [(&str, &str); 3] =
     [("ServiceAccount", "serviceAccount"), ("User", "user"), ("Group", "group")];
 
@@ -263,7 +264,7 @@ fn policy_subject(subject: &At, e: &mut Errors) {
     }
 }
 
-/// Whether a list has a `*`, which then must be all that it has.
+/// Whether a list has a `*`, which must then be its only item.
 fn alone(list: &At, what: &str, e: &mut Errors) -> bool {
     let any = list.texts().any(|text| text == "*");
     if any && list.len() > 1 {
@@ -416,8 +417,8 @@ fn queues(queuing: &At, e: &mut Errors) {
     }
     if number(&queues) <= 0 {
         queues.invalid(e, "must be positive");
-    } else if number(&queues) > MOST_QUEUES {
-        queues.invalid(e, format!("must not be greater than {MOST_QUEUES}"));
+    } else if number(&queues) > MAX_QUEUES {
+        queues.invalid(e, format!("must not be greater than {MAX_QUEUES}"));
     }
     if number(&hand) <= 0 {
         hand.invalid(e, "must be positive");

@@ -1,5 +1,5 @@
-//! The groups that have only a kind or two: events, authentication, authorization, policy, scheduling, coordination,
-//! node, discovery.
+//! API groups with only a few kinds: events, authentication, authorization, policy, scheduling, coordination, node,
+//! discovery.
 
 use std::sync::Arc;
 
@@ -13,12 +13,13 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::core::{endpoint_ip, event};
-use crate::entry::{Family, columns, computed, selectable, texts, with_status};
+use crate::entry::{GroupVersion, columns, computed, selectable, texts, with_status};
 use crate::fill::{Fill, each_mut, fill, get, object_at, set, set_if_absent, text};
 use crate::print::number;
 
 pub(crate) fn events(arena: &Arc<Arena>) -> Vec<Resource> {
-    let events = Family { arena, group: "events.k8s.io", version: "v1", package: "io.k8s.api.events.v1" };
+    let events =
+        GroupVersion { arena, group: "events.k8s.io", version: "v1", package: "io.k8s.api.events.v1" };
     vec![Resource {
         short_names: texts(&["ev"]),
         columns: event::table(),
@@ -36,7 +37,7 @@ pub(crate) fn events(arena: &Arc<Arena>) -> Vec<Resource> {
 
 pub(crate) fn authentication(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.authentication.v1";
-    let family = Family { arena, group: "authentication.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "authentication.k8s.io", version: "v1", package };
     vec![
         family.review("SelfSubjectReview", "selfsubjectreviews"),
         family.review("TokenReview", "tokenreviews"),
@@ -45,7 +46,7 @@ pub(crate) fn authentication(arena: &Arc<Arena>) -> Vec<Resource> {
 
 pub(crate) fn authorization(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.authorization.v1";
-    let family = Family { arena, group: "authorization.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "authorization.k8s.io", version: "v1", package };
     let review = |kind, plural, validate: fn(&Value, &mut Errors)| {
         let review = family.review(kind, plural);
         Resource { rules: Rules { validate, ..review.rules }, ..review }
@@ -67,7 +68,7 @@ pub(crate) fn authorization(arena: &Arc<Arena>) -> Vec<Resource> {
 fn validate_attributes(review: &Value, e: &mut Errors) {
     let root = At::root(review);
     let (spec, metadata) = (root.get("spec"), root.get("metadata"));
-    // The request path sets the namespace of a review that has one; the rest is nobody's.
+    // The request path sets the namespace of a local review. No other metadata is allowed.
     if metadata.entries().any(|(field, at)| !matches!(field, "namespace" | "managedFields") && !at.is_empty())
     {
         let local = !metadata.get("namespace").is_empty();
@@ -88,7 +89,7 @@ fn validate_attributes(review: &Value, e: &mut Errors) {
     }
 }
 
-/// The selector that a request would have: in one text or in parts.
+/// A field or label selector of a review: either raw or as requirements.
 fn selector_attributes(selector: &At, of_labels: bool, e: &mut Errors) {
     if !selector.is_set() {
         return;
@@ -147,7 +148,7 @@ fn validate_local_review(review: &Value, e: &mut Errors) {
 }
 
 pub(crate) fn policy(arena: &Arc<Arena>) -> Vec<Resource> {
-    let policy = Family { arena, group: "policy", version: "v1", package: "io.k8s.api.policy.v1" };
+    let policy = GroupVersion { arena, group: "policy", version: "v1", package: "io.k8s.api.policy.v1" };
     vec![Resource {
         short_names: texts(&["pdb"]),
         subresources: with_status(),
@@ -164,7 +165,7 @@ pub(crate) fn policy(arena: &Arc<Arena>) -> Vec<Resource> {
             ("Age", "string", 0, Cell::Age),
         ]),
         rules: Rules {
-            // Clients insist on these.
+            // Clients require these fields.
             prepare_create: |budget| {
                 let nothing = json!({
                     "currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0,
@@ -214,8 +215,12 @@ fn validate_budget_status(new: &Value, _: &Value, e: &mut Errors) {
 }
 
 pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family =
-        Family { arena, group: "scheduling.k8s.io", version: "v1", package: "io.k8s.api.scheduling.v1" };
+    let family = GroupVersion {
+        arena,
+        group: "scheduling.k8s.io",
+        version: "v1",
+        package: "io.k8s.api.scheduling.v1",
+    };
     vec![Resource {
         short_names: texts(&["pc"]),
         columns: columns(&[
@@ -242,8 +247,8 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
-/// The highest value that users may give.
-const HIGHEST_USER_PRIORITY: i64 = 1_000_000_000;
+/// The maximum value of a user-defined PriorityClass.
+const MAX_USER_PRIORITY: i64 = 1_000_000_000;
 
 fn validate_priority_class(class: &Value, e: &mut Errors) {
     let root = At::root(class);
@@ -264,8 +269,8 @@ fn validate_priority_class(class: &Value, e: &mut Errors) {
         };
         let detail = "priority class names with 'system-' prefix are reserved for system use only. error: ";
         name.forbidden(e, &format!("{detail}{why}"));
-    } else if value.int().unwrap_or(0) > HIGHEST_USER_PRIORITY {
-        let detail = format!("maximum allowed value of a user defined priority is {HIGHEST_USER_PRIORITY}");
+    } else if value.int().unwrap_or(0) > MAX_USER_PRIORITY {
+        let detail = format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}");
         value.forbidden(e, &detail);
     }
     preemption_policy(&root, e);
@@ -277,7 +282,7 @@ fn preemption_policy(class: &At, e: &mut Errors) {
 
 pub(crate) fn coordination(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.coordination.v1";
-    let family = Family { arena, group: "coordination.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "coordination.k8s.io", version: "v1", package };
     vec![Resource {
         columns: columns(&[
             ("Holder", "string", 0, computed(|lease, _| Value::from(text(&lease["spec"], "holderIdentity")))),
@@ -316,7 +321,7 @@ fn validate_lease(lease: &Value, e: &mut Errors) {
 }
 
 pub(crate) fn node(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family = Family { arena, group: "node.k8s.io", version: "v1", package: "io.k8s.api.node.v1" };
+    let family = GroupVersion { arena, group: "node.k8s.io", version: "v1", package: "io.k8s.api.node.v1" };
     vec![Resource {
         columns: columns(&[
             ("Handler", "string", 0, Cell::Path(".handler".into())),
@@ -343,7 +348,7 @@ fn validate_runtime_class(class: &Value, e: &mut Errors) {
     crate::core::pod::validate::overhead(&root.at("overhead", overhead.get("podFixed").value()), e);
     check::labels(&scheduling.get("nodeSelector"), e);
     let tolerations = scheduling.get("tolerations");
-    // Upstream's way to what is wrong in one has the field twice.
+    // Upstream's path has the field twice.
     crate::core::pod::scheduling::tolerations(&tolerations.at("tolerations", tolerations.value()), e);
     let mut seen = std::collections::BTreeSet::new();
     for toleration in tolerations.items() {
@@ -355,7 +360,7 @@ fn validate_runtime_class(class: &Value, e: &mut Errors) {
 
 pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
     let family =
-        Family { arena, group: "discovery.k8s.io", version: "v1", package: "io.k8s.api.discovery.v1" };
+        GroupVersion { arena, group: "discovery.k8s.io", version: "v1", package: "io.k8s.api.discovery.v1" };
     vec![Resource {
         has_generation: true,
         selectable: selectable(&[]),
@@ -385,13 +390,15 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
-/// Names or addresses that a table shows before it only counts.
-const SHOWN: usize = 3;
+/// The ports or addresses that a table cell lists before "+ N more".
+const MAX_LISTED: usize = 3;
 
 fn shortened(all: &[String], empty: &str) -> Value {
     match all.len() {
         0 => Value::from(empty),
-        n if n > SHOWN => Value::from(format!("{} + {} more...", all[..SHOWN].join(","), n - SHOWN)),
+        n if n > MAX_LISTED => {
+            Value::from(format!("{} + {} more...", all[..MAX_LISTED].join(","), n - MAX_LISTED))
+        }
         _ => Value::from(all.join(",")),
     }
 }
@@ -460,8 +467,8 @@ fn validate_slice(slice: &Value, e: &mut Errors) {
     }
 }
 
-/// The most hints of one sort.
-const MOST_HINTS: usize = 8;
+/// The maximum number of zone hints, and of node hints.
+const MAX_HINTS: usize = 8;
 
 fn slice_endpoint(endpoint: &At, kind: &str, e: &mut Errors) {
     let addresses = endpoint.get("addresses");
@@ -493,8 +500,8 @@ fn slice_endpoint(endpoint: &At, kind: &str, e: &mut Errors) {
         [("forZones", names::is_valid_label_value), ("forNodes", names::is_dns1123_subdomain)];
     for (field, check) in checks {
         let list = hints.get(field);
-        if list.len() > MOST_HINTS {
-            list.too_many(e, list.len(), MOST_HINTS);
+        if list.len() > MAX_HINTS {
+            list.too_many(e, list.len(), MAX_HINTS);
             continue;
         }
         check::unique_field(&list, "name", e);

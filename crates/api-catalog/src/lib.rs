@@ -1,10 +1,11 @@
-//! The catalogue of built-in resources: one declarative entry each, and the small rules that are truly a kind's own.
+//! The catalog of built-in resources: one declarative entry each, with the kind's defaulting, validation and strategy.
 //!
-//! Names, scope, subresources, columns and selectable fields are data; defaulting and validation are pure functions
-//! on JSON values, worded as upstream words them. Schemas come from `build.rs`. Nothing here does I/O, reads a clock,
-//! or looks at other objects: what needs those (admission, allocation, authorization) is the API server's.
+//! Names, scope, subresources, columns and selectable fields are data. Defaulting and validation are pure functions on
+//! JSON values, with upstream's messages. Schemas come from `build.rs`. Nothing here does I/O, reads a clock or looks
+//! at other objects: admission, allocation and authorization are in the API server.
 
 mod admission;
+mod api_service;
 mod apiextensions;
 mod apps;
 pub mod at;
@@ -15,21 +16,20 @@ mod certificates;
 mod check;
 mod core;
 pub mod custom;
-mod devices;
+mod dra;
 mod entry;
 mod explanations;
 pub mod fill;
 mod flow_control;
 mod groups;
+mod metrics;
 mod migration;
 mod networking;
 mod print;
 mod rbac;
-mod registration;
 mod schemas;
 mod storage;
 mod storage_options;
-mod usage;
 mod warnings;
 
 pub use apiextensions::has_valid_ca_bundle;

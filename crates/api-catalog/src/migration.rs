@@ -1,6 +1,6 @@
-//! `storagemigration.k8s.io/v1`: requests to write all objects of a resource anew, in the form that they are stored in now.
+//! `storagemigration.k8s.io/v1`: requests to rewrite all objects of a resource in the current storage version.
 //!
-//! A controller carries them out; what it has reached stays reached.
+//! A controller carries them out. A terminal condition cannot be reverted.
 
 use std::sync::Arc;
 
@@ -11,11 +11,11 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, with_status};
+use crate::entry::{GroupVersion, with_status};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.storagemigration.v1";
-    let family = Family { arena, group: "storagemigration.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "storagemigration.k8s.io", version: "v1", package };
     vec![Resource {
         subresources: with_status(),
         rules: Rules {
@@ -43,7 +43,7 @@ fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
         let [is, was] =
             [new, old].map(|migration| migration["spec"]["resource"][field].as_str().unwrap_or(""));
         if is != was {
-            // Upstream leaves the way there out.
+            // Upstream's path leaves the parent out.
             At::root(new).get(field).invalid_as(e, is, check::IMMUTABLE);
         }
     }

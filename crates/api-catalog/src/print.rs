@@ -1,4 +1,4 @@
-//! Words and numbers in table cells that several kinds share, written as kubectl's users know them.
+//! Table cell formatting that several kinds share, as in upstream's printers.
 
 use api_machinery::{clock, table};
 use jiff::Timestamp;
@@ -6,15 +6,15 @@ use serde_json::{Map, Value};
 
 use crate::fill::text;
 
-/// What stands for nothing.
+/// The cell of an unset value.
 pub const NONE: &str = "<none>";
 
-/// A text, or `<none>`.
+/// A string, or `<none>`.
 pub fn or_none(text: &str) -> Value {
     Value::from(if text.is_empty() { NONE } else { text })
 }
 
-/// Texts with commas between, or `<none>`.
+/// Comma-separated strings, or `<none>`.
 pub fn joined<'a>(texts: impl Iterator<Item = &'a str>) -> Value {
     or_none(&texts.collect::<Vec<_>>().join(","))
 }

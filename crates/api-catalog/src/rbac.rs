@@ -1,6 +1,6 @@
-//! `rbac.authorization.k8s.io/v1`: roles and their bindings.
+//! `rbac.authorization.k8s.io/v1`: roles and role bindings.
 //!
-//! Who may write a role that grants more than they have is decided by the API server, not here.
+//! The API server checks for privilege escalation.
 
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, columns, computed};
+use crate::entry::{GroupVersion, columns, computed};
 use crate::fill::{Fill, each_mut, fill, text};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let rbac = Family { arena, group: GROUP, version: "v1", package: "io.k8s.api.rbac.v1" };
+    let rbac = GroupVersion { arena, group: GROUP, version: "v1", package: "io.k8s.api.rbac.v1" };
     let binding = |kind, plural, scope| Resource {
         scope,
         columns: binding_table(),
@@ -159,7 +159,7 @@ fn role_ref(binding: &Value, kinds: &[&str], e: &mut Errors) {
     check::required_name(&role.get("name"), names::is_path_segment, e);
 }
 
-/// A service account without a namespace is one of the binding's own, if that has one.
+/// A ServiceAccount subject without a namespace is in the binding's namespace, if it has one.
 fn validate_subjects(binding: &Value, namespaced: bool, e: &mut Errors) {
     let root = At::root(binding);
     for subject in root.get("subjects").items() {
@@ -186,7 +186,7 @@ fn validate_subjects(binding: &Value, namespaced: bool, e: &mut Errors) {
     }
 }
 
-/// A binding is to one role for good.
+/// `roleRef` is immutable.
 fn validate_binding_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     let (role, before) = (new.get("roleRef"), old.get("roleRef"));

@@ -1,6 +1,6 @@
-//! `admissionregistration.k8s.io/v1`: whom the API server asks about a write before it is stored.
+//! `admissionregistration.k8s.io/v1`: admission webhook configurations and admission policies.
 //!
-//! Only what these objects look like; matching and asking is the API server's.
+//! The API server matches and calls them.
 
 mod policy;
 mod rule;
@@ -14,13 +14,13 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{Family, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, texts, with_status};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.admissionregistration.v1";
-    let family = Family { arena, group: GROUP, version: "v1", package };
+    let family = GroupVersion { arena, group: GROUP, version: "v1", package };
     let webhooks = columns(&[
         ("Webhooks", "integer", 0, computed(|object, _: Timestamp| count(&object["webhooks"]))),
         ("Age", "string", 0, Cell::Age),
@@ -59,7 +59,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all
 }
 
-fn configuration(family: &Family, kind: &'static str, plural: &'static str, rules: Rules) -> Resource {
+fn configuration(family: &GroupVersion, kind: &'static str, plural: &'static str, rules: Rules) -> Resource {
     Resource {
         categories: texts(&["api-extensions"]),
         has_generation: true,
@@ -68,8 +68,8 @@ fn configuration(family: &Family, kind: &'static str, plural: &'static str, rule
     }
 }
 
-/// Policies and bindings. Those that refuse say in their status whether they fit what they are about.
-fn policies(family: &Family) -> Vec<Resource> {
+/// Policies and their bindings. Validating policies have a status with the result of type checking.
+fn policies(family: &GroupVersion) -> Vec<Resource> {
     let shown = |what, cell| {
         columns(&[
             (what, "integer", 0, cell),

@@ -1,4 +1,4 @@
-//! Admission policies, validating and mutating ones, and the bindings that put them to use.
+//! Validating and mutating admission policies, and their bindings.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,11 @@ use crate::fill::{Fill, each_mut, fill};
 
 const REASONS: [&str; 4] = ["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"];
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
-/// What mutating policies may be about.
+/// The operations that mutating policies may match.
 const MUTABLE: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];
-const MOST_ANNOTATIONS: usize = 20;
-const MOST_BYTES: usize = 5 << 10;
-const NOTHING_TO_DO: &str = "validations or auditAnnotations must contain at least one item";
+const MAX_ANNOTATIONS: usize = 20;
+const MAX_BYTES: usize = 5 << 10;
+const NO_VALIDATIONS: &str = "validations or auditAnnotations must contain at least one item";
 
 pub fn default_policy(policy: &mut Value) {
     let Some(spec) = policy.get_mut("spec") else { return };
@@ -51,8 +51,8 @@ pub fn validate_policy(policy: &Value, e: &mut Errors) {
     constraints(&spec, e);
     let (validations, annotations) = (spec.get("validations"), spec.get("auditAnnotations"));
     if validations.is_empty() && annotations.is_empty() {
-        validations.required(e, NOTHING_TO_DO);
-        annotations.required(e, NOTHING_TO_DO);
+        validations.required(e, NO_VALIDATIONS);
+        annotations.required(e, NO_VALIDATIONS);
     }
     validations.items().for_each(|one| validation(&one, e));
     audit_annotations(root.get("metadata").get("name").text(), &annotations, e);
@@ -90,7 +90,7 @@ fn compile(spec: &At, e: &mut Errors) {
     }
 }
 
-/// What is deleted is not changed. Upstream names the field of no rule in particular.
+/// DELETE cannot be mutated. Upstream's path names no particular rule.
 fn operations(rules: &At, e: &mut Errors) {
     let place = rules.get("operations");
     for rule in rules.items() {
@@ -120,7 +120,7 @@ fn mutation(one: &At, e: &mut Errors) {
     }
 }
 
-/// What policies of both kinds say of the requests that they are about.
+/// The match constraints, for both kinds of policies.
 fn constraints(spec: &At, e: &mut Errors) {
     check::supported(&spec.get("failurePolicy"), &["Fail", "Ignore"], e);
     let kind = spec.get("paramKind");
@@ -146,7 +146,7 @@ fn constraints(spec: &At, e: &mut Errors) {
     }
 }
 
-/// An expression is there.
+/// The expression is required.
 fn said(expression: &At, field: &str, e: &mut Errors) {
     if expression.text().trim().is_empty() {
         expression.required(e, &format!("{field} is not specified"));
@@ -230,8 +230,8 @@ fn validation(one: &At, e: &mut Errors) {
 }
 
 fn audit_annotations(policy: &str, list: &At, e: &mut Errors) {
-    if list.len() > MOST_ANNOTATIONS {
-        list.invalid(e, format!("must not have more than {MOST_ANNOTATIONS} auditAnnotations"));
+    if list.len() > MAX_ANNOTATIONS {
+        list.invalid(e, format!("must not have more than {MAX_ANNOTATIONS} auditAnnotations"));
     }
     let mut seen = BTreeSet::new();
     for one in list.items() {
@@ -240,8 +240,8 @@ fn audit_annotations(policy: &str, list: &At, e: &mut Errors) {
         for wrong in names::is_qualified_name(&full) {
             key.invalid_as(e, full.as_str(), wrong);
         }
-        if value.text().len() > MOST_BYTES {
-            value.required(e, &format!("must not exceed {MOST_BYTES} bytes in length"));
+        if value.text().len() > MAX_BYTES {
+            value.required(e, &format!("must not exceed {MAX_BYTES} bytes in length"));
         }
         said(&value, "valueExpression", e);
         if !seen.insert(key.text()) {
@@ -264,7 +264,7 @@ pub fn validate_mutating_binding(binding: &Value, e: &mut Errors) {
     operations(&spec.get("matchResources").get("resourceRules"), e);
 }
 
-/// What bindings of both kinds say.
+/// The fields that both kinds of bindings have.
 fn bound(binding: &Value, e: &mut Errors) {
     let root = At::root(binding);
     let spec = root.get("spec");
@@ -317,7 +317,7 @@ fn validation_actions(actions: &At, e: &mut Errors) {
     }
 }
 
-/// The kind of a policy's parameters.
+/// The table cell of a policy's `paramKind`.
 pub fn shown_kind(policy: &Value) -> Value {
     let kind = &policy["spec"]["paramKind"];
     if !kind.is_object() {
@@ -327,7 +327,7 @@ pub fn shown_kind(policy: &Value) -> Value {
     format!("{}/{}", text("apiVersion"), text("kind")).into()
 }
 
-/// Where a binding's parameters are.
+/// The table cell of a binding's `paramRef`.
 pub fn shown_ref(binding: &Value) -> Value {
     let reference = &binding["spec"]["paramRef"];
     let text = |field: &str| reference[field].as_str().unwrap_or_default();

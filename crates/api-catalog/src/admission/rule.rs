@@ -1,4 +1,4 @@
-//! Rules that say which requests a webhook is asked about.
+//! The rules that match requests to admission webhooks and policies.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ fn alone(list: &At, what: &str, e: &mut Errors) {
     }
 }
 
-/// Resources and subresources: none that another one covers already.
+/// No resource or subresource may be covered by another entry's wildcard.
 fn resources(list: &At, e: &mut Errors) {
     list.must_be_set(e);
     let (mut all_of, mut of_all) = (BTreeSet::new(), BTreeSet::new());

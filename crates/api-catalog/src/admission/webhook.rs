@@ -1,4 +1,4 @@
-//! Webhooks: where they are, what they are asked about, and what their silence means.
+//! Defaulting and validation of admission webhooks.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -14,15 +14,15 @@ use crate::at::At;
 use crate::check;
 use crate::fill::{Fill, each_mut, fill};
 
-/// The versions of `AdmissionReview` that this server speaks.
+/// The supported versions of `AdmissionReview`.
 const REVIEWS: [&str; 2] = ["v1", "v1beta1"];
 const REVIEWS_TEXT: &str = "v1, v1beta1";
-const HARMLESS: [&str; 2] = ["None", "NoneOnDryRun"];
-const MOST_CONDITIONS: usize = 64;
-/// What upstream's URLs look like.
-const FORM: &str = "; desired format: https://host[/path]";
+const SIDE_EFFECT_CLASSES: [&str; 2] = ["None", "NoneOnDryRun"];
+const MAX_CONDITIONS: usize = 64;
+/// The suffix of errors about a webhook URL.
+const URL_FORMAT: &str = "; desired format: https://host[/path]";
 
-/// What conditions may speak of.
+/// The CEL environment of match conditions.
 static CONDITIONS: LazyLock<Environment> = LazyLock::new(conditions::environment);
 
 pub fn default_mutating(configuration: &mut Value) {
@@ -81,9 +81,9 @@ fn one(webhook: &At, mutating: bool, e: &mut Errors) {
     check::one_of(&webhook.get("matchPolicy"), &["Equivalent", "Exact"], e);
     let effects = webhook.get("sideEffects");
     if !effects.is_set() {
-        effects.required(e, &format!("must specify one of {}", HARMLESS.join(", ")));
-    } else if !HARMLESS.contains(&effects.text()) {
-        effects.not_supported(e, &HARMLESS);
+        effects.required(e, &format!("must specify one of {}", SIDE_EFFECT_CLASSES.join(", ")));
+    } else if !SIDE_EFFECT_CLASSES.contains(&effects.text()) {
+        effects.not_supported(e, &SIDE_EFFECT_CLASSES);
     }
     let timeout = webhook.get("timeoutSeconds");
     if timeout.int().is_some_and(|seconds| !(1..=30).contains(&seconds)) {
@@ -128,7 +128,7 @@ fn review_versions(versions: &At, e: &mut Errors) {
     }
 }
 
-/// Where requests go: a URL or a Service.
+/// A `clientConfig`: a URL or a Service.
 pub fn client(client: &At, e: &mut Errors) {
     let (url, service) = (client.get("url"), client.get("service"));
     match (url.is_set(), service.is_set()) {
@@ -138,9 +138,9 @@ pub fn client(client: &At, e: &mut Errors) {
     }
 }
 
-/// The parts of a URL as Go's parser sees them.
+/// The components of a URL, as Go's parser splits them.
 #[derive(Default)]
-struct Parts<'a> {
+struct UrlParts<'a> {
     scheme: &'a str,
     host: &'a str,
     user: Option<&'a str>,
@@ -148,8 +148,8 @@ struct Parts<'a> {
     fragment: &'a str,
 }
 
-impl<'a> Parts<'a> {
-    fn of(url: &'a str) -> Result<Parts<'a>, String> {
+impl<'a> UrlParts<'a> {
+    fn of(url: &'a str) -> Result<UrlParts<'a>, String> {
         let bad = |why: &str| Err(format!("parse {}: {why}", api_machinery::field::go_quote(url)));
         if url.chars().any(|letter| letter.is_ascii_control()) {
             return bad("net/url: invalid control character in URL");
@@ -165,7 +165,7 @@ impl<'a> Parts<'a> {
             _ => ("", rest),
         };
         let Some(rest) = rest.strip_prefix("//") else {
-            return Ok(Parts { scheme, query, fragment, ..Parts::default() });
+            return Ok(UrlParts { scheme, query, fragment, ..UrlParts::default() });
         };
         let authority = rest.split('/').next().unwrap_or_default();
         let (user, host) = match authority.rsplit_once('@') {
@@ -181,7 +181,7 @@ impl<'a> Parts<'a> {
         if host.contains([' ', '<', '>', '"', '\\', '^', '`', '{', '|', '}']) {
             return bad("invalid character in host name");
         }
-        Ok(Parts { scheme, host, user, query, fragment })
+        Ok(UrlParts { scheme, host, user, query, fragment })
     }
 }
 
@@ -191,15 +191,15 @@ fn is_scheme(text: &str) -> bool {
 }
 
 fn validate_url(url: &At, e: &mut Errors) {
-    let parts = match Parts::of(url.text()) {
+    let parts = match UrlParts::of(url.text()) {
         Ok(parts) => parts,
-        Err(why) => return url.required(e, &format!("url must be a valid URL: {why}{FORM}")),
+        Err(why) => return url.required(e, &format!("url must be a valid URL: {why}{URL_FORMAT}")),
     };
     if !parts.scheme.eq_ignore_ascii_case("https") {
-        url.invalid_as(e, parts.scheme, format!("'https' is the only allowed URL scheme{FORM}"));
+        url.invalid_as(e, parts.scheme, format!("'https' is the only allowed URL scheme{URL_FORMAT}"));
     }
     if parts.host.is_empty() {
-        url.invalid_as(e, "", format!("host must be specified{FORM}"));
+        url.invalid_as(e, "", format!("host must be specified{URL_FORMAT}"));
     }
     if let Some(user) = parts.user {
         url.invalid_as(e, user, "user information is not permitted in the URL");
@@ -256,9 +256,9 @@ fn service_path(path: &At, e: &mut Errors) {
     }
 }
 
-/// Named expressions that are true or false.
+/// `matchConditions`: named boolean CEL expressions.
 fn match_conditions(list: &At, e: &mut Errors) {
-    if list.len() <= MOST_CONDITIONS
+    if list.len() <= MAX_CONDITIONS
         && let Some(value) = list.value()
     {
         Conditions::compile(value, &CONDITIONS, &Path::new(&list.path()), e);
@@ -266,10 +266,10 @@ fn match_conditions(list: &At, e: &mut Errors) {
     condition_names(list, e);
 }
 
-/// The names of conditions; the expressions are looked at elsewhere.
+/// The names of the conditions; the expressions are compiled elsewhere.
 pub fn condition_names(list: &At, e: &mut Errors) {
-    if list.len() > MOST_CONDITIONS {
-        return list.too_many(e, list.len(), MOST_CONDITIONS);
+    if list.len() > MAX_CONDITIONS {
+        return list.too_many(e, list.len(), MAX_CONDITIONS);
     }
     let mut seen = BTreeSet::new();
     for condition in list.items() {

@@ -1,4 +1,4 @@
-//! `spec.conversion`: how objects come from one version into another. Paths are those of upstream's inner form.
+//! Validation of a CRD's `spec.conversion`. Error paths are those of upstream's internal type.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use crate::admission::webhook;
 use crate::at::At;
 use crate::check;
 
-/// The versions of `ConversionReview` that are known.
-const REVIEWS: [&str; 2] = ["v1", "v1beta1"];
+/// The supported versions of `ConversionReview`.
+const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
-/// Checks a conversion. `old` is that of the definition as it was.
+/// Validates a conversion. `old` is the stored CRD's.
 pub fn validate(conversion: &Value, old: Option<&Value>, e: &mut Errors) {
     let root = At::named("spec.conversion", conversion);
     let strategy = root.get("strategy");
@@ -37,7 +37,7 @@ pub fn validate(conversion: &Value, old: Option<&Value>, e: &mut Errors) {
     }
     if client.is_set() {
         webhook::client(&client, e);
-        // Only one that was good must stay so: whoever makes a definition may know the authority later.
+        // Only a valid bundle must stay valid: a CRD may be created before its CA is injected.
         let before = old.map(|old| old["webhook"]["clientConfig"]["caBundle"].as_str().unwrap_or_default());
         if before.is_some_and(|before| authorities(before).is_ok()) {
             let bundle = client.get("caBundle");
@@ -58,7 +58,7 @@ pub fn has_valid_ca_bundle(crd: &Value) -> bool {
         .is_ok()
 }
 
-/// Whether there is an authority in a bundle, or none is meant. The reasons are those of upstream's client.
+/// Checks that a CA bundle is empty or has a certificate. The messages are client-go's.
 fn authorities(bundle: &str) -> Result<(), String> {
     if bundle.is_empty() {
         return Ok(());
@@ -77,7 +77,7 @@ fn authorities(bundle: &str) -> Result<(), String> {
 
 fn is_known_or_empty(versions: &Value) -> bool {
     let versions = versions.as_array().map_or(&[][..], Vec::as_slice);
-    versions.is_empty() || versions.iter().any(|version| REVIEWS.iter().any(|known| version == known))
+    versions.is_empty() || versions.iter().any(|version| REVIEW_VERSIONS.iter().any(|known| version == known))
 }
 
 fn review_versions(versions: &At, must_be_known: bool, e: &mut Errors) {
@@ -92,7 +92,7 @@ fn review_versions(versions: &At, must_be_known: bool, e: &mut Errors) {
             version.invalid(e, "duplicate version");
         }
     }
-    if must_be_known && !REVIEWS.iter().any(|known| seen.contains(known)) {
-        versions.invalid(e, format!("must include at least one of {}", REVIEWS.join(", ")));
+    if must_be_known && !REVIEW_VERSIONS.iter().any(|known| seen.contains(known)) {
+        versions.invalid(e, format!("must include at least one of {}", REVIEW_VERSIONS.join(", ")));
     }
 }

@@ -1,10 +1,9 @@
-//! CustomResourceDefinitions as objects: what one must look like. What one defines is [`crate::custom`]'s.
+//! Defaulting and validation of CustomResourceDefinitions. [`crate::custom`] turns them into resources.
 //!
-//! Conditions and accepted names are written by the server that serves what is defined; nothing here looks at other
-//! definitions.
+//! The API server writes conditions and accepted names, which depend on other CRDs.
 
 mod conversion;
-mod definition;
+mod crd;
 mod schema;
 mod structural;
 mod version;
@@ -17,12 +16,12 @@ use api_machinery::resource::{Cell, Resource, Rules, drop_status, keep_status};
 use api_machinery::schema::Arena;
 use serde_json::{Value, json};
 
-use crate::entry::{Family, columns, texts, with_status};
+use crate::entry::{GroupVersion, columns, texts, with_status};
 use crate::fill::{Fill, fill, object_at, remove, set_if_absent, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1";
-    let family = Family { arena, group: "apiextensions.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "apiextensions.k8s.io", version: "v1", package };
     vec![Resource {
         short_names: texts(&["crd", "crds"]),
         categories: texts(&["api-extensions"]),
@@ -31,9 +30,9 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         columns: columns(&[("Created At", "date", 0, Cell::Path(".metadata.creationTimestamp".into()))]),
         rules: Rules {
             default,
-            validate_create: definition::validate_create,
-            validate_update: definition::validate_update,
-            validate_status_update: definition::validate_status_update,
+            validate_create: crd::validate_create,
+            validate_update: crd::validate_update,
+            validate_status_update: crd::validate_status_update,
             prepare_create: |definition| {
                 drop_status(definition);
                 note_stored(definition);
@@ -77,7 +76,7 @@ fn default(definition: &mut Value) {
     }
 }
 
-/// The version that is stored from here on is one of those that were.
+/// Adds the storage version to `status.storedVersions`.
 fn note_stored(definition: &mut Value) {
     let versions = definition["spec"]["versions"].as_array().into_iter().flatten();
     let stored = versions.clone().find(|version| version["storage"] == true);

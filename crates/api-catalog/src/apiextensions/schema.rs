@@ -1,7 +1,6 @@
-//! What a schema in a definition may say: what OpenAPI has and is not supported here, the extensions of Kubernetes, and
-//! rules in CEL.
+//! Validation of a CRD's schema: unsupported OpenAPI keywords, Kubernetes extensions and CEL rules.
 //!
-//! Rules are compiled only where the schema is well-formed, since what they see follows from it.
+//! Rules are compiled only if the schema is valid, since their types derive from it.
 
 use api_machinery::field::{Errors, Path};
 use cel::rules;
@@ -11,10 +10,10 @@ use super::structural;
 use crate::at::At;
 use crate::custom;
 
-/// JSON types as schemas name them.
+/// The values of `type`.
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
-/// What the root may say when there is a `/status`, as upstream's inner form names it.
-const AT_ROOT: &str = "Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength \
+/// The keywords allowed at the root with a status subresource, as upstream's internal type names them.
+const ROOT_KEYWORDS: &str = "Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength \
                        Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example \
                        XPreserveUnknownFields XValidations";
 const REASONS: [&str; 4] =
@@ -35,7 +34,7 @@ pub fn validate(validation: &At, version: &Value, e: &mut Errors) {
     if wrong.is_empty() {
         defaults(&schema, &mut wrong);
     }
-    walk(&schema, Place { root: true, ..Place::default() }, &mut wrong);
+    walk(&schema, Context { root: true, ..Context::default() }, &mut wrong);
     if wrong.is_empty() {
         rules::compile(value, &Path::new(&schema.path()), &mut wrong);
     }
@@ -54,8 +53,8 @@ fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
         words.split('-').map(|word| word[..1].to_uppercase() + &word[1..]).collect()
     };
     let mut fields = schema.object().into_iter().flatten().filter(|(_, value)| !is_zero(value));
-    if fields.any(|(field, _)| !AT_ROOT.split_whitespace().any(|known| known == inner(field))) {
-        let known: Vec<&str> = AT_ROOT.split_whitespace().collect();
+    if fields.any(|(field, _)| !ROOT_KEYWORDS.split_whitespace().any(|known| known == inner(field))) {
+        let known: Vec<&str> = ROOT_KEYWORDS.split_whitespace().collect();
         let detail = format!(
             "only [{}] fields are allowed at the root of the schema if the status subresource is enabled",
             known.join(" ")
@@ -64,22 +63,22 @@ fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
     }
 }
 
-/// What Go has where nothing was said.
+/// Whether a value is Go's zero value.
 fn is_zero(value: &Value) -> bool {
     matches!(value, Value::Null | Value::Bool(false)) || value == "" || value == 0
 }
 
-/// What is above a place of a schema.
+/// What a schema node inherits from its ancestors.
 #[derive(Clone, Copy, Default)]
-struct Place<'a> {
+struct Context<'a> {
     root: bool,
-    /// Inside of what all objects have.
+    /// Inside `metadata`, `kind` or `apiVersion`.
     metadata: bool,
-    /// Why there may be no default.
+    /// Why a default is forbidden here.
     no_default: Option<&'a str>,
 }
 
-/// The schemas below a schema, with their places.
+/// The child schemas, with what they inherit.
 fn below<'a>(schema: &At<'_, 'a>, visit: &mut dyn FnMut(&At<'_, 'a>, &str)) {
     for field in ["items", "additionalProperties", "not"] {
         let inner = schema.get(field);
@@ -101,7 +100,7 @@ fn below<'a>(schema: &At<'_, 'a>, visit: &mut dyn FnMut(&At<'_, 'a>, &str)) {
     }
 }
 
-fn walk(schema: &At, place: Place, e: &mut Errors) {
+fn walk(schema: &At, place: Context, e: &mut Errors) {
     unsupported(schema, place, e);
     extensions(schema, e);
     lists(schema, e);
@@ -118,7 +117,7 @@ fn walk(schema: &At, place: Place, e: &mut Errors) {
         let metadata = (place.root || embedded) && matches!(name, "metadata" | "kind" | "apiVersion");
         let reason = format!("in top-level {name}");
         let no_default = if metadata && place.root { Some(reason.as_str()) } else { place.no_default };
-        walk(&inner, Place { root: false, metadata: place.metadata || metadata, no_default }, e);
+        walk(&inner, Context { root: false, metadata: place.metadata || metadata, no_default }, e);
     }
     below(schema, &mut |inner, field| {
         let map = place.metadata && field == "additionalProperties";
@@ -128,12 +127,12 @@ fn walk(schema: &At, place: Place, e: &mut Errors) {
             place.no_default
         };
         if field != "properties" {
-            walk(inner, Place { root: false, no_default, ..place }, e);
+            walk(inner, Context { root: false, no_default, ..place }, e);
         }
     });
 }
 
-fn unsupported(schema: &At, place: Place, e: &mut Errors) {
+fn unsupported(schema: &At, place: Context, e: &mut Errors) {
     let kind = schema.get("type");
     if !kind.is_empty() && !TYPES.contains(&kind.text()) {
         kind.not_supported(e, &TYPES);
@@ -161,7 +160,7 @@ fn unsupported(schema: &At, place: Place, e: &mut Errors) {
     }
 }
 
-/// The type must be this one, since something else says so.
+/// Checks the `type` that another keyword requires.
 fn must_be(schema: &At, wanted: &str, why: &str, e: &mut Errors) -> bool {
     let kind = schema.get("type");
     let detail = format!("must be {wanted} if {why} is specified");
@@ -263,7 +262,7 @@ fn keyed_items(keys: &At, items: &At, e: &mut Errors) {
     }
 }
 
-/// What surrounds rules; whether they compile is looked at when all else is right.
+/// The fields of `x-kubernetes-validations`. Rules are compiled once the rest is valid.
 fn validations(schema: &At, e: &mut Errors) {
     let all = schema.get("x-kubernetes-validations");
     for rule in all.items() {
@@ -295,11 +294,11 @@ fn validations(schema: &At, e: &mut Errors) {
     }
 }
 
-/// Defaults must be what their schema says, and hold nothing that it does not know.
+/// Defaults must be valid against their schema and have no unknown fields.
 fn defaults(schema: &At, e: &mut Errors) {
     let default = schema.get("default");
     if let (Some(schema), Some(value)) = (schema.value(), default.value()) {
-        custom::judge_default(schema, value, &Path::new(&default.path()), e);
+        custom::validate_default(schema, value, &Path::new(&default.path()), e);
     }
     below(schema, &mut |inner, _| defaults(inner, e));
 }

@@ -1,5 +1,5 @@
-//! Structural schemas: every field has one type, said in one place, so that what is unknown can be pruned and defaults can be
-//! filled in.
+//! Validation of structural schemas. Every field has one type, declared in one place, which makes pruning and
+//! defaulting possible.
 
 use api_machinery::field::Errors;
 use cel::Pattern;
@@ -14,7 +14,7 @@ enum Level {
     Field,
 }
 
-/// What says more of a value that has its type elsewhere.
+/// The logical junctors that take a list of schemas.
 const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
 /// Checks that a schema is structural.
@@ -119,7 +119,7 @@ fn type_is_said(schema: &At, level: Level, e: &mut Errors) {
     }
 }
 
-/// What all objects have can hardly be restricted.
+/// `kind`, `apiVersion` and `metadata` can hardly be restricted.
 fn metadata(properties: &At, level: Level, e: &mut Errors) {
     for (field, wanted) in [("kind", "string"), ("apiVersion", "string"), ("metadata", "object")] {
         let property = properties.key(field);
@@ -144,7 +144,7 @@ fn metadata(properties: &At, level: Level, e: &mut Errors) {
     }
 }
 
-/// Where the types of an integer or text may stand although they are said elsewhere.
+/// Where a junctor may hold the int-or-string pattern, although it sets `type`.
 #[derive(Clone, Copy, Default, PartialEq)]
 enum Exception {
     #[default]
@@ -165,7 +165,7 @@ fn exception(schema: &At) -> Exception {
     }
 }
 
-/// What a schema says of values beside their type.
+/// The value validations: junctors and `pattern`.
 fn values_of(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
     for junctor in JUNCTORS {
         let all = schema.get(junctor);
@@ -187,7 +187,7 @@ fn values_of(schema: &At, exception: Exception, level: Level, e: &mut Errors) {
     }
 }
 
-/// Fields that only the schema itself may have, and what those below are told.
+/// Keywords that are forbidden inside a junctor, with the error detail.
 const FORBIDDEN: [(&str, &str); 13] = [
     ("additionalProperties", "must be undefined to be structural"),
     ("x-kubernetes-validations", "must be empty to be structural"),

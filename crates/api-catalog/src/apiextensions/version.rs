@@ -1,4 +1,4 @@
-//! The versions of a definition: what each says beside its schema, and that they fit together.
+//! Validation of a CRD's versions: names, deprecation, subresources, printer columns and selectable fields.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,10 @@ use crate::at::At;
 
 const COLUMN_TYPES: &str = "boolean,date,integer,number,string";
 const COLUMN_FORMATS: &str = "byte,date,date-time,double,float,int32,int64,password";
-const MOST_SELECTABLE: usize = 8;
-const LONGEST_WARNING: usize = 256;
+const MAX_SELECTABLE_FIELDS: usize = 8;
+const MAX_WARNING_BYTES: usize = 256;
 
-/// A part that every version may have, where upstream has it when all have the same, and its check.
+/// A per-version field: its name, its error path when it is equal in all versions, and its validator.
 type Part = (&'static str, &'static str, fn(&At, &Value, &mut Errors));
 
 const PARTS: [Part; 4] = [
@@ -24,7 +24,7 @@ const PARTS: [Part; 4] = [
     ("selectableFields", "spec.selectableFields", selectable_fields),
 ];
 
-/// Checks all versions. What `old` had alike is not looked at again.
+/// Validates all versions. Fields that equal those in `old` are skipped.
 pub fn validate(versions: &At, old: Option<&Value>, e: &mut Errors) {
     for (version, schema) in versions.items().zip(versions.array().iter().map(|one| &one["schema"])) {
         if schema["openAPIV3Schema"].is_null() {
@@ -85,8 +85,8 @@ fn deprecation(version: &At, e: &mut Errors) {
         return warning.invalid(e, "can only be set for deprecated versions");
     }
     let text = warning.text();
-    if text.len() > LONGEST_WARNING {
-        warning.invalid(e, format!("must be <= {LONGEST_WARNING} characters long"));
+    if text.len() > MAX_WARNING_BYTES {
+        warning.invalid(e, format!("must be <= {MAX_WARNING_BYTES} characters long"));
     }
     if text.is_empty() {
         warning.invalid(e, "must not be an empty string");
@@ -98,7 +98,7 @@ fn deprecation(version: &At, e: &mut Errors) {
     }
 }
 
-/// Whether a path looks like `.a.b`; says so if it does not.
+/// Reports a path that does not look like `.a.b`, and returns whether it does.
 fn is_simple_path(path: &At, e: &mut Errors) -> bool {
     if !path.must_be_set(e) {
         return false;
@@ -174,8 +174,8 @@ fn selectable_fields(fields: &At, version: &Value, e: &mut Errors) {
             path.duplicate(e);
         }
     }
-    if seen.len() > MOST_SELECTABLE {
-        fields.too_many(e, seen.len(), MOST_SELECTABLE);
+    if seen.len() > MAX_SELECTABLE_FIELDS {
+        fields.too_many(e, seen.len(), MAX_SELECTABLE_FIELDS);
     }
 }
 

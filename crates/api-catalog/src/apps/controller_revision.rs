@@ -1,4 +1,4 @@
-//! ControllerRevisions: what a controller's template was, kept unchanged.
+//! ControllerRevisions: immutable snapshots of a controller's template.
 
 use api_machinery::field::Errors;
 use api_machinery::resource::{Cell, Column};

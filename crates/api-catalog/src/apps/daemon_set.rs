@@ -60,7 +60,7 @@ pub(crate) fn default(set: &mut Value) {
     }
 }
 
-/// Counts of a status.
+/// The counters of the status.
 pub(crate) const COUNTS: [&str; 7] = [
     "currentNumberScheduled",
     "numberMisscheduled",

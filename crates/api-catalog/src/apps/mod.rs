@@ -1,4 +1,4 @@
-//! `apps/v1`: the kinds that make pods from a template.
+//! `apps/v1`: the workload kinds.
 
 mod controller_revision;
 mod daemon_set;
@@ -16,11 +16,11 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::core::pod;
-use crate::entry::{Family, selectable, texts, with_scale, with_status};
+use crate::entry::{GroupVersion, selectable, texts, with_scale, with_status};
 use crate::fill::{object_at, set};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let apps = Family { arena, group: "apps", version: "v1", package: "io.k8s.api.apps.v1" };
+    let apps = GroupVersion { arena, group: "apps", version: "v1", package: "io.k8s.api.apps.v1" };
     vec![
         controller_revision(&apps),
         daemon_set(&apps),
@@ -30,7 +30,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     ]
 }
 
-fn controller_revision(apps: &Family) -> Resource {
+fn controller_revision(apps: &GroupVersion) -> Resource {
     Resource {
         columns: controller_revision::table(),
         rules: Rules {
@@ -43,7 +43,7 @@ fn controller_revision(apps: &Family) -> Resource {
     }
 }
 
-fn daemon_set(apps: &Family) -> Resource {
+fn daemon_set(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ds"]),
         categories: texts(&["all"]),
@@ -64,7 +64,7 @@ fn daemon_set(apps: &Family) -> Resource {
     }
 }
 
-fn deployment(apps: &Family) -> Resource {
+fn deployment(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["deploy"]),
         categories: texts(&["all"]),
@@ -87,7 +87,7 @@ fn deployment(apps: &Family) -> Resource {
     }
 }
 
-fn replica_set(apps: &Family) -> Resource {
+fn replica_set(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["rs"]),
         categories: texts(&["all"]),
@@ -109,7 +109,7 @@ fn replica_set(apps: &Family) -> Resource {
 
 /// The core group's predecessor of ReplicaSet, whose rules it shares.
 pub(crate) fn replication_controller(arena: &Arc<Arena>) -> Resource {
-    let v1 = Family { arena, group: "", version: "v1", package: "io.k8s.api.core.v1" };
+    let v1 = GroupVersion { arena, group: "", version: "v1", package: "io.k8s.api.core.v1" };
     Resource {
         short_names: texts(&["rc"]),
         categories: texts(&["all"]),
@@ -129,7 +129,7 @@ pub(crate) fn replication_controller(arena: &Arc<Arena>) -> Resource {
     }
 }
 
-fn stateful_set(apps: &Family) -> Resource {
+fn stateful_set(apps: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["sts"]),
         categories: texts(&["all"]),
@@ -154,7 +154,7 @@ fn stateful_set(apps: &Family) -> Resource {
     }
 }
 
-/// A new object has made nothing yet.
+/// The status of a new object.
 pub(crate) fn empty_replica_status(object: &mut Value) {
     set(object, "status", json!({"replicas": 0}));
 }
@@ -173,8 +173,8 @@ pub(crate) fn template_defaults(object: &mut Value) {
     }
 }
 
-/// A selector that is not empty and that the template's labels match, and the template itself, which most kinds look at
-/// only where the selector can be read.
+/// Validates a non-empty selector that matches the template's labels, and the template. Most kinds skip the template if
+/// the selector is invalid.
 pub(crate) fn selector_and_template(spec: &At, kind: &str, e: &mut Errors) {
     let (selector, template) = (spec.get("selector"), spec.get("template"));
     let before = e.len();
@@ -214,7 +214,7 @@ fn does_not_match(template: &At, e: &mut Errors) {
     labels.invalid(e, "`selector` does not match template `labels`");
 }
 
-/// A pod template under a controller that keeps pods: they always restart, and cannot have a deadline.
+/// The pod template of a replicating controller: `restartPolicy` is Always, and there is no deadline.
 pub(crate) fn template_of_controller(template: &At, kind: &str, e: &mut Errors) {
     pod::validate::template(template, e);
     keeps_running(template, kind, e);
@@ -230,7 +230,7 @@ fn keeps_running(template: &At, kind: &str, e: &mut Errors) {
     }
 }
 
-/// Counts of a status: none below zero, those of replicas no more than there are, and fewer available than ready.
+/// Status counters: none is negative, none exceeds `replicas`, and available does not exceed ready.
 pub(crate) fn counts(
     new: &Value,
     old: &Value,

@@ -130,7 +130,7 @@ fn strategy(strategy: &At, e: &mut Errors) {
     }
 }
 
-/// What may change after creation.
+/// The mutable fields of the spec.
 const MUTABLE: [&str; 7] = [
     "minReadySeconds",
     "ordinals",

@@ -1,20 +1,20 @@
-//! The five kinds of metrics: the field that each is in, and how `v1` (in annotations) and `v2` write the same one.
+//! The five HPA metric source types, and their conversion between `v1` annotations and `v2`.
 
 use serde_json::{Map, Value, json};
 
 use crate::fill::{at, object_at, set, text};
 
-/// One kind of metrics.
+/// A metric source type.
 pub(super) struct Source {
-    /// What `type` says.
+    /// The value of `type`.
     pub kind: &'static str,
     /// The field of that source.
     pub field: &'static str,
-    /// Names of the same thing: `v1`'s field, and the way to it in `v2`. Written for targets; see [`Part`].
+    /// Each `v1` field with its path in `v2`, for targets; see [`Part`].
     names: &'static [(&'static str, &'static str)],
 }
 
-/// All of them, in the order of upstream's messages.
+/// All metric source types, in the order of upstream's messages.
 pub(super) const SOURCES: [Source; 5] = [
     Source {
         kind: "ContainerResource",
@@ -72,7 +72,7 @@ pub(super) fn source(kind: &str) -> Option<&'static Source> {
     SOURCES.iter().find(|source| source.kind == kind)
 }
 
-/// Whether metrics say what is aimed at or what was measured: the names differ in one word.
+/// Whether a metric is a target (spec) or a current value (status). Their field names differ in one word.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
     Target,
@@ -90,7 +90,7 @@ impl Source {
     }
 }
 
-/// A metric of `v2` as `v1` writes it; none of a kind that is not known.
+/// Converts a `v2` metric to `v1`. `None` for an unknown type.
 pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
     let source = source(text(metric, "type"))?;
     let mut fields = Map::new();
@@ -103,7 +103,7 @@ pub(super) fn to_v1(metric: &Value, part: Part) -> Option<Value> {
     Some(json!({"type": source.kind, source.field: fields}))
 }
 
-/// A metric of `v1` as `v2` writes it; none of a kind that is not known.
+/// Converts a `v1` metric to `v2`. `None` for an unknown type.
 pub(super) fn to_v2(metric: &Value, part: Part) -> Option<Value> {
     let source = source(text(metric, "type"))?;
     let mut fields = json!({});

@@ -11,13 +11,15 @@ use api_machinery::resource::{Cell, Column, Resource, Rules};
 use api_machinery::schema::Arena;
 use serde_json::{Value, json};
 
-use crate::entry::{Family, columns, computed, texts, with_status};
+use crate::entry::{GroupVersion, columns, computed, texts, with_status};
 use crate::fill::{Fill, fill, get, object_at, set};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let v2 = Family { arena, group: "autoscaling", version: "v2", package: "io.k8s.api.autoscaling.v2" };
-    let v1 = Family { arena, group: "autoscaling", version: "v1", package: "io.k8s.api.autoscaling.v1" };
-    let autoscaler = |family: &Family| Resource {
+    let v2 =
+        GroupVersion { arena, group: "autoscaling", version: "v2", package: "io.k8s.api.autoscaling.v2" };
+    let v1 =
+        GroupVersion { arena, group: "autoscaling", version: "v1", package: "io.k8s.api.autoscaling.v1" };
+    let autoscaler = |family: &GroupVersion| Resource {
         short_names: texts(&["hpa"]),
         categories: texts(&["all"]),
         subresources: with_status(),
@@ -25,7 +27,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         columns: table(),
         rules: Rules {
             default: defaults,
-            // Clients insist on it.
+            // Clients require a status.
             prepare_create: |autoscaler| set(autoscaler, "status", json!({"desiredReplicas": 0})),
             validate: validate::autoscaler,
             validate_status_update: validate::status,

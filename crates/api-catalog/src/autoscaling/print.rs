@@ -1,4 +1,4 @@
-//! Cells of a table of autoscalers.
+//! Table cells of HorizontalPodAutoscalers.
 
 use api_machinery::quantity::Quantity;
 use jiff::Timestamp;
@@ -8,8 +8,8 @@ use super::metrics::source;
 use crate::fill::{at, get, text};
 use crate::print::{NONE, number};
 
-/// Metrics that a table shows before it only counts.
-const SHOWN: usize = 2;
+/// The metrics that a table cell lists before "+ N more".
+const MAX_LISTED: usize = 2;
 
 pub(super) fn reference(autoscaler: &Value, _: Timestamp) -> Value {
     let target = &autoscaler["spec"]["scaleTargetRef"];
@@ -38,7 +38,9 @@ pub(super) fn targets(autoscaler: &Value, _: Timestamp) -> Value {
         specs.iter().enumerate().map(|(index, spec)| target(spec, &current[index])).collect();
     match all.len() {
         0 => Value::from(NONE),
-        n if n > SHOWN => Value::from(format!("{} + {} more...", all[..SHOWN].join(", "), n - SHOWN)),
+        n if n > MAX_LISTED => {
+            Value::from(format!("{} + {} more...", all[..MAX_LISTED].join(", "), n - MAX_LISTED))
+        }
         _ => Value::from(all.join(", ")),
     }
 }

@@ -1,4 +1,4 @@
-//! What an autoscaler must be.
+//! Validation of HorizontalPodAutoscalers.
 
 use api_machinery::field::Errors;
 use api_machinery::names;
@@ -8,10 +8,8 @@ use super::metrics::{self, SOURCES};
 use crate::at::At;
 use crate::check::{self, resources};
 
-/// The longest that rules may look back, in seconds.
-const LONGEST_WINDOW: i64 = 3600;
-/// The longest period that a policy may be about, in seconds.
-const LONGEST_PERIOD: i64 = 1800;
+const MAX_STABILIZATION_WINDOW_SECONDS: i64 = 3600;
+const MAX_PERIOD_SECONDS: i64 = 1800;
 
 pub(super) fn autoscaler(autoscaler: &Value, e: &mut Errors) {
     let root = At::root(autoscaler);
@@ -33,7 +31,7 @@ pub(super) fn autoscaler(autoscaler: &Value, e: &mut Errors) {
     for metric in metrics.items() {
         source(&metric, e);
     }
-    // Pods that do not run say nothing.
+    // Pod metrics do not exist at zero replicas.
     let known_without_pods = |metric: At| matches!(metric.get("type").text(), "Object" | "External");
     if least.int() == Some(0) && !metrics.items().any(known_without_pods) {
         let why = "must specify at least one Object or External metric to support scaling to zero replicas";
@@ -66,7 +64,7 @@ fn reference(at: &At, needs_group: bool, e: &mut Errors) {
     }
 }
 
-/// Of the five sources, the one that `type` names is there, and no other.
+/// Exactly the source that `type` names must be set.
 fn source(metric: &At, e: &mut Errors) {
     let kind = metric.get("type");
     if kind.is_empty() {
@@ -194,8 +192,8 @@ fn scaling_rules(rules: &At, e: &mut Errors) {
     if window.int().is_some_and(|seconds| seconds < 0) {
         window.invalid(e, "must be greater than or equal to zero");
     }
-    if window.int().is_some_and(|seconds| seconds > LONGEST_WINDOW) {
-        window.invalid(e, format!("must be less than or equal to {LONGEST_WINDOW}"));
+    if window.int().is_some_and(|seconds| seconds > MAX_STABILIZATION_WINDOW_SECONDS) {
+        window.invalid(e, format!("must be less than or equal to {MAX_STABILIZATION_WINDOW_SECONDS}"));
     }
     check::one_of(&rules.get("selectPolicy"), &["Disabled", "Max", "Min"], e);
     let tolerance = rules.get("tolerance");
@@ -217,8 +215,10 @@ fn scaling_rules(rules: &At, e: &mut Errors) {
                 number.invalid_as(e, number.int().unwrap_or(0), "must be greater than zero");
             }
         }
-        if policy.get("periodSeconds").int().is_some_and(|seconds| seconds > LONGEST_PERIOD) {
-            policy.get("periodSeconds").invalid(e, format!("must be less than or equal to {LONGEST_PERIOD}"));
+        if policy.get("periodSeconds").int().is_some_and(|seconds| seconds > MAX_PERIOD_SECONDS) {
+            policy
+                .get("periodSeconds")
+                .invalid(e, format!("must be less than or equal to {MAX_PERIOD_SECONDS}"));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `autoscaling/v1`: one target for CPU in the spec, and all else that `v2` can say in annotations, as upstream keeps it
-//! for clients that only know `v1`. An annotation that does not read as what it should be is dropped, as upstream does.
+//! Conversion of HPAs to and from `autoscaling/v1`, which has one CPU target in the spec and keeps the other `v2`
+//! fields in annotations. As upstream does, a malformed annotation is dropped.
 
 use api_machinery::resource::ViewOf;
 use serde_json::{Map, Value, json};
@@ -20,7 +20,7 @@ const CURRENT: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// `v1`'s only target, in spec and status.
+/// The only target of `v1`.
 const CPU_TARGET: &str = "targetCPUUtilizationPercentage";
 const CPU_CURRENT: &str = "currentCPUUtilizationPercentage";
 
@@ -111,14 +111,14 @@ fn converted<'a>(
     metrics.and_then(Value::as_array).into_iter().flatten().filter_map(convert)
 }
 
-/// Takes an annotation out and reads it.
+/// Removes an annotation and parses it.
 fn take(autoscaler: &mut Value, key: &str) -> Option<Value> {
     let annotations = at_mut(autoscaler, &["metadata", "annotations"])?;
     let note = remove(annotations, key)?;
     serde_json::from_str(note.as_str()?).ok()
 }
 
-/// The annotation about behaviour has its fields' names as Go has them, with capitals.
+/// The behavior annotation uses Go's capitalized field names.
 fn renamed(value: &Value, name: &impl Fn(&str) -> String) -> Value {
     match value {
         Value::Object(fields) => {

@@ -13,7 +13,7 @@ use crate::entry::{columns, computed};
 use crate::fill::{Fill, fill, get, object_at};
 use crate::print::{NONE, container_names, images, or_none, selector, since};
 
-/// Names of pods end in a timestamp and a suffix.
+/// Leaves room for the timestamp suffix of Job names.
 const MAX_NAME: usize = 52;
 
 pub(crate) fn table() -> Vec<Column> {
@@ -61,7 +61,7 @@ pub(crate) fn default(job: &mut Value) {
             ("failedJobsHistoryLimit", Fill::Int(1)),
         ],
     );
-    // The job itself gets its defaults when it is made; its pods get theirs here.
+    // The Job gets its defaults when it is created. Only the pod template is defaulted here.
     if let Some(template) = object_at(spec, &["jobTemplate", "spec", "template"]) {
         crate::core::pod::defaults::template(template);
     }
@@ -100,7 +100,7 @@ pub(crate) fn validate(job: &Value, e: &mut Errors) {
     }
 }
 
-/// The zone of a schedule is not part of it; and who names one means one that everybody knows.
+/// The schedule must not contain a time zone, and `timeZone` must be a known one.
 fn check_schedule(at: &At, e: &mut Errors) {
     let text = at.text();
     if text.contains("TZ") {
@@ -120,8 +120,7 @@ fn check_zone(at: &At, e: &mut Errors) {
     if name.eq_ignore_ascii_case("Local") {
         at.invalid(e, "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones");
     }
-    // What `Local` means is known, but not what it means elsewhere.
-    // The lookup ignores case; upstream's does not.
+    // `Local` differs between hosts. The lookup ignores case; upstream's does not.
     if name != "Local" && !TimeZone::get(name).is_ok_and(|zone| zone.iana_name() == Some(name)) {
         at.invalid(e, format!("unknown time zone {name}"));
     }

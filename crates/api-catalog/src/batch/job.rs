@@ -95,7 +95,7 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
     set_if_absent(spec, "podReplacementPolicy", if has_policy { "Failed" } else { "TerminatingOrFailed" });
 }
 
-/// Pods of a job are known by its uid: selector and labels are generated from it.
+/// Generates the selector and the pod labels from the Job's UID.
 pub(crate) fn prepare_create(job: &mut Value) {
     set(job, "status", json!({}));
     let (uid, name) = (meta::uid(job).to_owned(), meta::name(job).to_owned());
@@ -169,14 +169,14 @@ pub(crate) fn validate(job: &Value, e: &mut Errors) {
     }
 }
 
-/// While a job is not suspended only its counts may change.
-const FIXED: [&str; 6] =
+/// The immutable fields of the spec.
+const IMMUTABLE_FIELDS: [&str; 6] =
     ["completionMode", "podFailurePolicy", "backoffLimitPerIndex", "managedBy", "successPolicy", "selector"];
 
 pub(crate) fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     let (spec, before) = (new.get("spec"), old.get("spec"));
-    for field in FIXED {
+    for field in IMMUTABLE_FIELDS {
         check::immutable(&spec.get(field), &before.get(field), e);
     }
     if spec.get("completionMode").text() != "Indexed" {

@@ -1,4 +1,4 @@
-//! `batch/v1`: jobs and cron jobs.
+//! `batch/v1`: Jobs and CronJobs.
 
 mod cron_job;
 mod indexes;
@@ -12,11 +12,11 @@ use api_machinery::resource::{Propagation, Resource, Rules};
 use api_machinery::schema::Arena;
 use serde_json::json;
 
-use crate::entry::{Family, selectable, texts, with_status};
+use crate::entry::{GroupVersion, selectable, texts, with_status};
 use crate::fill::set;
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let batch = Family { arena, group: "batch", version: "v1", package: "io.k8s.api.batch.v1" };
+    let batch = GroupVersion { arena, group: "batch", version: "v1", package: "io.k8s.api.batch.v1" };
     vec![
         Resource {
             short_names: texts(&["cj"]),

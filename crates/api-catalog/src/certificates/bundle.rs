@@ -1,6 +1,6 @@
-//! ClusterTrustBundles: certificates that everybody may trust, for a signer or for nobody in particular.
+//! ClusterTrustBundles: trust anchors, optionally linked to a signer.
 //!
-//! Who may speak for a signer is admission's to say.
+//! Admission checks the permission to attest for a signer.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +11,21 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, columns, computed, selectable};
+use crate::entry::{GroupVersion, columns, computed, selectable};
 use crate::fill::text;
 use crate::print::or_none;
 
-/// The most bytes of a bundle.
-const MOST_BYTES: usize = 1 << 20;
-/// What is shown of a bundle.
+const MAX_BYTES: usize = 1 << 20;
+/// Replaces the bundle in errors.
 const OMITTED: &str = "<value omitted>";
 
-pub(super) fn entry(family: &Family) -> Resource {
+pub(super) fn entry(family: &GroupVersion) -> Resource {
     let signer = computed(|bundle, _| or_none(text(&bundle["spec"], "signerName")));
     Resource {
         selectable: selectable(&["spec.signerName"]),
         columns: columns(&[("SignerName", "string", 0, signer)]),
         rules: Rules {
-            // What a name must be depends on the signer.
+            // The name rule depends on the signer.
             name: |_, _| Vec::new(),
             validate: names_and_signer,
             validate_create: |bundle, e| anchors(&At::root(bundle).get("spec").get("trustBundle"), e),
@@ -53,7 +52,7 @@ fn names_and_signer(bundle: &Value, e: &mut Errors) {
     }
 }
 
-/// Why a text is no bundle's name, whoever's it would be.
+/// Why a string is not a valid bundle name for any signer.
 pub(crate) fn bundle_name(name: &str) -> Vec<String> {
     let signer = name.rsplit_once(':').map_or_else(String::new, |(signer, _)| signer.replace(':', "/"));
     name_for(&signer, name, false)
@@ -85,10 +84,10 @@ fn validate_update(new: &Value, old: &Value, e: &mut Errors) {
     check::immutable(&spec.get("signerName"), &before.get("signerName"), e);
 }
 
-/// Certificates of authorities in PEM, each once.
+/// PEM-encoded CA certificates, without duplicates.
 fn anchors(bundle: &At, e: &mut Errors) {
-    if bundle.text().len() > MOST_BYTES {
-        return bundle.too_long(e, MOST_BYTES);
+    if bundle.text().len() > MAX_BYTES {
+        return bundle.too_long(e, MAX_BYTES);
     }
     let before = e.len();
     let blocks = pem::parse_many(bundle.text()).unwrap_or_default();
@@ -99,7 +98,7 @@ fn anchors(bundle: &At, e: &mut Errors) {
             None => places.entry(block.contents()).or_default().push(place.to_string()),
         }
     }
-    // After a block that is none these would say it again.
+    // After an invalid block, these errors would be redundant.
     if e.len() > before {
         return;
     }
@@ -111,7 +110,7 @@ fn anchors(bundle: &At, e: &mut Errors) {
     }
 }
 
-/// Why a block is nobody's anchor.
+/// Why a PEM block is not a trust anchor.
 fn fault(block: &pem::Pem) -> Option<String> {
     if block.tag() != "CERTIFICATE" {
         return Some(format!("has bad block type: {}", block.tag()));

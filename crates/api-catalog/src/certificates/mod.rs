@@ -1,7 +1,7 @@
-//! CertificateSigningRequests: what a request must look like, and who changes which part of one.
+//! Validation and update strategies of CertificateSigningRequests.
 //!
-//! `spec` is fixed from the start, `/approval` adds the conditions Approved and Denied, `/status` the certificate and the
-//! condition Failed. Who may do so is admission's to say; that the request is signed with its own key is the signer's.
+//! `spec` is immutable. `/approval` adds the conditions Approved and Denied, `/status` the certificate, and both may
+//! add Failed. Admission checks permissions; the signer verifies the request's signature.
 
 mod bundle;
 mod pod;
@@ -25,14 +25,14 @@ use x509_parser::prelude::FromDer;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, columns, computed, selectable, subresource, with_status};
+use crate::entry::{GroupVersion, columns, computed, selectable, subresource, with_status};
 use crate::fill::text;
 use crate::print::or_none;
 
 const GROUP: &str = "certificates.k8s.io";
 const KIND: &str = "CertificateSigningRequest";
-/// Certificates of less than ten minutes are renewed all the time.
-const LEAST_SECONDS: i64 = 600;
+/// Shorter-lived certificates would be renewed constantly.
+const MIN_EXPIRATION_SECONDS: i64 = 600;
 const USAGES: [&str; 23] = [
     "any",
     "cert sign",
@@ -60,7 +60,7 @@ const USAGES: [&str; 23] = [
 ];
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family = Family { arena, group: GROUP, version: "v1", package: "io.k8s.api.certificates.v1" };
+    let family = GroupVersion { arena, group: GROUP, version: "v1", package: "io.k8s.api.certificates.v1" };
     let mut subresources = with_status();
     subresources.others = vec![subresource("approval", (GROUP, "v1", KIND), Verbs::GET_PATCH_UPDATE)];
     vec![
@@ -186,12 +186,12 @@ fn validate(request: &Value, e: &mut Errors) {
         validate_signer(&signer, e);
     }
     let seconds = spec.get("expirationSeconds");
-    if seconds.int().is_some_and(|seconds| seconds < LEAST_SECONDS) {
+    if seconds.int().is_some_and(|seconds| seconds < MIN_EXPIRATION_SECONDS) {
         seconds.invalid(e, "may not specify a duration less than 600 seconds (10 minutes)");
     }
 }
 
-/// Why a base64 text is not a PKCS #10 request in PEM.
+/// Why a base64 string is not a PEM-encoded PKCS #10 request.
 fn parse(encoded: &str) -> Result<(), String> {
     let bytes = STANDARD.decode(encoded).map_err(|error| error.to_string())?;
     let block = pem::parse(&bytes).ok().filter(|block| block.tag() == "CERTIFICATE REQUEST");

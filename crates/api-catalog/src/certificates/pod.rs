@@ -1,8 +1,8 @@
-//! PodCertificateRequests: a node asks a signer for the certificate of one of its pods. The request is fixed from the start;
-//! the signer answers once, through `/status`: with a chain, or with the reason why there will be none.
+//! PodCertificateRequests: a node requests a certificate for one of its pods. The spec is immutable. The signer
+//! responds once, through `/status`, with a chain or a reason for refusal.
 //!
-//! Deliberately absent: whether the certificate begins now, for which a clock is needed; and keys on the curve P-521, whose
-//! signatures nothing in this program can check.
+//! Not supported: checking that `notBefore` is near the current time, which needs a clock, and P-521 keys, whose
+//! signatures Skiff cannot verify.
 
 use api_machinery::clock;
 use api_machinery::field::Errors;
@@ -19,27 +19,25 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, keep_spec_and_metadata, selectable, with_status};
+use crate::entry::{GroupVersion, keep_spec_and_metadata, selectable, with_status};
 use crate::fill::{Fill, fill, object_at};
 
 const DAY: i64 = 24 * 3600;
-/// The shortest life of a certificate, in seconds.
-const SHORTEST: i64 = 3600;
-/// The longest that may be asked for, and the same of Kubernetes' own signers.
-const LONGEST: i64 = 91 * DAY;
-const LONGEST_OWN: i64 = DAY;
-/// The most bytes of a request, of a chain, and of all that users add.
-const MOST_REQUEST: usize = 10 << 10;
-const MOST_CHAIN: usize = 100 << 10;
-const MOST_ANNOTATIONS: usize = 256 << 10;
-/// The longest uid.
-const LONGEST_UID: usize = 128;
-/// How long before its end, and after its beginning, a certificate is renewed.
-const MARGIN: SignedDuration = SignedDuration::from_mins(10);
+const MIN_LIFETIME_SECONDS: i64 = 3600;
+/// The maximum lifetime, in general and for Kubernetes' built-in signers.
+const MAX_LIFETIME_SECONDS: i64 = 91 * DAY;
+const MAX_BUILT_IN_LIFETIME_SECONDS: i64 = DAY;
+/// Size limits of the request, the certificate chain and the user annotations.
+const MAX_REQUEST_BYTES: usize = 10 << 10;
+const MAX_CHAIN_BYTES: usize = 100 << 10;
+const MAX_ANNOTATIONS: usize = 256 << 10;
+const MAX_UID_BYTES: usize = 128;
+/// The minimum distance of `beginRefreshAt` from both ends of the validity period.
+const REFRESH_MARGIN: SignedDuration = SignedDuration::from_mins(10);
 const OMITTED: &str = "<omitted>";
-const ANSWERS: [&str; 3] = ["Issued", "Denied", "Failed"];
+const TERMINAL_CONDITIONS: [&str; 3] = ["Issued", "Denied", "Failed"];
 
-pub(super) fn entry(family: &Family) -> Resource {
+pub(super) fn entry(family: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         selectable: selectable(&["spec.nodeName"]),
@@ -76,27 +74,27 @@ fn validate_create(request: &Value, e: &mut Errors) {
         if uid.is_empty() {
             uid.invalid_text(e, "must not be empty");
         }
-        if uid.text().len() > LONGEST_UID {
-            uid.too_long(e, LONGEST_UID);
+        if uid.text().len() > MAX_UID_BYTES {
+            uid.too_long(e, MAX_UID_BYTES);
         }
     }
     let (life, longest) = (spec.get("maxExpirationSeconds"), longest_of(&spec.get("signerName")));
-    if !life.int().is_some_and(|seconds| (SHORTEST..=longest).contains(&seconds)) {
-        life.invalid(e, format!("must be in the range [{SHORTEST}, {longest}]"));
+    if !life.int().is_some_and(|seconds| (MIN_LIFETIME_SECONDS..=longest).contains(&seconds)) {
+        life.invalid(e, format!("must be in the range [{MIN_LIFETIME_SECONDS}, {longest}]"));
     }
     proof(&spec.get("stubPKCS10Request"), e);
 }
 
-/// The longest life of a certificate that a signer may be asked for.
+/// The maximum lifetime that may be requested from a signer.
 fn longest_of(signer: &At) -> i64 {
     let domain = signer.text().split('/').next().unwrap_or_default();
     let own = domain == "kubernetes.io" || domain.ends_with(".kubernetes.io");
-    if own { LONGEST_OWN } else { LONGEST }
+    if own { MAX_BUILT_IN_LIFETIME_SECONDS } else { MAX_LIFETIME_SECONDS }
 }
 
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
-/// A volume's part for which the kubelet makes such requests.
+/// A `podCertificate` projected volume source.
 pub(crate) fn projected(part: &At, e: &mut Errors) {
     let (signer, kind, life) =
         (part.get("signerName"), part.get("keyType"), part.get("maxExpirationSeconds"));
@@ -107,8 +105,8 @@ pub(crate) fn projected(part: &At, e: &mut Errors) {
     }
     let longest = longest_of(&signer);
     match life.int() {
-        Some(..SHORTEST) => {
-            life.invalid(e, format!("if provided, maxExpirationSeconds must be >= {SHORTEST}"))
+        Some(..MIN_LIFETIME_SECONDS) => {
+            life.invalid(e, format!("if provided, maxExpirationSeconds must be >= {MIN_LIFETIME_SECONDS}"))
         }
         Some(seconds) if seconds > longest => {
             life.invalid(e, format!("if provided, maxExpirationSeconds must be <= {longest}"));
@@ -117,7 +115,7 @@ pub(crate) fn projected(part: &At, e: &mut Errors) {
     }
 }
 
-/// What users tell the signer: keys that say whose they are, and not too much.
+/// User annotations need domain-prefixed keys and have a size limit.
 fn user_annotations(all: &At, e: &mut Errors) {
     let mut size = 0;
     for (key, value) in all.entries() {
@@ -130,16 +128,16 @@ fn user_annotations(all: &At, e: &mut Errors) {
             all.invalid_as(e, lower.as_str(), "must be a domain-prefixed key (such as \"acme.io/foo\")");
         }
     }
-    if size > MOST_ANNOTATIONS {
-        all.too_long(e, MOST_ANNOTATIONS);
+    if size > MAX_ANNOTATIONS {
+        all.too_long(e, MAX_ANNOTATIONS);
     }
 }
 
-/// Whoever asks has the key that the certificate will be for.
+/// Verifies the proof of possession of the private key.
 fn proof(request: &At, e: &mut Errors) {
     let bytes = STANDARD.decode(request.text()).unwrap_or_default();
-    if bytes.len() > MOST_REQUEST {
-        return request.too_long(e, MOST_REQUEST);
+    if bytes.len() > MAX_REQUEST_BYTES {
+        return request.too_long(e, MAX_REQUEST_BYTES);
     }
     let Ok((_, parsed)) = X509CertificationRequest::from_der(&bytes) else {
         return request.invalid_as(e, OMITTED, "must be a valid PKCS#10 CSR");
@@ -152,7 +150,7 @@ fn proof(request: &At, e: &mut Errors) {
     }
 }
 
-/// Whether a key is of a kind that certificates are made for; if not, what it is and what it should be.
+/// Checks that the key type is supported. Otherwise returns the type and the error detail.
 fn key(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'static str)> {
     const ED25519: &str = "1.3.101.112";
     const P256: &str = "1.2.840.10045.3.1.7";
@@ -179,11 +177,11 @@ fn key(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'static str)> {
     }
 }
 
-/// The answer that a signer has given, if it has.
+/// The signer's terminal condition, if any.
 fn answer(request: &Value) -> Option<&str> {
     let conditions = request.pointer("/status/conditions")?.as_array()?;
     let given = conditions.iter().find(|condition| condition["status"] == "True")?;
-    given["type"].as_str().filter(|kind| ANSWERS.contains(kind))
+    given["type"].as_str().filter(|kind| TERMINAL_CONDITIONS.contains(kind))
 }
 
 fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
@@ -193,8 +191,8 @@ fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
     let conditions = status.get("conditions");
     for (place, condition) in conditions.items().enumerate() {
         let (kind, state) = (condition.get("type"), condition.get("status"));
-        if !ANSWERS.contains(&kind.text()) {
-            kind.not_supported(e, &ANSWERS);
+        if !TERMINAL_CONDITIONS.contains(&kind.text()) {
+            kind.not_supported(e, &TERMINAL_CONDITIONS);
             continue;
         }
         if place > 0 {
@@ -230,11 +228,11 @@ fn validate_status_update(new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-/// The chain is for the key that asked, and the status says of it what it says itself.
+/// The chain must be for the requested key, and the status times must match the certificate.
 fn issued(status: &At, spec: &At, e: &mut Errors) {
     let chain = status.get("certificateChain");
-    if chain.text().len() > MOST_CHAIN {
-        return chain.too_long(e, MOST_CHAIN);
+    if chain.text().len() > MAX_CHAIN_BYTES {
+        return chain.too_long(e, MAX_CHAIN_BYTES);
     }
     let blocks = pem::parse_many(chain.text()).unwrap_or_default();
     let Some(leaf) = blocks.first() else {
@@ -259,7 +257,7 @@ fn issued(status: &At, spec: &At, e: &mut Errors) {
     let validity = leaf.validity();
     let (begins, ends) = (validity.not_before.timestamp(), validity.not_after.timestamp());
     times(status, (begins, ends), e);
-    if ends - begins < SHORTEST {
+    if ends - begins < MIN_LIFETIME_SECONDS {
         chain.invalid_as(e, format!("{}s", ends - begins), "leaf certificate lifetime must be >= 1 hour");
     }
     let longest = spec.get("maxExpirationSeconds").int().unwrap_or(DAY);
@@ -291,10 +289,10 @@ fn times(status: &At, (begins, ends): (i64, i64), e: &mut Errors) {
         }
         return;
     };
-    if at.duration_since(from) < MARGIN {
+    if at.duration_since(from) < REFRESH_MARGIN {
         refresh.invalid(e, "must be at least 10 minutes after status.notBefore");
     }
-    if until.duration_since(at) < MARGIN {
+    if until.duration_since(at) < REFRESH_MARGIN {
         refresh.invalid(e, "must be at least 10 minutes before status.notAfter");
     }
 }

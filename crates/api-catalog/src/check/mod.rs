@@ -1,6 +1,6 @@
-//! Checks that several kinds share: numbers, names, labels, selectors, addresses, immutability.
+//! Validators that several kinds share: numbers, names, labels, selectors, addresses, immutability.
 //!
-//! Each takes a place and reports there. Checks of whole structures (pods, resources) have modules of their own.
+//! Each takes a cursor and reports errors at its path.
 
 mod ip;
 pub(crate) mod resources;
@@ -18,12 +18,12 @@ pub(crate) use ip::{
     canonical_ip, cidr, cidr_has_leading_zeros, cidr_problem, ip, parse_cidr, parse_ip, parse_sloppy_ip,
 };
 
-/// The detail of a value below zero.
+/// The error detail for a negative value.
 pub const NEGATIVE: &str = "must be greater than or equal to 0";
-/// The detail of a field that may not change.
+/// The error detail for a change to an immutable field.
 pub const IMMUTABLE: &str = "field is immutable";
 
-/// A check of a name, without a path.
+/// A name validator, which returns error details.
 pub(crate) type NameCheck = fn(&str) -> Vec<String>;
 
 /// An integer, if there is one, is not below zero.
@@ -40,42 +40,42 @@ pub(crate) fn between(at: &At, low: i64, high: i64, e: &mut Errors) {
     }
 }
 
-/// A text, if there is one, is one of a few. An empty one counts: normalisation keeps it only where upstream sees it too.
+/// An optional enum. An empty string counts as set: normalization keeps it only where upstream sees it too.
 pub(crate) fn one_of(at: &At, supported: &[&str], e: &mut Errors) {
     if at.is_set() && !supported.contains(&at.text()) {
         at.not_supported(e, supported);
     }
 }
 
-/// A text is one of a few; absence is reported as an unsupported empty text.
+/// An enum; an unset one is reported as an unsupported empty string.
 pub(crate) fn supported(at: &At, supported: &[&str], e: &mut Errors) {
     if !supported.contains(&at.text()) {
         at.not_supported(e, supported);
     }
 }
 
-/// A text is there and is one of a few.
+/// A required enum.
 pub(crate) fn required_one_of(at: &At, supported: &[&str], e: &mut Errors) {
     if at.must_be_set(e) && !supported.contains(&at.text()) {
         at.not_supported(e, supported);
     }
 }
 
-/// A text, if there is one, passes a check of names.
+/// An optional name.
 pub(crate) fn name(at: &At, check: NameCheck, e: &mut Errors) {
     if !at.is_empty() {
         at.all_invalid(e, check(at.text()));
     }
 }
 
-/// As [`name`], for a pointer field: an empty text is checked too.
+/// As [`name`], for a pointer field: an empty string is checked too.
 pub(crate) fn name_if_set(at: &At, check: NameCheck, e: &mut Errors) {
     if at.is_set() {
         at.all_invalid(e, check(at.text()));
     }
 }
 
-/// A text is there and passes a check of names.
+/// A required name.
 pub(crate) fn required_name(at: &At, check: NameCheck, e: &mut Errors) {
     if at.must_be_set(e) {
         at.all_invalid(e, check(at.text()));
@@ -117,7 +117,7 @@ pub(crate) fn label_selector(at: &At, e: &mut Errors) {
     }
 }
 
-/// The list's items differ in a text field, named so in the error.
+/// A string field must be unique among the list's items.
 pub(crate) fn unique_field(list: &At, field: &str, e: &mut Errors) {
     let mut seen = BTreeSet::new();
     for item in list.items() {
@@ -128,14 +128,14 @@ pub(crate) fn unique_field(list: &At, field: &str, e: &mut Errors) {
     }
 }
 
-/// A field that has a value may not get another, nor lose it.
+/// The field may not change.
 pub(crate) fn immutable(new: &At, old: &At, e: &mut Errors) {
     if !same(new.value(), old.value()) {
         new.invalid(e, IMMUTABLE);
     }
 }
 
-/// Equal as the API sees it: absent, null and empty are the same.
+/// Semantic equality: absent, null and empty are equal.
 pub(crate) fn same(new: Option<&Value>, old: Option<&Value>) -> bool {
     let blank = |v: &Value| match v {
         Value::Null => true,
@@ -173,7 +173,7 @@ pub(crate) fn port_number(at: &At, e: &mut Errors) {
     }
 }
 
-/// A number, or a percentage such as `25%`: what it says.
+/// Parses a percentage such as `25%`.
 pub(crate) fn percent_of(at: &At) -> Option<i64> {
     let digits = at.text().strip_suffix('%')?;
     let digits = (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)?;
@@ -205,7 +205,7 @@ pub(crate) fn at_most_all(at: &At, e: &mut Errors) {
     }
 }
 
-/// The reason of a condition, as upstream's expression has it.
+/// Whether a string matches upstream's pattern for a condition's reason.
 fn is_reason(text: &str) -> bool {
     let inner = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b',' | b':');
     text.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -214,10 +214,10 @@ fn is_reason(text: &str) -> bool {
 }
 
 const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
-const LONGEST_REASON: usize = 1 << 10;
-const LONGEST_MESSAGE: usize = 32 << 10;
+const MAX_REASON_BYTES: usize = 1 << 10;
+const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
-/// Conditions, each of another type.
+/// Conditions with unique types.
 pub(crate) fn conditions(list: &At, most: usize, e: &mut Errors) {
     if list.len() > most {
         list.too_many(e, list.len(), most);
@@ -238,7 +238,7 @@ pub(crate) fn conditions(list: &At, most: usize, e: &mut Errors) {
         if reason.must_be_set(e) && !is_reason(reason.text()) {
             reason.invalid(e, REASON);
         }
-        for (text, longest) in [(&reason, LONGEST_REASON), (&condition.get("message"), LONGEST_MESSAGE)] {
+        for (text, longest) in [(&reason, MAX_REASON_BYTES), (&condition.get("message"), MAX_MESSAGE_BYTES)] {
             if text.text().len() > longest {
                 text.too_long(e, longest);
             }

@@ -1,4 +1,4 @@
-//! Amounts of resources: names, quantities, requests against limits.
+//! Validation of resource lists: names, quantities, and requests against limits.
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
 use api_machinery::names;
@@ -47,7 +47,7 @@ pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Extended resources belong to somebody: `example.com/gpu`.
+/// Extended resources have a domain prefix: `example.com/gpu`.
 pub(crate) fn is_extended(name: &str) -> bool {
     let quota = format!("requests.{name}");
     !is_native(name) && !name.starts_with("requests.") && names::is_qualified_name(&quota).is_empty()
@@ -101,7 +101,7 @@ fn pod_level_name(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// A quantity that is not negative, whole where halves make no sense.
+/// A non-negative quantity, which must be whole for integer resources.
 pub(crate) fn quantity(at: &At, name: &str, e: &mut Errors) {
     let Some(amount) = parse(at) else {
         return at.invalid(
@@ -170,7 +170,7 @@ fn against_limit(requests: &At, request: &At, name: &str, limits: &At, e: &mut E
     }
 }
 
-/// Claims of devices that a container names; those that its pod has are `declared`.
+/// The resource claims that a container names must be among the pod's `declared` ones.
 pub(crate) fn known_claims(at: &At, declared: &At, e: &mut Errors) {
     let mut declared: Vec<&str> = declared.array().iter().filter_map(|c| c["name"].as_str()).collect();
     declared.retain(|name| !name.is_empty());

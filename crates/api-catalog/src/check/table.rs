@@ -1,4 +1,4 @@
-//! Rules as data: what the fields of one object must be, for those that no other field bears on.
+//! Declarative validation of fields that do not depend on other fields.
 
 use api_machinery::field::Errors;
 use api_machinery::names;
@@ -8,19 +8,19 @@ use super::{
 };
 use crate::at::At;
 
-/// What a field must be. Absent fields pass, but for those that say `Required`.
+/// A constraint on a field. Absent fields pass unless it is a `Required` one.
 pub(crate) enum Rule {
     /// Not empty.
     Required,
-    /// A text of these.
+    /// An optional enum.
     OneOf(&'static [&'static str]),
-    /// A text of these, not empty.
+    /// A required enum.
     RequiredOneOf(&'static [&'static str]),
-    /// A text that passes.
+    /// An optional name.
     Name(NameCheck),
-    /// A text that passes, even if it is empty.
+    /// A name that is checked even if it is empty.
     NameIfSet(NameCheck),
-    /// A text that passes, not empty.
+    /// A required name.
     RequiredName(NameCheck),
     /// 0 or more.
     NotNegative,
@@ -38,7 +38,7 @@ pub(crate) enum Rule {
     Check(fn(&At, &mut Errors)),
 }
 
-/// Fields and what they must be.
+/// Fields and their constraints.
 pub(crate) type Table = [(&'static str, Rule)];
 
 /// Checks the fields of an object.

@@ -1,4 +1,4 @@
-//! What a table says of a component's status.
+//! Table cells of ComponentStatuses.
 
 use jiff::Timestamp;
 use serde_json::Value;

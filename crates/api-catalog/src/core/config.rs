@@ -10,7 +10,7 @@ use crate::check::{immutable, same};
 use crate::fill::{Fill, fill, get, remove, set};
 use crate::print;
 
-/// What all data of one object may hold.
+/// The size limit of all data of one object.
 const MAX_BYTES: usize = 1024 * 1024;
 
 pub(crate) fn config_map_size(object: &Value, _: Timestamp) -> Value {
@@ -51,7 +51,7 @@ fn value_key(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// How many bytes base64 text stands for.
+/// The decoded length of a base64 string.
 fn decoded_len(text: &str) -> usize {
     let padding = text.bytes().rev().take_while(|b| *b == b'=').count();
     (text.len() / 4 * 3).saturating_sub(padding)
@@ -61,7 +61,7 @@ pub(crate) fn validate_config_map_update(new: &Value, old: &Value, e: &mut Error
     frozen(new, old, &["data", "binaryData"], e);
 }
 
-/// What was marked immutable stays as it is, the mark too.
+/// With `immutable: true`, neither the data nor that field may change.
 fn frozen(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
     if get(old, "immutable") != Some(&Value::Bool(true)) {
         return;
@@ -99,8 +99,8 @@ fn base64(bytes: &[u8]) -> String {
     base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-/// Fields of `data` that a type of secret must have: one of each inner list.
-const NEEDED: [(&str, &[&[&str]]); 5] = [
+/// The keys that each Secret type requires in `data`: one of each inner list.
+const REQUIRED_KEYS: [(&str, &[&[&str]]); 5] = [
     ("kubernetes.io/dockercfg", &[&[".dockercfg"]]),
     ("kubernetes.io/dockerconfigjson", &[&[".dockerconfigjson"]]),
     ("kubernetes.io/basic-auth", &[&["username", "password"]]),
@@ -127,7 +127,7 @@ pub(crate) fn validate_secret(object: &Value, e: &mut Errors) {
         let annotations = metadata.get("annotations");
         annotations.key(SERVICE_ACCOUNT).must_be_set(e);
     }
-    let needed = NEEDED.iter().find(|(name, _)| *name == kind.text());
+    let needed = REQUIRED_KEYS.iter().find(|(name, _)| *name == kind.text());
     for alternatives in needed.map(|(_, all)| *all).unwrap_or(&[]) {
         let is_missing =
             |key: &&str| !data.key(key).is_set() || *key == "ssh-privatekey" && data.key(key).is_empty();

@@ -10,8 +10,8 @@ use crate::check;
 use crate::fill::{Fill, each_mut, fill, text};
 use crate::print::{NONE, number};
 
-/// Addresses that a table shows before it only counts.
-const SHOWN: usize = 3;
+/// The addresses that a table cell lists before "+ N more".
+const MAX_LISTED: usize = 3;
 
 pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
     let mut all: Vec<String> = Vec::new();
@@ -30,7 +30,9 @@ pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
     }
     match all.len() {
         0 => Value::from(NONE),
-        n if n > SHOWN => Value::from(format!("{} + {} more...", all[..SHOWN].join(","), n - SHOWN)),
+        n if n > MAX_LISTED => {
+            Value::from(format!("{} + {} more...", all[..MAX_LISTED].join(","), n - MAX_LISTED))
+        }
         _ => Value::from(all.join(",")),
     }
 }

@@ -1,4 +1,4 @@
-//! Events: one stored form, core's; `events.k8s.io` is a view of it.
+//! Events. They are stored as core `v1`; `events.k8s.io` is a view of them.
 
 use api_machinery::field::Errors;
 use api_machinery::names;
@@ -29,7 +29,7 @@ pub(crate) fn table() -> Vec<Column> {
         ("First Seen", "string", 1, computed(first_seen)),
         ("Count", "string", 1, computed(count)),
     ]);
-    // The name says little, and comes last.
+    // The name column comes last.
     let mut name = all.remove(0);
     name.priority = 1;
     all.push(name);
@@ -129,8 +129,8 @@ const VIEW_FIELDS: [(&str, &str); 8] = [
     ("reportingController", "/reportingComponent"),
 ];
 
-/// Events of the new form (with `eventTime`) must be complete; old ones need only be about something here. Upstream asks
-/// for a type only in the group of the new form.
+/// Events with `eventTime` must be complete; older ones need only a matching namespace. Upstream requires a type only
+/// in `events.k8s.io`.
 pub(crate) fn validate(event: &Value, e: &mut Errors) {
     let root = At::root(event);
     let metadata = root.get("metadata");
@@ -229,7 +229,7 @@ pub(crate) fn validate_view_update(new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-/// Names of the same field in the view and in the stored form.
+/// Each renamed field, in `events.k8s.io` and in core `v1`.
 const NAMES: [(&str, &str); 7] = [
     ("regarding", "involvedObject"),
     ("note", "message"),

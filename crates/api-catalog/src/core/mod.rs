@@ -1,4 +1,4 @@
-//! Core kinds, `v1` without a group. One entry per resource; rules of each are in the module of its name.
+//! The core group, `v1`. Each resource's rules are in the module of its name.
 
 mod component;
 mod config;
@@ -16,14 +16,16 @@ use std::sync::Arc;
 use api_machinery::resource::{Cell, Resource, Rules, Scope, Subresources, Verb, Verbs};
 use api_machinery::schema::Arena;
 
-use crate::entry::{Family, columns, computed, selectable, selectable_flag, subresource, texts, with_status};
+use crate::entry::{
+    GroupVersion, columns, computed, selectable, selectable_flag, subresource, texts, with_status,
+};
 
 const GET: Verbs = Verbs::of(&[Verb::Get]);
 const CONNECT: Verbs = Verbs::of(&[Verb::Create, Verb::Get]);
 const PROXY: Verbs = Verbs::of(&[Verb::Create, Verb::Delete, Verb::Get, Verb::Patch, Verb::Update]);
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let v1 = Family { arena, group: "", version: "v1", package: "io.k8s.api.core.v1" };
+    let v1 = GroupVersion { arena, group: "", version: "v1", package: "io.k8s.api.core.v1" };
     let mut all = vec![binding(&v1), component_status(&v1), endpoints(&v1), event(&v1), limit_range(&v1)];
     all.extend([namespace(&v1), node(&v1)]);
     all.extend(config_entries(&v1));
@@ -33,7 +35,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     all
 }
 
-fn binding(v1: &Family) -> Resource {
+fn binding(v1: &GroupVersion) -> Resource {
     Resource {
         verbs: Verbs::CREATE,
         storage: api_machinery::resource::Storage::Review,
@@ -42,7 +44,7 @@ fn binding(v1: &Family) -> Resource {
     }
 }
 
-fn component_status(v1: &Family) -> Resource {
+fn component_status(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["cs"]),
         scope: Scope::Cluster,
@@ -56,7 +58,7 @@ fn component_status(v1: &Family) -> Resource {
     }
 }
 
-fn endpoints(v1: &Family) -> Resource {
+fn endpoints(v1: &GroupVersion) -> Resource {
     Resource {
         deprecation: Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
         short_names: texts(&["ep"]),
@@ -75,7 +77,7 @@ fn endpoints(v1: &Family) -> Resource {
     }
 }
 
-fn event(v1: &Family) -> Resource {
+fn event(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ev"]),
         columns: event::table(),
@@ -93,7 +95,7 @@ fn event(v1: &Family) -> Resource {
     }
 }
 
-fn limit_range(v1: &Family) -> Resource {
+fn limit_range(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["limits"]),
         columns: columns(&[("Created At", "date", 0, Cell::Path(".metadata.creationTimestamp".into()))]),
@@ -107,7 +109,7 @@ fn limit_range(v1: &Family) -> Resource {
     }
 }
 
-fn namespace(v1: &Family) -> Resource {
+fn namespace(v1: &GroupVersion) -> Resource {
     let verbs = [Verb::Create, Verb::Delete, Verb::Get, Verb::List, Verb::Patch, Verb::Update, Verb::Watch];
     Resource {
         short_names: texts(&["ns"]),
@@ -136,7 +138,7 @@ fn namespace(v1: &Family) -> Resource {
     }
 }
 
-fn node(v1: &Family) -> Resource {
+fn node(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["no"]),
         scope: Scope::Cluster,
@@ -161,7 +163,7 @@ fn node(v1: &Family) -> Resource {
     }
 }
 
-fn config_entries(v1: &Family) -> [Resource; 3] {
+fn config_entries(v1: &GroupVersion) -> [Resource; 3] {
     let config_map = Resource {
         short_names: texts(&["cm"]),
         columns: columns(&[
@@ -215,7 +217,7 @@ fn config_entries(v1: &Family) -> [Resource; 3] {
     [config_map, secret, service_account]
 }
 
-fn volume_entries(v1: &Family) -> [Resource; 2] {
+fn volume_entries(v1: &GroupVersion) -> [Resource; 2] {
     let claim = Resource {
         short_names: texts(&["pvc"]),
         subresources: with_status(),
@@ -249,7 +251,7 @@ fn volume_entries(v1: &Family) -> [Resource; 2] {
     [claim, volume]
 }
 
-fn pod(v1: &Family) -> Resource {
+fn pod(v1: &GroupVersion) -> Resource {
     let others = vec![
         subresource("attach", ("", "v1", "PodAttachOptions"), CONNECT),
         subresource("binding", ("", "v1", "Binding"), Verbs::CREATE),
@@ -273,7 +275,7 @@ fn pod(v1: &Family) -> Resource {
     }
 }
 
-fn pod_template(v1: &Family) -> Resource {
+fn pod_template(v1: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         columns: columns(&[
@@ -307,7 +309,7 @@ fn pod_template(v1: &Family) -> Resource {
     }
 }
 
-fn resource_quota(v1: &Family) -> Resource {
+fn resource_quota(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["quota"]),
         subresources: with_status(),
@@ -324,7 +326,7 @@ fn resource_quota(v1: &Family) -> Resource {
     }
 }
 
-fn service(v1: &Family) -> Resource {
+fn service(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["svc"]),
         categories: texts(&["all"]),

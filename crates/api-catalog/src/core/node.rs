@@ -1,4 +1,4 @@
-//! Nodes: what may change, and what tables show.
+//! Nodes: validation and table columns.
 
 use std::collections::BTreeSet;
 
@@ -69,7 +69,7 @@ fn address(node: &Value, kind: &str) -> Value {
     Value::from(found.map(|a| text(a, "address")).unwrap_or(NONE))
 }
 
-/// What can be allocated is what is there, if nothing else was said.
+/// `allocatable` defaults to `capacity`.
 pub(crate) fn default(node: &mut Value) {
     if let Some(spec) = node.get_mut("spec").filter(|spec| spec.is_object()) {
         one_first_range(spec);

@@ -99,7 +99,7 @@ fn scopes(spec: &At, e: &mut Errors) {
     contradictions(&selected, &expressions, &plain, e);
 }
 
-/// What cannot be limited within a scope: objects in it have nothing of it.
+/// The resources that a quota with this scope may limit.
 fn fitting(spec: &At, scope: &str, at: &At, shown: &At, e: &mut Errors) {
     let compute = ["pods", "cpu", "memory", "limits.cpu", "limits.memory", "requests.cpu", "requests.memory"];
     let fits = |name: &str| match scope {
@@ -226,8 +226,7 @@ fn limit_type(at: &At, e: &mut Errors) {
     }
 }
 
-/// From the least to the most that there may be of something: each with what it is called, where what is wrong is said to
-/// be, and with which value.
+/// Checks that min, default request, default and max are in ascending order.
 fn order(limit: &At, name: &str, e: &mut Errors) {
     const PAIRS: [(&str, &str, &str, &str, &str); 6] = [
         ("min", "max", "min", "min", "min value {} is greater than max value {}"),

@@ -1,6 +1,6 @@
-//! What values may be: a structural schema in the form in which values are held against it.
+//! A structural schema's value validations, in compiled form.
 //!
-//! Small, since every definition that is used keeps one: most places say a type and nothing else.
+//! Kept small, since every CRD in use holds one: most nodes have only a type.
 
 use std::sync::OnceLock;
 
@@ -10,26 +10,24 @@ use serde_json::Value;
 use super::formats::{self, Format};
 use super::structure::{MAX_DEPTH, flag};
 
-/// One place of a schema.
+/// The validations of one schema node.
 #[derive(Debug, Default)]
 pub(super) struct Check {
     pub types: Types,
     pub nullable: bool,
-    /// Whether it is an object of its own, with a kind and metadata.
+    /// `x-kubernetes-embedded-resource`.
     pub embedded: bool,
-    /// By name.
+    /// Sorted by name.
     pub properties: Box<[(Box<str>, Check)]>,
-    /// Of a map.
+    /// `additionalProperties`.
     pub values: Option<Box<Check>>,
-    /// Of a list.
     pub items: Option<Box<Check>>,
-    /// What few places have.
-    pub more: Option<Box<More>>,
+    pub more: Option<Box<RareChecks>>,
 }
 
-/// What few places say of their values.
+/// The validations that few nodes have.
 #[derive(Debug, Default)]
-pub(super) struct More {
+pub(super) struct RareChecks {
     pub list: List,
     pub required: Box<[Box<str>]>,
     pub enumeration: Box<[Value]>,
@@ -43,10 +41,10 @@ pub(super) struct More {
     pub pattern: Option<Box<LazyPattern>>,
     pub format: Option<&'static Format>,
     pub unique_items: bool,
-    pub combined: Option<Box<Combined>>,
+    pub combined: Option<Box<Junctors>>,
 }
 
-/// What is said of numbers.
+/// The validations of numbers.
 #[derive(Debug, Default)]
 pub(super) struct Numbers {
     pub maximum: Option<Bound>,
@@ -54,35 +52,34 @@ pub(super) struct Numbers {
     pub multiple_of: Option<f64>,
 }
 
-/// Schemas of the same value.
+/// `allOf`, `anyOf`, `oneOf` and `not`.
 #[derive(Debug, Default)]
-pub(super) struct Combined {
+pub(super) struct Junctors {
     pub all_of: Box<[Check]>,
     pub any_of: Box<[Check]>,
     pub one_of: Box<[Check]>,
     pub not: Option<Check>,
 }
 
-/// How items of a list are told apart.
+/// `x-kubernetes-list-type`.
 #[derive(Debug, Default, PartialEq)]
 pub(super) enum List {
-    /// Not at all.
     #[default]
     Atomic,
-    /// By what they are.
+    /// Items are unique by value.
     Set,
-    /// By these fields.
+    /// Items are unique by these fields.
     Map(Box<[Box<str>]>),
 }
 
-/// A limit of a number.
+/// A minimum or a maximum.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bound {
     pub limit: f64,
     pub exclusive: bool,
 }
 
-/// A pattern that is compiled when the first text is held against it.
+/// A regular expression that is compiled on first use.
 #[derive(Debug)]
 pub(super) struct LazyPattern {
     pub source: Box<str>,
@@ -90,7 +87,7 @@ pub(super) struct LazyPattern {
 }
 
 impl LazyPattern {
-    /// The pattern, or why it is none.
+    /// The compiled pattern, or the compile error.
     pub fn compiled(&self) -> Result<&Pattern, &str> {
         let compiled = self.compiled.get_or_init(|| Pattern::new(&self.source).map(Box::new));
         compiled.as_deref().map_err(String::as_str)
@@ -101,7 +98,7 @@ impl LazyPattern {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Types(u8);
 
-/// Names as messages show them; the position is the bit.
+/// The type names in messages; the index is the bit.
 const TYPES: [&str; 6] = ["integer", "string", "number", "boolean", "array", "object"];
 
 impl Types {
@@ -143,7 +140,7 @@ impl Check {
         }
         let below = |schema: &Value| schema.is_object().then(|| Box::new(Check::at(schema, depth + 1)));
         let properties = schema["properties"].as_object().into_iter().flatten();
-        let more = More::at(schema, depth);
+        let more = RareChecks::at(schema, depth);
         Check {
             types: Types::of(schema),
             nullable: flag(schema, "nullable"),
@@ -157,30 +154,29 @@ impl Check {
         }
     }
 
-    /// What is said of a property or of an entry of a map.
+    /// The schema of a property or of a map entry.
     pub fn property(&self, name: &str) -> Option<&Check> {
         let found = self.properties.binary_search_by(|(known, _)| (**known).cmp(name)).ok();
         found.map(|at| &self.properties[at].1).or(self.values.as_deref())
     }
 
-    /// How items are told apart.
+    /// The list type.
     pub fn list(&self) -> &List {
         self.more.as_ref().map_or(&List::Atomic, |more| &more.list)
     }
 
-    /// The format that texts and numbers must have.
     pub fn format(&self) -> Option<&'static Format> {
         self.more.as_ref().and_then(|more| more.format)
     }
 }
 
-impl More {
-    fn at(schema: &Value, depth: usize) -> More {
+impl RareChecks {
+    fn at(schema: &Value, depth: usize) -> RareChecks {
         let texts = |name: &str| -> Box<[Box<str>]> {
             let texts = schema[name].as_array().into_iter().flatten().filter_map(Value::as_str);
             texts.map(Box::from).collect()
         };
-        // Nothing holds more than such a number could say.
+        // Larger limits are saturated: no value can reach them.
         let count = |name: &str| schema[name].as_u64().map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let list = match schema["x-kubernetes-list-type"].as_str() {
             Some("set") => List::Set,
@@ -188,7 +184,7 @@ impl More {
             _ => List::Atomic,
         };
         let pattern = schema["pattern"].as_str().filter(|source| !source.is_empty());
-        More {
+        RareChecks {
             list,
             required: texts("required"),
             enumeration: schema["enum"].as_array().into_iter().flatten().cloned().collect(),
@@ -206,7 +202,7 @@ impl More {
             unique_items: flag(schema, "uniqueItems"),
             max_properties: count("maxProperties"),
             min_properties: count("minProperties"),
-            combined: Combined::of(schema, depth),
+            combined: Junctors::of(schema, depth),
         }
     }
 
@@ -237,20 +233,20 @@ impl Numbers {
     }
 }
 
-impl Combined {
-    fn of(schema: &Value, depth: usize) -> Option<Box<Combined>> {
+impl Junctors {
+    fn of(schema: &Value, depth: usize) -> Option<Box<Junctors>> {
         let all = |name: &str| -> Box<[Check]> {
             let alternatives = schema[name].as_array().into_iter().flatten();
             alternatives.map(|schema| Check::at(schema, depth + 1)).collect()
         };
         let not = &schema["not"];
-        let combined = Combined {
+        let combined = Junctors {
             all_of: all("allOf"),
             any_of: all("anyOf"),
             one_of: all("oneOf"),
             not: not.is_object().then(|| Check::at(not, depth + 1)),
         };
-        let Combined { all_of, any_of, one_of, not } = &combined;
+        let Junctors { all_of, any_of, one_of, not } = &combined;
         let says = !(all_of.is_empty() && any_of.is_empty() && one_of.is_empty()) || not.is_some();
         says.then(|| Box::new(combined))
     }

@@ -1,11 +1,11 @@
-//! The formats that texts of custom resources may be required to have. Any other format is ignored, as upstream ignores it.
+//! The string formats that are validated in custom resources. As upstream does, other formats are ignored.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api_machinery::names;
 use api_machinery::quantity::Quantity;
 
-/// A format by the name that the schema has for it.
+/// A `format` and its validator.
 #[derive(Debug)]
 pub(super) struct Format {
     pub name: &'static str,
@@ -13,7 +13,7 @@ pub(super) struct Format {
 }
 
 impl Format {
-    /// Whether a text has it.
+    /// Whether a string has this format.
     pub fn fits(&self, text: &str) -> bool {
         (self.check)(text)
     }
@@ -57,7 +57,7 @@ static TEXTS: [Format; 28] = [
     format("k8s-long-name", |text| names::is_dns1123_subdomain(text).is_empty()),
 ];
 
-/// Those of numbers say no more than what a value of another type should have been.
+/// Numeric formats only affect the message about a value of the wrong type.
 static NUMBERS: [(&str, Format); 4] = [
     ("integer", format("int32", |_| true)),
     ("integer", format("int64", |_| true)),
@@ -113,7 +113,7 @@ fn is_host_and_port(host: &str) -> bool {
     port.bytes().all(|byte| byte.is_ascii_digit()) && !host.contains([' ', '<', '>', '"', '\\', '^', '`'])
 }
 
-/// An address with or without a name before it.
+/// An address, with or without a display name.
 fn is_email(text: &str) -> bool {
     let text = text.trim();
     let address = match text.strip_suffix('>') {
@@ -217,7 +217,7 @@ fn is_isbn13(text: &str) -> bool {
     text.len() == 13 && sum.is_some_and(|sum| sum.is_multiple_of(10))
 }
 
-/// A number of a known issuer whose last digit agrees with the others.
+/// A known issuer prefix and a valid Luhn checksum.
 fn is_credit_card(text: &str) -> bool {
     let digits: Vec<u32> = text.chars().filter_map(|c| c.to_digit(10)).collect();
     let number: String = text.chars().filter(char::is_ascii_digit).collect();

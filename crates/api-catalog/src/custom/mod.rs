@@ -1,16 +1,16 @@
-//! Custom resources: from a CustomResourceDefinition to catalogue entries, one for each version.
+//! Custom resources: turns a CustomResourceDefinition into one catalog entry per version.
 //!
-//! Names, scope, subresources, columns and selectable fields are read at once. Schemas are large and many are never
-//! used: what an object looks like, what its values may be and what its rules say are worked out when they are first
-//! asked for. Whether a definition is valid, and whether its names are free, is not looked at here.
+//! Names, scope, subresources, columns and selectable fields are read eagerly. Schemas are large and often unused, so
+//! structure, value validations and CEL rules are compiled on first use. The CRD's validity and name conflicts are not
+//! checked here.
 
 mod check;
 mod formats;
-mod judge;
 mod objects;
 mod openapi;
 mod scheme;
 mod structure;
+mod validate;
 mod versions;
 
 use std::sync::Arc;
@@ -26,34 +26,34 @@ use serde_json::Value;
 pub use scheme::Scheme;
 pub use versions::compare;
 
-/// Why a value defines nothing.
+/// Why a CRD cannot be served.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// A field is not there or has another type.
+    /// A field is missing or has the wrong type.
     #[error("{0}: missing or of the wrong type")]
     Missing(&'static str),
-    /// No version is the one that is stored, or several are.
+    /// There is no storage version, or more than one.
     #[error("spec.versions: must have exactly one version marked as storage version")]
     Storage,
 }
 
-/// What a CustomResourceDefinition defines.
+/// The resources that a CRD defines.
 #[derive(Clone, Debug)]
 pub struct Definition {
     /// All versions, the preferred one first, served or not.
     pub versions: Vec<Version>,
-    /// Which of them objects are stored in.
+    /// The index of the storage version.
     storage: usize,
 }
 
 /// One version of a custom resource.
 #[derive(Clone, Debug)]
 pub struct Version {
-    /// Its catalogue entry; the name of the version is there.
+    /// The catalog entry, which has the version's name.
     pub resource: Arc<Resource>,
     /// Whether clients may use it.
     pub served: bool,
-    /// What clients that use it are warned of.
+    /// The deprecation warning, if any.
     pub deprecation: Option<String>,
 }
 
@@ -69,18 +69,20 @@ impl Definition {
     }
 }
 
-/// Reads a definition that is known to be valid.
+/// Reads a validated CRD.
 ///
 /// # Errors
-/// It has not even the form of one.
+///
+/// The value does not have the shape of a CRD.
 pub fn define(definition: &Value) -> Result<Definition, Error> {
     read(definition, scheme::text)
 }
 
-/// The same for a definition that is stored as `text`, of which the schemas stay a part: they take no memory of their own.
+/// As [`define`], for a CRD that is stored as `text`. The schemas share its memory.
 ///
 /// # Errors
-/// It has not even the form of one.
+///
+/// The value does not have the shape of a CRD.
 pub fn define_stored(definition: &Value, text: &Bytes) -> Result<Definition, Error> {
     let schemas = scheme::texts(text).unwrap_or_default();
     read(definition, |version| {
@@ -109,8 +111,8 @@ fn read(definition: &Value, text: impl Fn(&Value) -> Bytes) -> Result<Definition
     Ok(Definition { versions: versions.collect(), storage })
 }
 
-/// Checks a default of a part of a schema: it must be a value of that part, and nothing of it may be unknown there.
-pub(crate) fn judge_default(schema: &Value, default: &Value, path: &Path<'_>, errors: &mut Errors) {
+/// Checks that a default is valid against its schema and has no unknown fields.
+pub(crate) fn validate_default(schema: &Value, default: &Value, path: &Path<'_>, errors: &mut Errors) {
     let arena = structure::part(schema, crate::schemas::arena());
     let mut pruned = default.clone();
     if !api_machinery::structural::prune(&mut pruned, arena.view(structure::ROOT)).is_empty() {
@@ -118,8 +120,8 @@ pub(crate) fn judge_default(schema: &Value, default: &Value, path: &Path<'_>, er
     }
     let check = check::Check::read(schema);
     let mut wrong = Vec::new();
-    judge::judge(&check, default, None, path, &mut wrong);
-    // Upstream looks at a default by itself, so details name the way from there.
+    validate::validate_value(&check, default, None, path, &mut wrong);
+    // Upstream validates a default on its own, so paths in details are relative to it.
     let place = path.to_string();
     for error in &mut wrong {
         if let Some(rest) = error.detail.strip_prefix(&place) {
@@ -145,7 +147,7 @@ fn texts(from: &Value) -> Vec<Text> {
     words.map(|word| Text::Owned(word.to_owned())).collect()
 }
 
-/// A text, or what it is when there is none.
+/// A string, or a fallback if it is unset.
 fn text_or(from: &Value, otherwise: impl FnOnce() -> String) -> Text {
     let text = from.as_str().filter(|text| !text.is_empty());
     Text::Owned(text.map_or_else(otherwise, str::to_owned))

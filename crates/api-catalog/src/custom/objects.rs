@@ -1,5 +1,5 @@
-//! What is held against whole objects and lists beyond values: duplicates where items are told apart, objects inside of
-//! objects, and what a scale reads.
+//! Validation of custom resources beyond values: duplicates in `set` and `map` lists, embedded resources, and the scale
+//! subresource's paths.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::check::{Check, List};
 
-/// The indices of items that are there already, each value once.
+/// The indices of duplicate items, once per value.
 pub(super) fn duplicates<'a>(items: impl Iterator<Item = &'a Value>) -> impl Iterator<Item = usize> {
     let mut seen: BTreeMap<String, usize> = BTreeMap::new();
     items.enumerate().filter_map(move |(index, item)| {
@@ -21,7 +21,7 @@ pub(super) fn duplicates<'a>(items: impl Iterator<Item = &'a Value>) -> impl Ite
     })
 }
 
-/// Sets and maps in which something is twice.
+/// Reports duplicates in `set` and `map` lists.
 pub(super) fn lists(check: &Check, value: &Value, path: &Path<'_>, errors: &mut Errors) {
     match value {
         Value::Object(fields) => {
@@ -70,7 +70,7 @@ fn list_map(keys: &[Box<str>], items: &[Value], path: &Path<'_>, errors: &mut Er
     }
 }
 
-/// Objects inside of the object: of which kind they are, and their metadata.
+/// Validates the kind and metadata of embedded resources.
 pub(super) fn embedded(check: &Check, value: &Value, path: &Path<'_>, errors: &mut Errors) {
     match value {
         Value::Object(fields) => {
@@ -121,7 +121,7 @@ fn identity(fields: &Map<String, Value>, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// What a scale reads must be what a scale can say.
+/// The values at the scale subresource's paths must fit a Scale.
 pub(super) fn scale(paths: &ScalePaths, object: &Value, errors: &mut Errors) {
     for pointer in [&paths.spec_replicas, &paths.status_replicas] {
         let at = dotted(pointer);

@@ -1,13 +1,13 @@
-//! The schema of a custom resource as OpenAPI documents have it.
+//! Publishes a custom resource's schema in OpenAPI documents.
 //!
-//! Version 2 cannot say all: upstream leaves out what makes kubectl of old refuse good objects, and so does this.
+//! As upstream does, v2 omits what would make old kubectl versions reject valid objects.
 
 use serde_json::{Map, Value, json};
 
 use super::structure::{MAX_DEPTH, OBJECT_META, flag};
 
-/// What both versions of OpenAPI show of a schema, as it is.
-const SHOWN: [&str; 24] = [
+/// The keywords that OpenAPI v2 and v3 publish unchanged.
+const PUBLISHED_KEYWORDS: [&str; 24] = [
     "default",
     "description",
     "enum",
@@ -34,7 +34,7 @@ const SHOWN: [&str; 24] = [
     "x-kubernetes-validations",
 ];
 
-/// Shown where they are true.
+/// The keywords that are published only when true.
 const FLAGS: [&str; 4] = [
     "nullable",
     "x-kubernetes-embedded-resource",
@@ -42,7 +42,7 @@ const FLAGS: [&str; 4] = [
     "x-kubernetes-preserve-unknown-fields",
 ];
 
-/// The schema of a resource. What it says of metadata is what is true of all objects.
+/// The published schema of a resource, with the standard `metadata`.
 pub(super) fn document(schema: &Value, v2: bool, reference: &mut dyn FnMut(&str) -> Value) -> Value {
     if !schema.is_object() || (v2 && flag(schema, "x-kubernetes-preserve-unknown-fields")) {
         return json!({"type": "object"});
@@ -63,7 +63,7 @@ impl Writer<'_> {
         let mut out = Map::new();
         let Some(fields) = schema.as_object().filter(|_| depth <= MAX_DEPTH) else { return out };
         for (name, value) in fields {
-            let shown = SHOWN.contains(&name.as_str()) && !value.is_null();
+            let shown = PUBLISHED_KEYWORDS.contains(&name.as_str()) && !value.is_null();
             if shown || (FLAGS.contains(&name.as_str()) && *value == true) {
                 out.insert(name.clone(), value.clone());
             }
@@ -110,7 +110,7 @@ impl Writer<'_> {
         Value::Object(self.schema(schema, depth + 1))
     }
 
-    /// What every object has. The document adds the standard descriptions.
+    /// `apiVersion`, `kind` and `metadata`. The document adds the standard descriptions.
     fn identity(&mut self, out: &mut Map<String, Value>) {
         let properties = out.entry("properties").or_insert_with(|| json!({}));
         let Some(properties) = properties.as_object_mut() else { return };
@@ -135,7 +135,7 @@ fn is_open(schema: &Value) -> bool {
     flag(schema, "x-kubernetes-preserve-unknown-fields")
 }
 
-/// Leaves out what version 2 cannot say, and what kubectl misreads.
+/// Omits what OpenAPI v2 cannot express, and what kubectl misreads.
 fn simplify(out: &mut Map<String, Value>, schema: &Value) {
     for name in ["allOf", "anyOf", "oneOf", "not", "nullable"] {
         out.remove(name);

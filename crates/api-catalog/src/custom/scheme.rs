@@ -1,4 +1,4 @@
-//! What one version says of its objects, kept as the text of its schema until somebody needs to know.
+//! The schema of a CRD version, kept as text until first use.
 
 use std::borrow::Cow;
 use std::sync::OnceLock;
@@ -13,7 +13,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::check::Check;
-use super::judge::judge;
+use super::validate::validate_value;
 use super::{objects, structure};
 
 /// The schema of one version.
@@ -24,7 +24,7 @@ pub struct Scheme {
     compiled: OnceLock<Compiled>,
 }
 
-/// What values are held against, worked out together at the first object.
+/// The value validations and CEL rules, compiled when the first object is validated.
 #[derive(Debug)]
 struct Compiled {
     check: Check,
@@ -36,7 +36,7 @@ impl Scheme {
         Scheme { text, scale, compiled: OnceLock::new() }
     }
 
-    /// What objects look like, worked out when it is first asked for.
+    /// The structure, built on first use.
     pub(super) fn structure(&self) -> SchemaRef {
         let text = self.text.clone();
         let arena = SharedArena::later(move || structure::arena(&schema(&text), crate::schemas::arena()));
@@ -51,7 +51,7 @@ impl Scheme {
     fn compiled(&self) -> &Compiled {
         self.compiled.get_or_init(|| {
             let schema = schema(&self.text);
-            // What is wrong with a rule was said when the definition was written; it is not evaluated.
+            // Compile errors were reported when the CRD was written. Such a rule is not evaluated.
             let rules = rules::compile(&schema, &Path::root(), &mut Errors::new());
             Compiled { check: Check::read(&schema), rules }
         })
@@ -61,7 +61,7 @@ impl Scheme {
         let Compiled { check, rules } = self.compiled();
         let root = Path::root();
         let mut wrong = Vec::new();
-        judge(check, new, old, &root, &mut wrong);
+        validate_value(check, new, old, &root, &mut wrong);
         errors.extend(wrong);
         if let Some(paths) = &self.scale {
             objects::scale(paths, new, errors);
@@ -97,7 +97,7 @@ impl Scheme {
     }
 }
 
-/// Rules are not evaluated over what is not what they expect.
+/// The errors that prevent the evaluation of CEL rules.
 const BLOCKING: [ErrorKind; 5] = [
     ErrorKind::NotSupported,
     ErrorKind::Required,
@@ -108,7 +108,7 @@ const BLOCKING: [ErrorKind; 5] = [
 const UNCHECKED: &str = "some validation rules were not checked because the object was invalid; correct the existing \
                          errors to complete validation";
 
-/// The schema as a value. Without one nothing is known of objects but that they are objects.
+/// The parsed schema. Without one, any object is accepted.
 fn schema(text: &[u8]) -> Value {
     serde_json::from_slice(text).unwrap_or_default()
 }
@@ -118,7 +118,7 @@ pub(super) fn text(version: &Value) -> Bytes {
     version["schema"]["openAPIV3Schema"].to_string().into()
 }
 
-/// Where in a stored definition the schemas are: by version, as parts of the definition's own text.
+/// Each version's schema, as a slice of the stored CRD's text.
 pub(super) fn texts(definition: &Bytes) -> Option<Vec<(String, Bytes)>> {
     let read: Stored<'_> = serde_json::from_slice(definition).ok()?;
     let text = |schema: &RawValue| definition.slice_ref(schema.get().as_bytes());

@@ -1,13 +1,13 @@
-//! What objects look like: the nodes that decoding, pruning, defaulting and applying walk, from a structural schema.
+//! Builds the nodes that decoding, pruning, defaulting and server-side apply walk, from a structural schema.
 //!
-//! Of values nothing but types is kept here.
+//! Value validations other than types are not kept here.
 
 use api_machinery::schema::{Arena, Field, Format, Kind, ListType, Node, NodeId, View};
 use serde_json::Value;
 
 /// The metadata of every object.
 pub(super) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
-/// The deepest schema that is looked at; below it everything is kept.
+/// The maximum schema depth. Deeper fields are preserved.
 pub(super) const MAX_DEPTH: usize = 100;
 
 /// The root of an arena that [`arena`] made.
@@ -104,7 +104,7 @@ impl Writer<'_> {
     fn object(&mut self, schema: &Value, root: bool, depth: usize) -> Kind {
         match &schema["additionalProperties"] {
             values @ Value::Object(_) => return Kind::Map(self.add(values, depth + 1)),
-            // Whatever is in there has no fields that are known.
+            // Free-form values.
             Value::Bool(true) => return Kind::Map(self.arena.add(Node::of(Kind::Object(Vec::new())))),
             _ => {}
         }
@@ -145,7 +145,7 @@ impl Writer<'_> {
         reference
     }
 
-    /// Copies a schema that does not mention itself.
+    /// Copies a non-recursive schema.
     fn copy(&mut self, from: View<'_>) -> NodeId {
         let below = |id: NodeId| from.arena.view(id);
         let kind = match &from.node().kind {

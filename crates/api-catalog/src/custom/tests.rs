@@ -1,4 +1,4 @@
-//! What a definition's names, versions and subresources become.
+//! Tests of the resources that a CRD's names, versions and subresources define.
 
 use super::*;
 use serde_json::json;

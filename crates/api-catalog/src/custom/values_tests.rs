@@ -1,4 +1,4 @@
-//! What is said of values, in upstream's words: a table of schemas of one field and what becomes of values there.
+//! Table-driven tests of value validation and its messages.
 
 use super::*;
 use serde_json::json;

@@ -1,10 +1,10 @@
-//! The order of versions, and what is said of deprecated ones.
+//! Version priority and deprecation warnings of CRDs.
 
 use std::cmp::Ordering;
 
 use serde_json::Value;
 
-/// How mature a version is, and its numbers. `v1` is above all betas, those are above all alphas.
+/// The sort key of a version: GA above beta above alpha, then by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     stability: u8,
@@ -29,8 +29,8 @@ fn rank(name: &str) -> Option<Rank> {
     Some(Rank { stability, major, minor: number(minor)? })
 }
 
-/// Which of two versions is preferred, the greater one: `v10`, `v2`, `v1`, `v11beta2`, `v3beta1`, `v12alpha1`, and then
-/// what is no such name, the first in the alphabet before the others.
+/// Orders versions by priority, greatest first: `v10`, `v2`, `v1`, `v11beta2`, `v3beta1`, `v12alpha1`, then other names
+/// alphabetically.
 pub fn compare(a: &str, b: &str) -> Ordering {
     match (rank(a), rank(b)) {
         (Some(first), Some(second)) => first.cmp(&second),

@@ -1,4 +1,4 @@
-//! `networking.k8s.io/v1`: ingresses, network policies, service address ranges.
+//! `networking.k8s.io/v1`: Ingresses, IngressClasses, NetworkPolicies, ServiceCIDRs and IPAddresses.
 
 mod validate;
 
@@ -11,13 +11,13 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::entry::{Family, columns, computed, keep_spec_and_metadata, selectable, texts, with_status};
+use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, selectable, texts, with_status};
 use crate::fill::{Fill, at_mut, each_mut, fill, get, set, text};
 use crate::print::{NONE, or_none, selector};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.networking.v1";
-    let family = Family { arena, group: "networking.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "networking.k8s.io", version: "v1", package };
     vec![
         ingress_class(&family),
         ingress(&family),
@@ -27,7 +27,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     ]
 }
 
-fn ingress_class(family: &Family) -> Resource {
+fn ingress_class(family: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         columns: columns(&[
@@ -58,7 +58,7 @@ fn class_parameters(class: &Value, _: Timestamp) -> Value {
     Value::from(format!("{kind}/{}", text(parameters, "name")))
 }
 
-fn ingress(family: &Family) -> Resource {
+fn ingress(family: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ing"]),
         subresources: with_status(),
@@ -103,7 +103,7 @@ fn ports(ingress: &Value) -> Value {
     Value::from(if tls { "80, 443" } else { "80" })
 }
 
-fn ip_address(family: &Family) -> Resource {
+fn ip_address(family: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ip"]),
         columns: columns(&[("ParentRef", "string", 0, computed(parent))]),
@@ -126,7 +126,7 @@ fn parent(address: &Value, _: Timestamp) -> Value {
     Value::from(if group.is_empty() { parts.join("/") } else { format!("{group}/{}", parts.join("/")) })
 }
 
-fn policy(family: &Family) -> Resource {
+fn policy(family: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["netpol"]),
         has_generation: true,
@@ -154,7 +154,7 @@ fn policy_defaults(policy: &mut Value) {
     }
 }
 
-fn service_cidr(family: &Family) -> Resource {
+fn service_cidr(family: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         columns: columns(&[

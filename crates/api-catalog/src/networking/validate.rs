@@ -1,4 +1,4 @@
-//! What ingresses, their classes, network policies and service address ranges must be.
+//! Validation of the kinds of `networking.k8s.io`.
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::names;
@@ -9,8 +9,7 @@ use crate::at::At;
 use crate::check;
 use crate::fill::text;
 
-/// The longest name of a class's controller, in bytes.
-const LONGEST_CONTROLLER: usize = 250;
+const MAX_CONTROLLER_BYTES: usize = 250;
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
@@ -33,8 +32,8 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
     let spec = root.get("spec");
     let controller = spec.get("controller");
     if controller.must_be_set(e) {
-        if controller.text().len() > LONGEST_CONTROLLER {
-            controller.too_long(e, LONGEST_CONTROLLER);
+        if controller.text().len() > MAX_CONTROLLER_BYTES {
+            controller.too_long(e, MAX_CONTROLLER_BYTES);
         }
         domain_prefixed_path(&controller, e);
     }
@@ -57,7 +56,7 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
     }
 }
 
-/// Something of another kind, by its name.
+/// A typed local object reference.
 fn object_reference(reference: &At, e: &mut Errors) {
     let group = reference.get("apiGroup");
     if group.is_set() {
@@ -123,7 +122,7 @@ pub(super) fn ingress(ingress: &Value, e: &mut Errors) {
     }
 }
 
-/// The older annotation says the same as the field.
+/// The deprecated class annotation must equal `ingressClassName`.
 pub(super) fn new_ingress(ingress: &Value, e: &mut Errors) {
     let root = At::root(ingress);
     let (spec, metadata) = (root.get("spec"), root.get("metadata"));

@@ -1,4 +1,4 @@
-//! `storage.k8s.io/v1`: classes, drivers and attachments of volumes.
+//! `storage.k8s.io/v1`: StorageClasses, CSI objects and VolumeAttachments.
 
 mod validate;
 
@@ -10,11 +10,12 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{Family, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, texts, with_status};
 use crate::fill::{Fill, fill, get, object_at, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family = Family { arena, group: "storage.k8s.io", version: "v1", package: "io.k8s.api.storage.v1" };
+    let family =
+        GroupVersion { arena, group: "storage.k8s.io", version: "v1", package: "io.k8s.api.storage.v1" };
     vec![
         driver(&family),
         node(&family),
@@ -25,7 +26,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     ]
 }
 
-fn driver(family: &Family) -> Resource {
+fn driver(family: &GroupVersion) -> Resource {
     let flag = |field: &'static str| Cell::Path(format!(".spec.{field}").into());
     Resource {
         columns: columns(&[
@@ -94,7 +95,7 @@ fn driver_defaults(driver: &mut Value) {
     }
 }
 
-fn node(family: &Family) -> Resource {
+fn node(family: &GroupVersion) -> Resource {
     Resource {
         columns: columns(&[
             (
@@ -115,7 +116,7 @@ fn node(family: &Family) -> Resource {
     }
 }
 
-fn capacity(family: &Family) -> Resource {
+fn capacity(family: &GroupVersion) -> Resource {
     Resource {
         columns: columns(&[
             ("StorageClassName", "string", 0, Cell::Path(".storageClassName".into())),
@@ -138,7 +139,7 @@ fn capacity(family: &Family) -> Resource {
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
-fn class(family: &Family) -> Resource {
+fn class(family: &GroupVersion) -> Resource {
     let mut all = columns(&[
         ("Provisioner", "string", 0, Cell::Path(".provisioner".into())),
         ("ReclaimPolicy", "string", 0, computed(|c, _| or(c, "reclaimPolicy", "Delete"))),
@@ -183,7 +184,7 @@ fn or(object: &Value, field: &str, default: &'static str) -> Value {
     Value::from(if text(object, field).is_empty() { default } else { text(object, field) })
 }
 
-fn attachment(family: &Family) -> Resource {
+fn attachment(family: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         columns: columns(&[
@@ -206,7 +207,7 @@ fn attachment(family: &Family) -> Resource {
     }
 }
 
-fn attributes_class(family: &Family) -> Resource {
+fn attributes_class(family: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["vac"]),
         columns: columns(&[

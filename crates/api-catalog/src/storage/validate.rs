@@ -1,4 +1,4 @@
-//! What classes, drivers, capacities and attachments of volumes must be.
+//! Validation of the kinds of `storage.k8s.io`.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +10,16 @@ use crate::at::At;
 use crate::check::{self, resources};
 use crate::core::{driver_name, inline_volume};
 
-/// The most parameters of a class, and the most bytes of all of them.
-const MOST_PARAMETERS: usize = 512;
-const LONGEST_PARAMETERS: usize = 256 * 1024;
-/// The longest name that a driver gives a node, in bytes.
-const LONGEST_NODE_ID: usize = 256;
-/// The shortest and the longest life of a token, in seconds.
-const TOKEN_LIFE: (i64, i64) = (600, 1 << 32);
-/// The shortest period of asking a driver how many volumes a node takes, in seconds.
-const SHORTEST_PERIOD: i64 = 10;
+/// The limits on the number and the total size of a class's parameters.
+const MAX_PARAMETERS: usize = 512;
+const MAX_PARAMETERS_BYTES: usize = 256 * 1024;
+const MAX_NODE_ID_BYTES: usize = 256;
+/// The minimum and maximum lifetime of a token.
+const TOKEN_LIFETIME_SECONDS: (i64, i64) = (600, 1 << 32);
+/// The minimum of `nodeAllocatableUpdatePeriodSeconds`.
+const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
-/// Fields that nothing changes.
+/// Forbids changes to these fields.
 pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     for field in fields {
@@ -67,8 +66,8 @@ fn provisioner(provisioner: &At, e: &mut Errors) {
 }
 
 fn parameters(parameters: &At, e: &mut Errors) {
-    if parameters.len_of_map() > MOST_PARAMETERS {
-        return parameters.too_long(e, MOST_PARAMETERS);
+    if parameters.len_of_map() > MAX_PARAMETERS {
+        return parameters.too_long(e, MAX_PARAMETERS);
     }
     let mut size = 0;
     for (key, value) in parameters.entries() {
@@ -77,12 +76,12 @@ fn parameters(parameters: &At, e: &mut Errors) {
         }
         size += key.len() + value.text().len();
     }
-    if size > LONGEST_PARAMETERS {
-        parameters.too_long(e, LONGEST_PARAMETERS);
+    if size > MAX_PARAMETERS_BYTES {
+        parameters.too_long(e, MAX_PARAMETERS_BYTES);
     }
 }
 
-/// The labels of a topology, which two terms must not have in common: keys and values.
+/// The keys and values of a topology term, for finding duplicates.
 fn topology_term<'v>(expressions: &At<'_, 'v>, e: &mut Errors) -> BTreeSet<(&'v str, Vec<&'v str>)> {
     let mut term = BTreeSet::new();
     let mut keys = BTreeSet::new();
@@ -117,10 +116,10 @@ pub(super) fn driver(driver: &Value, e: &mut Errors) {
             continue;
         }
         match life.int() {
-            Some(seconds) if seconds < TOKEN_LIFE.0 => {
+            Some(seconds) if seconds < TOKEN_LIFETIME_SECONDS.0 => {
                 life.invalid(e, "may not specify a duration less than 10 minutes");
             }
-            Some(seconds) if seconds > TOKEN_LIFE.1 => {
+            Some(seconds) if seconds > TOKEN_LIFETIME_SECONDS.1 => {
                 life.invalid(e, "may not specify a duration larger than 2^32 seconds");
             }
             _ => {}
@@ -131,7 +130,7 @@ pub(super) fn driver(driver: &Value, e: &mut Errors) {
         modes.not_supported_as(e, mode, &["Persistent", "Ephemeral"]);
     }
     let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
-    if period.int().is_some_and(|seconds| seconds < SHORTEST_PERIOD) {
+    if period.int().is_some_and(|seconds| seconds < MIN_UPDATE_PERIOD_SECONDS) {
         period.invalid(e, "must be greater than or equal to 10 seconds");
     }
 }
@@ -155,8 +154,8 @@ pub(super) fn node(node: &Value, e: &mut Errors) {
         let (name, id) = (driver.get("name"), driver.get("nodeID"));
         driver_name(&name, e);
         id.must_be_set(e);
-        if id.text().len() > LONGEST_NODE_ID {
-            id.invalid(e, format!("must be {LONGEST_NODE_ID} characters or less"));
+        if id.text().len() > MAX_NODE_ID_BYTES {
+            id.invalid(e, format!("must be {MAX_NODE_ID_BYTES} characters or less"));
         }
         let allocatable = driver.get("allocatable");
         check::not_negative(&allocatable.get("count"), e);
@@ -178,7 +177,7 @@ pub(super) fn node(node: &Value, e: &mut Errors) {
     }
 }
 
-/// A driver that stays on a node stays as it is there, but for how many volumes it takes.
+/// Only the allocatable count of a registered driver may change.
 pub(super) fn node_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     let (spec, before) = (new.get("spec"), old.get("spec"));
@@ -216,10 +215,10 @@ pub(super) fn attachment(attachment: &Value, e: &mut Errors) {
     spec.get("attacher").must_be_set(e);
     let source = spec.get("source");
     let (inline, named) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
-    const ONE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+    const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (inline.is_set(), named.is_set()) {
-        (false, false) => source.required(e, ONE),
-        (true, true) => source.forbidden(e, ONE),
+        (false, false) => source.required(e, ONE_SOURCE),
+        (true, true) => source.forbidden(e, ONE_SOURCE),
         (false, true) if named.is_empty() => {
             named.required(e, "must specify non empty persistentVolumeName");
         }
@@ -253,7 +252,7 @@ pub(super) fn attachment_status(new: &Value, _: &Value, e: &mut Errors) {
     }
 }
 
-/// What `v1` asks for beyond what its predecessors did.
+/// The checks that `v1` added to those of the beta versions.
 pub(super) fn new_attachment(attachment: &Value, e: &mut Errors) {
     let root = At::root(attachment);
     let spec = root.get("spec");

@@ -1,4 +1,4 @@
-//! A bounded list of warnings, and a walk over the places that they are about.
+//! A bounded list of warnings, and a walk over the fields that they are about.
 
 use std::fmt::Display;
 

@@ -6,7 +6,7 @@ use super::collector::Warnings;
 use crate::at::At;
 use crate::check;
 
-const FUTURE: &str = "will be considered invalid in a future Kubernetes release: use";
+const INVALID_IN_FUTURE: &str = "will be considered invalid in a future Kubernetes release: use";
 const CANONICAL: &str = "should be in RFC 5952 canonical format";
 
 pub(super) fn address(at: &At, w: &mut Warnings) {
@@ -14,7 +14,9 @@ pub(super) fn address(at: &At, w: &mut Warnings) {
     let Some(address) = check::parse_sloppy_ip(text).map(|address| address.to_canonical()) else { return };
     match address {
         _ if address.to_string() == text => {}
-        IpAddr::V4(_) => w.at(at, format_args!("non-standard IP address {text:?} {FUTURE} \"{address}\"")),
+        IpAddr::V4(_) => {
+            w.at(at, format_args!("non-standard IP address {text:?} {INVALID_IN_FUTURE} \"{address}\""))
+        }
         IpAddr::V6(_) => w.at(at, format_args!("IPv6 address {text:?} {CANONICAL} (\"{address}\")")),
     }
 }
@@ -31,7 +33,7 @@ pub(super) fn cidr(at: &At, w: &mut Warnings) {
         w.at(at, format_args!("CIDR value {text:?} is ambiguous in this context ({choice})"));
     }
     if check::cidr_has_leading_zeros(text) || address != address.to_canonical() {
-        w.at(at, format_args!("non-standard CIDR value {text:?} {FUTURE} {canonical:?}"));
+        w.at(at, format_args!("non-standard CIDR value {text:?} {INVALID_IN_FUTURE} {canonical:?}"));
     } else if address == base && text != canonical {
         w.at(at, format_args!("IPv6 CIDR value {text:?} {CANONICAL} ({canonical:?})"));
     }

@@ -19,7 +19,7 @@ const USE_SYSCTLS_FIELD: &str = r#"non-functional in v1.11+; use the "sysctls" f
 /// A port is compared with at most this many earlier ones of the same number and protocol.
 const MAX_COMPARED_PORTS: usize = 256;
 
-/// What holds the spec.
+/// Whether the spec is that of a pod or of a template.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Holder {
     Pod,

@@ -1,4 +1,4 @@
-//! The columns of pods, and the word that sums up a pod's state.
+//! Table columns of pods, including the STATUS summary.
 
 use api_machinery::clock;
 use api_machinery::resource::{Cell, Column};
@@ -49,7 +49,7 @@ fn is_true(condition: &Value) -> bool {
     text(condition, "status") == "True"
 }
 
-/// What a line about a pod says.
+/// The computed cells of a pod's table row.
 #[derive(Default)]
 struct Summary {
     reason: String,
@@ -164,7 +164,7 @@ impl Summary {
     }
 }
 
-/// Restarts of several containers, and when the last was.
+/// The restart count of several containers, and the time of the last restart.
 #[derive(Default)]
 struct Restarts {
     count: i64,

@@ -1,4 +1,4 @@
-//! Validation of containers of all three sorts: names, images, ports, environment, mounts, and what each sort may not have.
+//! Validation of regular, init and ephemeral containers.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::at::At;
 use crate::check::table::{LABEL, Rule, Table, follow};
 use crate::check::{self, resources};
 
-/// Fields of every container that no other field bears on, up to its mounts and after them.
+/// Declarative container rules, split to keep upstream's error order: before and after the mounts.
 const BEFORE_MOUNTS: &Table = &[
     ("name", Rule::RequiredName(LABEL)),
     ("image", Rule::Required),
@@ -251,7 +251,7 @@ fn value_from(from: &At, has_value: bool, e: &mut Errors) {
     }
 }
 
-/// What the environment may take from the pod.
+/// The downward API fields allowed in environment variables.
 const ENV_FIELDS: &[&str] = &[
     "metadata.name",
     "metadata.namespace",
@@ -264,11 +264,11 @@ const ENV_FIELDS: &[&str] = &[
     "status.podIPs",
 ];
 
-/// What volumes may take from the pod.
+/// The downward API fields allowed in volumes.
 pub(crate) const VOLUME_FIELDS: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
 
-/// All that a field reference of `v1` can name.
+/// All field paths that a `v1` field reference can name.
 const KNOWN_FIELDS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",

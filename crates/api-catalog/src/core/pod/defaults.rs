@@ -1,7 +1,6 @@
-//! What a pod, or a pod template, gets for the fields that a client left out.
+//! Defaulting of pods and pod templates.
 //!
-//! The same for pods and templates but where noted. Admission (service account, priority, default tolerations) is
-//! not done here.
+//! Admission adds the service account, the priority and default tolerations.
 
 use serde_json::{Value, json};
 
@@ -69,7 +68,7 @@ pub fn pod_spec(spec: &mut Value) {
     }
 }
 
-/// A pod in the host's network listens where it listens. Pods only: a template keeps what was written.
+/// With `hostNetwork`, `hostPort` defaults to `containerPort`. Pods only, not templates.
 fn host_ports(container: &mut Value) {
     for port in each_mut(container, "ports") {
         if port.get("hostPort").and_then(Value::as_i64).unwrap_or(0) == 0
@@ -142,7 +141,7 @@ fn resource_divisor(field: Option<&mut Value>) {
     }
 }
 
-/// `:latest` and no tag are pulled always, anything pinned once.
+/// Always for `:latest` or no tag; IfNotPresent otherwise.
 fn pull_policy(image: &str) -> &'static str {
     let (name, digest) = match image.split_once('@') {
         Some((name, digest)) => (name, Some(digest)),
@@ -157,7 +156,7 @@ fn pull_policy(image: &str) -> &'static str {
     }
 }
 
-/// Whether a text is an image name without tag or digest. What cannot be parsed has no tag `latest`.
+/// Whether a string is an image name without tag or digest. An unparsable name does not count as `latest`.
 fn is_repository(name: &str) -> bool {
     const MAX_PATH: usize = 255;
     let is_registry =
@@ -256,7 +255,7 @@ fn downward_items(source: &mut Value) {
     }
 }
 
-/// A limit without a request is a request too. Pods only: a template keeps what was written.
+/// A request defaults to the limit. Pods only, not templates.
 fn requests_from_limits(container: &mut Value) {
     let Some(limits) = at(container, &["resources", "limits"]).and_then(Value::as_object).cloned() else {
         return;

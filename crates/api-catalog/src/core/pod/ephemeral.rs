@@ -1,4 +1,4 @@
-//! `pods/ephemeralcontainers`: containers are added to a pod that runs, and stay.
+//! `pods/ephemeralcontainers`: containers can be added to a pod, but not changed or removed.
 
 use api_machinery::field::Errors;
 use api_machinery::meta;

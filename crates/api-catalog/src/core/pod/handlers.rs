@@ -75,7 +75,7 @@ fn lifecycle(lifecycle: &At, grace: i64, e: &mut Errors) {
     }
 }
 
-/// Exactly one way of asking.
+/// Exactly one handler type must be set.
 fn handler(at: &At, ways: &[&str], grace: i64, e: &mut Errors) {
     let mut found = 0;
     for way in ways {

@@ -7,7 +7,7 @@ use crate::at::At;
 use crate::check;
 use crate::check::table::{LABEL, Rule, Table};
 
-const MOST_LUN: i64 = 255;
+const MAX_LUN: i64 = 255;
 
 pub(super) const LOCAL_SECRET: Rule = Rule::Object(&[("name", Rule::Required)]);
 
@@ -97,7 +97,7 @@ pub(super) fn fibre_channel(source: &At, e: &mut Errors) {
     }
     if !targets.is_empty() {
         match lun.is_set() {
-            true => check::between(&lun, 0, MOST_LUN, e),
+            true => check::between(&lun, 0, MAX_LUN, e),
             false => lun.required(e, "lun is required if targetWWNs is specified"),
         }
     }
@@ -145,7 +145,7 @@ fn iscsi_with(source: &At, unknown_prefix: &str, e: &mut Errors) {
     if source.get("iqn").must_be_set(e) {
         check_name(&source.get("iqn"), e);
     }
-    check::between(&source.get("lun"), 0, MOST_LUN, e);
+    check::between(&source.get("lun"), 0, MAX_LUN, e);
     let login = ["chapAuthDiscovery", "chapAuthSession"].iter().any(|field| source.get(field).flag());
     if login && !source.get("secretRef").is_set() {
         source.get("secretRef").required(e, "");

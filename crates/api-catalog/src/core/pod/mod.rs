@@ -1,4 +1,4 @@
-//! Pods: defaults, validation, what may change, and what tables show. Templates share defaults and validation.
+//! Pods: defaulting, validation, update strategies and table columns. Templates share defaulting and validation.
 
 pub(crate) mod app_armor;
 pub(crate) mod binding;
@@ -78,8 +78,8 @@ fn prepare_create(pod: &mut Value) {
     }
 }
 
-/// Makes of a pod what it was, for subresources through which one part of its spec changes; gives back the spec that was sent.
-/// Who may change that part may not label the pod, or hold it.
+/// Resets a pod to the stored one and returns the spec that was sent, for subresources that change one part of the
+/// spec. They may not change labels or finalizers.
 fn restored(new: &mut Value, old: &Value) -> Value {
     let wanted = new["spec"].take();
     for field in ["spec", "status"] {
@@ -89,7 +89,7 @@ fn restored(new: &mut Value, old: &Value) -> Value {
     wanted
 }
 
-/// How long a pod may take to end: at once if nothing runs.
+/// The deletion grace period: zero if no container can be running.
 fn grace_period(pod: &Value, requested: Option<i64>) -> i64 {
     let own = pod["spec"]["terminationGracePeriodSeconds"].as_i64();
     let period = requested.or(own).unwrap_or(30);

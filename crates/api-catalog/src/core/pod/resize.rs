@@ -1,7 +1,6 @@
-//! `pods/resize`: what a pod that was made asks for and is limited to changes, without a new pod.
+//! `pods/resize`: in-place changes of a pod's requests and limits (KEP-1287; KEP-5419 for pod-level resources).
 //!
-//! It is judged here whether a change may be asked for (KEP-1287, and KEP-5419 for the pod as a whole); whether it fits the
-//! node, and doing it, is the kubelet's.
+//! This validates the request. The kubelet decides whether it fits the node, and applies it.
 
 use api_machinery::field::Errors;
 use api_machinery::meta;
@@ -16,7 +15,7 @@ use crate::fill::{each_mut, keep_old, remove, text};
 pub(crate) const PART: Part = Part { name: "resize", prepare, validate: resized };
 
 const LISTS: [&str; 2] = ["containers", "initContainers"];
-const ONLY: &str = "only cpu and memory resources are mutable";
+const ONLY_CPU_AND_MEMORY: &str = "only cpu and memory resources are mutable";
 const ONLY_SIDECARS: &str = "only cpu and memory resources for sidecar containers are mutable";
 
 /// Nothing but resources and their policies is taken over. A list with other containers, or in another order, is kept as it
@@ -82,9 +81,9 @@ fn resized(new: &Value, old: &Value, e: &mut Errors) {
     if !same_containers(&spec, &before, e) {
         return;
     }
-    only_compute(&spec, &spec, &before, ONLY, e);
+    only_compute(&spec, &spec, &before, ONLY_CPU_AND_MEMORY, e);
     for (now, then) in spec.get("containers").items().zip(before.get("containers").items()) {
-        only_compute(&spec, &now, &then, ONLY, e);
+        only_compute(&spec, &now, &then, ONLY_CPU_AND_MEMORY, e);
     }
     for (now, then) in spec.get("initContainers").items().zip(before.get("initContainers").items()) {
         if now.get("restartPolicy").text() == "Always" {
@@ -95,14 +94,14 @@ fn resized(new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-/// A kubelet that can resize says what containers have; one that runs them and does not say cannot (KEP-1287, version skew).
+/// A kubelet that supports resizing reports the resources of running containers (KEP-1287, version skew).
 fn is_supported(pod: &Value) -> bool {
     let mut statuses = pod["status"]["containerStatuses"].as_array().into_iter().flatten();
     let running = statuses.find(|status| status["state"]["running"].is_object());
     running.is_none_or(|status| status["resources"].is_object())
 }
 
-/// Of what a pod or a container has, processor and memory may change and come, not go; all else stays.
+/// CPU and memory may be changed or added, but not removed. Other resources are immutable.
 fn only_compute(spec: &At, new: &At, old: &At, changed: &str, e: &mut Errors) {
     let same_policy = check::same(new.get("resizePolicy").value(), old.get("resizePolicy").value());
     let (new, old) = (new.get("resources"), old.get("resources"));

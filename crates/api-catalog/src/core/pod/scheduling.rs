@@ -1,4 +1,4 @@
-//! Validation of what decides where a pod may run: tolerations, affinity, spreading, gates.
+//! Validation of scheduling constraints: tolerations, affinity, topology spread and scheduling gates.
 
 use std::collections::BTreeSet;
 
@@ -65,7 +65,7 @@ pub(crate) fn affinity(affinity: &At, e: &mut Errors) {
     }
 }
 
-/// Terms of which a node must meet one.
+/// A node must match one of the terms.
 pub(crate) fn node_selector(selector: &At, e: &mut Errors) {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
@@ -176,7 +176,7 @@ fn label_keys(term: &At, e: &mut Errors) {
     }
 }
 
-/// A name, which an empty one is not.
+/// A qualified name, which may not be empty.
 pub(crate) fn qualified(name: &At, e: &mut Errors) {
     name.all_invalid(e, QUALIFIED(name.text()));
 }

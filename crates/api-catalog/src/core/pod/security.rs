@@ -54,7 +54,7 @@ pub(crate) fn container(context: &At, spec: &At, e: &mut Errors) {
     {
         context.get("procMount").invalid(e, "`hostUsers` must be false to use `Unmasked`");
     }
-    // Privileges that are given cannot be denied.
+    // A privileged container cannot forbid privilege escalation.
     if context.get("allowPrivilegeEscalation").value() != Some(&Value::Bool(false)) {
         return;
     }

@@ -1,4 +1,4 @@
-//! What can be read off a pod: its quality-of-service class.
+//! A pod's QoS class.
 
 use std::collections::BTreeMap;
 

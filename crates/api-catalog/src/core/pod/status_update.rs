@@ -185,7 +185,7 @@ fn linux_user(user: &At, spec: &At, e: &mut Errors) {
     user.get("supplementalGroups").items().for_each(|group| check::between(&group, 0, MAX_ID, e));
 }
 
-/// A container that ended for good does not run again.
+/// A terminated container that does not restart may not leave that state.
 fn no_revival(new: &At, old: &At, spec: &Value, e: &mut Errors) {
     for (index, before) in old.array().iter().enumerate() {
         let (Some(ended), name) = (at(before, &["state", "terminated"]), text(before, "name")) else {

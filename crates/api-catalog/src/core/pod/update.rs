@@ -1,4 +1,4 @@
-//! What may change in a pod after it was made: very little, and its status by rules.
+//! Validation of pod updates: few fields of the spec are mutable.
 
 use api_machinery::field::Errors;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use crate::at::At;
 use crate::check;
 use crate::fill::{each_mut, keep_old, set, text};
 
-const WHAT_MAY: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
+const MUTABLE_FIELDS_DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 /// Checks an update of the main resource.
 pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
@@ -31,7 +31,7 @@ pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     }
     if !check::same(Some(&unchanged), old.get("spec")) {
         let changed = changed_fields(&unchanged, &old["spec"]);
-        spec.forbidden(e, &format!("{WHAT_MAY}\n{changed}"));
+        spec.forbidden(e, &format!("{MUTABLE_FIELDS_DETAIL}\n{changed}"));
     }
 }
 
@@ -50,7 +50,7 @@ pub(super) fn annotations(new: &At, old: &At, e: &mut Errors) {
     }
 }
 
-/// A deadline may be set, and may come closer.
+/// `activeDeadlineSeconds` may be set or lowered.
 fn deadline(new: &At, old: &At, e: &mut Errors) -> bool {
     let before = e.len();
     match (new.int(), old.int()) {
@@ -92,7 +92,7 @@ fn only_removed_gates(new: &At, old: &At, e: &mut Errors) {
     }
 }
 
-/// The new spec with everything that may change as it was.
+/// The new spec with all mutable fields reset to their old values.
 fn munged(new: &Value, old: &Value) -> Value {
     let mut spec = new.get("spec").cloned().unwrap_or_default();
     let before = old.get("spec").cloned().unwrap_or_default();
@@ -114,7 +114,7 @@ fn munged(new: &Value, old: &Value) -> Value {
     spec
 }
 
-/// A pod that waits at a gate may be narrowed down, never widened.
+/// A gated pod's scheduling directives may only be narrowed.
 fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
     let old = before.value().cloned().unwrap_or_default();
     let (labels, labels_before) = (spec.get("nodeSelector"), before.get("nodeSelector"));
@@ -129,7 +129,7 @@ fn narrowed(unchanged: &mut Value, spec: &At, before: &At, e: &mut Errors) {
     set(unchanged, "affinity", affinity);
 }
 
-/// Terms are alternatives, so none may come; the requirements of one all hold, so they may.
+/// Terms are ORed, so none may be added. A term's requirements are ANDed, so they may.
 fn narrowed_affinity(new: &At, old: &At, e: &mut Errors) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     let (required, required_before) = (new.get(REQUIRED), old.get(REQUIRED));

@@ -1,7 +1,6 @@
-//! Validation of pods and pod templates: the parts, and how they hang together.
+//! Validation of pods and pod templates.
 //!
-//! Containers, volumes, scheduling and security have modules of their own. The same rules run for both; what is only
-//! for pods is said so.
+//! Containers, volumes, scheduling and security contexts have their own modules. Rules apply to both unless noted.
 
 use api_machinery::field::Errors;
 use serde_json::Value;
@@ -35,7 +34,7 @@ pub(crate) fn pod(pod: &Value, e: &mut Errors) {
     }
 }
 
-/// What only a pod that exists may have.
+/// Checks that apply only on create.
 pub(crate) fn new_pod(pod: &Value, e: &mut Errors) {
     let root = At::root(pod);
     let spec = root.get("spec");
@@ -95,8 +94,8 @@ pub(crate) fn template(template: &At, e: &mut Errors) {
 const RESTART: &[&str] = &["Always", "OnFailure", "Never"];
 const DNS: &[&str] = &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
 
-/// Fields of a pod's spec that no other field bears on, in the order in which upstream judges them: up to its
-/// configuration of DNS, from there to the host's namespaces, and after them.
+/// Declarative pod spec rules, split to keep upstream's error order: before the DNS config, up to the host namespaces,
+/// and the rest.
 const BEFORE_DNS: &Table = &[
     ("restartPolicy", Rule::RequiredOneOf(RESTART)),
     ("dnsPolicy", Rule::RequiredOneOf(DNS)),
@@ -209,7 +208,7 @@ fn search_domain(name: &str) -> Vec<String> {
 }
 
 fn hostname_override(spec: &At, e: &mut Errors) {
-    /// Linux takes no longer name.
+    /// Linux's limit on the length of a hostname.
     const MAX: usize = 64;
     let name = spec.get("hostnameOverride");
     if !name.is_set() {
@@ -235,7 +234,7 @@ fn host_aliases(aliases: &At, e: &mut Errors) {
     }
 }
 
-/// Upstream judges it as the limits of a container, and names them.
+/// Upstream validates it as container limits, and reports that path.
 pub(crate) fn overhead(overhead: &At, e: &mut Errors) {
     let as_limits = serde_json::json!({"limits": overhead.value()});
     resources::requirements(&At::named(&overhead.path(), &as_limits), false, e);
@@ -268,7 +267,7 @@ fn resource_claims(claims: &At, e: &mut Errors) {
     }
 }
 
-/// Users of its own are of no use among the host's. Upstream names the fields so.
+/// `hostUsers: false` excludes the host namespaces. The paths are upstream's.
 fn host_users(spec: &At, e: &mut Errors) {
     if spec.get("hostUsers").value() != Some(&Value::Bool(false)) {
         return;
@@ -287,7 +286,7 @@ fn host_users(spec: &At, e: &mut Errors) {
     }
 }
 
-/// In the host's network a container listens where it listens. Upstream does not check init containers.
+/// With `hostNetwork`, `hostPort` must equal `containerPort`. Upstream does not check init containers.
 fn host_ports(spec: &At, is_template: bool, e: &mut Errors) {
     if !spec.get("hostNetwork").flag() {
         return;
@@ -304,7 +303,7 @@ fn host_ports(spec: &At, is_template: bool, e: &mut Errors) {
     }
 }
 
-/// What pods of Windows have none of, in the pod's security context and in those of containers.
+/// The security context fields that Windows pods may not set, at pod and at container level.
 const NOT_ON_WINDOWS: &[&str] = &[
     "appArmorProfile",
     "seLinuxOptions",
@@ -324,7 +323,7 @@ const NOT_ON_WINDOWS: &[&str] = &[
     "procMount",
 ];
 
-/// A pod that names its operating system may only have what there is on it.
+/// A pod with `spec.os` may set only the fields that this operating system supports.
 fn operating_system(spec: &At, e: &mut Errors) {
     let system = spec.get("os");
     let windows = match system.get("name").text() {

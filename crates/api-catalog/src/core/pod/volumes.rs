@@ -13,7 +13,7 @@ use crate::check::{self, resources};
 use crate::core::driver_name;
 use crate::fill::text;
 
-/// Every source of a volume's content in upstream's order, and what its fields must be.
+/// Every volume source, in upstream's order, with its constraints.
 pub(crate) const SOURCES: &[(&str, Rule)] = &[
     ("emptyDir", Rule::Check(empty_dir)),
     ("hostPath", Rule::Check(host_path)),
@@ -225,7 +225,7 @@ fn csi(source: &At, e: &mut Errors) {
     }
 }
 
-/// The sources of a projected volume's parts, in the order in which they are judged.
+/// The sources of a projected volume, in validation order.
 const PARTS: [&str; 6] =
     ["secret", "configMap", "downwardAPI", "serviceAccountToken", "clusterTrustBundle", "podCertificate"];
 
@@ -302,7 +302,7 @@ fn projected_part<'v>(
     }
 }
 
-/// Where a pod's certificate and its key are put.
+/// The path fields of a `podCertificate` projection.
 const CERTIFICATE_FILES: [&str; 3] = ["credentialBundlePath", "keyPath", "certificateChainPath"];
 
 /// One bundle by its name, or all of a signer.
@@ -350,7 +350,7 @@ fn token(source: &At, token: &At, e: &mut Errors) {
     }
 }
 
-/// A path within a volume that names nothing reserved.
+/// A relative path within a volume that does not start with `..`.
 fn local_path(path: &At, e: &mut Errors) {
     descending(path, e);
     if path.text().starts_with("..") && !path.text().starts_with("../") {
@@ -358,7 +358,7 @@ fn local_path(path: &At, e: &mut Errors) {
     }
 }
 
-/// A path that leads down from where it starts.
+/// A relative path without `..` elements.
 pub(crate) fn descending(path: &At, e: &mut Errors) {
     if path.text().starts_with('/') {
         path.invalid(e, "must be a relative path");
@@ -407,7 +407,7 @@ fn volume_named<'v>(mut volumes: impl Iterator<Item = &'v Value>, name: &str) ->
     volumes.find(|volume| text(volume, "name") == name)
 }
 
-/// A pod of no account gets no tokens.
+/// Service account token projections need a service account.
 pub(crate) fn no_tokens(volumes: &At, e: &mut Errors) {
     for volume in volumes.items() {
         for part in volume.get("projected").get("sources").items() {
@@ -419,7 +419,7 @@ pub(crate) fn no_tokens(volumes: &At, e: &mut Errors) {
     }
 }
 
-/// Environments are read from files that another container of the pod wrote.
+/// A `fileKeyRef` must name an `emptyDir` volume of the pod.
 pub(crate) fn files_of_environments(spec: &At, e: &mut Errors) {
     let volumes = spec.get("volumes");
     for list in ["initContainers", "containers", "ephemeralContainers"] {

@@ -1,6 +1,6 @@
-//! Address families of Services: what follows from what a client says, what was there before, and what the cluster has.
+//! Derives a Service's IP families from the request, the stored object and the cluster's families.
 //!
-//! The addresses themselves are given out by the API server: one for each family that is left here without.
+//! The API server then allocates a cluster IP for each family that has none.
 
 use api_machinery::field::Errors;
 use api_machinery::range;
@@ -14,14 +14,14 @@ use crate::fill::{set, text};
 const SINGLE: &str = "SingleStack";
 const PREFER: &str = "PreferDualStack";
 const REQUIRE: &str = "RequireDualStack";
-/// The lists that have an entry for each family, and what messages call one entry and several.
+/// The lists with one entry per family, and the singular and plural that messages use.
 const LISTS: [(&str, &str, &str); 2] =
     [("clusterIPs", "cluster IP", "cluster IPs"), ("ipFamilies", "IP family", "IP families")];
-const FIXED: &str = "may not change once set";
+const IMMUTABLE_ONCE_SET: &str = "may not change once set";
 
-/// Fills in `ipFamilyPolicy` and `ipFamilies` of a Service that is new, or is to take the place of `old`, and gives up the
-/// second address and family where the policy says so. `configured` are the families that the cluster has ranges of, the usual
-/// one first. Invalid address fields are reported before anything is derived from them.
+/// Sets `ipFamilyPolicy` and `ipFamilies` of a new Service, or of one that replaces `old`, and drops the secondary IP
+/// and family if the policy says so. `configured` lists the cluster's families, the primary one first. Invalid address
+/// fields are reported before anything is derived from them.
 pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&str], e: &mut Errors) {
     let old = old.map(|old| &old["spec"]);
     let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else { return };
@@ -47,8 +47,7 @@ pub fn settle_families(service: &mut Value, old: Option<&Value>, configured: &[&
     }
 }
 
-/// A Service that would like both families and has what it had before is left alone: it neither gains nor loses an address when
-/// the cluster's ranges change.
+/// An unchanged PreferDualStack Service neither gains nor loses an IP when the cluster's ranges change.
 fn prefers_the_same(spec: &Value, old: &Value) -> bool {
     text(spec, "type") == text(old, "type")
         && text(spec, "ipFamilyPolicy") == PREFER
@@ -56,13 +55,13 @@ fn prefers_the_same(spec: &Value, old: &Value) -> bool {
         && LISTS.iter().all(|(list, ..)| texts(&spec[*list]) == texts(&old[*list]))
 }
 
-/// Without an address and without a selector: somebody else says what is behind it, of whichever family.
+/// A headless Service without a selector may have any families, since its endpoints are managed by others.
 fn is_free(spec: &Value) -> bool {
     text(spec, "clusterIP") == HEADLESS
         && spec["selector"].as_object().is_none_or(|selector| selector.is_empty())
 }
 
-/// A second address or family goes by policy alone, and with a policy that has no place for it.
+/// The secondary IP and family are released only by changing the policy to SingleStack.
 fn give_up(spec: &mut Value, old: Option<&Value>, e: &mut Errors) {
     let single = text(spec, "ipFamilyPolicy") == SINGLE;
     for (list, one, several) in LISTS {
@@ -85,7 +84,7 @@ fn give_up(spec: &mut Value, old: Option<&Value>, e: &mut Errors) {
     }
 }
 
-/// Addresses say which families are meant.
+/// Derives the families from the cluster IPs.
 fn name_families(spec: &mut Value, configured: &[&str], e: &mut Errors) {
     let mut families: Vec<String> = texts(&spec["ipFamilies"]).into_iter().map(str::to_owned).collect();
     let here = At::named("spec", spec);
@@ -128,7 +127,7 @@ fn complete(spec: &mut Value, configured: &[&str], e: &mut Errors) {
     set(spec, "ipFamilies", families);
 }
 
-/// Addresses, families and policy go together.
+/// Cluster IPs, families and policy must be consistent.
 pub(super) fn validate(spec: &At, e: &mut Errors) {
     let (ips, first) = (spec.get("clusterIPs"), spec.get("clusterIP"));
     match (first.text(), ips.texts().next()) {
@@ -176,7 +175,7 @@ fn is_headless(spec: &At) -> bool {
     spec.get("clusterIPs").texts().eq([HEADLESS])
 }
 
-/// The first address and family stay for good; a second one may come, and go by policy.
+/// The primary IP and family are immutable. A secondary one may be added, or removed by changing the policy.
 pub(super) fn validate_change(new: &At, old: &At, e: &mut Errors) {
     if [new, old].iter().any(|spec| spec.get("type").text() == EXTERNAL_NAME) {
         return;
@@ -197,15 +196,19 @@ fn validate_list(new: &At, old: &At, (list, one): (&str, &str), e: &mut Errors) 
         for (index, _) in
             now.texts().zip(before.texts()).enumerate().filter(|(_, (now, before))| now != before)
         {
-            // Upstream has all that is wrong with families at the first.
-            now.index(if list == "ipFamilies" { 0 } else { index }).invalid_as(e, shown(), FIXED);
+            // Upstream reports all family errors at index 0.
+            now.index(if list == "ipFamilies" { 0 } else { index }).invalid_as(
+                e,
+                shown(),
+                IMMUTABLE_ONCE_SET,
+            );
         }
         return;
     }
     if now.is_empty() {
         now.index(0).invalid_as(e, shown(), format!("primary {one} can not be unset"));
     } else if !before.is_empty() && now.texts().next() != before.texts().next() {
-        now.index(0).invalid_as(e, shown(), FIXED);
+        now.index(0).invalid_as(e, shown(), IMMUTABLE_ONCE_SET);
     }
     let policy = new.get("ipFamilyPolicy");
     if now.len() == 1 && before.len() == 2 && policy.text() != SINGLE {

@@ -1,6 +1,6 @@
-//! Services: defaults, validation, what survives an update, and what tables show.
+//! Services: defaulting, validation, update strategy and table columns.
 //!
-//! Addresses and node ports are given out by the API server, which looks at what this module leaves open.
+//! The API server allocates the cluster IPs and node ports that are left unset.
 
 mod families;
 pub(crate) mod source_ranges;
@@ -144,7 +144,7 @@ fn needs_node_port(spec: &Value) -> bool {
     }
 }
 
-/// What the server gave out is kept when an update leaves it out, and dropped when the new type has no use for it.
+/// Keeps allocated values that an update omits, and drops those that the new type does not use.
 pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     api_machinery::resource::keep_status(new, old);
     if text(&new["spec"], "type") != LOAD_BALANCER
@@ -184,7 +184,7 @@ fn drop_unchanged(spec: &mut Value, old: &Value, fields: &[&str]) {
     }
 }
 
-/// Both forms of the addresses agree: clients that are older than `clusterIPs` speak of `clusterIP` alone.
+/// Keeps `clusterIP` and `clusterIPs` consistent: older clients set only the former.
 fn addresses(spec: &mut Value, old: &Value) {
     let both = needs_cluster_ip(old) && needs_cluster_ip(spec);
     if both && text(spec, "clusterIP").is_empty() {
@@ -339,7 +339,7 @@ fn affinity(spec: &At, e: &mut Errors) {
     }
 }
 
-const WHERE: [&str; 2] = ["Cluster", "Local"];
+const TRAFFIC_POLICIES: [&str; 2] = ["Cluster", "Local"];
 
 fn policies(spec: &At, kind: &str, e: &mut Errors) {
     let allocate = spec.get("allocateLoadBalancerNodePorts");
@@ -357,11 +357,11 @@ fn policies(spec: &At, kind: &str, e: &mut Errors) {
     let external = spec.get("externalTrafficPolicy");
     let accessible = spec.value().is_some_and(externally_accessible);
     if accessible {
-        check::required_one_of(&external, &WHERE, e);
+        check::required_one_of(&external, &TRAFFIC_POLICIES, e);
     } else if !external.is_empty() {
         external.invalid(e, "may only be set for externally-accessible services");
     }
-    check::one_of(&spec.get("internalTrafficPolicy"), &WHERE, e);
+    check::one_of(&spec.get("internalTrafficPolicy"), &TRAFFIC_POLICIES, e);
     let distribution = ["PreferClose", "PreferSameZone", "PreferSameNode"];
     check::one_of(&spec.get("trafficDistribution"), &distribution, e);
     let health = spec.get("healthCheckNodePort");

@@ -1,4 +1,4 @@
-//! Which families a Service gets, by what its client says, what it had, and what the cluster has.
+//! Tests of the IP families that a Service gets.
 
 use api_machinery::field::Errors;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! What PersistentVolumes and PersistentVolumeClaims must be.
+//! Validation of PersistentVolumes and PersistentVolumeClaims.
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::names;
@@ -15,8 +15,7 @@ use crate::fill::{object_at, remove, set, text};
 const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
 const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
-/// The longest name of a CSI driver, in bytes.
-const LONGEST_DRIVER: usize = 63;
+const MAX_DRIVER_NAME_BYTES: usize = 63;
 
 pub(crate) fn validate_claim(claim: &Value, e: &mut Errors) {
     let root = At::root(claim);
@@ -67,7 +66,7 @@ fn data_sources(spec: &At, e: &mut Errors) {
     if !(source.is_set() && reference.is_set()) {
         return;
     }
-    // Upstream shows the way to the source, which prints as nothing.
+    // Upstream shows a struct that prints as `{}`.
     let way = json!({});
     if !elsewhere.is_empty() {
         spec.invalid_as(e, way, "may not be specified when dataSourceRef.namespace is specified");
@@ -92,7 +91,7 @@ fn access_modes(modes: &At, e: &mut Errors) {
     }
 }
 
-/// A bound claim may get another size; before it is bound, its volume may be set, and its class where it had none.
+/// A bound claim may be resized. An unbound one may get a volume name, and a class if it had none.
 pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
     let mut allowed = new.get("spec").cloned().unwrap_or_default();
     let before = old.get("spec").cloned().unwrap_or_default();
@@ -132,7 +131,7 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
     }
     smaller_size(new, old, e);
     same_volume_mode(&spec, &then, e);
-    // Once a class is in force, there must be one.
+    // A class that has been applied cannot be unset.
     let class = spec.get("volumeAttributesClassName");
     let changed = class.value() != then.get("volumeAttributesClassName").value();
     if changed && old["status"]["currentVolumeAttributesClassName"].is_string() {
@@ -145,7 +144,7 @@ pub(crate) fn validate_claim_update(new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-/// A size that was asked for and not reached may be taken back, down to what is there.
+/// A failed expansion may be reverted, down to the current capacity.
 fn smaller_size(new: &Value, old: &Value, e: &mut Errors) {
     let amount = |object: &Value, way: &str| {
         object.pointer(way).and_then(api_machinery::quantity::Quantity::from_json)
@@ -168,7 +167,7 @@ fn same_volume_mode(spec: &At, before: &At, e: &mut Errors) {
     }
 }
 
-/// The sources of a volume in upstream's order; what a pod may use as well must be what it must be there.
+/// The PersistentVolume sources, in upstream's order. Those that pods also have are validated the same way.
 const SOURCES: &[&str] = &[
     "hostPath",
     "gcePersistentDisk",
@@ -193,8 +192,8 @@ const SOURCES: &[&str] = &[
     "storageos",
     "csi",
 ];
-/// The sources that a pod cannot use, or not in this form.
-const OWN: &Table = &[
+/// The sources that pods lack, or have in a different form.
+const PV_ONLY_SOURCES: &Table = &[
     ("csi", Rule::Check(csi)),
     ("local", Rule::Check(local)),
     ("iscsi", Rule::Check(in_tree::persistent_iscsi)),
@@ -255,7 +254,9 @@ fn source(spec: &At, volume_name: &str, e: &mut Errors) {
     let mut found = SOURCES.iter().filter(|source| spec.get(source).is_set());
     let Some(first) = found.next() else { return spec.required(e, "must specify a volume type") };
     let validate = |field: &str, e: &mut Errors| {
-        if let Some(known) = OWN.iter().chain(volumes::SOURCES).find(|(source, _)| *source == field) {
+        if let Some(known) =
+            PV_ONLY_SOURCES.iter().chain(volumes::SOURCES).find(|(source, _)| *source == field)
+        {
             volumes::validate_source(spec, known, e);
         }
     };
@@ -313,13 +314,13 @@ pub(crate) fn driver_name(name: &At, e: &mut Errors) {
     if !name.must_be_set(e) {
         return;
     }
-    if name.text().len() > LONGEST_DRIVER {
-        name.too_long(e, LONGEST_DRIVER);
+    if name.text().len() > MAX_DRIVER_NAME_BYTES {
+        name.too_long(e, MAX_DRIVER_NAME_BYTES);
     }
     name.all_invalid(e, names::is_dns1123_subdomain(&name.text().to_lowercase()));
 }
 
-/// A volume that is part of its attachment: of a driver, and nobody's.
+/// The inline volume spec of a VolumeAttachment: a CSI source, without a claim reference.
 pub(crate) fn inline_volume(spec: &At, e: &mut Errors) {
     const NOT_INLINE: &str = "may not be specified in the context of inline volumes";
     let forbid = |field: &str, e: &mut Errors| {
@@ -356,7 +357,7 @@ pub(crate) fn inline_volume(spec: &At, e: &mut Errors) {
 pub(crate) fn validate_volume_update(new: &Value, old: &Value, e: &mut Errors) {
     let (root, was) = (At::root(new), At::root(old));
     let (spec, before) = (root.get("spec"), was.get("spec"));
-    // A secret for growing it may come later.
+    // `controllerExpandSecretRef` may be added later.
     let mut allowed = new["spec"].clone();
     if before.get("csi").is_set()
         && !before.get("csi").get("controllerExpandSecretRef").is_set()

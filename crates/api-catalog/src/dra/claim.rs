@@ -1,4 +1,4 @@
-//! What claims of devices, their templates and classes of devices must be.
+//! Validation of ResourceClaims, ResourceClaimTemplates and DeviceClasses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::selector::selectors;
 use super::shared::{
-    MOST_CONFIGURATIONS, MOST_REQUESTS, binding_conditions, configuration, each, each_once, fully_qualified,
+    MAX_CONFIGURATIONS, MAX_REQUESTS, binding_conditions, configuration, each, each_once, fully_qualified,
     label, pool_name, raw, toleration,
 };
 use crate::at::At;
@@ -19,15 +19,15 @@ use crate::core::pod::scheduling::node_selector;
 use crate::entry::keep_spec_and_metadata;
 use crate::fill::{items, text};
 
-const MOST_CONSTRAINTS: usize = 32;
-const MOST_ALTERNATIVES: usize = 8;
-const MOST_TOLERATIONS: usize = 16;
-const MOST_RESULTS: usize = 32;
-const MOST_CONSUMERS: usize = 256;
-const MOST_CONDITIONS: usize = 8;
-const MOST_ADDRESSES: usize = 16;
-const LONGEST_INTERFACE: usize = 256;
-const LONGEST_HARDWARE_ADDRESS: usize = 128;
+const MAX_CONSTRAINTS: usize = 32;
+const MAX_ALTERNATIVES: usize = 8;
+const MAX_TOLERATIONS: usize = 16;
+const MAX_RESULTS: usize = 32;
+const MAX_CONSUMERS: usize = 256;
+const MAX_CONDITIONS: usize = 8;
+const MAX_ADDRESSES: usize = 16;
+const MAX_INTERFACE_BYTES: usize = 256;
+const MAX_HARDWARE_ADDRESS_BYTES: usize = 128;
 const ONE_OF: &str = "exactly one of `exactly` or `firstAvailable` is required";
 const NO_SUCH_REQUEST: &str =
     "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
@@ -39,7 +39,7 @@ pub(super) fn claim_spec(claim: &Value, e: &mut Errors) {
     devices(&spec.get("devices"), e);
 }
 
-/// What claims and their templates ask for is fixed.
+/// The spec of claims and claim templates is immutable.
 pub(super) fn fixed_spec(new: &Value, old: &Value, e: &mut Errors) {
     check::immutable(&At::root(new).get("spec"), &At::root(old).get("spec"), e);
 }
@@ -60,7 +60,7 @@ pub(super) fn class_update(new: &Value, old: &Value, e: &mut Errors) {
     class_spec(new, Some(old), e);
 }
 
-/// What is as it was is not judged again: a later version may be stricter.
+/// Unchanged fields are not validated again, since a later release may be stricter.
 fn class_spec(class: &Value, old: Option<&Value>, e: &mut Errors) {
     let root = At::root(class);
     let spec = root.get("spec");
@@ -70,7 +70,7 @@ fn class_spec(class: &Value, old: Option<&Value>, e: &mut Errors) {
         selectors(&all, e);
     }
     if changed(&config, "config") {
-        each(&config, MOST_CONFIGURATIONS, e, configuration);
+        each(&config, MAX_CONFIGURATIONS, e, configuration);
     }
     let name = spec.get("extendedResourceName");
     if name.is_set() && !is_extended(name.text()) {
@@ -78,11 +78,11 @@ fn class_spec(class: &Value, old: Option<&Value>, e: &mut Errors) {
     }
 }
 
-/// The names of requests, each with those of its alternatives.
-type Names<'v> = BTreeMap<&'v str, BTreeSet<&'v str>>;
+/// The names of requests, each with those of its subrequests.
+type RequestNames<'v> = BTreeMap<&'v str, BTreeSet<&'v str>>;
 
-fn names_of<'v>(devices: &At<'_, 'v>) -> Names<'v> {
-    let mut names = Names::new();
+fn names_of<'v>(devices: &At<'_, 'v>) -> RequestNames<'v> {
+    let mut names = RequestNames::new();
     for request in devices.get("requests").array() {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let alternatives = alternatives.map(|alternative| text(alternative, "name"));
@@ -93,8 +93,8 @@ fn names_of<'v>(devices: &At<'_, 'v>) -> Names<'v> {
 
 fn devices(devices: &At, e: &mut Errors) {
     let names = names_of(devices);
-    each_once(&devices.get("requests"), MOST_REQUESTS, "name", e, request);
-    each(&devices.get("constraints"), MOST_CONSTRAINTS, e, |constraint, e| {
+    each_once(&devices.get("requests"), MAX_REQUESTS, "name", e, request);
+    each(&devices.get("constraints"), MAX_CONSTRAINTS, e, |constraint, e| {
         references(&constraint.get("requests"), &names, e);
         let (same, distinct) = (constraint.get("matchAttribute"), constraint.get("distinctAttribute"));
         match (same.is_set(), distinct.is_set()) {
@@ -106,7 +106,7 @@ fn devices(devices: &At, e: &mut Errors) {
             ),
         }
     });
-    each(&devices.get("config"), MOST_CONFIGURATIONS, e, |config, e| {
+    each(&devices.get("config"), MAX_CONFIGURATIONS, e, |config, e| {
         references(&config.get("requests"), &names, e);
         configuration(config, e);
     });
@@ -115,7 +115,7 @@ fn devices(devices: &At, e: &mut Errors) {
 fn request(request: &At, e: &mut Errors) {
     label(&request.get("name"), e);
     let (exactly, alternatives) = (request.get("exactly"), request.get("firstAvailable"));
-    each_once(&alternatives, MOST_ALTERNATIVES, "name", e, |alternative, e| {
+    each_once(&alternatives, MAX_ALTERNATIVES, "name", e, |alternative, e| {
         label(&alternative.get("name"), e);
         demand(alternative, e);
     });
@@ -129,7 +129,7 @@ fn request(request: &At, e: &mut Errors) {
     }
 }
 
-/// Which devices are asked for, and how many.
+/// The device class, selectors and count of a request.
 fn demand(demand: &At, e: &mut Errors) {
     check::required_name(&demand.get("deviceClassName"), check::table::SUBDOMAIN, e);
     selectors(&demand.get("selectors"), e);
@@ -142,15 +142,15 @@ fn demand(demand: &At, e: &mut Errors) {
         "ExactCount" => {}
         _ => mode.not_supported(e, &["All", "ExactCount"]),
     }
-    each(&demand.get("tolerations"), MOST_TOLERATIONS, e, toleration);
+    each(&demand.get("tolerations"), MAX_TOLERATIONS, e, toleration);
 }
 
-fn references(list: &At, names: &Names, e: &mut Errors) {
-    each_once(list, MOST_REQUESTS, "", e, |name, e| reference(name, names, e));
+fn references(list: &At, names: &RequestNames, e: &mut Errors) {
+    each_once(list, MAX_REQUESTS, "", e, |name, e| reference(name, names, e));
 }
 
-/// `request` or `request/alternative`.
-fn reference(name: &At, names: &Names, e: &mut Errors) {
+/// `request` or `request/subrequest`.
+fn reference(name: &At, names: &RequestNames, e: &mut Errors) {
     let parts: Vec<&str> = name.text().split('/').collect();
     if parts.len() <= 2 {
         for part in &parts {
@@ -169,14 +169,14 @@ fn reference(name: &At, names: &Names, e: &mut Errors) {
     }
 }
 
-/// What tells allocated devices apart.
-type Identity<'v> = [&'v str; 4];
+/// The key of an allocated device.
+type DeviceKey<'v> = [&'v str; 4];
 
-fn identity(device: &Value) -> Identity<'_> {
+fn identity(device: &Value) -> DeviceKey<'_> {
     ["driver", "pool", "device", "shareID"].map(|field| text(device, field))
 }
 
-fn allocated_devices(claim: &Value) -> BTreeSet<Identity<'_>> {
+fn allocated_devices(claim: &Value) -> BTreeSet<DeviceKey<'_>> {
     items(&claim["status"]["allocation"]["devices"], "results").map(identity).collect()
 }
 
@@ -196,7 +196,7 @@ pub(super) fn claim_status(new: &Value, old: &Value, e: &mut Errors) {
     let (spec, status, was) = (root.get("spec"), root.get("status"), before.get("status"));
     let names = names_of(&spec.get("devices"));
     let (users, allocation) = (status.get("reservedFor"), status.get("allocation"));
-    each_once(&users, MOST_CONSUMERS, "uid", e, |user, e| {
+    each_once(&users, MAX_CONSUMERS, "uid", e, |user, e| {
         for field in ["resource", "name", "uid"] {
             user.get(field).must_be_set(e);
         }
@@ -227,15 +227,15 @@ pub(super) fn claim_status(new: &Value, old: &Value, e: &mut Errors) {
     }
 }
 
-fn new_allocation(allocation: &At, names: &Names, e: &mut Errors) {
+fn new_allocation(allocation: &At, names: &RequestNames, e: &mut Errors) {
     let devices = allocation.get("devices");
-    each(&devices.get("results"), MOST_RESULTS, e, |result, e| {
+    each(&devices.get("results"), MAX_RESULTS, e, |result, e| {
         reference(&result.get("request"), names, e);
         device_name(result, e);
         binding_conditions(result, e);
-        each(&result.get("tolerations"), MOST_TOLERATIONS, e, toleration);
+        each(&result.get("tolerations"), MAX_TOLERATIONS, e, toleration);
     });
-    each(&devices.get("config"), 2 * MOST_CONFIGURATIONS, e, |config, e| {
+    each(&devices.get("config"), 2 * MAX_CONFIGURATIONS, e, |config, e| {
         check::required_one_of(&config.get("source"), &["FromClaim", "FromClass"], e);
         references(&config.get("requests"), names, e);
         configuration(config, e);
@@ -246,7 +246,7 @@ fn new_allocation(allocation: &At, names: &Names, e: &mut Errors) {
     }
 }
 
-/// Which device it is.
+/// The driver, pool and device name.
 fn device_name(device: &At, e: &mut Errors) {
     driver_name(&device.get("driver"), e);
     pool_name(&device.get("pool"), e);
@@ -267,27 +267,28 @@ fn is_uid(text: &str) -> bool {
         })
 }
 
-fn device_status(device: &At, allocated: &BTreeSet<Identity>, e: &mut Errors) {
+fn device_status(device: &At, allocated: &BTreeSet<DeviceKey>, e: &mut Errors) {
     device_name(device, e);
     let value = device.value().cloned().unwrap_or_default();
     if !allocated.contains(&identity(&value)) {
         let shown = identity(&value)[..3].join("/");
         device.invalid_as(e, shown, "must be an allocated device in the claim");
     }
-    check::conditions(&device.get("conditions"), MOST_CONDITIONS, e);
+    check::conditions(&device.get("conditions"), MAX_CONDITIONS, e);
     let data = device.get("data");
     if data.is_set() {
         raw(&data, e);
     }
     let network = device.get("networkData");
-    for (field, most) in [("interfaceName", LONGEST_INTERFACE), ("hardwareAddress", LONGEST_HARDWARE_ADDRESS)]
+    for (field, most) in
+        [("interfaceName", MAX_INTERFACE_BYTES), ("hardwareAddress", MAX_HARDWARE_ADDRESS_BYTES)]
     {
         let name = network.get(field);
         if name.text().len() > most {
             name.too_long(e, most);
         }
     }
-    each_once(&network.get("ips"), MOST_ADDRESSES, "", e, |address, e| {
+    each_once(&network.get("ips"), MAX_ADDRESSES, "", e, |address, e| {
         match check::parse_cidr(address.text()) {
             None => {
                 address

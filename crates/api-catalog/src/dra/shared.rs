@@ -1,4 +1,4 @@
-//! What claims, classes and slices have in common: names, configurations, taints, lists and maps with a limit.
+//! Validators that claims, classes and slices share: names, configurations, taints, and bounded lists and maps.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +9,18 @@ use crate::at::At;
 use crate::check;
 use crate::core::driver_name;
 
-pub(super) const MOST_SELECTORS: usize = 32;
-pub(super) const MOST_REQUESTS: usize = 32;
-pub(super) const MOST_CONFIGURATIONS: usize = 32;
-/// The most attributes and capacities of one device.
-pub(super) const MOST_NAMED: usize = 32;
-/// The longest identifier, in bytes.
-const LONGEST_IDENTIFIER: usize = 32;
-/// The longest name of a pool, in bytes.
-const LONGEST_POOL: usize = 253;
-/// The most bytes that a driver's own data has as JSON.
-const LONGEST_DATA: usize = 10 << 10;
-const MOST_BINDING_CONDITIONS: usize = 4;
+pub(super) const MAX_SELECTORS: usize = 32;
+pub(super) const MAX_REQUESTS: usize = 32;
+pub(super) const MAX_CONFIGURATIONS: usize = 32;
+/// The limit on attributes plus capacities of one device.
+pub(super) const MAX_ATTRIBUTES_AND_CAPACITIES: usize = 32;
+const MAX_IDENTIFIER_BYTES: usize = 32;
+const MAX_POOL_BYTES: usize = 253;
+/// The size limit of opaque driver data, as JSON.
+const MAX_DATA_BYTES: usize = 10 << 10;
+const MAX_BINDING_CONDITIONS: usize = 4;
 
-/// Checks each item of a list; a list that is too long only for its length. Says whether it was not.
+/// Validates each item, unless the list is too long. Returns whether its length is valid.
 pub(super) fn each<'v>(
     list: &At<'_, 'v>,
     most: usize,
@@ -37,7 +35,7 @@ pub(super) fn each<'v>(
     true
 }
 
-/// As [`each`], and no two items have the same text in a field, or are the same text if it is none.
+/// As [`each`], and items must be unique: by a string field, or by value without one.
 pub(super) fn each_once<'v>(
     list: &At<'_, 'v>,
     most: usize,
@@ -66,8 +64,8 @@ pub(super) fn pool_name(name: &At, e: &mut Errors) {
     if !name.must_be_set(e) {
         return;
     }
-    if name.text().len() > LONGEST_POOL {
-        name.too_long(e, LONGEST_POOL);
+    if name.text().len() > MAX_POOL_BYTES {
+        name.too_long(e, MAX_POOL_BYTES);
     }
     for part in name.text().split('/') {
         for message in names::is_dns1123_subdomain(part) {
@@ -103,7 +101,7 @@ pub(super) fn qualified(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// A name that says its domain.
+/// A name with a domain.
 pub(super) fn fully_qualified(at: &At, e: &mut Errors) {
     qualified(at, at.text(), e);
     if !at.text().contains('/') {
@@ -112,15 +110,15 @@ pub(super) fn fully_qualified(at: &At, e: &mut Errors) {
 }
 
 fn identifier(at: &At, id: &str, e: &mut Errors) {
-    if id.len() > LONGEST_IDENTIFIER {
-        at.too_long(e, LONGEST_IDENTIFIER);
+    if id.len() > MAX_IDENTIFIER_BYTES {
+        at.too_long(e, MAX_IDENTIFIER_BYTES);
     }
     for message in names::is_c_identifier(id) {
         at.invalid_as(e, id, message);
     }
 }
 
-/// What a driver is told about devices that it prepares.
+/// Opaque driver configuration.
 pub(super) fn configuration(config: &At, e: &mut Errors) {
     let opaque = config.get("opaque");
     if !opaque.is_set() {
@@ -130,11 +128,11 @@ pub(super) fn configuration(config: &At, e: &mut Errors) {
     raw(&opaque.get("parameters"), e);
 }
 
-/// A JSON object of somebody else's kind.
+/// A JSON object that a driver defines.
 pub(super) fn raw(at: &At, e: &mut Errors) {
     match at.value() {
         None => at.required(e, ""),
-        Some(value) if value.to_string().len() > LONGEST_DATA => at.too_long(e, LONGEST_DATA),
+        Some(value) if value.to_string().len() > MAX_DATA_BYTES => at.too_long(e, MAX_DATA_BYTES),
         Some(value) if !value.is_object() => {
             at.invalid_as(e, "<value omitted>", "must be a valid JSON object");
         }
@@ -169,7 +167,7 @@ pub(super) fn toleration(toleration: &At, e: &mut Errors) {
 pub(super) fn binding_conditions(device: &At, e: &mut Errors) {
     let (wanted, failures) = (device.get("bindingConditions"), device.get("bindingFailureConditions"));
     for list in [&wanted, &failures] {
-        each(list, MOST_BINDING_CONDITIONS, e, |name, e| {
+        each(list, MAX_BINDING_CONDITIONS, e, |name, e| {
             name.all_invalid(e, names::is_qualified_name(name.text()));
         });
     }

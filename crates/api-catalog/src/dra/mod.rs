@@ -1,7 +1,7 @@
-//! `resource.k8s.io/v1`: devices that drivers offer, and claims of them.
+//! `resource.k8s.io/v1`: dynamic resource allocation (DRA).
 //!
-//! Fields behind feature gates that are off in this version are dropped, as upstream drops them. Admission says
-//! when a taint was added, and whether a namespace lets its claims ask for administrative access.
+//! As upstream does, fields behind disabled feature gates are dropped. Admission sets a taint's `timeAdded`, and checks
+//! whether a namespace allows admin access.
 
 mod capacity;
 mod claim;
@@ -17,15 +17,16 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{Family, columns, computed, selectable, with_status};
+use crate::entry::{GroupVersion, columns, computed, selectable, with_status};
 use crate::fill::{Fill, each_mut, fill, remove};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
-    let family = Family { arena, group: "resource.k8s.io", version: "v1", package: "io.k8s.api.resource.v1" };
+    let family =
+        GroupVersion { arena, group: "resource.k8s.io", version: "v1", package: "io.k8s.api.resource.v1" };
     vec![class(&family), taint_rule(&family), claim(&family), template(&family), slice(&family)]
 }
 
-fn class(family: &Family) -> Resource {
+fn class(family: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         rules: Rules {
@@ -37,7 +38,7 @@ fn class(family: &Family) -> Resource {
     }
 }
 
-fn taint_rule(family: &Family) -> Resource {
+fn taint_rule(family: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         subresources: with_status(),
@@ -50,7 +51,7 @@ fn taint_rule(family: &Family) -> Resource {
     }
 }
 
-fn claim(family: &Family) -> Resource {
+fn claim(family: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         columns: columns(&[("State", "string", 0, computed(state)), ("Age", "string", 0, Cell::Age)]),
@@ -74,7 +75,7 @@ fn claim(family: &Family) -> Resource {
     }
 }
 
-fn template(family: &Family) -> Resource {
+fn template(family: &GroupVersion) -> Resource {
     Resource {
         rules: Rules {
             default: |template| claim_defaults(template.pointer_mut("/spec/spec")),
@@ -88,7 +89,7 @@ fn template(family: &Family) -> Resource {
     }
 }
 
-fn slice(family: &Family) -> Resource {
+fn slice(family: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         selectable: selectable(&["spec.nodeName", "spec.driver"]),
@@ -124,7 +125,7 @@ fn state(claim: &Value, _: Timestamp) -> Value {
     Value::from(words.join(","))
 }
 
-/// The requests of a claim that ask for devices: each, or the alternatives of one.
+/// The exact requests and subrequests of a claim.
 fn requests(spec: Option<&mut Value>) -> impl Iterator<Item = &mut Value> {
     let devices = spec.and_then(|spec| spec.get_mut("devices"));
     let requests = devices.into_iter().flat_map(|devices| each_mut(devices, "requests"));

@@ -1,30 +1,31 @@
-//! What slices of devices and rules that taint devices must be.
+//! Validation of ResourceSlices and DeviceTaintRules.
 
 use api_machinery::field::Errors;
 use api_machinery::names;
 use serde_json::Value;
 
 use super::capacity;
-use super::shared::{MOST_NAMED, binding_conditions, each, each_once, label, pool_name, qualified, taint};
+use super::shared::{
+    MAX_ATTRIBUTES_AND_CAPACITIES, binding_conditions, each, each_once, label, pool_name, qualified, taint,
+};
 use crate::at::At;
 use crate::check;
 use crate::core::driver_name;
 use crate::core::pod::scheduling::node_selector;
 
-const MOST_DEVICES: usize = 128;
-/// With taints or counters.
-const MOST_ADVANCED_DEVICES: usize = 64;
-const MOST_TAINTS: usize = 16;
-const MOST_COUNTER_SETS: usize = 8;
-const MOST_COUNTERS: usize = 32;
-const MOST_CONSUMPTIONS: usize = 2;
-const MOST_CONDITIONS: usize = 8;
-/// The longest text of an attribute, in bytes.
-const LONGEST_TEXT: usize = 64;
+const MAX_DEVICES: usize = 128;
+/// The limit for slices that use taints or counters.
+const MAX_ADVANCED_DEVICES: usize = 64;
+const MAX_TAINTS: usize = 16;
+const MAX_COUNTER_SETS: usize = 8;
+const MAX_COUNTERS: usize = 32;
+const MAX_CONSUMPTIONS: usize = 2;
+const MAX_CONDITIONS: usize = 8;
+const MAX_ATTRIBUTE_BYTES: usize = 64;
 const NOT_TRUE: &str = "must be either unset or set to true";
-const WHERE: &str =
+const ONE_NODE_SELECTION: &str =
     "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
-const WHERE_DEVICE: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
+const ONE_DEVICE_NODE_SELECTION: &str = "exactly one of `nodeName`, `nodeSelector`, or `allNodes` is required when `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 const NOT_PER_DEVICE: &str = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
 
 pub(super) fn slice(slice: &Value, old: Option<&Value>, e: &mut Errors) {
@@ -55,17 +56,17 @@ pub(super) fn slice(slice: &Value, old: Option<&Value>, e: &mut Errors) {
     }
     let used =
         |field| devices.array().iter().any(|d| d[field].as_array().is_some_and(|list| !list.is_empty()));
-    let most = if used("taints") || used("consumesCounters") { MOST_ADVANCED_DEVICES } else { MOST_DEVICES };
+    let most = if used("taints") || used("consumesCounters") { MAX_ADVANCED_DEVICES } else { MAX_DEVICES };
     let per_device = spec.get("perDeviceNodeSelection").flag();
     let known = old.and_then(|old| old["spec"]["devices"].as_array());
     each_once(&devices, most, "name", e, |one, e| {
         let was = known.into_iter().flatten().find(|was| was["name"] == one.get("name").text());
         device(one, was, per_device, e);
     });
-    each_once(&counters, MOST_COUNTER_SETS, "name", e, |set, e| counter_set(set, "name", e));
+    each_once(&counters, MAX_COUNTER_SETS, "name", e, |set, e| counter_set(set, "name", e));
 }
 
-/// Where the devices of a slice are: on one node, on some, on all, or each elsewhere.
+/// The nodes that a slice's devices are on: one, some, all, or per device.
 fn placement(spec: &At, e: &mut Errors) {
     let flags = [("allNodes", "`allNodes`"), ("perDeviceNodeSelection", "`perDeviceNodeSelection`")];
     let said = places(spec, "must be either unset or set to a non-empty string", &flags, e);
@@ -75,17 +76,17 @@ fn placement(spec: &At, e: &mut Errors) {
         terms.invalid(e, "must have exactly one node selector term");
     }
     match said.len() {
-        0 => spec.required(e, WHERE),
+        0 => spec.required(e, ONE_NODE_SELECTION),
         1 => {}
         _ => spec.invalid_as(
             e,
             format!("{{{}}}", said.join(", ")),
-            format!("{WHERE}, but multiple fields are set"),
+            format!("{ONE_NODE_SELECTION}, but multiple fields are set"),
         ),
     }
 }
 
-/// The fields that say where something is, as upstream spells them.
+/// The node selection fields, as upstream spells them.
 fn places(at: &At, blank: &str, flags: &[(&'static str, &'static str)], e: &mut Errors) -> Vec<&'static str> {
     let mut said = Vec::new();
     let (node, selector) = (at.get("nodeName"), at.get("nodeSelector"));
@@ -114,8 +115,10 @@ fn device(device: &At, old: Option<&Value>, per_device: bool, e: &mut Errors) {
     label(&device.get("name"), e);
     let (attributes, capacity) = (device.get("attributes"), device.get("capacity"));
     let named = attributes.len_of_map() + capacity.len_of_map();
-    if named > MOST_NAMED {
-        let detail = format!("the total number of attributes and capacities must not exceed {MOST_NAMED}");
+    if named > MAX_ATTRIBUTES_AND_CAPACITIES {
+        let detail = format!(
+            "the total number of attributes and capacities must not exceed {MAX_ATTRIBUTES_AND_CAPACITIES}"
+        );
         device.invalid_as(e, named, detail);
     }
     for (name, value) in attributes.entries() {
@@ -137,9 +140,9 @@ fn device(device: &At, old: Option<&Value>, per_device: bool, e: &mut Errors) {
     }
     let taints = device.get("taints");
     if changed(&taints, "taints") {
-        each(&taints, MOST_TAINTS, e, taint);
+        each(&taints, MAX_TAINTS, e, taint);
     }
-    each_once(&device.get("consumesCounters"), MOST_CONSUMPTIONS, "counterSet", e, |set, e| {
+    each_once(&device.get("consumesCounters"), MAX_CONSUMPTIONS, "counterSet", e, |set, e| {
         counter_set(set, "counterSet", e);
     });
     device_placement(device, per_device, e);
@@ -155,23 +158,23 @@ fn device_placement(device: &At, per_device: bool, e: &mut Errors) {
     }
     let said = places(device, "must not be empty", &[("allNodes", "`allNodes`")], e);
     match said.len() {
-        0 => device.required(e, WHERE_DEVICE),
+        0 => device.required(e, ONE_DEVICE_NODE_SELECTION),
         1 => {}
-        _ => device.invalid_as(e, format!("{{{}}}", said.join(", ")), WHERE_DEVICE),
+        _ => device.invalid_as(e, format!("{{{}}}", said.join(", ")), ONE_DEVICE_NODE_SELECTION),
     }
 }
 
 fn attribute(attribute: &At, values: usize, e: &mut Errors) {
     let (text, version) = (attribute.get("string"), attribute.get("version"));
-    if text.text().len() > LONGEST_TEXT {
-        text.too_long(e, LONGEST_TEXT);
+    if text.text().len() > MAX_ATTRIBUTE_BYTES {
+        text.too_long(e, MAX_ATTRIBUTE_BYTES);
     }
     if version.is_set() {
         if !is_semver(version.text()) {
             version.invalid(e, "must be a string compatible with semver.org spec 2.0.0");
         }
-        if version.text().len() > LONGEST_TEXT {
-            version.too_long(e, LONGEST_TEXT);
+        if version.text().len() > MAX_ATTRIBUTE_BYTES {
+            version.too_long(e, MAX_ATTRIBUTE_BYTES);
         }
     }
     if values != 1 {
@@ -199,14 +202,14 @@ fn is_semver(text: &str) -> bool {
         && build.is_none_or(|build| build.split('.').all(is_word))
 }
 
-/// Counters of a pool, or what a device takes of them.
+/// A pool's shared counters, or a device's consumption of them.
 fn counter_set(set: &At, name: &str, e: &mut Errors) {
     check::required_name(&set.get(name), names::is_dns1123_label, e);
     let counters = set.get("counters");
     if counters.is_empty() {
         counters.required(e, "");
-    } else if counters.len_of_map() > MOST_COUNTERS {
-        counters.too_many(e, counters.len_of_map(), MOST_COUNTERS);
+    } else if counters.len_of_map() > MAX_COUNTERS {
+        counters.too_many(e, counters.len_of_map(), MAX_COUNTERS);
     } else {
         for (name, _) in counters.entries() {
             for message in names::is_dns1123_label(name) {
@@ -235,7 +238,7 @@ pub(super) fn taint_rule(rule: &Value, e: &mut Errors) {
 
 pub(super) fn taint_rule_status(new: &Value, _: &Value, e: &mut Errors) {
     let root = At::root(new);
-    check::conditions(&root.get("status").get("conditions"), MOST_CONDITIONS, e);
+    check::conditions(&root.get("status").get("conditions"), MAX_CONDITIONS, e);
 }
 
 #[cfg(test)]

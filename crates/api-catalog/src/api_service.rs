@@ -1,7 +1,6 @@
-//! `apiregistration.k8s.io/v1`: which server answers for a version of a group, this one or one that a Service of the cluster
-//! leads to.
+//! `apiregistration.k8s.io/v1`: APIServices, which assign a group version to this server or to an aggregated one.
 //!
-//! Whether that one can be reached is for the API server to find out, and to write into the status.
+//! The API server probes availability and writes the status.
 
 use std::sync::Arc;
 
@@ -14,10 +13,10 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{Family, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{GroupVersion, columns, computed, keep_spec_and_metadata, texts, with_status};
 use crate::fill::{Fill, fill, text};
 
-/// What is said of one whose version this server answers for.
+/// The status of an APIService that this server serves itself.
 fn local() -> Value {
     let message = "Local APIServices are always available";
     json!({"conditions": [{"type": "Available", "status": "True", "reason": "Local", "message": message}]})
@@ -25,7 +24,7 @@ fn local() -> Value {
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.kube-aggregator.pkg.apis.apiregistration.v1";
-    let family = Family { arena, group: "apiregistration.k8s.io", version: "v1", package };
+    let family = GroupVersion { arena, group: "apiregistration.k8s.io", version: "v1", package };
     vec![Resource {
         categories: texts(&["api-extensions"]),
         subresources: with_status(),
@@ -85,7 +84,7 @@ fn priority(at: &At, most: i64, e: &mut Errors) {
     }
 }
 
-/// Where the server is, and how it proves that it is that.
+/// The Service reference and the TLS settings.
 fn place(spec: &At, e: &mut Errors) {
     let (service, bundle, insecure) =
         (spec.get("service"), spec.get("caBundle"), spec.get("insecureSkipTLSVerify"));
@@ -111,7 +110,7 @@ fn place(spec: &At, e: &mut Errors) {
     }
 }
 
-/// How many bytes a base64 text stands for.
+/// The decoded length of a base64 string.
 fn base64_length(text: &str) -> usize {
     text.len() / 4 * 3 - text.bytes().rev().take_while(|byte| *byte == b'=').count().min(2)
 }

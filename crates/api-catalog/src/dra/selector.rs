@@ -1,4 +1,4 @@
-//! Expressions that select devices: what they may see of one, and what they may cost.
+//! CEL device selectors: their environment and cost limit.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -7,18 +7,21 @@ use api_machinery::field::Errors;
 use cel::types::{Field, Object, Schema, Type};
 use cel::{Environment, PER_CALL_LIMIT};
 
-use super::shared::{MOST_NAMED, MOST_SELECTORS, each};
+use super::shared::{MAX_ATTRIBUTES_AND_CAPACITIES, MAX_SELECTORS, each};
 use crate::at::At;
 
-/// The longest expression, in bytes.
-const LONGEST: usize = 10 << 10;
+const MAX_EXPRESSION_BYTES: usize = 10 << 10;
 
 /// The variable `device`.
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let sized = |ty, max_elements| Schema { max_elements, ..Schema::of(ty) };
     let map = |inner: Schema| {
         let ty = Type::map(Type::String, inner.ty.clone());
-        Schema { max_elements: MOST_NAMED as u64, inner: Some(Arc::new(inner)), ..Schema::of(ty) }
+        Schema {
+            max_elements: MAX_ATTRIBUTES_AND_CAPACITIES as u64,
+            inner: Some(Arc::new(inner)),
+            ..Schema::of(ty)
+        }
     };
     let fields = [
         ("driver", sized(Type::String, 63)),
@@ -34,9 +37,9 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     Environment::new().with_type("device", Type::Object(Arc::new(device)))
 });
 
-/// Selectors, all of which a device must meet.
+/// A device must match all selectors.
 pub(super) fn selectors(list: &At, e: &mut Errors) {
-    each(list, MOST_SELECTORS, e, |selector, e| {
+    each(list, MAX_SELECTORS, e, |selector, e| {
         let cel = selector.get("cel");
         if cel.is_set() {
             expression(&cel.get("expression"), e);
@@ -47,8 +50,8 @@ pub(super) fn selectors(list: &At, e: &mut Errors) {
 }
 
 fn expression(at: &At, e: &mut Errors) {
-    if at.text().len() > LONGEST {
-        return at.too_long(e, LONGEST);
+    if at.text().len() > MAX_EXPRESSION_BYTES {
+        return at.too_long(e, MAX_EXPRESSION_BYTES);
     }
     match ENVIRONMENT.compile(at.text()) {
         Err(error) => at.invalid_text(e, format!("compilation failed: {error}")),

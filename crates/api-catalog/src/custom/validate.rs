@@ -1,33 +1,33 @@
-//! Values held against what a schema says of them, in upstream's words.
+//! Validates custom resources against their schema, with upstream's messages.
 //!
-//! What was there before and has not changed is not held against anybody: a schema may have become stricter since.
+//! Validation ratchets: unchanged values pass, since the schema may have become stricter.
 
 use api_machinery::correlate::Earlier;
 use api_machinery::field::{ErrorKind, FieldError, Path, go_quote};
 use serde_json::{Map, Number, Value};
 
-use super::check::{Bound, Check, Combined, List, More, Numbers};
+use super::check::{Bound, Check, Junctors, List, Numbers, RareChecks};
 
-/// Adds what is wrong with a value; `old` is what it was, if that can be told.
-pub(super) fn judge(
+/// Validates a value. `old` is the correlated old value, if any.
+pub(super) fn validate_value(
     check: &Check,
     value: &Value,
     old: Option<&Value>,
     path: &Path<'_>,
     errors: &mut Vec<FieldError>,
 ) {
-    Judge { errors }.at(check, value, old, path);
+    Validator { errors }.at(check, value, old, path);
 }
 
-/// How much of a schema a value agrees with: of several that it does not satisfy, the closest one is told.
-type Agreement = u64;
+/// How well a value matches a schema. If it satisfies no alternative, the errors of the best match are reported.
+type MatchScore = u64;
 
-struct Judge<'e> {
+struct Validator<'e> {
     errors: &'e mut Vec<FieldError>,
 }
 
-impl Judge<'_> {
-    fn at(&mut self, check: &Check, value: &Value, old: Option<&Value>, path: &Path<'_>) -> Agreement {
+impl Validator<'_> {
+    fn at(&mut self, check: &Check, value: &Value, old: Option<&Value>, path: &Path<'_>) -> MatchScore {
         let start = self.errors.len();
         let mut agreement = self.types(check, value, path) + 1;
         let more = check.more.as_deref();
@@ -63,13 +63,13 @@ impl Judge<'_> {
         self.push(ErrorKind::Invalid, path, Some(value), format!("{path} in body {says}"));
     }
 
-    /// What concerns a value as a whole has no path in upstream's answers.
+    /// Upstream reports errors about a whole value without a path.
     fn whole(&mut self, detail: String) {
         let (field, value) = ("<nil>".to_owned(), Some("\"\"".to_owned()));
         self.errors.push(FieldError { kind: ErrorKind::Invalid, field, value, detail });
     }
 
-    fn types(&mut self, check: &Check, value: &Value, path: &Path<'_>) -> Agreement {
+    fn types(&mut self, check: &Check, value: &Value, path: &Path<'_>) -> MatchScore {
         if check.types.is_any() || (value.is_null() && check.nullable) {
             return 1;
         }
@@ -101,11 +101,11 @@ impl Judge<'_> {
 
     fn combined(
         &mut self,
-        combined: &Combined,
+        combined: &Junctors,
         value: &Value,
         old: Option<&Value>,
         path: &Path<'_>,
-    ) -> Agreement {
+    ) -> MatchScore {
         let mut agreement = 0;
         let place = || go_quote(&path.to_string());
         if !combined.any_of.is_empty() {
@@ -178,7 +178,7 @@ impl Judge<'_> {
         found
     }
 
-    fn enumeration(&mut self, more: Option<&More>, value: &Value, path: &Path<'_>) {
+    fn enumeration(&mut self, more: Option<&RareChecks>, value: &Value, path: &Path<'_>) {
         let Some(more) = more.filter(|more| !more.enumeration.is_empty()) else { return };
         let equal = |allowed: &Value| match (allowed, value) {
             (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),
@@ -197,7 +197,7 @@ impl Judge<'_> {
         self.push(ErrorKind::NotSupported, path, Some(actual), detail);
     }
 
-    fn text(&mut self, more: Option<&More>, text: &str, path: &Path<'_>) -> Agreement {
+    fn text(&mut self, more: Option<&RareChecks>, text: &str, path: &Path<'_>) -> MatchScore {
         let Some(more) = more else { return 1 };
         let length = || size(text.chars().count());
         if let Some(most) = more.max_length.filter(|most| size(text.len()) > *most && length() > *most) {
@@ -224,7 +224,7 @@ impl Judge<'_> {
         1
     }
 
-    fn number(&mut self, more: Option<&More>, number: &Number, path: &Path<'_>) -> Agreement {
+    fn number(&mut self, more: Option<&RareChecks>, number: &Number, path: &Path<'_>) -> MatchScore {
         let numbers = more.and_then(|more| more.numbers.as_deref());
         let Some(Numbers { maximum, minimum, multiple_of }) = numbers else { return 1 };
         let start = self.errors.len();
@@ -247,7 +247,7 @@ impl Judge<'_> {
         u64::from(self.errors.len() == start)
     }
 
-    fn items(&mut self, check: &Check, items: &[Value], old: Option<&Value>, path: &Path<'_>) -> Agreement {
+    fn items(&mut self, check: &Check, items: &[Value], old: Option<&Value>, path: &Path<'_>) -> MatchScore {
         let mut agreement = 1;
         if let Some(inner) = &check.items {
             let keys = if let List::Map(keys) = check.list() { &keys[..] } else { &[] };
@@ -282,7 +282,7 @@ impl Judge<'_> {
         fields: &Map<String, Value>,
         old: Option<&Value>,
         path: &Path<'_>,
-    ) -> Agreement {
+    ) -> MatchScore {
         let count = size(fields.len());
         let more = check.more.as_deref();
         if let Some(least) = more.and_then(|more| more.min_properties).filter(|least| count < *least) {
@@ -315,7 +315,7 @@ fn size(count: usize) -> u32 {
 
 struct Alternatives {
     valid: usize,
-    agreement: Agreement,
+    agreement: MatchScore,
     closest: Vec<FieldError>,
 }
 
@@ -339,7 +339,7 @@ fn is_multiple(number: &Number, factor: f64) -> bool {
     }
     let number = number.as_f64().unwrap_or_default();
     let times = if factor < 1.0 { 1.0 / factor * number } else { number / factor };
-    // What cannot be told from a whole number by a computer is one.
+    // Tolerates floating-point error.
     (times - times.round()).abs() <= 1e-9 * times.abs().max(1.0)
 }
 

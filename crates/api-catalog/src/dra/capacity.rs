@@ -1,4 +1,4 @@
-//! How the capacity of a device that several claims share may be asked for.
+//! Validation of the request policy of a shared device's capacity.
 
 use api_machinery::field::Errors;
 use api_machinery::quantity::Quantity;
@@ -7,7 +7,7 @@ use crate::at::At;
 use crate::check;
 use crate::check::resources::{parse, shown};
 
-const MOST_VALUES: usize = 10;
+const MAX_VALUES: usize = 10;
 const NOT_A_MILLI: &str = "value cannot be represented as a milli value";
 const NANOS_OF_MILLI: i128 = 1_000_000;
 
@@ -39,8 +39,8 @@ fn valid_values(values: &At, default: &At, most: Quantity, e: &mut Errors) {
         }
         previous = quantity;
     }
-    if values.len() > MOST_VALUES {
-        values.too_many(e, values.len(), MOST_VALUES);
+    if values.len() > MAX_VALUES {
+        values.too_many(e, values.len(), MAX_VALUES);
     } else {
         for value in values.items().filter(|value| parse(value) > Some(most)) {
             value.invalid_as(e, shown(&value), format!("option is larger than capacity value: {most}"));
@@ -61,7 +61,7 @@ fn valid_range(range: &At, default: &At, most: Quantity, e: &mut Errors) {
     let Some(least) = parse(&low) else {
         return low.required(e, "required when validRange is defined");
     };
-    // Upstream says of the range what is said of the policy.
+    // Upstream reports the policy's default under the range.
     let default = Bound { at: &range.get("default"), value: parse(default) };
     let shown_default = default.shown();
     if least > most {
@@ -99,7 +99,7 @@ fn valid_range(range: &At, default: &At, most: Quantity, e: &mut Errors) {
     steps(&bounds, most, e);
 }
 
-/// A quantity, and what errors about it name.
+/// A quantity and its field.
 struct Bound<'a, 'p, 'v> {
     at: &'a At<'p, 'v>,
     value: Option<Quantity>,
@@ -115,7 +115,7 @@ impl Bound<'_, '_, '_> {
     }
 }
 
-/// The default and the upper end are whole steps away from the lower end.
+/// The default and the maximum must be a whole number of steps above the minimum.
 fn steps([default, low, high, step]: &[Bound; 4], most: Quantity, e: &mut Errors) {
     let (Some(width), Some(least)) = (step.value, low.value) else { return };
     if width.nanos() <= 0 {

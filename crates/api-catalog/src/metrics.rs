@@ -1,6 +1,6 @@
-//! `metrics.k8s.io`: what nodes and pods use, as `kubectl top` and autoscalers ask for it.
+//! `metrics.k8s.io`: resource usage of nodes and pods, for `kubectl top` and autoscalers.
 //!
-//! Nothing of it is stored: the API server asks the kubelets. Who installs another server for the group has that answer.
+//! Nothing is stored: the API server queries the kubelets. An installed APIService for the group takes precedence.
 
 use std::sync::Arc;
 
@@ -9,13 +9,13 @@ use api_machinery::resource::{Cell, Column, Resource, Scope};
 use api_machinery::schema::Arena;
 use serde_json::Value;
 
-use crate::entry::{Family, columns, computed};
+use crate::entry::{GroupVersion, columns, computed};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.metrics.pkg.apis.metrics.v1beta1";
-    let family = Family { arena, group: "metrics.k8s.io", version: "v1beta1", package };
+    let family = GroupVersion { arena, group: "metrics.k8s.io", version: "v1beta1", package };
     let kind = |kind, plural| Resource {
-        // The names that its kinds go by have none.
+        // These resources have no singular name.
         singular: "".into(),
         columns: table(),
         ..family.computed(kind, plural)
@@ -31,7 +31,7 @@ fn table() -> Vec<Column> {
     ])
 }
 
-/// What a node uses, or the containers of a pod together.
+/// The usage of a node, or the sum over a pod's containers.
 fn used(object: &Value, resource: &str) -> Value {
     let containers = object["containers"].as_array().into_iter().flatten();
     let parts = containers.chain([object]).filter_map(|part| Quantity::from_json(&part["usage"][resource]));

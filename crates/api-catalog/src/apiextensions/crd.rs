@@ -1,6 +1,6 @@
-//! A definition as a whole: its names, its versions together, and what may change.
+//! Validation of a CRD's names, its set of versions, and updates.
 //!
-//! Upstream says what all versions have alike once, at the top of `spec`; so are errors about it.
+//! As upstream does, errors about a field that is equal in all versions are reported once, at the top of `spec`.
 
 use std::collections::BTreeSet;
 
@@ -90,7 +90,7 @@ fn validate(definition: &Value, old: Option<&Value>, e: &mut Errors) {
     }
 }
 
-/// Whether some value has a default. A property may be called so too, but is no schema's word then.
+/// Whether the schema has a `default`. A property of that name does not count.
 fn has_default(schema: &Value) -> bool {
     schema.as_object().into_iter().flatten().any(|(field, inner)| match field.as_str() {
         "default" => true,
@@ -135,7 +135,7 @@ fn kind_names(names: &At, e: &mut Errors) {
                 name.invalid(e, wrong.join(","));
             }
         }
-        // Upstream has it between the two.
+        // Upstream reports it between these two.
         if index == 0 && !list.is_empty() && list.text() == names.get("kind").text() {
             list.invalid(e, "kind and listKind may not be the same");
         }
@@ -170,7 +170,7 @@ fn stored_versions(definition: &At, e: &mut Errors) {
     }
 }
 
-/// Whether groups of the community's own say that they were approved.
+/// The state of the approval annotation, which CRDs in `k8s.io` and `kubernetes.io` need.
 #[derive(PartialEq)]
 enum Approval {
     Missing,

@@ -1,6 +1,8 @@
 //! Security settings that depend on the runtime or the host. Runtimes ignore CRI fields that they do not know, so support is
 //! checked before every sandbox and every container is created. Running containers are not affected.
 
+use std::sync::Arc;
+
 use component::events::EventType;
 use cri::messages::{
     ContainerConfig, IdMapping, NamespaceMode, NamespaceOption, PodSandboxConfig, ProfileType, SeLinuxOption,
@@ -8,10 +10,15 @@ use cri::messages::{
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use crate::lifecycle::{NodeFacts, uid};
-use crate::podspec::{all_containers, app_armor_profile, selinux_options, spec};
-use crate::shared::Shared;
-use crate::{act, user_namespaces};
+use crate::events::EventRecorder;
+use crate::lifecycle::NodeFacts;
+use crate::node_info::NodeInfo;
+use crate::paths::Paths;
+use crate::pod::{all_containers, spec, uid};
+use crate::podspec::{app_armor_profile, selinux_options};
+use crate::runtime::Runtime;
+use crate::runtime_class::RuntimeClassManager;
+use crate::user_namespaces;
 
 /// Why a sandbox or container is not created.
 #[derive(Debug, thiserror::Error)]
@@ -37,13 +44,24 @@ pub(crate) struct PodIsolation {
     default_label: Option<SeLinuxOption>,
 }
 
-impl PodIsolation {
+/// Checks pods against the features of the runtime and the host.
+pub(crate) struct IsolationResolver {
+    pub runtime: Arc<dyn Runtime>,
+    pub classes: Arc<RuntimeClassManager>,
+    pub node: Arc<NodeInfo>,
+    pub events: EventRecorder,
+    pub paths: Paths,
+    /// The kubelet runs its own containerd.
+    pub own_containerd: bool,
+}
+
+impl IsolationResolver {
     /// Checks what one container needs, or with `None` the whole pod.
     pub async fn resolve(
-        shared: &Shared,
+        &self,
         pod: &Pod,
         container: Option<&Container>,
-    ) -> Result<Self, IsolationError> {
+    ) -> Result<PodIsolation, IsolationError> {
         let containers: Vec<_> = container.map_or_else(|| all_containers(pod).collect(), |one| vec![one]);
         let has_label = |container: &Container| selinux_options(pod, Some(container)).is_some();
         let labelled = container.is_some_and(has_label);
@@ -53,37 +71,57 @@ impl PodIsolation {
         let needs_handler = own_users || mounts.any(|mount| mount.recursive_read_only.is_some());
         let mut status = StatusResponse::default();
         if needs_handler || labelled || has_strict_groups(pod) {
-            status = shared
+            status = self
                 .runtime
                 .status(labelled)
                 .await
                 .map_err(|error| IsolationError::Failed(error.to_string()))?;
         }
-        admit(pod, &containers, &shared.node, &status)?;
-        if labelled && (!shared.node.selinux || disables_selinux(&status)) {
+        admit(pod, &containers, &self.node.facts, &status)?;
+        if labelled && (!self.node.facts.selinux || disables_selinux(&status)) {
             let note = "seLinuxOptions have no effect: SELinux is not enabled for containers on this node";
-            shared.pod_event(pod, EventType::Warning, "SELinuxNotEnabled", note);
+            self.events.pod_event(pod, EventType::Warning, "SELinuxNotEnabled", note);
         }
         let mut handler = String::new();
         if needs_handler {
-            handler = act::runtime_handler(shared, pod).await.map_err(IsolationError::Failed)?;
+            handler = self.classes.handler(pod).await.map_err(IsolationError::Failed)?;
         }
         let features = status.runtime_handlers.iter().find(|found| found.name == handler);
         let features = features.and_then(|found| found.features).unwrap_or_default();
-        let mapping = own_users.then(|| id_mapping(shared, pod, &handler, features.user_namespaces));
+        let mapping = own_users.then(|| self.id_mapping(pod, &handler, features.user_namespaces));
         // Skiff's own containerd confines only pods that ask for a label: the others may rely on unlabelled host paths.
-        let confined = shared.config.runtime_endpoint.is_some()
+        let confined = !self.own_containerd
             || selinux_options(pod, None).is_some()
             || all_containers(pod).any(has_label);
         let unconfined = SeLinuxOption { r#type: "spc_t".to_owned(), ..SeLinuxOption::default() };
-        Ok(Self {
+        Ok(PodIsolation {
             id_mappings: mapping.transpose().map_err(IsolationError::Failed)?.into_iter().collect(),
             recursive_read_only: features.recursive_read_only_mounts,
-            relabel: shared.node.selinux && confined,
-            default_label: (shared.node.selinux && !confined).then_some(unconfined),
+            relabel: self.node.facts.selinux && confined,
+            default_label: (self.node.facts.selinux && !confined).then_some(unconfined),
         })
     }
 
+    fn id_mapping(&self, pod: &Pod, handler: &str, supported: bool) -> Result<IdMapping, String> {
+        if !supported {
+            let runtime = if handler.is_empty() {
+                "runtime".to_owned()
+            } else {
+                format!("RuntimeClass handler {handler:?}")
+            };
+            return Err(format!(
+                "can't set `spec.hostUsers: false`, {runtime} does not support user namespaces"
+            ));
+        }
+        let failed = |error| format!("create user namespace: {error}");
+        if self.own_containerd {
+            user_namespaces::allow_traversal(&self.paths.data_dir).map_err(failed)?;
+        }
+        user_namespaces::mapping(&self.paths.pods_dir(), uid(pod)).map_err(failed)
+    }
+}
+
+impl PodIsolation {
     /// Completes a sandbox's configuration.
     pub fn apply_to_sandbox(&self, config: &mut PodSandboxConfig) {
         let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
@@ -138,20 +176,4 @@ fn admit(
         return Ok(());
     };
     Err(IsolationError::Rejected { reason, message })
-}
-
-fn id_mapping(shared: &Shared, pod: &Pod, handler: &str, supported: bool) -> Result<IdMapping, String> {
-    if !supported {
-        let runtime = if handler.is_empty() {
-            "runtime".to_owned()
-        } else {
-            format!("RuntimeClass handler {handler:?}")
-        };
-        return Err(format!("can't set `spec.hostUsers: false`, {runtime} does not support user namespaces"));
-    }
-    let failed = |error| format!("create user namespace: {error}");
-    if shared.config.runtime_endpoint.is_none() {
-        user_namespaces::allow_traversal(&shared.config.data_dir).map_err(failed)?;
-    }
-    user_namespaces::mapping(&shared.config.pods_dir(), uid(pod)).map_err(failed)
 }

@@ -1,59 +1,72 @@
-//! The kubelet: the API above, a container runtime below.
+//! The kubelet: runs the pods of one node, with the API server above and a CRI runtime below.
 //!
-//! Everything that is promised about a pod is a pure function of its spec, what the runtime says, probe results and
-//! the time (`lifecycle`). A worker a pod feeds that function and does what it says. State is rebuilt from the runtime
-//! at start, so that a restart of the kubelet touches no container.
+//! What to do about a pod, and its status, are pure functions of its spec, the runtime's state, probe results and the time
+//! (`lifecycle`). State is rebuilt from the runtime at start, so a kubelet restart touches no container.
+//!
+//! A module imports only from its own layer and those before it:
+//!
+//! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`.
+//! 2. Foundations: `config`, `paths`, `api`, `events`, `runtime`, `network`, `network_gate`, `log_links`, `log_reader`,
+//!    `tokens`, `credentials`, and `worker_registry`, through which managers reach pod workers without importing them.
+//! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
+//!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`.
+//! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
+//! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `log_rotation`, `plugin_watcher`,
+//!    `pod_resources`, `server`.
+//! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
+//! 7. `kubelet`, which constructs and starts all of these, and `options`, which turns flags into a [`Config`].
 
-mod act;
 mod admission;
+mod allocation;
+mod api;
 pub mod archive;
-mod bandwidth;
-mod certificates;
-mod changes;
-pub mod collectors;
-mod commands;
+mod cgroups;
 pub mod config;
 pub mod containerd;
 pub mod credentials;
 pub mod csi;
 pub mod devices;
 pub mod dra;
-mod hooks;
-pub mod image_gc;
+mod events;
+mod eviction;
 mod images;
 mod isolation;
 mod kubelet;
-mod ledger;
 pub mod lifecycle;
 mod local_path;
+pub mod log_links;
+mod log_reader;
+mod log_rotation;
 mod metrics;
 pub mod network;
 pub mod network_gate;
 mod node;
-mod objects;
+mod node_info;
+mod node_shutdown;
+mod object_cache;
 pub mod options;
-mod own_runtime;
-mod pods;
+mod paths;
+mod pleg;
+mod plugin_watcher;
+mod pod;
+mod pod_certificates;
+mod pod_resources;
+mod pod_setup;
+mod pod_workers;
 pub mod podspec;
-pub mod pressure;
 mod probes;
-mod progress;
-mod pulled;
-mod rotate;
 pub mod runtime;
+mod runtime_class;
+mod runtime_manager;
 mod server;
-mod shared;
-pub mod shutdown;
-mod snapshots;
-mod start_guard;
-mod statics;
+mod static_pods;
 mod stats;
-mod stop_signal;
-mod termination_message;
+mod status_manager;
 mod tokens;
 mod user_namespaces;
+mod volume_ownership;
 mod volumes;
-mod worker;
+mod worker_registry;
 
 #[cfg(test)]
 #[path = "../tests/it/api.rs"]
@@ -63,3 +76,8 @@ mod fake_api;
 pub use config::Config;
 pub use kubelet::{Error, run};
 pub use server::ServerError;
+
+pub use config::eviction as pressure; // COMPAT
+pub use config::image_gc; // COMPAT
+pub use config::shutdown; // COMPAT
+pub use log_links as collectors; // COMPAT

@@ -5,21 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use component::Api;
-use component::Context;
+use component::{Api, Context};
 use jiff::Timestamp;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 
-use crate::lifecycle::uid;
-use crate::podspec::{name, namespace, spec};
+use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
+use crate::pod::{name, namespace, spec, uid};
 
 /// The life of a token for which none is asked.
 const DEFAULT_LIFE: i64 = 3600;
-/// No answer within this time is no answer.
-pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// What a token is asked for.
 #[derive(Debug, Clone, Copy, Default)]
@@ -112,7 +109,7 @@ async fn ask(context: &Context, pod: &Pod, key: &Key) -> Result<Token, String> {
     };
     let parameters = PostParams::default();
     let call = api.create_subresource::<_, TokenRequest>("token", &key.account, &parameters, &request);
-    let answer = tokio::time::timeout(ANSWER_LIMIT, call).await.map_err(|_| "no answer".to_owned())?;
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| TIMED_OUT.to_owned())?;
     let status = answer.map_err(|error| error.to_string())?.status.unwrap_or_default();
     let text = status.token.filter(|token| !token.is_empty()).ok_or("an answer without a token")?;
     let now = context.clock.now();

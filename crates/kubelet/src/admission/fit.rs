@@ -8,9 +8,7 @@ use pod_rules::resources::{Resources, allocatable, allowed_pods, is_extended, sp
 use pod_rules::{affinity, ports, taints};
 
 use super::preempt;
-use crate::lifecycle::is_mirror;
-use crate::podspec::spec;
-use crate::pressure::is_critical;
+use crate::pod::{is_critical, is_mirror, spec};
 
 /// The reason and message for a pod whose `spec.os` is not Linux.
 pub(crate) const OS_NOT_SUPPORTED: (&str, &str) =

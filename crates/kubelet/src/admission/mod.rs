@@ -15,12 +15,14 @@ use std::time::Duration;
 use component::informer::Informer;
 use component::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use kube::Client;
 use retry::Backoff;
 use tokio::task::JoinSet;
 
+use crate::pod::{is_terminal, uid};
+use crate::runtime::Runtime;
+
 pub(crate) use self::fit::{Admitted, OS_NOT_SUPPORTED, Verdict, evaluate};
-use crate::lifecycle::{is_terminal, uid};
-use crate::shared::Shared;
 
 const RECHECK_BACKOFF: Backoff = Backoff::from_millis(200, 5_000);
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +42,9 @@ pub(crate) struct Recheck {
 
 /// New pods that have no worker yet.
 pub(crate) struct AdmissionQueue {
+    client: Client,
+    node_name: String,
+    runtime: Arc<dyn Runtime>,
     nodes: Informer<Node>,
     pods: BTreeMap<String, Arc<Pod>>,
     /// At most one task.
@@ -47,8 +52,15 @@ pub(crate) struct AdmissionQueue {
 }
 
 impl AdmissionQueue {
-    pub fn new(nodes: Informer<Node>) -> Self {
-        Self { nodes, pods: BTreeMap::new(), recheck: JoinSet::new() }
+    pub fn new(client: Client, node_name: &str, nodes: Informer<Node>, runtime: Arc<dyn Runtime>) -> Self {
+        Self {
+            client,
+            node_name: node_name.to_owned(),
+            runtime,
+            nodes,
+            pods: BTreeMap::new(),
+            recheck: JoinSet::new(),
+        }
     }
 
     pub fn insert(&mut self, pod: Arc<Pod>) {
@@ -72,20 +84,23 @@ impl AdmissionQueue {
     }
 
     /// The informer's copy of this node.
-    pub fn cached_node(&self, name: &str) -> Option<Arc<Node>> {
-        self.nodes.get(&ObjectKey::new("", name)).filter(|node| has_allocatable(node))
+    pub fn cached_node(&self) -> Option<Arc<Node>> {
+        self.nodes.get(&ObjectKey::new("", &self.node_name)).filter(|node| has_allocatable(node))
     }
 
     /// Starts a recheck for the queued pods, unless one is in progress.
-    pub fn start_recheck(&mut self, shared: &Arc<Shared>) {
+    pub fn start_recheck(&mut self) {
         if self.pods.is_empty() || !self.recheck.is_empty() {
             return;
         }
-        let (shared, uids) = (shared.clone(), self.pods.keys().cloned().collect());
+        let (api, name) = (Api::all(self.client.clone()), self.node_name.clone());
+        let (runtime, uids) = (self.runtime.clone(), self.pods.keys().cloned().collect());
         self.recheck.spawn(async move {
             let mut backoff = RECHECK_BACKOFF;
             loop {
-                match tokio::time::timeout(RECHECK_TIMEOUT, recheck(&shared, &uids)).await {
+                match tokio::time::timeout(RECHECK_TIMEOUT, recheck(&api, &name, runtime.as_ref(), &uids))
+                    .await
+                {
                     Ok(Ok(recheck)) => return recheck,
                     Ok(Err(error)) => tracing::warn!(%error, "pod admission is delayed"),
                     Err(_) => tracing::warn!("pod admission is delayed: reading the node timed out"),
@@ -107,16 +122,18 @@ fn has_allocatable(node: &Node) -> bool {
 }
 
 async fn recheck(
-    shared: &Shared,
+    api: &Api<Node>,
+    name: &str,
+    runtime: &dyn Runtime,
     uids: &BTreeSet<String>,
 ) -> Result<Recheck, Box<dyn std::error::Error + Send + Sync>> {
-    let node = Api::<Node>::all(shared.context.client.clone()).get(&shared.config.node_name).await?;
+    let node = api.get(name).await?;
     if !has_allocatable(&node) {
         return Err("the node has not reported its allocatable resources yet".into());
     }
     let mut has_sandbox = BTreeMap::new();
     for uid in uids {
-        has_sandbox.insert(uid.clone(), !shared.runtime.sandboxes(Some(uid)).await?.is_empty());
+        has_sandbox.insert(uid.clone(), !runtime.sandboxes(Some(uid)).await?.is_empty());
     }
     Ok(Recheck { node, has_sandbox })
 }

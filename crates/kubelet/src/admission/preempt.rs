@@ -6,8 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pod_rules::qos::{QosClass, class};
 
 use super::fit::{Admitted, Shortage, amount};
-use crate::podspec::spec;
-use crate::pressure::is_critical;
+use crate::pod::{is_critical, spec};
 
 /// The victims, or upstream's error if terminating every candidate would not be enough.
 pub(super) fn victims(

@@ -4,7 +4,7 @@ use pod_rules::resources::spec_requests;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::podspec::{name, spec};
+use crate::pod::{name, spec};
 
 fn pod(name: &str, container: Value, mut spec: Value) -> Pod {
     spec["containers"] = json!([container]);

@@ -4,6 +4,7 @@
 
 mod config;
 mod lost;
+pub(crate) mod manager;
 
 use std::io;
 use std::os::unix::fs::FileTypeExt;

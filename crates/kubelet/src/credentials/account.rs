@@ -9,8 +9,9 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use thiserror::Error;
 
 use super::configuration::TokenAttributes;
-use crate::podspec::{namespace, spec};
-use crate::tokens::{ANSWER_LIMIT, Tokens, Wanted};
+use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
+use crate::pod::{namespace, spec};
+use crate::tokens::{Tokens, Wanted};
 
 /// A service account, as a program is told of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,8 +57,8 @@ pub(super) async fn account(
         return if wanted.needs_account() { Err(Unasked::NoAccount) } else { Ok(None) };
     }
     let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
-    let found = tokio::time::timeout(ANSWER_LIMIT, accounts.get(name)).await;
-    let found = found.map_err(|_| Unasked::Unread("no answer".to_owned()))?;
+    let found = tokio::time::timeout(REQUEST_TIMEOUT, accounts.get(name)).await;
+    let found = found.map_err(|_| Unasked::Unread(TIMED_OUT.to_owned()))?;
     let metadata = found.map_err(|error| Unasked::Unread(error.to_string()))?.metadata;
     let annotations = annotations(metadata.annotations.unwrap_or_default(), wanted)?;
     let uid = metadata.uid.unwrap_or_default();

@@ -95,7 +95,7 @@ pub(super) fn choose(
 }
 
 /// A pull secret's credentials for a repository.
-pub(super) fn of_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
+pub(crate) fn of_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
     let data = secret.data.as_ref();
     let whole = data.and_then(|data| data.get(".dockerconfigjson"));
     let Some(bytes) = whole.or_else(|| data.and_then(|data| data.get(".dockercfg"))) else {

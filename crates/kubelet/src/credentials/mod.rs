@@ -6,18 +6,13 @@ mod configuration;
 mod keyring;
 mod provider;
 
-use component::events::EventType;
+use component::Context;
 use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Pod;
-use prost::Message as _;
-use sha2::{Digest, Sha256};
-
-use crate::objects::Known;
-use crate::podspec::{namespace, spec};
-use crate::shared::{FIRST_READ, Shared};
+use sha2::Digest;
 
 pub use configuration::ProviderConfiguration;
-pub(crate) use keyring::repository;
+pub(crate) use keyring::{of_secret, repository};
 pub use provider::Provider;
 pub(crate) use provider::Providers;
 
@@ -28,29 +23,6 @@ pub(crate) struct Credentials {
     /// By what those are known again whose it is: who shows the same pull secret, or has the same service account. `None` if
     /// all pods of the node have it.
     pub holder: Option<String>,
-}
-
-/// Credentials for an image in the order in which they are tried: the pod's own come first.
-pub(crate) async fn credentials(shared: &Shared, pod: &Pod, image: &str) -> Vec<Credentials> {
-    let repository = keyring::repository(image);
-    let mut found = Vec::new();
-    for reference in spec(pod).image_pull_secrets.iter().flatten() {
-        match shared.objects.secret(namespace(pod), &reference.name, FIRST_READ).await {
-            Known::Found(secret) => found.extend(keyring::of_secret(&secret, &repository)),
-            Known::Missing | Known::Unread => {
-                let note = format!(
-                    "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-                    reference.name
-                );
-                shared.pod_event(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", note);
-            }
-        }
-    }
-    // Secrets themselves are not kept.
-    let holder = |auth: &AuthConfig| format!("{:x}", Sha256::digest(auth.encode_to_vec()));
-    let own = found.into_iter().map(|auth| Credentials { holder: Some(holder(&auth)), auth });
-    let known = shared.providers.credentials(&shared.context, &shared.tokens, pod, &repository).await;
-    own.chain(known).collect()
 }
 
 #[cfg(test)]

@@ -6,46 +6,30 @@
 //! them again while a pod runs (`requiresRepublish`).
 
 pub mod messages;
-mod registration;
+pub(crate) mod registration;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use component::Context;
 use grpc::{Connection, Error};
+use host::mount::Mounts;
 use tokio::sync::watch;
 
-pub(crate) use self::volumes::{give_back, in_use, is_published, of_pod, of_volume, publish};
 use crate::config::Config;
-use crate::dra::DraManager;
+use crate::events::EventRecorder;
+use crate::paths::{Paths, UPSTREAM, agent_dir_in};
+use crate::tokens::Tokens;
 
-/// Where upstream's kubelets have their files unless told otherwise, and drivers look for them.
-const UPSTREAM: &str = "/var/lib/kubelet";
-/// Folders that drivers know there; ours are in the agent's own.
-const KNOWN: [&str; 3] = ["plugins", REGISTRY, "pods"];
-/// The one with the sockets of those who register.
-const REGISTRY: &str = "plugins_registry";
+pub(crate) use self::volumes::{in_use, of_pod, of_volume};
+
 /// Calls that a driver answers from its memory.
-const QUICK: Duration = Duration::from_secs(15);
+pub(crate) const QUICK: Duration = Duration::from_secs(15);
 /// Volumes may have to be found and formatted.
 const SLOW: Duration = Duration::from_secs(120);
-
-/// Where something is that a manifest of a driver names by upstream's path; `None` for what is no driver's.
-pub(crate) fn own_place(data_dir: &Path, path: &Path) -> Option<PathBuf> {
-    let below = path.strip_prefix(UPSTREAM).ok()?;
-    // Some have all of it. Where it is our data directory as well, the folders are to be found in it.
-    let whole = below.as_os_str().is_empty() && !is_upstream_root(data_dir);
-    let known = KNOWN.iter().any(|folder| below.starts_with(folder));
-    (whole || known).then(|| Config::agent_dir_in(data_dir).join(below))
-}
-
-/// Whether the resolved data directory is upstream's kubelet root.
-fn is_upstream_root(data_dir: &Path) -> bool {
-    host::paths::resolve(Path::new(UPSTREAM)).is_ok_and(|root| root == data_dir)
-}
 
 /// A driver on this node.
 #[derive(Clone, Debug)]
@@ -80,9 +64,10 @@ struct State {
 pub(crate) struct Csi {
     context: Context,
     node: String,
-    data_dir: PathBuf,
-    /// The agent directory by the name that drivers are configured with.
-    configured_agent_dir: PathBuf,
+    paths: Paths,
+    events: EventRecorder,
+    tokens: Arc<Tokens>,
+    mounts: Arc<dyn Mounts>,
     state: Mutex<State>,
     /// Raised when pods have other volumes than before.
     changed: watch::Sender<()>,
@@ -92,23 +77,24 @@ pub(crate) struct Csi {
 
 impl Csi {
     /// Of one node; nobody has registered yet.
-    pub fn new(context: Context, config: &Config) -> Arc<Self> {
-        let (node, data_dir) = (config.node_name.clone(), config.data_dir.clone());
+    pub fn new(
+        context: Context,
+        config: &Config,
+        events: EventRecorder,
+        tokens: Arc<Tokens>,
+        mounts: Arc<dyn Mounts>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             context,
-            node,
-            data_dir,
-            configured_agent_dir: Config::agent_dir_in(&config.configured_data_dir),
+            node: config.node_name.clone(),
+            paths: config.paths(),
+            events,
+            tokens,
+            mounts,
             state: Mutex::default(),
             changed: watch::Sender::default(),
             writer: tokio::sync::Mutex::default(),
         })
-    }
-
-    /// Waits for drivers for as long as the kubelet runs. DRA drivers register in the same directory, and go to `dra`.
-    pub fn serve(self: &Arc<Self>, dra: Arc<DraManager>) {
-        let (csi, shutdown) = (self.clone(), self.context.shutdown.clone());
-        self.context.tasks.spawn(shutdown.run_until_cancelled_owned(registration::run(csi, dra)));
     }
 
     /// Whenever pods have other volumes than before.
@@ -145,38 +131,16 @@ impl Csi {
         turn.lock_owned().await
     }
 
-    fn agent_dir(&self) -> PathBuf {
-        Config::agent_dir_in(&self.data_dir)
-    }
-
     /// A place of ours as the driver sees it.
     fn seen_by(&self, driver: &Driver, path: &Path) -> String {
-        let root = if driver.sees_upstream { Path::new(UPSTREAM) } else { &self.configured_agent_dir };
-        let seen =
-            path.strip_prefix(self.agent_dir()).map_or_else(|_| path.to_owned(), |below| root.join(below));
+        let root = if driver.sees_upstream {
+            UPSTREAM.into()
+        } else {
+            agent_dir_in(&self.paths.configured_data_dir)
+        };
+        let seen = path
+            .strip_prefix(self.paths.agent_dir())
+            .map_or_else(|_| path.to_owned(), |below| root.join(below));
         seen.to_string_lossy().into_owned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn drivers_find_upstreams_folders_in_ours() {
-        let cases = [
-            ("/data", "/var/lib/kubelet/plugins/a/csi.sock", Some("/data/agent/plugins/a/csi.sock")),
-            ("/data", "/var/lib/kubelet/plugins_registry/", Some("/data/agent/plugins_registry")),
-            ("/data", "/var/lib/kubelet/pods", Some("/data/agent/pods")),
-            ("/data", "/var/lib/kubelet", Some("/data/agent")),
-            ("/data", "/var/lib/kubelet/config.yaml", None),
-            ("/data", "/var/lib", None),
-            (UPSTREAM, "/var/lib/kubelet", None),
-            (UPSTREAM, "/var/lib/kubelet/pods", Some("/var/lib/kubelet/agent/pods")),
-        ];
-        for (data_dir, path, expected) in cases {
-            let found = own_place(Path::new(data_dir), Path::new(path));
-            assert_eq!(found.as_deref(), expected.map(Path::new), "{path}");
-        }
     }
 }

@@ -1,125 +1,29 @@
-//! Drivers come and go: each has a socket in a folder that is watched, and its name in the node's CSINode for as long.
+//! Registration of CSI drivers, which the node's CSINode lists while they are registered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 
 use component::Api;
 use grpc::Connection;
-use host::folder::Folder;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec, VolumeNodeResources};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
 use retry::Backoff;
 use serde_json::json;
-use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::messages::*;
-use super::{Csi, Driver, KNOWN, QUICK, REGISTRY, is_upstream_root, own_place};
-use crate::dra::DraManager;
-use crate::dra::messages::DRA_PLUGIN;
-use crate::dra::plugins::Plugin;
+use super::{Csi, Driver, QUICK};
+use crate::paths::resolve_plugin_path;
 
-/// Between attempts: to watch the folder, to reach somebody who just appeared, to write to the API.
+/// Backoff for updating the CSINode.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 /// What the node's names to drivers are in, a JSON object.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
-/// A socket, and which one of those that had its path.
-type Socket = (PathBuf, u64);
-
-/// A plugin that has registered.
-enum Registered {
-    /// A CSI driver: its name, and which registration it is.
-    Csi(String, u64),
-    /// A DRA plugin, which is registered until this is dropped.
-    Dra { _plugin: Arc<Plugin> },
-}
-
-/// Follows the folder of sockets.
-pub(super) async fn run(csi: Arc<Csi>, dra: Arc<DraManager>) {
-    let registry = csi.agent_dir().join(REGISTRY);
-    let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();
-    let mut backoff = RETRY;
-    loop {
-        if let Err(error) = follow(&csi, &dra, &registry, &mut known).await {
-            tracing::warn!(%error, folder = %registry.display(), "drivers of volumes are not heard");
-        }
-        backoff.wait().await;
-    }
-}
-
-async fn follow(
-    csi: &Arc<Csi>,
-    dra: &Arc<DraManager>,
-    registry: &Path,
-    known: &mut BTreeMap<Socket, DropGuard>,
-) -> std::io::Result<()> {
-    for folder in KNOWN {
-        host::files::make_dir(&csi.agent_dir().join(folder), 0o750)?;
-        let there = csi.data_dir.join(folder);
-        if is_upstream_root(&csi.data_dir) && !there.exists() {
-            std::os::unix::fs::symlink(Path::new("agent").join(folder), there)?;
-        }
-    }
-    let mut folder = Folder::watch_sockets(registry)?;
-    loop {
-        let there = sockets(registry)?;
-        known.retain(|socket, _| there.contains(socket));
-        for socket in there {
-            known.entry(socket).or_insert_with_key(|(path, _)| {
-                let stop = csi.context.shutdown.child_token();
-                csi.context.tasks.spawn(serve(csi.clone(), dra.clone(), path.clone(), stop.clone()));
-                stop.drop_guard()
-            });
-        }
-        folder.changed().await?;
-    }
-}
-
-fn sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
-    let mut found = BTreeSet::new();
-    for entry in std::fs::read_dir(registry)? {
-        let entry = entry?;
-        if entry.file_type()?.is_socket() {
-            found.insert((entry.path(), entry.metadata()?.ino()));
-        }
-    }
-    Ok(found)
-}
-
-/// One plugin, from its socket's appearance until that is gone.
-async fn serve(csi: Arc<Csi>, dra: Arc<DraManager>, socket: PathBuf, stop: CancellationToken) {
-    let plugin = Connection::new(&socket);
-    let greet = async {
-        let mut backoff = RETRY;
-        loop {
-            let info = plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, QUICK).await;
-            let words = match info {
-                Ok(info) => match greet(&csi, &dra, &plugin, info).await {
-                    Ok(named) => return named,
-                    Err(words) => words,
-                },
-                Err(error) => error.to_string(),
-            };
-            tracing::info!(socket = %socket.display(), words, "a plugin is not registered yet");
-            backoff.wait().await;
-        }
-    };
-    let Some(registered) = stop.run_until_cancelled(greet).await else { return };
-    stop.cancelled().await;
-    let Registered::Csi(name, number) = registered else { return };
-    // A kubelet that ends leaves drivers as they are.
-    let shutdown = &csi.context.shutdown;
-    if !shutdown.is_cancelled() {
-        shutdown.run_until_cancelled(forget(&csi, &name, number)).await;
-    }
-}
-
 /// Takes a driver that is gone out of the node's CSINode, unless it has registered anew.
-async fn forget(csi: &Csi, name: &str, number: u64) {
+pub(crate) async fn forget(csi: &Csi, name: &str, number: u64) {
     tracing::info!(driver = name, "a driver of volumes went away");
     let mut backoff = RETRY;
     loop {
@@ -136,34 +40,8 @@ async fn forget(csi: &Csi, name: &str, number: u64) {
     }
 }
 
-/// Registers a plugin and tells it the result.
-async fn greet(
-    csi: &Csi,
-    dra: &DraManager,
-    plugin: &Connection,
-    info: PluginInfo,
-) -> Result<Registered, String> {
-    let known = if info.r#type == DRA_PLUGIN {
-        // Without an endpoint, the plugin serves at its registration socket.
-        let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
-        let endpoint = if info.endpoint.is_empty() { plugin.socket() } else { endpoint };
-        let socket = own_place(&csi.data_dir, endpoint).unwrap_or_else(|| endpoint.to_owned());
-        let registered = dra.plugins.register(&info.name, &socket, &info.supported_versions);
-        registered.map(|plugin| Registered::Dra { _plugin: plugin })
-    } else {
-        meet(csi, &info).await.map(|number| Registered::Csi(info.name.clone(), number))
-    };
-    let status = RegistrationStatus {
-        plugin_registered: known.is_ok(),
-        error: known.as_ref().err().cloned().unwrap_or_default(),
-    };
-    let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
-    let told: Result<Empty, _> = plugin.unary(path, status, QUICK).await;
-    told.map_err(|error| error.to_string())?;
-    known
-}
-
-async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
+/// Registers a CSI driver, and returns the number of the registration.
+pub(crate) async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
     let PluginInfo { r#type: kind, name, endpoint, supported_versions } = info;
     if kind != CSI_PLUGIN {
         return Err(format!("no handler registered for plugin type: {kind}"));
@@ -174,7 +52,7 @@ async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
         ));
     }
     let endpoint = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
-    let socket = own_place(&csi.data_dir, endpoint);
+    let socket = resolve_plugin_path(&csi.paths.data_dir, endpoint);
     let connection = Connection::new(socket.as_deref().unwrap_or(endpoint));
     let mut driver = Driver { connection, can: BTreeSet::new(), sees_upstream: socket.is_some(), number: 0 };
     let can: NodeGetCapabilitiesResponse =

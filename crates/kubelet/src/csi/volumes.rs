@@ -15,18 +15,17 @@ use serde_json::json;
 
 use super::messages::*;
 use super::{Csi, Driver, SLOW};
-use crate::lifecycle::uid;
-use crate::podspec::{name, namespace, spec};
-use crate::shared::Shared;
+use crate::api::{REQUEST_TIMEOUT, request};
+use crate::paths::{Paths, unmount_and_remove};
+use crate::pod::{name, namespace, spec, uid};
 use crate::tokens;
+use crate::volume_ownership::apply_fs_group;
 
 /// Where a pod has its volumes of drivers.
 const FOLDER: &str = "volumes/kubernetes.io~csi";
 /// Where one is in its folder, and what it is.
 const MOUNT: &str = "mount";
 const RECORD: &str = "vol_data.json";
-/// No answer within this time is no answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// Between looks at what the node's status says.
 const LOOK: Duration = Duration::from_millis(50);
 
@@ -149,86 +148,187 @@ fn group(pod: &Pod) -> Option<i64> {
 }
 
 async fn get<K: Object>(api: Api<K>, name: &str) -> Result<Option<K>, String> {
-    let answer = tokio::time::timeout(ANSWER_LIMIT, api.get_opt(name)).await;
-    answer.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())
+    request(api.get_opt(name)).await
 }
 
-async fn secret(shared: &Shared, reference: Option<&Reference>) -> Result<Map, String> {
-    let Some((namespace, name)) = reference else { return Ok(Map::new()) };
-    let api = Api::<Secret>::namespaced(shared.context.client.clone(), namespace);
-    let found =
-        get(api, name).await.and_then(|found| found.ok_or_else(|| format!("secrets {name:?} not found")));
-    let found = found.map_err(|words| format!("failed to get secret {namespace}/{name}: {words}"))?;
-    let text = |(key, value): (String, k8s_openapi::ByteString)| {
-        String::from_utf8(value.0).map(|value| (key, value)).map_err(|error| error.to_string())
-    };
-    found.data.unwrap_or_default().into_iter().map(text).collect()
-}
+impl Csi {
+    async fn secret(&self, reference: Option<&Reference>) -> Result<Map, String> {
+        let Some((namespace, name)) = reference else { return Ok(Map::new()) };
+        let api = Api::<Secret>::namespaced(self.context.client.clone(), namespace);
+        let found =
+            get(api, name).await.and_then(|found| found.ok_or_else(|| format!("secrets {name:?} not found")));
+        let found = found.map_err(|words| format!("failed to get secret {namespace}/{name}: {words}"))?;
+        let text = |(key, value): (String, k8s_openapi::ByteString)| {
+            String::from_utf8(value.0).map(|value| (key, value)).map_err(|error| error.to_string())
+        };
+        found.data.unwrap_or_default().into_iter().map(text).collect()
+    }
 
-/// What the volume's attachment to this node says, once it is there.
-async fn attached(shared: &Shared, record: &Record) -> Result<Map, String> {
-    let Record { driver_name: driver, volume_handle: handle, .. } = record;
-    let name = attachments::name(driver, handle, &shared.config.node_name);
-    let found = get(Api::<VolumeAttachment>::all(shared.context.client.clone()), &name).await?;
-    if found.as_ref().is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
-        return Err(format!("volume attachment {name} is being deleted"));
+    /// What the volume's attachment to this node says, once it is there.
+    async fn attachment_metadata(&self, record: &Record) -> Result<Map, String> {
+        let Record { driver_name: driver, volume_handle: handle, .. } = record;
+        let name = attachments::name(driver, handle, &self.node);
+        let found = get(Api::<VolumeAttachment>::all(self.context.client.clone()), &name).await?;
+        if found.as_ref().is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
+            return Err(format!("volume attachment {name} is being deleted"));
+        }
+        let status = found.and_then(|found| found.status).unwrap_or_default();
+        if status.attached {
+            return Ok(status.attachment_metadata.unwrap_or_default());
+        }
+        let why = status.attach_error.and_then(|error| error.message);
+        Err(why.unwrap_or_else(|| {
+            format!("waiting for external-attacher of {driver} CSI driver to attach volume {handle}")
+        }))
     }
-    let status = found.and_then(|found| found.status).unwrap_or_default();
-    if status.attached {
-        return Ok(status.attachment_metadata.unwrap_or_default());
-    }
-    let why = status.attach_error.and_then(|error| error.message);
-    Err(why.unwrap_or_else(|| {
-        format!("waiting for external-attacher of {driver} CSI driver to attach volume {handle}")
-    }))
-}
 
-/// What the volume's maker said of it, and what the driver wants to know of the pod.
-async fn context(shared: &Shared, pod: &Pod, wanted: &Wanted, about: &CSIDriverSpec) -> Result<Map, String> {
-    let mut context = wanted.attributes.clone();
-    let mut add = |key: &str, value: String| drop(context.insert(format!("csi.storage.k8s.io/{key}"), value));
-    if about.pod_info_on_mount == Some(true) {
-        add("pod.name", name(pod).to_owned());
-        add("pod.namespace", namespace(pod).to_owned());
-        add("pod.uid", uid(pod).to_owned());
-        add("serviceAccount.name", spec(pod).service_account_name.clone().unwrap_or_default());
-        add("ephemeral", wanted.record.ephemeral.to_string());
+    /// What the volume's maker said of it, and what the driver wants to know of the pod.
+    async fn volume_context(&self, pod: &Pod, wanted: &Wanted, about: &CSIDriverSpec) -> Result<Map, String> {
+        let mut context = wanted.attributes.clone();
+        let mut add =
+            |key: &str, value: String| drop(context.insert(format!("csi.storage.k8s.io/{key}"), value));
+        if about.pod_info_on_mount == Some(true) {
+            add("pod.name", name(pod).to_owned());
+            add("pod.namespace", namespace(pod).to_owned());
+            add("pod.uid", uid(pod).to_owned());
+            add("serviceAccount.name", spec(pod).service_account_name.clone().unwrap_or_default());
+            add("ephemeral", wanted.record.ephemeral.to_string());
+        }
+        let mut issued = BTreeMap::new();
+        for asked in about.token_requests.iter().flatten() {
+            let (audience, life) = (asked.audience.as_str(), asked.expiration_seconds);
+            let token = tokens::Wanted { audience, life, ..tokens::Wanted::default() };
+            let token = self.tokens.get(&self.context, pod, token).await?;
+            issued.insert(
+                audience,
+                json!({"token": token.text, "expirationTimestamp": token.expires.to_string()}),
+            );
+        }
+        if !issued.is_empty() {
+            add("serviceAccount.tokens", json!(issued).to_string());
+        }
+        Ok(context)
     }
-    let mut issued = BTreeMap::new();
-    for asked in about.token_requests.iter().flatten() {
-        let (audience, life) = (asked.audience.as_str(), asked.expiration_seconds);
-        let token = tokens::Wanted { audience, life, ..tokens::Wanted::default() };
-        let token = shared.tokens.get(&shared.context, pod, token).await?;
-        issued
-            .insert(audience, json!({"token": token.text, "expirationTimestamp": token.expires.to_string()}));
-    }
-    if !issued.is_empty() {
-        add("serviceAccount.tokens", json!(issued).to_string());
-    }
-    Ok(context)
-}
 
-/// Returns once the node's status says that the volume is in use: whoever detaches goes by that.
-async fn known(shared: &Shared, volume: &String) -> Result<(), String> {
-    shared.csi.changed.send_replace(());
-    let api = Api::<Node>::all(shared.context.client.clone());
-    let shown = async {
-        while get(api.clone(), &shared.config.node_name)
-            .await?
-            .is_none_or(|node| !attachments::in_use(&node).contains(volume))
-        {
-            tokio::time::sleep(LOOK).await;
+    /// Returns once the node's status says that the volume is in use: whoever detaches goes by that.
+    async fn wait_until_reported_in_use(&self, volume: &String) -> Result<(), String> {
+        self.changed.send_replace(());
+        let api = Api::<Node>::all(self.context.client.clone());
+        let shown = async {
+            while get(api.clone(), &self.node)
+                .await?
+                .is_none_or(|node| !attachments::in_use(&node).contains(volume))
+            {
+                tokio::time::sleep(LOOK).await;
+            }
+            Ok(())
+        };
+        let shown = tokio::time::timeout(REQUEST_TIMEOUT, shown).await;
+        shown.unwrap_or_else(|_| Err(format!("the node's status does not say yet that {volume} is in use")))
+    }
+
+    /// Has the driver mount a volume for the pod; says where.
+    pub async fn publish(&self, pod: &Pod, wanted: &Wanted) -> Result<PathBuf, String> {
+        let record = &wanted.record;
+        let driver = self.driver(&record.driver_name)?;
+        let _turn = self.turn(&record.unique_name()).await;
+        let folder = self.paths.pod_dir(uid(pod)).join(FOLDER).join(&wanted.name);
+        let target = folder.join(MOUNT);
+        let about = get(Api::<CSIDriver>::all(self.context.client.clone()), &record.driver_name).await?;
+        let about = about.map(|about| about.spec).unwrap_or_default();
+        check_lifecycle_mode(record, &about)?;
+        let attaches = !record.ephemeral && about.attach_required != Some(false);
+        let text = |error: io::Error| error.to_string();
+        host::files::make_dir(&folder, 0o750).map_err(text)?;
+        let written = serde_json::to_vec(record).map_err(|error| error.to_string())?;
+        host::files::write_atomic(&folder.join(RECORD), &written, 0o600).map_err(text)?;
+
+        let mut publish_context = Map::new();
+        if attaches {
+            // In this order: nobody detaches any more what is looked at then.
+            self.wait_until_reported_in_use(&record.unique_name()).await?;
+            publish_context = self.attachment_metadata(record).await?;
+        }
+
+        let capability = wanted.capability(&driver, pod);
+        let mut staged = String::new();
+        if !record.ephemeral && driver.can.contains(&STAGE_UNSTAGE_VOLUME) {
+            let place = staging(&self.paths, record);
+            host::files::make_dir(&place, 0o750).map_err(text)?;
+            staged = self.seen_by(&driver, &place);
+            let request = NodeStageVolumeRequest {
+                volume_id: record.volume_handle.clone(),
+                publish_context: publish_context.clone(),
+                staging_target_path: staged.clone(),
+                volume_capability: Some(capability.clone()),
+                secrets: self.secret(wanted.stage_secret.as_ref()).await?,
+                volume_context: wanted.attributes.clone(),
+            };
+            driver.call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request, SLOW).await?;
+        }
+        let mut request = NodePublishVolumeRequest {
+            volume_id: record.volume_handle.clone(),
+            publish_context,
+            staging_target_path: staged,
+            target_path: self.seen_by(&driver, &target),
+            volume_capability: Some(capability),
+            readonly: wanted.read_only,
+            secrets: self.secret(wanted.publish_secret.as_ref()).await?,
+            volume_context: self.volume_context(pod, wanted, &about).await?,
+        };
+        move_tokens_to_secrets(&mut request, &about);
+        driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, SLOW).await?;
+        if wanted.is_given_to_group(about.fs_group_policy.as_deref(), &driver) {
+            apply_fs_group(&self.context, &self.events, pod, &wanted.name, &target).await;
+        }
+        Ok(target)
+    }
+
+    /// Whether a driver's volume is mounted at `path`, which is not so after the machine began anew; `None` for what is no such
+    /// place.
+    pub fn is_published(&self, path: &Path) -> io::Result<Option<bool>> {
+        if path.file_name().is_none_or(|name| name != MOUNT) || !path.with_file_name(RECORD).exists() {
+            return Ok(None);
+        }
+        Ok(Some(self.mounts.under(path)?.iter().any(|at| at == path)))
+    }
+
+    /// Has drivers take away what they mounted for the pod, and for the node where no other pod has it. Containers must have ended.
+    pub async fn give_back(&self, uid: &str) -> Result<(), String> {
+        let text = |error: io::Error| error.to_string();
+        for (folder, record) in records(&self.paths.pod_dir(uid)).map_err(text)? {
+            let driver = self.driver(&record.driver_name)?;
+            let _turn = self.turn(&record.unique_name()).await;
+            let request = |path: &Path| GiveBackRequest {
+                volume_id: record.volume_handle.clone(),
+                path: self.seen_by(&driver, path),
+            };
+            let target = folder.join(MOUNT);
+            driver.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request(&target), SLOW).await?;
+            let place = staging(&self.paths, &record);
+            let held = held(&self.paths.pods_dir()).map_err(text)?;
+            let is_others = held.iter().any(|(other, held)| *other != folder && *held == record);
+            if place.exists() && !is_others {
+                driver.call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request(&place), SLOW).await?;
+                unmount_and_remove(self.mounts.as_ref(), place.parent().unwrap_or(&place)).map_err(text)?;
+            }
+            // Last: until then the volume is in use, and somebody asks again.
+            std::fs::remove_file(folder.join(RECORD)).map_err(text)?;
+            self.changed.send_replace(());
         }
         Ok(())
-    };
-    let shown = tokio::time::timeout(ANSWER_LIMIT, shown).await;
-    shown.unwrap_or_else(|_| Err(format!("the node's status does not say yet that {volume} is in use")))
+    }
 }
 
 /// Where a volume is made ready for the node.
-fn staging(csi: &Csi, record: &Record) -> PathBuf {
+fn staging(paths: &Paths, record: &Record) -> PathBuf {
     let own = attachments::digest(&[&record.volume_handle]);
-    csi.agent_dir().join("plugins/kubernetes.io/csi").join(&record.driver_name).join(own).join("globalmount")
+    paths
+        .agent_dir()
+        .join("plugins/kubernetes.io/csi")
+        .join(&record.driver_name)
+        .join(own)
+        .join("globalmount")
 }
 
 /// A driver must opt in to inline volumes: their attributes come from the pod's author, not from an administrator.
@@ -252,72 +352,6 @@ fn move_tokens_to_secrets(request: &mut NodePublishVolumeRequest, driver: &CSIDr
             .secrets
             .extend(request.volume_context.remove_entry("csi.storage.k8s.io/serviceAccount.tokens"));
     }
-}
-
-/// Has the driver mount a volume for the pod; says where.
-pub(crate) async fn publish(shared: &Shared, pod: &Pod, wanted: &Wanted) -> Result<PathBuf, String> {
-    let (csi, record) = (&shared.csi, &wanted.record);
-    let driver = csi.driver(&record.driver_name)?;
-    let _turn = csi.turn(&record.unique_name()).await;
-    let folder = shared.pod_dir(uid(pod)).join(FOLDER).join(&wanted.name);
-    let target = folder.join(MOUNT);
-    let about = get(Api::<CSIDriver>::all(shared.context.client.clone()), &record.driver_name).await?;
-    let about = about.map(|about| about.spec).unwrap_or_default();
-    check_lifecycle_mode(record, &about)?;
-    let attaches = !record.ephemeral && about.attach_required != Some(false);
-    let text = |error: io::Error| error.to_string();
-    host::files::make_dir(&folder, 0o750).map_err(text)?;
-    let written = serde_json::to_vec(record).map_err(|error| error.to_string())?;
-    host::files::write_atomic(&folder.join(RECORD), &written, 0o600).map_err(text)?;
-
-    let mut publish_context = Map::new();
-    if attaches {
-        // In this order: nobody detaches any more what is looked at then.
-        known(shared, &record.unique_name()).await?;
-        publish_context = attached(shared, record).await?;
-    }
-
-    let capability = wanted.capability(&driver, pod);
-    let mut staged = String::new();
-    if !record.ephemeral && driver.can.contains(&STAGE_UNSTAGE_VOLUME) {
-        let place = staging(csi, record);
-        host::files::make_dir(&place, 0o750).map_err(text)?;
-        staged = csi.seen_by(&driver, &place);
-        let request = NodeStageVolumeRequest {
-            volume_id: record.volume_handle.clone(),
-            publish_context: publish_context.clone(),
-            staging_target_path: staged.clone(),
-            volume_capability: Some(capability.clone()),
-            secrets: secret(shared, wanted.stage_secret.as_ref()).await?,
-            volume_context: wanted.attributes.clone(),
-        };
-        driver.call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request, SLOW).await?;
-    }
-    let mut request = NodePublishVolumeRequest {
-        volume_id: record.volume_handle.clone(),
-        publish_context,
-        staging_target_path: staged,
-        target_path: csi.seen_by(&driver, &target),
-        volume_capability: Some(capability),
-        readonly: wanted.read_only,
-        secrets: secret(shared, wanted.publish_secret.as_ref()).await?,
-        volume_context: context(shared, pod, wanted, &about).await?,
-    };
-    move_tokens_to_secrets(&mut request, &about);
-    driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, SLOW).await?;
-    if wanted.is_given_to_group(about.fs_group_policy.as_deref(), &driver) {
-        crate::volumes::apply_fs_group(shared, pod, &wanted.name, &target).await;
-    }
-    Ok(target)
-}
-
-/// Whether a driver's volume is mounted at `path`, which is not so after the machine began anew; `None` for what is no such
-/// place.
-pub(crate) fn is_published(shared: &Shared, path: &Path) -> io::Result<Option<bool>> {
-    if path.file_name().is_none_or(|name| name != MOUNT) || !path.with_file_name(RECORD).exists() {
-        return Ok(None);
-    }
-    Ok(Some(shared.mounts.under(path)?.iter().any(|at| at == path)))
 }
 
 /// What the pod whose directory this is has of drivers, with the folders.
@@ -359,32 +393,6 @@ pub(crate) fn in_use(pods_dir: &Path) -> io::Result<Vec<String>> {
     found.sort();
     found.dedup();
     Ok(found)
-}
-
-/// Has drivers take away what they mounted for the pod, and for the node where no other pod has it. Containers must have ended.
-pub(crate) async fn give_back(shared: &Shared, uid: &str) -> Result<(), String> {
-    let (csi, text) = (&shared.csi, |error: io::Error| error.to_string());
-    for (folder, record) in records(&shared.pod_dir(uid)).map_err(text)? {
-        let driver = csi.driver(&record.driver_name)?;
-        let _turn = csi.turn(&record.unique_name()).await;
-        let request = |path: &Path| GiveBackRequest {
-            volume_id: record.volume_handle.clone(),
-            path: csi.seen_by(&driver, path),
-        };
-        let target = folder.join(MOUNT);
-        driver.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request(&target), SLOW).await?;
-        let place = staging(csi, &record);
-        let held = held(&shared.config.pods_dir()).map_err(text)?;
-        let is_others = held.iter().any(|(other, held)| *other != folder && *held == record);
-        if place.exists() && !is_others {
-            driver.call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request(&place), SLOW).await?;
-            crate::act::remove_directory(shared, place.parent().unwrap_or(&place)).map_err(text)?;
-        }
-        // Last: until then the volume is in use, and somebody asks again.
-        std::fs::remove_file(folder.join(RECORD)).map_err(text)?;
-        csi.changed.send_replace(());
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ mod book;
 mod equipment;
 pub mod messages;
 mod plugin;
-mod pod_resources;
+
 mod registration;
 
 use std::collections::BTreeMap;
@@ -26,41 +26,24 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
+use self::book::{Book, Holdings, Ids, Wish};
+use self::messages::ContainerDevices;
+use self::plugin::Plugin;
+use crate::config::Config;
+use crate::paths::PLUGINS;
+use crate::pod::{all_containers, is_sidecar, spec, uid};
+use crate::podspec::ConfigError;
+use crate::runtime::{POD_UID, Runtime};
+
 #[cfg(test)]
 pub(crate) use self::book::Amount;
 pub(crate) use self::book::Amounts;
-use self::book::{Book, Holdings, Ids, Wish};
 pub(crate) use self::equipment::Equipment;
-use self::plugin::Plugin;
-use crate::config::Config;
-use crate::csi;
-use crate::dra::DraManager;
-use crate::lifecycle::{is_sidecar, uid};
-use crate::pods::Workers;
-use crate::podspec::{ConfigError, all_containers, spec};
-use crate::runtime::{POD_UID, Runtime};
 
 /// Plugins have this long to come back after the kubelet was started. Pods that want their devices wait for them.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// Between attempts to read from the runtime who has what.
 const RETRY: Backoff = Backoff::from_millis(250, 5_000);
-
-/// Where upstream's kubelets have their files unless told otherwise.
-const UPSTREAM: &str = "/var/lib/kubelet";
-/// Where plugins have their sockets, and the kubelet one for them.
-const PLUGINS: &str = "device-plugins";
-/// Where the kubelet tells who has what.
-const LISTER: &str = "pod-resources";
-
-/// A path on the node as a pod's owner means it. Manifests of plugins name the directories of upstream's kubelet; wherever
-/// ours are, that is where they lead.
-pub(crate) fn own_place(pod_dir: &Path, path: &Path) -> PathBuf {
-    let Some(data_dir) = Config::data_dir_of(pod_dir) else { return path.to_owned() };
-    let below = path.strip_prefix(UPSTREAM).ok();
-    let below = below.filter(|below| below.starts_with(PLUGINS) || below.starts_with(LISTER));
-    let own = below.map(|below| data_dir.join(below)).or_else(|| csi::own_place(data_dir, path));
-    own.unwrap_or_else(|| path.to_owned())
-}
 
 #[derive(Default)]
 struct State {
@@ -74,8 +57,7 @@ pub(crate) struct Devices {
     context: Context,
     /// Where plugins have their sockets, and we ours for them.
     directory: PathBuf,
-    /// Where whoever asks for the devices of pods finds us.
-    lister: PathBuf,
+
     /// The file with the names of resources that plugins offered.
     names: PathBuf,
     state: Mutex<State>,
@@ -83,8 +65,6 @@ pub(crate) struct Devices {
     /// Raised when a plugin said something.
     news: watch::Sender<()>,
     patient_until: Instant,
-    /// The devices of ResourceClaims.
-    pub dra: Arc<DraManager>,
 }
 
 /// Whether anything in the pod asks for what may be a plugin's.
@@ -101,7 +81,7 @@ fn wanted(container: &Container) -> impl Iterator<Item = (String, usize)> {
 impl Devices {
     /// For one node. Resources that plugins offered before are known from the beginning, without devices.
     pub fn new(context: Context, config: &Config) -> Arc<Self> {
-        let names = config.agent_dir().join("device-resources");
+        let names = config.paths().agent_dir().join("device-resources");
         let mut state = State::default();
         match std::fs::read_to_string(&names) {
             Ok(text) => text.lines().for_each(|name| state.book.add(name)),
@@ -109,10 +89,9 @@ impl Devices {
             Err(error) => tracing::warn!(%error, "plugins that do not come back will not be missed"),
         }
         Arc::new(Self {
-            dra: DraManager::new(context.clone(), config),
             context,
             directory: config.data_dir.join(PLUGINS),
-            lister: config.data_dir.join(LISTER),
+
             names,
             amounts: watch::Sender::new(state.book.amounts()),
             news: watch::Sender::new(()),
@@ -160,25 +139,19 @@ impl Devices {
         }
     }
 
-    /// Opens the sockets for plugins and for those who ask about pods. A node goes on without them.
-    pub fn serve(self: &Arc<Self>, workers: &Workers) {
-        self.dra.start();
-        let services = [
-            (&self.directory, registration::service(self.clone())),
-            (&self.lister, pod_resources::service(self, workers)),
-        ];
-        for (directory, service) in services {
-            match listen(directory) {
-                Ok(listener) => {
-                    let serving = grpc::serve(listener, service);
-                    let shutdown = self.context.shutdown.clone();
-                    self.context.tasks.spawn(shutdown.run_until_cancelled_owned(serving));
-                }
-                Err(error) => {
-                    tracing::error!(%error, directory = %directory.display(), "nobody will reach the kubelet here");
-                }
-            }
-        }
+    /// Serves the device plugin registration API.
+    pub fn serve(self: &Arc<Self>) {
+        serve(&self.context, &self.directory, registration::service(self.clone()));
+    }
+
+    /// The devices that are allocated to a container.
+    pub fn allocated(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
+        self.lock().book.devices_of(uid, container)
+    }
+
+    /// All healthy devices.
+    pub fn allocatable(&self) -> Vec<ContainerDevices> {
+        self.lock().book.usable()
     }
 
     /// Reads from the runtime who has what. Nothing may be given away before.
@@ -288,6 +261,20 @@ impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         if self.failed {
             self.devices.release(self.uid);
+        }
+    }
+}
+
+/// Serves a gRPC service at `kubelet.sock` in `directory`. The node keeps running if that fails.
+pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service) {
+    match listen(directory) {
+        Ok(listener) => drop(
+            context
+                .tasks
+                .spawn(context.shutdown.clone().run_until_cancelled_owned(grpc::serve(listener, service))),
+        ),
+        Err(error) => {
+            tracing::error!(%error, directory = %directory.display(), "failed to listen on kubelet.sock")
         }
     }
 }

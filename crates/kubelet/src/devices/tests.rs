@@ -54,7 +54,7 @@ async fn until(devices: &Devices, allocatable: usize) {
 
 #[test]
 fn manifests_that_name_upstreams_directories_mean_ours() {
-    let pod_dir = Config::new("n", "/data").pods_dir().join("u");
+    let pod_dir = Config::new("n", "/data").paths().pods_dir().join("u");
     let cases = [
         ("/var/lib/kubelet/device-plugins", "/data/device-plugins"),
         ("/var/lib/kubelet/device-plugins/", "/data/device-plugins"),
@@ -64,7 +64,7 @@ fn manifests_that_name_upstreams_directories_mean_ours() {
         ("/dev", "/dev"),
     ];
     for (path, expected) in cases {
-        assert_eq!(own_place(&pod_dir, Path::new(path)), Path::new(expected));
+        assert_eq!(crate::paths::resolve_host_path(&pod_dir, Path::new(path)), Path::new(expected));
     }
 }
 
@@ -72,7 +72,7 @@ fn manifests_that_name_upstreams_directories_mean_ours() {
 async fn containers_of_a_pod_share_what_they_do_not_need_at_once() {
     let data = tempfile::tempdir().expect("a directory");
     let config = Config::new("n", data.path());
-    host::files::make_dir(&config.agent_dir(), 0o755).expect("a directory");
+    host::files::make_dir(&config.paths().agent_dir(), 0o755).expect("a directory");
     let devices = Devices::new(context(), &config);
     devices.serve(&Workers::default());
     let plugin = FakePlugin::start(&devices.directory, data.path(), "a b c d e");

@@ -26,8 +26,7 @@ use self::checkpoint::{Checkpoint, ClaimKey, ClaimState};
 use self::messages::{CdiDevice, ClaimResource, Device, DynamicResource};
 use self::plugins::Plugins;
 use crate::config::Config;
-use crate::lifecycle::uid;
-use crate::podspec::{name, namespace};
+use crate::pod::{name, namespace, uid};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often claims without pods are tried again after `NodeUnprepareResources` failed.
@@ -50,9 +49,9 @@ impl DraManager {
         Arc::new(Self {
             context,
             node: config.node_name.clone(),
-            pods_dir: config.pods_dir(),
+            pods_dir: config.paths().pods_dir(),
             plugins: Plugins::default(),
-            checkpoint: Mutex::new(Checkpoint::load(config.agent_dir().join("resource-claims"))),
+            checkpoint: Mutex::new(Checkpoint::load(config.paths().agent_dir().join("resource-claims"))),
             locks: Mutex::default(),
         })
     }

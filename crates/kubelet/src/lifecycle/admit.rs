@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Pod, Sysctl};
 
 use super::NodeFacts;
-use super::spec::spec;
+use crate::pod::spec;
 
 /// Settings that every namespace has for itself, and that cost others nothing.
 const SAFE: [&str; 12] = [

@@ -7,14 +7,14 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
 use super::admit::refusal;
 use super::resize::{Change, change, resize};
-use super::spec::{
-    Restart, as_container, ephemeral_containers, grace_period, init_containers, init_restarts, is_deleted,
-    is_host_network, is_sidecar, is_terminal, lasting, replaces_failed, restarts, spec,
-};
+use super::restart::{Restart, replaces_failed, restarts};
 use super::status::{deadline, phase_of};
-use crate::podspec::container_hash;
-
 use super::{Action, Backoff, Container, Decision, Inputs, Op, Probe, RuntimePod, Sandbox, State, living};
+use crate::pod::{
+    as_container, ephemeral_containers, grace_period, init_containers, is_deleted, is_host_network,
+    is_sidecar, is_terminal, lasting, spec,
+};
+use crate::podspec::container_hash;
 
 /// A container gets at least this long to end, even when hooks used up the rest.
 const LEAST_GRACE: Duration = Duration::from_secs(2);

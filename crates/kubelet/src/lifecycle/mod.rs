@@ -5,7 +5,7 @@ mod admit;
 mod backoff;
 mod decide;
 pub mod resize;
-mod spec;
+mod restart;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -20,8 +20,7 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 pub(crate) use admit::{REJECTED, SYSCTL_FORBIDDEN};
 pub use backoff::{Backoff, CRASH_INITIAL, CRASH_LIMIT};
 pub use decide::decide;
-pub(crate) use spec::{MIRROR, ephemeral_containers, is_mirror, is_terminal};
-pub use spec::{find_container, full_name, grace_period, is_host_network, is_sidecar, uid};
+
 pub(crate) use status::go_duration;
 pub use status::pod_status;
 
@@ -146,6 +145,12 @@ pub struct Waiting {
     pub reason: String,
     /// For people.
     pub message: String,
+}
+
+impl Waiting {
+    pub(crate) fn new(reason: &str, message: impl Into<String>) -> Self {
+        Self { reason: reason.to_owned(), message: message.into() }
+    }
 }
 
 /// What probes say about one container.

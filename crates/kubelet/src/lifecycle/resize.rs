@@ -8,8 +8,8 @@ use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ResourceRequirements};
 use serde::Serialize;
 
-use super::spec::{init_containers, is_sidecar, spec};
 use super::{Action, Container, Decision, Inputs, Memory, Op, RuntimePod, State};
+use crate::pod::{init_containers, is_sidecar, spec};
 use crate::podspec::{pod_limits, quantity};
 
 /// What containers were granted, by name; what the pod has as a whole has no name.

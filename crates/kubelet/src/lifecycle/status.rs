@@ -10,14 +10,15 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
+use super::admit::{SYSCTL_FORBIDDEN, refusal};
 use super::decide::crash_backoff;
 use super::resize::has;
-use super::spec::{
-    as_container, ephemeral_containers, full_name, init_containers, init_restarts, is_deleted,
-    is_host_network, is_sidecar, is_terminal, lasting, restarts, spec,
-};
+use super::restart::{init_restarts, restarts};
 use super::{Container, Inputs, Op, Resizing, State};
+use crate::pod::{
+    as_container, ephemeral_containers, full_name, init_containers, is_deleted, is_host_network, is_sidecar,
+    is_terminal, lasting, spec,
+};
 
 /// Bytes for the termination messages of all of a pod's containers.
 const MESSAGES_LIMIT: usize = 12 << 10;
@@ -176,7 +177,7 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
         resources: lasting.then(|| resources(inputs, container, newest)),
         allocated_resources: granted.and_then(|resources| resources.requests.clone()),
         volume_mounts: volume_mounts(container, newest),
-        stop_signal: crate::stop_signal::name(container).map(str::to_owned),
+        stop_signal: crate::podspec::stop_signal::name(container).map(str::to_owned),
         user: newest.user.as_ref().map(user),
         ..ContainerStatus::default()
     }
@@ -328,7 +329,7 @@ fn runtime_state(inputs: &Inputs<'_>, found: &Container) -> ContainerState {
             let fallback = if found.exit_code == 0 && !lost { "Completed" } else { "Error" };
             let reason = if found.reason.is_empty() { fallback } else { &found.reason };
             let containers =
-                crate::podspec::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
+                crate::pod::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
             let message =
                 &found.message[..found.message.floor_char_boundary(MESSAGES_LIMIT / containers.max(1))];
             let terminated = ContainerStateTerminated {

@@ -1,18 +1,18 @@
 //! What is reserved is kept from pods: all of them together cannot use more than the rest of the machine.
 
-use component::events::{EventType, Recorder};
+use component::events::EventType;
 use host::cgroup::{Groups, Limits};
 use host::system::Machine;
 
-use super::object;
 use crate::config::{Config, Reserved};
+use crate::events::EventRecorder;
 
 /// Sets the limits of the pods' cgroup. A node on which pods use more already goes on without, and says so.
 pub(crate) async fn enforce(
     config: &Config,
     machine: &Machine,
     (group, groups): (&str, &Groups),
-    recorder: &Recorder,
+    events: &EventRecorder,
 ) {
     if config.reserved == Reserved::default() {
         return;
@@ -29,7 +29,7 @@ pub(crate) async fn enforce(
             format!("Failed to update Node Allocatable Limits {group:?}: {error}"),
         ),
     };
-    recorder.event(&object(&config.node_name), kind, reason, note);
+    events.node_event(kind, reason, note);
 }
 
 fn limits(reserved: &Reserved, machine: &Machine) -> Limits {

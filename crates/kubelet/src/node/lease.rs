@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use api_machinery::clock::rfc3339_micro;
-use component::Api;
-use component::Context;
+use component::{Api, Context};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
 use retry::Backoff;
 use serde_json::json;
 use tokio::time::Instant;
+
+use crate::api::REQUEST_TIMEOUT;
 
 const NAMESPACE: &str = "kube-node-lease";
 /// After this time without a renewal the node counts as gone.
@@ -19,15 +20,13 @@ const LIFE: i32 = 40;
 const EVERY: Duration = Duration::from_secs(10);
 /// Between attempts after a failed one: the first pause, doubled up to the last.
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
-/// No answer within this time is no answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 
 /// Renews for ever.
 pub(super) async fn renew(context: Context, node: String, uid: String) {
     let mut backoff = RETRY;
     loop {
         let begun = Instant::now();
-        match tokio::time::timeout(ANSWER_LIMIT, once(&context, &node, &uid)).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT, once(&context, &node, &uid)).await {
             Ok(Ok(())) => {
                 backoff.reset();
                 tokio::time::sleep_until(begun + EVERY).await;

@@ -9,24 +9,26 @@ mod status;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use component::events::{EventType, Recorder};
+use component::events::EventType;
 use component::freshness::Freshness;
 use component::informer::{Change, Informer, Selection};
 use component::{Api, Context, ObjectKey};
 use cri::messages::{Image, StatusResponse, VersionResponse};
 use host::system::{Disk, Machine};
-use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, ObjectReference};
+use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
 use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::changes::Health;
+use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
 use crate::config::Config;
 use crate::csi;
 use crate::devices::Amounts;
-use crate::pressure::Conditions;
+use crate::events::EventRecorder;
+use crate::eviction::Conditions;
+use crate::pleg::Health;
 use crate::runtime::Runtime;
 
 pub(crate) use enforce::enforce;
@@ -40,8 +42,6 @@ const LOOK_SOON: Backoff = Backoff::from_millis(100, 1000);
 const REPORT: Duration = Duration::from_secs(300);
 /// Between attempts to register: the first pause, doubled up to the last.
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
-/// No answer within this time is no answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -70,7 +70,7 @@ pub(crate) struct NodeKeeper {
     pub addresses: Vec<IpAddr>,
     pub runtime: std::sync::Arc<dyn Runtime>,
     pub health: watch::Receiver<Health>,
-    pub recorder: Recorder,
+    pub events: EventRecorder,
     pub pressure: watch::Receiver<Conditions>,
     pub ending: watch::Receiver<bool>,
     pub devices: watch::Receiver<Amounts>,
@@ -99,7 +99,7 @@ impl NodeKeeper {
         let mut images = Vec::new();
         let mut range = self.pod_cidr.subscribe();
         let node = self.register(&mut images).await;
-        self.event(EventType::Normal, "Starting", "Starting kubelet.");
+        self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
         self.context.tasks.spawn({
             let (context, name, uid) =
                 (self.context.clone(), self.config.node_name.clone(), node.metadata.uid.clone());
@@ -203,7 +203,7 @@ impl NodeKeeper {
         });
         let (pressure, devices) = (self.pressure.borrow().clone(), self.devices.borrow().clone());
         let ending = *self.ending.borrow();
-        let volumes = csi::in_use(&self.config.pods_dir());
+        let volumes = csi::in_use(&self.config.paths().pods_dir());
         let volumes = volumes.map_err(|error| log("what pods have of drivers", error)).ok();
         Facts { machine, disk, pressure, ending, devices, runtime, images: images.clone(), volumes }
     }
@@ -227,7 +227,7 @@ impl NodeKeeper {
         let mut backoff = RETRY;
         loop {
             let facts = self.facts(images).await;
-            match tokio::time::timeout(ANSWER_LIMIT, self.try_register(&facts)).await {
+            match tokio::time::timeout(REQUEST_TIMEOUT, self.try_register(&facts)).await {
                 Ok(Ok(node)) => {
                     tracing::info!(node = self.config.node_name, "registered");
                     return node;
@@ -278,9 +278,9 @@ impl NodeKeeper {
         let patch = Patch::Strategic(patch);
         let parameters = PatchParams::default();
         let call = api.patch_status(&self.config.node_name, &parameters, &patch);
-        match tokio::time::timeout(ANSWER_LIMIT, call).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(answer) => answer,
-            Err(_) => Err(kube::Error::Service("no answer".into())),
+            Err(_) => Err(kube::Error::Service(TIMED_OUT.into())),
         }
     }
 
@@ -289,21 +289,11 @@ impl NodeKeeper {
         let name = &self.config.node_name;
         let status = |node: &Node| node.status.clone().unwrap_or_default();
         for reason in status::turns(&status(before), &status(now)) {
-            self.event(EventType::Normal, &reason, &format!("Node {name} status is now: {reason}"));
+            self.events.node_event(
+                EventType::Normal,
+                &reason,
+                format!("Node {name} status is now: {reason}"),
+            );
         }
-    }
-
-    fn event(&self, kind: EventType, reason: &str, note: &str) {
-        self.recorder.event(&object(&self.config.node_name), kind, reason, note);
-    }
-}
-
-/// A node as events name it. Upstream's kubelets put its name where the uid belongs; tools look for that.
-pub(crate) fn object(name: &str) -> ObjectReference {
-    ObjectReference {
-        kind: Some("Node".to_owned()),
-        name: Some(name.to_owned()),
-        uid: Some(name.to_owned()),
-        ..ObjectReference::default()
     }
 }

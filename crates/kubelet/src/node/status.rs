@@ -18,8 +18,8 @@ use serde_json::{Value, json};
 
 use super::{Facts, cloud};
 use crate::config::Config;
+use crate::config::eviction::{Condition, Signal};
 use crate::podspec::NodeResources;
-use crate::pressure::{Condition, Signal};
 
 /// Images that a status lists; the largest ones.
 const IMAGES: usize = 50;
@@ -361,7 +361,7 @@ mod tests {
     use super::*;
     use crate::config::Reserved;
     use crate::devices::Amount;
-    use crate::pressure::Conditions;
+    use crate::eviction::Conditions;
 
     fn facts() -> Facts {
         let condition =

@@ -7,13 +7,9 @@ use cri::messages::{
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use crate::lifecycle::uid;
-use crate::stop_signal;
-
-use super::{
-    ClusterFacts, NodeResources, container_hash, container_resources, expand, name, namespace,
-    security_context, spec,
-};
+use super::{ClusterFacts, NodeResources, container_hash, container_resources, expand, security_context};
+use crate::pod::{name, namespace, spec, uid};
+use crate::podspec::stop_signal;
 
 /// The resources that a container was made with, for a later kubelet.
 pub const RESOURCES: &str = "skiff.dev/resources";

@@ -3,7 +3,8 @@
 use cri::messages::DnsConfig;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{ClusterFacts, namespace, spec};
+use super::ClusterFacts;
+use crate::pod::{namespace, spec};
 
 /// What the node's own resolv.conf says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,9 +5,8 @@ use std::fmt::Write;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector};
 
-use crate::lifecycle::uid;
-
-use super::{ConfigError, NodeResources, all_containers, name, namespace, quantity, spec};
+use super::{ConfigError, NodeResources, quantity};
+use crate::pod::{all_containers, name, namespace, spec, uid};
 
 /// The pod and what is known of its place.
 #[derive(Debug, Clone, Copy)]

@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::downward::{Downward, field, resource_field};
-use super::{ConfigError, expand, namespace, spec};
+use super::{ConfigError, expand};
+use crate::pod::{namespace, spec};
 
 /// The contents of env files, by volume name and path.
 pub type EnvFiles = BTreeMap<(String, String), String>;

@@ -6,7 +6,7 @@ use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::qos_class;
-use crate::lifecycle::uid;
+use crate::pod::uid;
 
 /// The cgroups of this node's pods. Clones are one: what the runtime says holds for all.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,8 @@ use std::fmt::Write;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{hostname, namespace, spec};
+use super::hostname;
+use crate::pod::{namespace, spec};
 
 const OWN_HEADER: &str = "# Kubernetes-managed hosts file.\n";
 const HOST_HEADER: &str = "# Kubernetes-managed hosts file (host network).\n";

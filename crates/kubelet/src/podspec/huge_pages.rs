@@ -6,7 +6,7 @@ use api_machinery::quantity::Quantity;
 use cri::messages::HugepageLimit;
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
-use super::{all_containers, spec};
+use crate::pod::{all_containers, spec};
 
 fn bytes(text: &str) -> Option<u64> {
     u64::try_from(Quantity::parse(text).ok()?.units()).ok()

@@ -13,10 +13,13 @@ pub(crate) mod huge_pages;
 mod resources;
 mod sandbox;
 mod security;
+pub(crate) mod stop_signal;
 #[cfg(test)]
 mod tests;
 
-use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use crate::pod::{name, namespace, uid};
 
 pub use container::{
     ContainerParts, RESOURCES, annotations as container_annotations, container_config, labels,
@@ -73,30 +76,12 @@ pub fn container_hash(container: &Container) -> String {
     format!("{:08x}", crc32fast::hash(format!("{}\n{image}", container.name).as_bytes()))
 }
 
-pub(crate) fn spec(pod: &Pod) -> &PodSpec {
-    static EMPTY: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
-    pod.spec.as_ref().unwrap_or(&EMPTY)
-}
-
-pub(crate) fn name(pod: &Pod) -> &str {
-    pod.metadata.name.as_deref().unwrap_or_default()
-}
-
 /// The name of the folder for a pod's logs, from which collectors of logs learn whose they are. Upstream cannot run a pod whose
 /// names are too long for a file system; its folder has the end of its name missing here.
 pub(crate) fn log_folder(pod: &Pod) -> String {
     const LONGEST: usize = 255;
-    let (namespace, uid) = (namespace(pod), crate::lifecycle::uid(pod));
+    let (namespace, uid) = (namespace(pod), uid(pod));
     let room = LONGEST.saturating_sub(namespace.len() + uid.len() + 2);
     let name = name(pod);
     format!("{namespace}_{}_{uid}", name.get(..room).unwrap_or(name))
-}
-
-pub(crate) fn namespace(pod: &Pod) -> &str {
-    pod.metadata.namespace.as_deref().unwrap_or_default()
-}
-
-/// Init containers, then the regular ones.
-pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
-    spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers)
 }

@@ -8,7 +8,7 @@ use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use super::{all_containers, spec};
+use crate::pod::{all_containers, spec};
 
 const PERIOD: u64 = 100_000;
 const LEAST_QUOTA: i64 = 1000;

@@ -7,9 +7,8 @@ use cri::messages::{
 use k8s_openapi::api::core::v1::Pod;
 
 use super::security::{namespaces, selinux_options, supplemental_groups};
-use crate::lifecycle::{ephemeral_containers, uid};
-
-use super::{ClusterFacts, Resolver, all_containers, name, namespace, sandbox_dns, spec};
+use super::{ClusterFacts, Resolver, sandbox_dns};
+use crate::pod::{all_containers, ephemeral_containers, name, namespace, spec, uid};
 
 /// Host names are cut to this length.
 const HOSTNAME_LIMIT: usize = 63;

@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{
     AppArmorProfile, Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
 };
 
-use super::{ConfigError, spec};
+use super::ConfigError;
+use crate::pod::spec;
 
 /// Paths that the default `procMount` hides.
 const MASKED: [&str; 12] = [

@@ -6,9 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::Outcome;
-use crate::lifecycle::uid;
 use crate::metrics::{Kind, Page};
-use crate::podspec::{name, namespace};
+use crate::pod::{name, namespace, uid};
 
 /// Whose probe, and which.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

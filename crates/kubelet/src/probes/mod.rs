@@ -3,6 +3,7 @@
 mod count;
 mod grpc;
 mod http;
+mod manager;
 mod run;
 
 use std::net::IpAddr;
@@ -15,6 +16,7 @@ use tokio::net::TcpStream;
 
 pub(crate) use count::{Counts, Subject};
 pub(crate) use http::{HttpTarget, http, reach};
+pub(crate) use manager::{ProbeManager, Probing};
 pub(crate) use run::{Prober, Verdict};
 
 use crate::runtime::Runtime;

@@ -2,8 +2,7 @@
 //! (401), and everybody else what the API server allows (403). There is no read-only port here.
 
 pub(crate) mod access;
-pub(crate) mod endpoints;
-pub(crate) mod logs;
+mod kubelet_metrics;
 mod pages;
 pub(crate) mod streams;
 
@@ -14,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use component::Context;
 use component::informer::Informer;
 use component::reload::Reloading;
+use component::{Context, ObjectKey};
 use futures::stream;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -33,17 +32,18 @@ use rustls::server::WebPkiClientVerifier;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
+use transport::accept::ConnectionLimit;
 
-use crate::config::ServerTls;
-use crate::lifecycle::find_container;
-use crate::pods::{self, Workers};
+use self::access::Access;
+use self::pages::Page;
+use crate::config::{EnabledEndpoints, ServerTls};
+use crate::eviction::Evictions;
+use crate::log_reader::{self, Options, Subject};
+use crate::pod::find_container;
 use crate::probes::Counts;
 use crate::runtime::Runtime;
 use crate::stats::Stats;
-
-use self::access::Access;
-use self::logs::{Options, Subject};
-use self::pages::Page;
+use crate::worker_registry::Workers;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
@@ -75,13 +75,15 @@ pub(crate) struct Source {
     pub pods: Informer<Pod>,
     pub workers: Workers,
     pub access: Arc<Access>,
-    pub endpoints: endpoints::EnabledEndpoints,
+    pub endpoints: EnabledEndpoints,
     pub runtime: Arc<dyn Runtime>,
     pub streams: Arc<Semaphore>,
     pub stats: Arc<Stats>,
     /// When the kubelet last looked at its machine.
     pub beats: watch::Receiver<tokio::time::Instant>,
     pub probed: Counts,
+    pub evictions: Evictions,
+    pub version: String,
     /// What the kubelet was told, as `/configz` shows it.
     pub config: Arc<serde_json::Value>,
 }
@@ -133,24 +135,14 @@ fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
 
 /// Serves until shutdown.
 pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: Source) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
-    let mut backoff = retry::ACCEPT;
+    let limit = ConnectionLimit::new(CONNECTIONS);
     loop {
-        let Ok(place) = room.clone().acquire_owned().await else { return };
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let (acceptor, source) = (acceptor.get(), source.clone());
-                let shutdown = source.context.shutdown.clone();
-                source.context.tasks.clone().spawn(async move {
-                    shutdown.run_until_cancelled(connection(stream, acceptor, source)).await;
-                    drop(place);
-                });
-            }
-            Err(error) => {
-                tracing::debug!(%error, "a connection was not accepted");
-                backoff.wait().await;
-            }
-        }
+        let (stream, _, permit) = limit.accept(&listener).await;
+        let serving = connection(stream, acceptor.get(), source.clone());
+        source.context.tasks.spawn(source.context.shutdown.clone().run_until_cancelled_owned(async move {
+            serving.await;
+            drop(permit);
+        }));
     }
 }
 
@@ -190,7 +182,7 @@ fn text(status: StatusCode, words: impl Into<String>) -> Response<Body> {
 /// Answers one request of whoever has this certificate.
 async fn answer(source: &Source, client: Option<&UserInfo>, request: Request<Incoming>) -> Response<Body> {
     let path = request.uri().path().trim_matches('/');
-    let path: Vec<_> = path.split('/').map(logs::percent_decode).collect();
+    let path: Vec<_> = path.split('/').map(log_reader::percent_decode).collect();
     let path: Vec<_> = path.iter().map(String::as_str).collect();
     if let Err((status, words)) =
         source.access.check(client, request.headers(), request.method(), &path).await
@@ -223,7 +215,7 @@ fn log(
 ) -> Result<Response<Body>, Refusal> {
     let bad = |words: String| (StatusCode::BAD_REQUEST, words);
     let options = Options::parse(query, source.context.clock.now()).map_err(bad)?;
-    let found = pods::find(&source.pods, namespace, pod);
+    let found = source.pods.get(&ObjectKey::new(namespace, pod));
     let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod {pod:?} does not exist")))?;
     if find_container(&found, container).is_none() {
         return Err((StatusCode::NOT_FOUND, format!("container {container:?} not found in pod {pod:?}")));
@@ -232,7 +224,7 @@ fn log(
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(4);
     let shutdown = source.context.shutdown.clone();
     source.context.tasks.spawn(async move {
-        let sending = logs::send(&path, &options, subject, &sender);
+        let sending = log_reader::send(&path, &options, subject, &sender);
         if let Some(Err(error)) = shutdown.run_until_cancelled(sending).await {
             let words = format!("failed to read the log: {error}");
             // The client sees an answer that breaks off, and not one that looks whole.

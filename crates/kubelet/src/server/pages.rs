@@ -14,12 +14,12 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
-use super::{Body, Refusal, Source, text};
+use super::{Body, Refusal, Source, kubelet_metrics, text};
 use crate::metrics::Page as Metrics;
 use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
+use crate::stats::StatsError;
 use crate::stats::prometheus::{cadvisor, resource};
 use crate::stats::summary::summary;
-use crate::stats::{StatsError, own};
 
 /// Logs of the node itself.
 const NODE_LOGS: &str = "/var/log";
@@ -83,7 +83,7 @@ pub(super) async fn answer(source: &Source, page: &Page<'_>, query: &str) -> Res
         Page::Pods => json(&pod_list(source.pods.list().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>())),
         Page::Running => running(source).await,
         Page::Summary => stats(source, asks("only_cpu_and_memory=true")).await,
-        Page::Own => Ok(prometheus(own::page(&source.stats).await.map_err(broken)?)),
+        Page::Own => Ok(prometheus(kubelet_metrics::page(source).await.map_err(broken)?)),
         Page::Resource => {
             let looks = source.stats.looks().await.map_err(broken)?;
             Ok(prometheus(resource(&looks.now)))

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use component::ObjectKey;
 use cri::messages::{AttachRequest, ExecRequest, PortForwardRequest};
 use futures::FutureExt;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, UPGRADE};
@@ -23,10 +24,10 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use transport::relay::relay;
 
-use super::logs::form;
 use super::{Body, Source, text};
-use crate::lifecycle::{State, find_container, full_name, uid};
-use crate::pods;
+use crate::lifecycle::State;
+use crate::log_reader::form;
+use crate::pod::{find_container, full_name, uid};
 use crate::runtime::{Runtime, StreamRequest};
 
 /// Streams at a time; more are refused.
@@ -192,7 +193,7 @@ async fn begin(
 fn stream_request(source: &Source, wanted: Wanted<'_>, query: &str) -> Result<StreamRequest, Refusal> {
     let none = || (StatusCode::NOT_FOUND, "pod does not exist".to_owned());
     let failed = |words: String| (StatusCode::INTERNAL_SERVER_ERROR, words);
-    let found = pods::find(&source.pods, wanted.namespace, wanted.pod).ok_or_else(none)?;
+    let found = source.pods.get(&ObjectKey::new(wanted.namespace, wanted.pod)).ok_or_else(none)?;
     if wanted.uid.is_some_and(|wanted| wanted != uid(&found)) {
         return Err(none());
     }

@@ -11,8 +11,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{Stats, StatsError};
-use crate::lifecycle::uid;
-use crate::podspec::{log_folder, spec};
+use crate::pod::{spec, uid};
+use crate::podspec::log_folder;
 use crate::volumes::volume_path;
 
 /// What is on disks.
@@ -185,7 +185,7 @@ fn of_volume(directory: &Path, volume: &Volume) -> Option<VolumeUse> {
 }
 
 /// Whether a volume comes from a PVC or a CSI driver.
-pub(super) fn is_external(volume: &Volume) -> bool {
+pub(crate) fn is_external(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
 }
 

@@ -16,8 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::disks::{VolumeUse, is_external, read_or_log};
-use crate::lifecycle::uid;
-use crate::podspec::spec;
+use crate::pod::{spec, uid};
 use crate::volumes::{claim_name, volume_path};
 
 /// How long one round waits for all volumes together.

@@ -10,8 +10,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{Stats, StatsError};
-use crate::lifecycle::{RuntimePod, State, full_name, uid};
-use crate::podspec::{PodGroups, name, namespace};
+use crate::lifecycle::{RuntimePod, State};
+use crate::pod::{full_name, name, namespace, uid};
+use crate::podspec::PodGroups;
 
 /// What was used at one moment.
 #[derive(Debug, Clone)]
@@ -201,7 +202,7 @@ fn containers(
 
 /// Every process of a pod is in its network; the sandbox's own is there longest.
 fn network(hierarchy: &Hierarchy, groups: &PodGroups, subject: &Subject) -> io::Result<Vec<Traffic>> {
-    if crate::lifecycle::is_host_network(&subject.pod) {
+    if crate::pod::is_host_network(&subject.pod) {
         return Ok(Vec::new());
     }
     let Some(sandbox) = subject.seen.active() else { return Ok(Vec::new()) };

@@ -7,35 +7,33 @@
 mod disks;
 mod external;
 mod look;
-pub(crate) mod own;
+
 pub(crate) mod prometheus;
 pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use component::Context;
 use component::informer::Informer;
 use host::cgroup::{Hierarchy, Usage};
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Mutex;
 
 use self::disks::layers;
 use self::external::ExternalVolumes;
 use crate::config::Config;
-use crate::lifecycle::{RuntimePod, uid};
-use crate::pods::Workers;
+use crate::pod::uid;
 use crate::podspec::PodGroups;
-use crate::pressure::Evictions;
 use crate::runtime::Runtime;
+use crate::worker_registry::Workers;
 
 #[cfg(test)]
 pub(crate) use disks::VolumeUse;
-pub(crate) use disks::{Disks, Filesystem, PodDisks};
+pub(crate) use disks::{Disks, Filesystem, PodDisks, is_external};
 pub(crate) use look::{ContainerLook, Look, PodLook};
 
 /// A look this young is shown again: several who ask at once cause one.
@@ -65,20 +63,19 @@ pub(crate) struct Looks {
 
 /// Looks when asked.
 pub(crate) struct Stats {
-    pub(super) context: Context,
-    pub(super) hierarchy: Hierarchy,
+    context: Context,
+    hierarchy: Hierarchy,
     /// The pods' cgroups.
-    pub(super) groups: PodGroups,
-    pub(super) node: String,
-    pub(super) version: String,
-    pub(super) data_dir: PathBuf,
-    pub(super) pods_dir: PathBuf,
-    pub(super) logs_dir: PathBuf,
-    pub(super) pods: Informer<Pod>,
-    pub(super) workers: Workers,
-    pub(super) runtime: Arc<dyn Runtime>,
-    /// What the node had to end pods for.
-    pub(super) evictions: Evictions,
+    groups: PodGroups,
+    node: String,
+
+    data_dir: PathBuf,
+    pods_dir: PathBuf,
+    logs_dir: PathBuf,
+    pods: Informer<Pod>,
+    workers: Workers,
+    runtime: Arc<dyn Runtime>,
+
     external: ExternalVolumes,
     looks: Mutex<Option<Looks>>,
     disks: Mutex<Option<(tokio::time::Instant, Arc<Disks>)>>,
@@ -98,14 +95,14 @@ impl Stats {
             hierarchy,
             groups,
             node: config.node_name.clone(),
-            version: config.version.clone(),
+
             data_dir: config.data_dir.clone(),
-            pods_dir: config.pods_dir(),
-            logs_dir: config.logs_dir(),
+            pods_dir: config.paths().pods_dir(),
+            logs_dir: config.paths().logs_dir(),
             pods,
             workers,
             runtime,
-            evictions: Evictions::default(),
+
             external: ExternalVolumes::default(),
             looks: Mutex::default(),
             disks: Mutex::default(),
@@ -115,34 +112,6 @@ impl Stats {
     /// The node's name.
     pub fn node(&self) -> &str {
         &self.node
-    }
-
-    /// Where the kubelet's own files are.
-    pub fn data_dir(&self) -> &Path {
-        &self.data_dir
-    }
-
-    /// Counts what the node has to end pods for.
-    pub fn evictions(&self) -> &Evictions {
-        &self.evictions
-    }
-
-    pub fn now(&self) -> Timestamp {
-        self.context.clock.now()
-    }
-
-    /// The pods that the API has on this node.
-    pub fn pods(&self) -> Vec<Arc<Pod>> {
-        self.pods.list()
-    }
-
-    pub fn workers(&self) -> &Workers {
-        &self.workers
-    }
-
-    /// What the runtime has of a pod.
-    pub fn observed(&self, pod: &Pod) -> Option<Arc<RuntimePod>> {
-        self.workers.observed(pod).map(|seen| seen.borrow().clone())
     }
 
     /// What all pods use together, at this moment.

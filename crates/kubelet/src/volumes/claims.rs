@@ -5,21 +5,17 @@
 //! this machine. No device is attached, formatted or mounted here.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use component::Api;
-use component::api::Object;
 use component::events::EventType;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use pod_rules::volumes;
 
-use super::VolumeError;
+use super::{VolumeError, VolumeManager};
+use crate::api::request;
 use crate::csi;
-use crate::podspec::{name, namespace};
-use crate::shared::Shared;
-
-/// No answer within this time is no answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+use crate::pod::{name, namespace};
+use crate::volume_ownership::apply_fs_group;
 
 /// The name of the claim that a volume of a pod is, if it is one.
 pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
@@ -39,121 +35,130 @@ pub(super) fn is_read_only(volume: &Volume) -> bool {
     volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
 }
 
-/// Links the volume of a claim to `place`, as soon as the claim is bound.
-pub(super) async fn prepare(
-    shared: &Shared,
-    pod: &Pod,
-    volume: &Volume,
-    place: &Path,
-) -> Result<(), VolumeError> {
-    let Some(claim) = claim_name(pod, volume) else { return Ok(()) };
-    let about = volume.name.clone();
-    if let Ok(there) = std::fs::read_link(place) {
-        let text =
-            |error: std::io::Error| VolumeError::SetUp { volume: about.clone(), reason: error.to_string() };
-        if csi::is_published(shared, &there).map_err(text)?.unwrap_or(true) {
+impl VolumeManager {
+    /// Links the volume of a claim to `place`, as soon as the claim is bound.
+    pub(super) async fn prepare_claim(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        place: &Path,
+    ) -> Result<(), VolumeError> {
+        let Some(claim) = claim_name(pod, volume) else { return Ok(()) };
+        let about = volume.name.clone();
+        if let Ok(there) = std::fs::read_link(place) {
+            let text = |error: std::io::Error| VolumeError::SetUp {
+                volume: about.clone(),
+                reason: error.to_string(),
+            };
+            if self.csi.is_published(&there).map_err(text)?.unwrap_or(true) {
+                return Ok(());
+            }
+            std::fs::remove_file(place).map_err(text)?;
+        }
+        let found = match self.bound_volume(pod, volume, &claim).await {
+            Ok(found) => found,
+            Err(reason) => {
+                let reason = format!("error processing PVC {}/{claim}: {reason}", namespace(pod));
+                return Err(VolumeError::Unprocessed { volume: about, reason });
+            }
+        };
+        let is_block = found.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
+        let there = match csi::of_volume(&found, is_read_only(volume)) {
+            // A CSI driver that is asked for a file system would format the device.
+            _ if is_block => Err("volumes of the mode Block are not supported".to_owned()),
+            Some(wanted) => self.csi.publish(pod, &wanted).await,
+            None => self.local_directory(pod, &found, is_read_only(volume)).await,
+        };
+        there
+            .and_then(|there| link(&there, place))
+            .map_err(|reason| VolumeError::SetUp { volume: found.metadata.name.unwrap_or(about), reason })
+    }
+
+    /// The PersistentVolume that a claim is bound to.
+    async fn bound_volume(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        claim: &str,
+    ) -> Result<PersistentVolume, String> {
+        let client = &self.context.client;
+        let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), namespace(pod));
+        let claim = request(claims.get(claim))
+            .await
+            .map_err(|why| format!("failed to fetch PVC from API server: {why}"))?;
+        if volume.ephemeral.is_some() {
+            volumes::made_for(pod, &claim)?;
+        }
+        if claim.metadata.deletion_timestamp.is_some() {
+            return Err("PVC is being deleted".to_owned());
+        }
+        // The phase follows a moment after both sides are bound, and says no more.
+        let Some(name) = volumes::volume_name(&claim).filter(|_| volumes::is_bound(&claim)) else {
+            return Err("PVC is not bound".to_owned());
+        };
+        let found = request(Api::<PersistentVolume>::all(client.clone()).get(name)).await;
+        let found = found.map_err(|why| format!("failed to fetch PV {name} from API server: {why}"))?;
+        if !volumes::is_promised(&found, &claim) {
+            return Err(format!("PV {name} is bound to another claim"));
+        }
+        Ok(found)
+    }
+
+    /// Where a volume's files are on this machine.
+    async fn local_directory(
+        &self,
+        pod: &Pod,
+        volume: &PersistentVolume,
+        read_only: bool,
+    ) -> Result<PathBuf, String> {
+        let spec = volume.spec.clone().unwrap_or_default();
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        if spec.host_path.is_some() || spec.local.is_some() {
+            self.check_mount_options(pod, name, spec.mount_options.as_deref().unwrap_or_default())?;
+        }
+        if let Some(source) = spec.host_path {
+            let path = PathBuf::from(source.path);
+            let storage = self.paths.storage_dir();
+            if path.parent() == Some(storage.as_path()) && !path.exists() {
+                // Whatever user a container runs as may write. Nobody else gets that far: the folder above is closed.
+                host::files::make_dir(&storage, 0o700)
+                    .and_then(|()| host::files::make_dir(&path, 0o777))
+                    .map_err(|error| error.to_string())?;
+            }
+            super::host_path(&path, source.type_.as_deref().unwrap_or_default())?;
+            return Ok(path);
+        }
+        if let Some(source) = spec.local {
+            let path = PathBuf::from(source.path);
+            if !path.is_dir() {
+                return Err(format!(
+                    "path {:?} does not exist or is no directory",
+                    path.display().to_string()
+                ));
+            }
+            if !read_only {
+                apply_fs_group(&self.context, &self.events, pod, name, &path).await;
+            }
+            return Ok(path);
+        }
+        Err("this kind of PersistentVolume is not supported; hostPath, local and csi are".to_owned())
+    }
+
+    /// Only CSI drivers apply mount options. Those that restrict access fail closed.
+    fn check_mount_options(&self, pod: &Pod, volume: &str, options: &[String]) -> Result<(), String> {
+        if options.is_empty() {
             return Ok(());
         }
-        std::fs::remove_file(place).map_err(text)?;
-    }
-    let found = match find(shared, pod, volume, &claim).await {
-        Ok(found) => found,
-        Err(reason) => {
-            let reason = format!("error processing PVC {}/{claim}: {reason}", namespace(pod));
-            return Err(VolumeError::Unprocessed { volume: about, reason });
+        let note = format!(
+            "mountOptions {options:?} of PersistentVolume {volume} are supported only for CSI volumes"
+        );
+        let mut each = options.iter().flat_map(|option| option.split(','));
+        if each.any(|option| matches!(option, "ro" | "noexec" | "nosuid" | "nodev" | "nosymfollow")) {
+            return Err(note);
         }
-    };
-    let is_block = found.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
-    let there = match csi::of_volume(&found, is_read_only(volume)) {
-        // A CSI driver that is asked for a file system would format the device.
-        _ if is_block => Err("volumes of the mode Block are not supported".to_owned()),
-        Some(wanted) => csi::publish(shared, pod, &wanted).await,
-        None => folder(shared, pod, &found, is_read_only(volume)).await,
-    };
-    there
-        .and_then(|there| link(&there, place))
-        .map_err(|reason| VolumeError::SetUp { volume: found.metadata.name.unwrap_or(about), reason })
-}
-
-/// The PersistentVolume that a claim is bound to.
-async fn find(shared: &Shared, pod: &Pod, volume: &Volume, claim: &str) -> Result<PersistentVolume, String> {
-    let client = &shared.context.client;
-    let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), namespace(pod));
-    let claim =
-        get(&claims, claim).await.map_err(|why| format!("failed to fetch PVC from API server: {why}"))?;
-    if volume.ephemeral.is_some() {
-        volumes::made_for(pod, &claim)?;
+        self.events.pod_event(pod, EventType::Warning, "UnsupportedMountOption", note);
+        Ok(())
     }
-    if claim.metadata.deletion_timestamp.is_some() {
-        return Err("PVC is being deleted".to_owned());
-    }
-    // The phase follows a moment after both sides are bound, and says no more.
-    let Some(name) = volumes::volume_name(&claim).filter(|_| volumes::is_bound(&claim)) else {
-        return Err("PVC is not bound".to_owned());
-    };
-    let found = get(&Api::<PersistentVolume>::all(client.clone()), name).await;
-    let found = found.map_err(|why| format!("failed to fetch PV {name} from API server: {why}"))?;
-    if !volumes::is_promised(&found, &claim) {
-        return Err(format!("PV {name} is bound to another claim"));
-    }
-    Ok(found)
-}
-
-async fn get<K: Object>(api: &Api<K>, name: &str) -> Result<K, String> {
-    let answer = tokio::time::timeout(ANSWER_LIMIT, api.get(name)).await;
-    answer.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())
-}
-
-/// Where a volume's files are on this machine.
-async fn folder(
-    shared: &Shared,
-    pod: &Pod,
-    volume: &PersistentVolume,
-    read_only: bool,
-) -> Result<PathBuf, String> {
-    let spec = volume.spec.clone().unwrap_or_default();
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
-    if spec.host_path.is_some() || spec.local.is_some() {
-        check_mount_options(shared, pod, name, spec.mount_options.as_deref().unwrap_or_default())?;
-    }
-    if let Some(source) = spec.host_path {
-        let path = PathBuf::from(source.path);
-        let storage = shared.config.storage_dir();
-        if path.parent() == Some(storage.as_path()) && !path.exists() {
-            // Whatever user a container runs as may write. Nobody else gets that far: the folder above is closed.
-            host::files::make_dir(&storage, 0o700)
-                .and_then(|()| host::files::make_dir(&path, 0o777))
-                .map_err(|error| error.to_string())?;
-        }
-        super::host_path(&path, source.type_.as_deref().unwrap_or_default())?;
-        return Ok(path);
-    }
-    if let Some(source) = spec.local {
-        let path = PathBuf::from(source.path);
-        if !path.is_dir() {
-            return Err(format!("path {:?} does not exist or is no directory", path.display().to_string()));
-        }
-        if !read_only {
-            super::apply_fs_group(shared, pod, name, &path).await;
-        }
-        return Ok(path);
-    }
-    Err("this kind of PersistentVolume is not supported; hostPath, local and csi are".to_owned())
-}
-
-/// Only CSI drivers apply mount options. Those that restrict access fail closed.
-fn check_mount_options(shared: &Shared, pod: &Pod, volume: &str, options: &[String]) -> Result<(), String> {
-    if options.is_empty() {
-        return Ok(());
-    }
-    let note =
-        format!("mountOptions {options:?} of PersistentVolume {volume} are supported only for CSI volumes");
-    let mut each = options.iter().flat_map(|option| option.split(','));
-    if each.any(|option| matches!(option, "ro" | "noexec" | "nosuid" | "nodev" | "nosymfollow")) {
-        return Err(note);
-    }
-    shared.pod_event(pod, EventType::Warning, "UnsupportedMountOption", note);
-    Ok(())
 }
 
 fn link(folder: &Path, place: &Path) -> Result<(), String> {

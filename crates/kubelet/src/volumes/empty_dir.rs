@@ -6,9 +6,9 @@ use std::path::Path;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 
-use super::ownership;
+use super::VolumeManager;
 use crate::podspec::{huge_pages, pod_limits};
-use crate::shared::Shared;
+use crate::volume_ownership;
 
 /// What backs a volume's directory. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -18,46 +18,48 @@ pub(super) enum Medium {
     HugePages { page_size: u64, size: u64 },
 }
 
-/// Sets up the volume. One that exists keeps the mode and owner that containers gave it.
-pub(super) fn set_up(
-    shared: &Shared,
-    pod: &Pod,
-    source: &EmptyDirVolumeSource,
-    path: &Path,
-) -> Result<(), String> {
-    let positive = |bytes: i64| u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
-    let limit =
-        source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0).ok()).map(Quantity::units);
-    let (medium, default_mode) = match source.medium.as_deref().unwrap_or_default() {
-        "" => (Medium::Disk, 0o777),
-        "Memory" => {
-            let limits = [limit, pod_limits(pod).memory, Some(shared.resources.memory)];
-            (Medium::Memory { size: limits.into_iter().flatten().filter_map(positive).min() }, 0o1777)
+impl VolumeManager {
+    /// Sets up the volume. One that exists keeps the mode and owner that containers gave it.
+    pub(super) fn set_up_empty_dir(
+        &self,
+        pod: &Pod,
+        source: &EmptyDirVolumeSource,
+        path: &Path,
+    ) -> Result<(), String> {
+        let positive = |bytes: i64| u64::try_from(bytes).ok().filter(|bytes| *bytes > 0);
+        let limit =
+            source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0).ok()).map(Quantity::units);
+        let (medium, default_mode) = match source.medium.as_deref().unwrap_or_default() {
+            "" => (Medium::Disk, 0o777),
+            "Memory" => {
+                let limits = [limit, pod_limits(pod).memory, Some(self.node.resources.memory)];
+                (Medium::Memory { size: limits.into_iter().flatten().filter_map(positive).min() }, 0o1777)
+            }
+            name if name == "HugePages" || name.starts_with("HugePages-") => {
+                let (page_size, size) = huge_pages::volume_size(pod, name)?;
+                let size = limit.and_then(positive).map_or(size, |limit| limit.min(size));
+                (Medium::HugePages { page_size, size }, 0o777)
+            }
+            other => return Err(format!("unknown storage medium {other:?}")),
+        };
+        let mode = source.mode.map_or(Some(default_mode), |mode| u32::try_from(mode).ok());
+        let mode = mode.filter(|mode| *mode <= 0o1777).ok_or("mode must be between 0 and 01777")?;
+        if self.create_directory(path, medium).map_err(|error| error.to_string())? {
+            volume_ownership::set_root(pod, path, mode).map_err(|error| error.to_string())?;
         }
-        name if name == "HugePages" || name.starts_with("HugePages-") => {
-            let (page_size, size) = huge_pages::volume_size(pod, name)?;
-            let size = limit.and_then(positive).map_or(size, |limit| limit.min(size));
-            (Medium::HugePages { page_size, size }, 0o777)
-        }
-        other => return Err(format!("unknown storage medium {other:?}")),
-    };
-    let mode = source.mode.map_or(Some(default_mode), |mode| u32::try_from(mode).ok());
-    let mode = mode.filter(|mode| *mode <= 0o1777).ok_or("mode must be between 0 and 01777")?;
-    if create(shared, path, medium).map_err(|error| error.to_string())? {
-        ownership::set_root(pod, path, mode).map_err(|error| error.to_string())?;
+        Ok(())
     }
-    Ok(())
-}
 
-/// Creates the directory and mounts its medium. Returns whether the volume is new, as one in memory is after a reboot.
-pub(super) fn create(shared: &Shared, path: &Path, medium: Medium) -> io::Result<bool> {
-    let missing = !path.is_dir();
-    host::files::make_dir_if_missing(path, 0o777)?;
-    match medium {
-        Medium::Disk => return Ok(missing),
-        _ if shared.mounts.under(path)?.iter().any(|at| at == path) => return Ok(false),
-        Medium::Memory { size } => shared.mounts.tmpfs(path, size)?,
-        Medium::HugePages { page_size, size } => shared.mounts.hugetlbfs(path, page_size, size)?,
+    /// Creates the directory and mounts its medium. Returns whether the volume is new, as one in memory is after a reboot.
+    pub(super) fn create_directory(&self, path: &Path, medium: Medium) -> io::Result<bool> {
+        let missing = !path.is_dir();
+        host::files::make_dir_if_missing(path, 0o777)?;
+        match medium {
+            Medium::Disk => return Ok(missing),
+            _ if self.mounts.under(path)?.iter().any(|at| at == path) => return Ok(false),
+            Medium::Memory { size } => self.mounts.tmpfs(path, size)?,
+            Medium::HugePages { page_size, size } => self.mounts.hugetlbfs(path, page_size, size)?,
+        }
+        Ok(true)
     }
-    Ok(true)
 }

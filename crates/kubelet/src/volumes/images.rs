@@ -7,82 +7,85 @@ use std::path::Path;
 use cri::messages::{Image, ImageSpec, PodSandboxConfig};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 
-use super::volume_place;
-use crate::images::{self, Wanted, waiting};
-use crate::lifecycle::{Waiting, uid};
-use crate::podspec::spec;
-use crate::shared::Shared;
+use super::{VolumeManager, volume_place};
+use crate::images::Wanted;
+use crate::lifecycle::Waiting;
+use crate::pod::{spec, uid};
 
 /// Images that the runtime is to mount itself, by the volume's name.
 pub(crate) type ByRuntime = BTreeMap<String, ImageSpec>;
 
-/// Sees to it that the images are there that a container has as volumes.
-pub(crate) async fn provide(
-    shared: &Shared,
-    pod: &Pod,
-    container: &Container,
-    sandbox: &PodSandboxConfig,
-) -> Result<ByRuntime, Waiting> {
-    let mut by_runtime = ByRuntime::new();
-    for volume in spec(pod).volumes.iter().flatten() {
-        let mut mounts = container.volume_mounts.iter().flatten();
-        let Some(source) = volume.image.as_ref().filter(|_| mounts.any(|mount| mount.name == volume.name))
-        else {
-            continue;
-        };
-        let place = volume_place(&shared.pod_dir(uid(pod)), volume);
-        let lock = shared.images.lock(&place.to_string_lossy());
-        let _one_at_a_time = lock.lock().await;
-        if shared.mounts.under(&place).map_err(failed)?.contains(&place) {
-            continue;
+impl VolumeManager {
+    /// Sees to it that the images are there that a container has as volumes.
+    pub async fn provide_images(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        sandbox: &PodSandboxConfig,
+    ) -> Result<ByRuntime, Waiting> {
+        let mut by_runtime = ByRuntime::new();
+        for volume in spec(pod).volumes.iter().flatten() {
+            let mut mounts = container.volume_mounts.iter().flatten();
+            let Some(source) =
+                volume.image.as_ref().filter(|_| mounts.any(|mount| mount.name == volume.name))
+            else {
+                continue;
+            };
+            let place = volume_place(&self.paths.pod_dir(uid(pod)), volume);
+            let lock = self.images.lock(&place.to_string_lossy());
+            let _one_at_a_time = lock.lock().await;
+            if self.mounts.under(&place).map_err(failed)?.contains(&place) {
+                continue;
+            }
+            let name = source.reference.as_deref().unwrap_or_default();
+            let wanted = Wanted { name, policy: source.pull_policy.as_deref(), container: None };
+            let image = self.images.ensure(pod, &wanted, sandbox).await?;
+            if !self.mount_image(pod, volume, &image, &place).await? {
+                let image = ImageSpec { image: image.id, ..ImageSpec::default() };
+                by_runtime.insert(volume.name.clone(), image);
+            }
         }
-        let name = source.reference.as_deref().unwrap_or_default();
-        let wanted = Wanted { name, policy: source.pull_policy.as_deref(), container: None };
-        let image = images::ensure(shared, pod, &wanted, sandbox).await?;
-        if !mount(shared, pod, volume, &image, &place).await? {
-            let image = ImageSpec { image: image.id, ..ImageSpec::default() };
-            by_runtime.insert(volume.name.clone(), image);
-        }
+        Ok(by_runtime)
     }
-    Ok(by_runtime)
+
+    /// Mounts an image; false when only the runtime can.
+    async fn mount_image(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        image: &Image,
+        place: &Path,
+    ) -> Result<bool, Waiting> {
+        // The directory is what a pod's end goes by: it is there before anything is held.
+        host::files::make_dir(place, 0o755).map_err(failed)?;
+        let layers =
+            self.runtime.view_image(&image.id, &key(uid(pod), &volume.name)).await.map_err(failed)?;
+        let Some(layers) = layers else { return Ok(false) };
+        self.mounts.layers(&layers, place).map_err(failed)?;
+        Ok(true)
+    }
+
+    /// Gives back what the images of a pod's volumes held. They must be unmounted.
+    pub(super) async fn release_images(&self, uid: &str) -> Result<(), String> {
+        let parent = self.paths.pod_dir(uid).join("volumes/kubernetes.io~image");
+        let entries = match std::fs::read_dir(&parent) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            other => other.map_err(|error| error.to_string())?,
+        };
+        for entry in entries {
+            let volume = entry.map_err(|error| error.to_string())?.file_name();
+            let key = key(uid, &volume.to_string_lossy());
+            self.runtime.remove_view(&key).await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
 }
 
 fn failed(error: impl std::fmt::Display) -> Waiting {
-    waiting("CreateContainerError", format!("ImageVolumeMountFailed: {error}"))
-}
-
-/// Mounts an image; false when only the runtime can.
-async fn mount(
-    shared: &Shared,
-    pod: &Pod,
-    volume: &Volume,
-    image: &Image,
-    place: &Path,
-) -> Result<bool, Waiting> {
-    // The directory is what a pod's end goes by: it is there before anything is held.
-    host::files::make_dir(place, 0o755).map_err(failed)?;
-    let layers = shared.runtime.view_image(&image.id, &key(uid(pod), &volume.name)).await.map_err(failed)?;
-    let Some(layers) = layers else { return Ok(false) };
-    shared.mounts.layers(&layers, place).map_err(failed)?;
-    Ok(true)
+    Waiting::new("CreateContainerError", format!("ImageVolumeMountFailed: {error}"))
 }
 
 /// What the runtime calls the view of a volume's image.
 fn key(uid: &str, volume: &str) -> String {
     format!("volume-{uid}-{volume}")
-}
-
-/// Gives back what the images of a pod's volumes held. They must be unmounted.
-pub(super) async fn release(shared: &Shared, uid: &str) -> Result<(), String> {
-    let parent = shared.pod_dir(uid).join("volumes/kubernetes.io~image");
-    let entries = match std::fs::read_dir(&parent) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-        other => other.map_err(|error| error.to_string())?,
-    };
-    for entry in entries {
-        let volume = entry.map_err(|error| error.to_string())?.file_name();
-        let key = key(uid, &volume.to_string_lossy());
-        shared.runtime.remove_view(&key).await.map_err(|error| error.to_string())?;
-    }
-    Ok(())
 }

@@ -5,11 +5,10 @@ use std::path::{Path, PathBuf};
 use cri::messages::{Mount, MountPropagation};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
 
-use super::{ByRuntime, claims, volume_path};
+use super::{ByRuntime, VolumeManager, claims, volume_path};
 use crate::isolation::PodIsolation;
-use crate::lifecycle::uid;
-use crate::podspec::{ConfigError, expand, hosts_file, spec};
-use crate::shared::Shared;
+use crate::pod::{spec, uid};
+use crate::podspec::{ConfigError, expand, hosts_file};
 
 const HOSTS: &str = "/etc/hosts";
 
@@ -24,36 +23,134 @@ pub(crate) struct MountParts<'a> {
     pub isolation: &'a PodIsolation,
 }
 
-/// All mounts of a container that is about to be made.
-pub(crate) fn container_mounts(
-    shared: &Shared,
-    pod: &Pod,
-    container: &Container,
-    parts: &MountParts<'_>,
-) -> Result<Vec<Mount>, ConfigError> {
-    if container.volume_devices.as_ref().is_some_and(|devices| !devices.is_empty()) {
-        return Err(ConfigError::new("volumeDevices are not supported"));
-    }
-    let mut mounts = Vec::new();
-    for (position, wanted) in container.volume_mounts.iter().flatten().enumerate() {
-        mounts.push(volume_mount(shared, pod, container, parts, position, wanted)?);
-    }
-    let has = |mounts: &[Mount], path: &str| mounts.iter().any(|mount| mount.container_path == path);
-    if !has(&mounts, HOSTS) {
-        mounts.push(plain(parts, HOSTS, &hosts(shared, pod, parts.pod_ips)?));
-    }
-    if let Some(path) = container.termination_message_path.as_deref().filter(|path| !path.is_empty()) {
-        let file = termination_file(&shared.pod_dir(uid(pod)), &container.name, parts.attempt);
-        let text = |error: std::io::Error| ConfigError::new(format!("{}: {error}", file.display()));
-        if let Some(parent) = file.parent() {
-            host::files::make_dir(parent, 0o750).map_err(text)?;
+impl VolumeManager {
+    /// All mounts of a container that is about to be made.
+    pub fn container_mounts(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        parts: &MountParts<'_>,
+    ) -> Result<Vec<Mount>, ConfigError> {
+        if container.volume_devices.as_ref().is_some_and(|devices| !devices.is_empty()) {
+            return Err(ConfigError::new("volumeDevices are not supported"));
         }
-        // Whatever user the container runs as may write to it.
-        std::fs::write(&file, b"").map_err(text)?;
-        host::files::set_mode(&file, 0o666).map_err(text)?;
-        mounts.push(plain(parts, path, &file));
+        let mut mounts = Vec::new();
+        for (position, wanted) in container.volume_mounts.iter().flatten().enumerate() {
+            mounts.push(self.volume_mount(pod, container, parts, position, wanted)?);
+        }
+        let has = |mounts: &[Mount], path: &str| mounts.iter().any(|mount| mount.container_path == path);
+        if !has(&mounts, HOSTS) {
+            mounts.push(plain(parts, HOSTS, &self.write_hosts_file(pod, parts.pod_ips)?));
+        }
+        if let Some(path) = container.termination_message_path.as_deref().filter(|path| !path.is_empty()) {
+            let file = termination_file(&self.paths.pod_dir(uid(pod)), &container.name, parts.attempt);
+            let text = |error: std::io::Error| ConfigError::new(format!("{}: {error}", file.display()));
+            if let Some(parent) = file.parent() {
+                host::files::make_dir(parent, 0o750).map_err(text)?;
+            }
+            // Whatever user the container runs as may write to it.
+            std::fs::write(&file, b"").map_err(text)?;
+            host::files::set_mode(&file, 0o666).map_err(text)?;
+            mounts.push(plain(parts, path, &file));
+        }
+        Ok(mounts)
     }
-    Ok(mounts)
+
+    fn write_hosts_file(&self, pod: &Pod, pod_ips: &[String]) -> Result<PathBuf, ConfigError> {
+        let node = std::fs::read_to_string(HOSTS).unwrap_or_default();
+        let text = hosts_file(pod, pod_ips, &self.node.cluster.domain, &node);
+        let path = self.paths.pod_dir(uid(pod)).join("etc-hosts");
+        // Written in place: containers that have it mounted hold on to the file, not to its name.
+        std::fs::write(&path, text)
+            .map_err(|error| ConfigError::new(format!("{}: {error}", path.display())))?;
+        host::files::set_mode(&path, 0o644).map_err(|error| ConfigError::new(error.to_string()))?;
+        Ok(path)
+    }
+
+    fn volume_mount(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        parts: &MountParts<'_>,
+        position: usize,
+        wanted: &VolumeMount,
+    ) -> Result<Mount, ConfigError> {
+        let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == wanted.name);
+        let volume =
+            volume.ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", wanted.name)))?;
+        let pod_dir = self.paths.pod_dir(uid(pod));
+        let mut path = volume_path(&pod_dir, volume);
+        if wanted.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
+            return Err(ConfigError::new(format!(
+                "volume {:?} requested bindMountOptions, which are not supported",
+                wanted.name
+            )));
+        }
+        let recursive_read_only = is_recursive_read_only(wanted, parts.isolation)?;
+        let selinux_relabel = parts.isolation.relabel && self.may_relabel(volume, &path)?;
+        let below = sub_path(wanted, parts.env)?;
+        if let Some(image) = parts.images.get(&wanted.name) {
+            return Ok(Mount {
+                container_path: absolute(&wanted.mount_path),
+                readonly: true,
+                recursive_read_only,
+                image: Some(image.clone()),
+                image_sub_path: below.unwrap_or_default(),
+                ..Mount::default()
+            });
+        }
+        if let Some(below) = below {
+            let place = pod_dir
+                .join("volume-subpaths")
+                .join(&wanted.name)
+                .join(&container.name)
+                .join(position.to_string());
+            // To a place that no container can change the meaning of.
+            host::mount::bind_beneath(self.mounts.as_ref(), &path, Path::new(&below), &place)
+                .map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;
+            path = place;
+        }
+        let propagation = match wanted.mount_propagation.as_deref() {
+            Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
+            Some("Bidirectional") => MountPropagation::PropagationBidirectional,
+            _ => MountPropagation::PropagationPrivate,
+        };
+        let made_by_us = volume.config_map.is_some()
+            || volume.secret.is_some()
+            || volume.downward_api.is_some()
+            || volume.projected.is_some()
+            || volume.image.is_some();
+        let read_only_source = claims::is_read_only(volume)
+            || volume.csi.as_ref().is_some_and(|source| source.read_only == Some(true));
+        // An overlay mount cannot be idmapped.
+        let id_mappings =
+            if volume.image.is_some() { Vec::new() } else { parts.isolation.id_mappings.clone() };
+        Ok(Mount {
+            container_path: absolute(&wanted.mount_path),
+            host_path: path.to_string_lossy().into_owned(),
+            readonly: wanted.read_only.unwrap_or(false) || made_by_us || read_only_source,
+            recursive_read_only,
+            selinux_relabel,
+            uid_mappings: id_mappings.clone(),
+            gid_mappings: id_mappings,
+            propagation: propagation.into(),
+            ..Mount::default()
+        })
+    }
+
+    /// Whether the runtime may give a volume the pod's SELinux label. The host's own directories keep theirs.
+    fn may_relabel(&self, volume: &Volume, path: &Path) -> Result<bool, ConfigError> {
+        if volume.csi.is_none() && !claims::is_claimed(volume) {
+            return Ok(volume.host_path.is_none() && volume.image.is_none());
+        }
+        if !path.starts_with(self.paths.pods_dir()) {
+            return Ok(path.parent() == Some(self.paths.storage_dir().as_path()));
+        }
+        let table = host::mount::table().map_err(|error| ConfigError::new(error.to_string()))?;
+        let mount = table.into_iter().rfind(|mount| mount.at == path);
+        let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
+        Ok(has("seclabel") && has("rw") && !claims::is_read_only(volume))
+    }
 }
 
 /// Where a container's last message is on the node.
@@ -70,86 +167,6 @@ fn plain(parts: &MountParts<'_>, container_path: &str, host_path: &Path) -> Moun
         gid_mappings: parts.isolation.id_mappings.clone(),
         ..Mount::default()
     }
-}
-
-fn hosts(shared: &Shared, pod: &Pod, pod_ips: &[String]) -> Result<PathBuf, ConfigError> {
-    let node = std::fs::read_to_string(HOSTS).unwrap_or_default();
-    let text = hosts_file(pod, pod_ips, &shared.cluster.domain, &node);
-    let path = shared.pod_dir(uid(pod)).join("etc-hosts");
-    // Written in place: containers that have it mounted hold on to the file, not to its name.
-    std::fs::write(&path, text).map_err(|error| ConfigError::new(format!("{}: {error}", path.display())))?;
-    host::files::set_mode(&path, 0o644).map_err(|error| ConfigError::new(error.to_string()))?;
-    Ok(path)
-}
-
-fn volume_mount(
-    shared: &Shared,
-    pod: &Pod,
-    container: &Container,
-    parts: &MountParts<'_>,
-    position: usize,
-    wanted: &VolumeMount,
-) -> Result<Mount, ConfigError> {
-    let volume = spec(pod).volumes.iter().flatten().find(|volume| volume.name == wanted.name);
-    let volume =
-        volume.ok_or_else(|| ConfigError::new(format!("volume {:?} is not defined", wanted.name)))?;
-    let pod_dir = shared.pod_dir(uid(pod));
-    let mut path = volume_path(&pod_dir, volume);
-    if wanted.bind_mount_options.as_ref().is_some_and(|options| !options.is_empty()) {
-        return Err(ConfigError::new(format!(
-            "volume {:?} requested bindMountOptions, which are not supported",
-            wanted.name
-        )));
-    }
-    let recursive_read_only = is_recursive_read_only(wanted, parts.isolation)?;
-    let selinux_relabel = parts.isolation.relabel && may_relabel(shared, volume, &path)?;
-    let below = sub_path(wanted, parts.env)?;
-    if let Some(image) = parts.images.get(&wanted.name) {
-        return Ok(Mount {
-            container_path: absolute(&wanted.mount_path),
-            readonly: true,
-            recursive_read_only,
-            image: Some(image.clone()),
-            image_sub_path: below.unwrap_or_default(),
-            ..Mount::default()
-        });
-    }
-    if let Some(below) = below {
-        let place = pod_dir
-            .join("volume-subpaths")
-            .join(&wanted.name)
-            .join(&container.name)
-            .join(position.to_string());
-        // To a place that no container can change the meaning of.
-        host::mount::bind_beneath(shared.mounts.as_ref(), &path, Path::new(&below), &place)
-            .map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;
-        path = place;
-    }
-    let propagation = match wanted.mount_propagation.as_deref() {
-        Some("HostToContainer") => MountPropagation::PropagationHostToContainer,
-        Some("Bidirectional") => MountPropagation::PropagationBidirectional,
-        _ => MountPropagation::PropagationPrivate,
-    };
-    let made_by_us = volume.config_map.is_some()
-        || volume.secret.is_some()
-        || volume.downward_api.is_some()
-        || volume.projected.is_some()
-        || volume.image.is_some();
-    let read_only_source = claims::is_read_only(volume)
-        || volume.csi.as_ref().is_some_and(|source| source.read_only == Some(true));
-    // An overlay mount cannot be idmapped.
-    let id_mappings = if volume.image.is_some() { Vec::new() } else { parts.isolation.id_mappings.clone() };
-    Ok(Mount {
-        container_path: absolute(&wanted.mount_path),
-        host_path: path.to_string_lossy().into_owned(),
-        readonly: wanted.read_only.unwrap_or(false) || made_by_us || read_only_source,
-        recursive_read_only,
-        selinux_relabel,
-        uid_mappings: id_mappings.clone(),
-        gid_mappings: id_mappings,
-        propagation: propagation.into(),
-        ..Mount::default()
-    })
 }
 
 /// An unset or empty variable is an error: the container would get more of the volume than was meant.
@@ -181,20 +198,6 @@ fn is_recursive_read_only(wanted: &VolumeMount, isolation: &PodIsolation) -> Res
             wanted.name
         ))),
     }
-}
-
-/// Whether the runtime may give a volume the pod's SELinux label. The host's own directories keep theirs.
-fn may_relabel(shared: &Shared, volume: &Volume, path: &Path) -> Result<bool, ConfigError> {
-    if volume.csi.is_none() && !claims::is_claimed(volume) {
-        return Ok(volume.host_path.is_none() && volume.image.is_none());
-    }
-    if !path.starts_with(shared.config.pods_dir()) {
-        return Ok(path.parent() == Some(shared.config.storage_dir().as_path()));
-    }
-    let table = host::mount::table().map_err(|error| ConfigError::new(error.to_string()))?;
-    let mount = table.into_iter().rfind(|mount| mount.at == path);
-    let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
-    Ok(has("seclabel") && has("rw") && !claims::is_read_only(volume))
 }
 
 fn absolute(path: &str) -> String {

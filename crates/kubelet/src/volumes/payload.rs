@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use host::files::Projected;
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret};
 
-use super::ownership::{fs_group, fs_user};
 use crate::podspec::{ConfigError, Downward, field, resource_field};
+use crate::volume_ownership::{fs_group, fs_user};
 
 /// Files by path.
 pub(crate) type Files = BTreeMap<String, Projected>;

@@ -1,0 +1,38 @@
+//! Requests to the API server with a deadline.
+
+use std::time::Duration;
+
+use component::Api;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Client;
+use kube::api::{DeleteParams, Preconditions};
+
+use crate::pod::{name, namespace};
+
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The error text of a request that exceeded [`REQUEST_TIMEOUT`].
+pub(crate) const TIMED_OUT: &str = "the request to the API server timed out";
+
+/// Sends a request with the deadline, and returns any error as text.
+pub(crate) async fn request<T>(call: impl Future<Output = kube::Result<T>>) -> Result<T, String> {
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
+    response.map_err(|_| TIMED_OUT.to_owned())?.map_err(|error| error.to_string())
+}
+
+/// Deletes a pod without a grace period, provided that it still has this UID.
+pub(crate) async fn delete_pod(client: &Client, pod: &Pod, uid: Option<String>) -> Result<(), String> {
+    let api = Api::<Pod>::namespaced(client.clone(), namespace(pod));
+    let parameters = DeleteParams {
+        grace_period_seconds: Some(0),
+        preconditions: Some(Preconditions { uid, resource_version: None }),
+        ..DeleteParams::default()
+    };
+    request(async {
+        match api.delete(name(pod), &parameters).await {
+            // The pod is gone, or another pod has its name.
+            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
+            result => result,
+        }
+    })
+    .await
+}

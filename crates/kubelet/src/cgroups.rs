@@ -1,0 +1,37 @@
+//! Pod-level cgroups.
+
+use host::cgroup::{Groups, Limits};
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::podspec::PodGroups;
+
+/// Creates, updates and removes the cgroups of pods.
+pub(crate) struct CgroupManager {
+    /// `None` in tests, which have no cgroups.
+    pub cgroups: Option<Groups>,
+    pub names: PodGroups,
+    /// `cpuCFSQuota`: whether CPU limits are enforced.
+    pub cpu_cfs_quota: bool,
+}
+
+impl CgroupManager {
+    /// Creates the pod's cgroup if it is missing, and sets its limits.
+    pub async fn apply(&self, pod: &Pod, mut limits: Limits) -> Result<(), String> {
+        let Some(cgroups) = &self.cgroups else { return Ok(()) };
+        limits.cpu_quota = limits.cpu_quota.filter(|_| self.cpu_cfs_quota);
+        cgroups.apply(&self.names.of(pod), &limits).await.map_err(|error| error.to_string())
+    }
+
+    /// Removes the pod's cgroup. Its QoS class may no longer be known, so all are tried.
+    pub async fn remove(&self, uid: &str) -> std::io::Result<()> {
+        let Some(cgroups) = &self.cgroups else { return Ok(()) };
+        for group in self.names.possible(uid) {
+            if let Err(error) = cgroups.remove(&group).await {
+                // Every container that the runtime knows has stopped, but not one that it was creating when it was killed.
+                cgroups.kill(&group)?;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,177 @@
+//! How much time pods have when the machine shuts down, by their priority. Pure.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::config::eviction::Invalid;
+use crate::pod::spec;
+
+/// From here on pods are the system's own.
+const CRITICAL: i32 = 2_000_000_000;
+
+/// What pods have from one priority on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Period {
+    /// The least priority.
+    pub priority: i32,
+    /// Their time, which is waited for if there are any.
+    pub time: Duration,
+}
+
+/// As a configuration says it.
+#[derive(Clone, Debug, Default)]
+pub struct Told {
+    /// `shutdownGracePeriod`: for all pods together.
+    pub grace: Duration,
+    /// `shutdownGracePeriodCriticalPods`: the part of it that is for the system's own.
+    pub critical: Duration,
+    /// `shutdownGracePeriodByPodPriority`: instead of the two above.
+    pub by_priority: Vec<Period>,
+}
+
+/// The periods, the least priority first. Without any, the machine does not wait.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings(Vec<Period>);
+
+impl Settings {
+    /// From a configuration.
+    ///
+    /// # Errors
+    /// Says which field is wrong, and why.
+    pub fn new(told: &Told) -> Result<Self, Invalid> {
+        const GRACE: &str = "shutdownGracePeriod";
+        const CRITICAL_PODS: &str = "shutdownGracePeriodCriticalPods";
+        let second = Duration::from_secs(1);
+        for (field, time) in [(GRACE, told.grace), (CRITICAL_PODS, told.critical)] {
+            if !time.is_zero() && time < second {
+                return Err(Invalid {
+                    field,
+                    words: format!("{time:?} must be either zero or otherwise >= 1 sec"),
+                });
+            }
+        }
+        if told.critical > told.grace {
+            let words = format!("{:?} must be <= {GRACE} {:?}", told.critical, told.grace);
+            return Err(Invalid { field: CRITICAL_PODS, words });
+        }
+        if !told.by_priority.is_empty() {
+            if !told.grace.is_zero() {
+                let field = "shutdownGracePeriodByPodPriority";
+                return Err(Invalid { field, words: format!("cannot be specified together with {GRACE}") });
+            }
+            let mut periods = told.by_priority.clone();
+            periods.sort_by_key(|period| period.priority);
+            return Ok(Self(periods));
+        }
+        if told.grace.is_zero() {
+            return Ok(Self::default());
+        }
+        let others = Period { priority: 0, time: told.grace.saturating_sub(told.critical) };
+        Ok(Self(vec![others, Period { priority: CRITICAL, time: told.critical }]))
+    }
+
+    /// Whether the machine waits for nobody.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The periods as configurations have them.
+    pub(crate) fn told(&self) -> serde_json::Value {
+        let period = |period: &Period| {
+            serde_json::json!({
+                "priority": period.priority, "shutdownGracePeriodSeconds": period.time.as_secs(),
+            })
+        };
+        self.0.iter().map(period).collect()
+    }
+
+    /// The longest time that a shutdown has to wait.
+    pub(crate) fn total(&self) -> Duration {
+        self.0.iter().map(|period| period.time).sum()
+    }
+
+    /// Pods that end together, in the order in which they do, and their time.
+    pub(crate) fn groups(&self, pods: Vec<Arc<Pod>>) -> Vec<(Duration, Vec<Arc<Pod>>)> {
+        let mut groups: Vec<_> = self.0.iter().map(|period| (period.time, Vec::new())).collect();
+        for pod in pods {
+            let priority = spec(&pod).priority.unwrap_or(0);
+            let above = self.0.partition_point(|period| period.priority <= priority);
+            // Who is below all of them is with the lowest.
+            if let Some((_, group)) = groups.get_mut(above.saturating_sub(1)) {
+                group.push(pod);
+            }
+        }
+        groups.retain(|(_, group)| !group.is_empty());
+        groups
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn seconds(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn the_least_important_end_first() {
+        let pod = |priority: Option<i32>| -> Arc<Pod> {
+            Arc::new(
+                serde_json::from_value(json!({"spec": {"containers": [], "priority": priority}}))
+                    .expect("a pod"),
+            )
+        };
+        let of = |told: &Told, priorities: &[Option<i32>]| -> Vec<(u64, Vec<i32>)> {
+            let groups =
+                Settings::new(told).expect("sound").groups(priorities.iter().copied().map(pod).collect());
+            let priority = |pod: &Arc<Pod>| spec(pod).priority.unwrap_or(0);
+            groups
+                .into_iter()
+                .map(|(time, pods)| (time.as_secs(), pods.iter().map(priority).collect()))
+                .collect()
+        };
+        let told = Told { grace: seconds(30), critical: seconds(10), ..Told::default() };
+        let found = of(&told, &[Some(CRITICAL + 1000), None, Some(-5), Some(1000), Some(CRITICAL)]);
+        assert_eq!(found, [(20, vec![0, -5, 1000]), (10, vec![CRITICAL + 1000, CRITICAL])]);
+        let period = |priority, time| Period { priority, time: seconds(time) };
+        let by_priority = vec![period(1000, 3), period(10, 1), period(100, 2)];
+        let told = Told { by_priority, ..Told::default() };
+        let found = of(&told, &[Some(5), Some(99), Some(1000), Some(999), Some(5000)]);
+        assert_eq!(found, [(1, vec![5, 99]), (2, vec![999]), (3, vec![1000, 5000])]);
+        assert_eq!(Settings::new(&told).expect("sound").total(), seconds(6));
+        assert!(Settings::new(&Told::default()).expect("sound").is_empty());
+    }
+
+    #[test]
+    fn what_is_wrong_is_named() {
+        let period = Period { priority: 0, time: seconds(1) };
+        let cases = [
+            (
+                Told { grace: Duration::from_millis(5), ..Told::default() },
+                "shutdownGracePeriod: 5ms must be either",
+            ),
+            (
+                Told { grace: seconds(9), critical: Duration::from_millis(5), ..Told::default() },
+                "shutdownGracePeriodCriticalPods: 5ms must be either",
+            ),
+            (
+                Told { grace: seconds(9), critical: seconds(10), ..Told::default() },
+                "shutdownGracePeriodCriticalPods: 10s must be <= shutdownGracePeriod 9s",
+            ),
+            (
+                Told { grace: seconds(9), by_priority: vec![period], ..Told::default() },
+                "shutdownGracePeriodByPodPriority: cannot be specified together",
+            ),
+        ];
+        for (told, words) in cases {
+            let error = Settings::new(&told).expect_err(words).to_string();
+            assert!(error.starts_with(words), "{error}");
+        }
+    }
+}

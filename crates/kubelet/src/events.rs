@@ -1,0 +1,65 @@
+//! Events about pods, containers and the node.
+
+use component::Context;
+use component::events::{EventType, Recorder};
+use k8s_openapi::api::core::v1::{ObjectReference, Pod};
+
+use crate::pod::{ephemeral_containers, uid};
+
+/// Records the kubelet's events.
+#[derive(Clone)]
+pub(crate) struct EventRecorder {
+    recorder: Recorder,
+    node: ObjectReference,
+}
+
+impl EventRecorder {
+    pub fn new(context: &Context, node_name: &str) -> Self {
+        let name = Some(node_name.to_owned());
+        // Upstream's kubelet puts the node's name where the UID belongs, and tools select on that.
+        let node = ObjectReference {
+            kind: Some("Node".to_owned()),
+            name: name.clone(),
+            uid: name.clone(),
+            ..ObjectReference::default()
+        };
+        Self { recorder: Recorder::new(context, "kubelet", name), node }
+    }
+
+    /// Records an event about the node.
+    pub fn node_event(&self, kind: EventType, reason: &str, note: impl Into<String>) {
+        self.recorder.event(&self.node, kind, reason, note);
+    }
+
+    /// Records an event about the pod.
+    pub fn pod_event(&self, pod: &Pod, kind: EventType, reason: &str, note: impl Into<String>) {
+        self.recorder.event(&subject(pod), kind, reason, note);
+    }
+
+    /// Records an event about one of the pod's containers.
+    pub fn container_event(
+        &self,
+        pod: &Pod,
+        container: &str,
+        kind: EventType,
+        reason: &str,
+        note: impl Into<String>,
+    ) {
+        let init = pod.spec.as_ref().and_then(|spec| spec.init_containers.as_ref());
+        let field = if init.into_iter().flatten().any(|found| found.name == container) {
+            "spec.initContainers"
+        } else if ephemeral_containers(pod).iter().any(|found| found.name == container) {
+            "spec.ephemeralContainers"
+        } else {
+            "spec.containers"
+        };
+        let mut object = subject(pod);
+        object.field_path = Some(format!("{field}{{{container}}}"));
+        self.recorder.event(&object, kind, reason, note);
+    }
+}
+
+/// What an event about the pod is about. Those of static pods carry the identity that clients look for on seeing the mirror.
+fn subject(pod: &Pod) -> ObjectReference {
+    ObjectReference { uid: Some(uid(pod).to_owned()), ..reference(pod) }
+}

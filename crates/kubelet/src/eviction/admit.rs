@@ -1,0 +1,71 @@
+//! Pods that come while the node is short of something. Pure.
+
+use k8s_openapi::api::core::v1::{Pod, Taint};
+
+use super::{AT_ONCE, Condition, Conditions};
+use crate::pod::is_critical;
+use crate::podspec::qos_class;
+use crate::worker_registry::{EVICTED, Eviction};
+
+/// Why a pod that has not begun may not begin here, if so.
+pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
+    let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+    if conditions.is_empty() || began || is_critical(pod) {
+        return None;
+    }
+    if conditions.iter().eq([&Condition::MemoryPressure]) {
+        let taint = Taint {
+            key: "node.kubernetes.io/memory-pressure".to_owned(),
+            effect: "NoSchedule".to_owned(),
+            ..Taint::default()
+        };
+        let mut tolerations = pod_rules::taints::tolerations(pod).iter();
+        // Whoever asked for memory was promised it.
+        if qos_class(pod) != "BestEffort"
+            || tolerations.any(|toleration| pod_rules::taints::tolerates(toleration, &taint))
+        {
+            return None;
+        }
+    }
+    let names: Vec<_> = conditions.iter().map(|condition| condition.name()).collect();
+    let message = format!("The node had condition: [{}]. ", names.join(" "));
+    Some(Eviction { reason: EVICTED.to_owned(), message, grace: AT_ONCE, for_the_node: false })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_who_does_no_harm_begins_on_a_node_in_trouble() {
+        let memory = json!({"requests": {"memory": "1Mi"}});
+        let pod = |resources: &Value, more: Value, status: Value| -> Pod {
+            let mut spec = json!({"containers": [{"name": "c", "resources": resources}]});
+            spec.as_object_mut().expect("a map").extend(more.as_object().expect("a map").clone());
+            serde_json::from_value(json!({"spec": spec, "status": status})).expect("a pod")
+        };
+        let tolerant =
+            json!({"tolerations": [{"key": "node.kubernetes.io/memory-pressure", "operator": "Exists"}]});
+        let started = json!({"startTime": "2026-01-01T00:00:00Z"});
+        let cases = [
+            (pod(&json!({}), json!({}), json!({})), [false, true, true]),
+            (pod(&memory, json!({}), json!({})), [false, false, true]),
+            (pod(&json!({}), tolerant, json!({})), [false, false, true]),
+            (pod(&json!({}), json!({"priority": 2_000_000_000}), json!({})), [false; 3]),
+            (pod(&json!({}), json!({}), started), [false; 3]),
+        ];
+        let states = [
+            Conditions::new(),
+            [Condition::MemoryPressure].into(),
+            [Condition::DiskPressure, Condition::MemoryPressure].into(),
+        ];
+        for (pod, expected) in cases {
+            let found = states.each_ref().map(|conditions| refusal(conditions, &pod).is_some());
+            assert_eq!(found, expected, "{pod:?}");
+        }
+        let words = refusal(&states[2], &pod(&json!({}), json!({}), json!({}))).expect("refused").message;
+        assert_eq!(words, "The node had condition: [DiskPressure MemoryPressure]. ");
+    }
+}

@@ -1,0 +1,178 @@
+//! Whether the node is short of something, and whether pods have to go for it. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+
+use crate::config::eviction::{Condition, Settings, Signal, Threshold};
+
+/// How much there is of something.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Room {
+    pub available: u64,
+    pub whole: u64,
+}
+
+/// What was seen. What could not be seen is not there, and nothing is concluded from it.
+pub(crate) type Seen = BTreeMap<Signal, Room>;
+
+/// A threshold, among those of its signal: hard or soft.
+type Key = (Signal, bool);
+
+/// What is remembered from one judgement to the next.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Memory {
+    /// Since when there is less than a threshold.
+    since: BTreeMap<Key, Timestamp>,
+    /// Thresholds that pods have to go for: until there is more than that again.
+    acting: BTreeSet<Key>,
+    /// When each condition was last true.
+    last: BTreeMap<Condition, Timestamp>,
+}
+
+/// Something that there must be more of, at once.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct Shortage {
+    pub threshold: Threshold,
+    pub room: Room,
+}
+
+/// What follows.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Verdict {
+    /// What the node says of itself.
+    pub conditions: BTreeSet<Condition>,
+    /// The most urgent shortage.
+    pub shortage: Option<Shortage>,
+}
+
+/// Judges what was seen at `now`.
+pub(crate) fn judge(settings: &Settings, seen: &Seen, memory: &mut Memory, now: Timestamp) -> Verdict {
+    let mut short = BTreeMap::new();
+    for threshold in &settings.thresholds {
+        let Some(room) = seen.get(&threshold.signal) else { continue };
+        let key = (threshold.signal, threshold.grace.is_some());
+        let more = if memory.acting.contains(&key) { threshold.reclaim.of(room.whole) } else { 0 };
+        if room.available < threshold.amount.of(room.whole).saturating_add(more) {
+            short.insert(key, Shortage { threshold: *threshold, room: *room });
+        }
+    }
+    memory.since.retain(|key, _| short.contains_key(key));
+    for (key, shortage) in &short {
+        memory.since.entry(*key).or_insert(now);
+        memory.last.insert(shortage.threshold.signal.condition(), now);
+    }
+    memory.last.retain(|_, last| *last == now || *last + settings.transition > now);
+    let is_due = |key: &Key, shortage: &Shortage| {
+        shortage
+            .threshold
+            .grace
+            .is_none_or(|grace| memory.since.get(key).is_some_and(|at| *at + grace <= now))
+    };
+    short.retain(|key, shortage| is_due(key, shortage));
+    memory.acting = short.keys().copied().collect();
+    Verdict { conditions: memory.last.keys().copied().collect(), shortage: short.into_values().next() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::config::eviction::Told;
+
+    fn settings(hard: &str, soft: &str, reclaim: &str) -> Settings {
+        let list = |text: &str| -> BTreeMap<String, String> {
+            let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
+            pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+        };
+        let soft = list(soft);
+        let told = Told {
+            hard: Some(list(hard)),
+            soft_grace: soft.keys().map(|name| (name.clone(), Duration::from_secs(30))).collect(),
+            soft,
+            minimum_reclaim: list(reclaim),
+            merge_defaults: false,
+        };
+        Settings { transition: Duration::from_secs(60), ..Settings::new(&told).expect("sound") }
+    }
+
+    /// Each step: second, what is available of 1000, the conditions, and what pods have to go for.
+    type Step<'a> = (i64, &'a [(Signal, u64)], &'a [Condition], Option<Signal>);
+
+    fn play(settings: &Settings, steps: &[Step<'_>]) {
+        let mut memory = Memory::default();
+        for (second, seen, conditions, shortage) in steps {
+            let room = |&(signal, available): &(Signal, u64)| (signal, Room { available, whole: 1000 });
+            let seen = seen.iter().map(room).collect();
+            let now = Timestamp::from_second(*second).expect("a time");
+            let verdict = judge(settings, &seen, &mut memory, now);
+            let found: Vec<_> = verdict.conditions.into_iter().collect();
+            assert_eq!(found, *conditions, "at {second}");
+            assert_eq!(verdict.shortage.map(|found| found.threshold.signal), *shortage, "at {second}");
+        }
+    }
+
+    use Condition::{DiskPressure, MemoryPressure, PidPressure};
+    use Signal::{ImageFsInodesFree, MemoryAvailable, NodeFsAvailable, PidAvailable};
+
+    #[test]
+    fn a_hard_threshold_acts_at_once_and_its_condition_stays_for_a_while() {
+        let settings = settings("memory.available=100", "", "");
+        play(
+            &settings,
+            &[
+                (0, &[(MemoryAvailable, 100)], &[], None),
+                (10, &[(MemoryAvailable, 99)], &[MemoryPressure], Some(MemoryAvailable)),
+                (20, &[(MemoryAvailable, 100)], &[MemoryPressure], None),
+                (69, &[(MemoryAvailable, 100)], &[MemoryPressure], None),
+                (70, &[(MemoryAvailable, 100)], &[], None),
+                (80, &[], &[], None),
+            ],
+        );
+    }
+
+    #[test]
+    fn a_soft_threshold_waits_and_starts_over_when_it_was_met_again() {
+        let settings = settings("", "nodefs.available=20%", "");
+        play(
+            &settings,
+            &[
+                (0, &[(NodeFsAvailable, 199)], &[DiskPressure], None),
+                (20, &[(NodeFsAvailable, 200)], &[DiskPressure], None),
+                (25, &[(NodeFsAvailable, 150)], &[DiskPressure], None),
+                (54, &[(NodeFsAvailable, 150)], &[DiskPressure], None),
+                (55, &[(NodeFsAvailable, 150)], &[DiskPressure], Some(NodeFsAvailable)),
+            ],
+        );
+    }
+
+    #[test]
+    fn once_pods_had_to_go_there_must_be_more_again() {
+        let settings = settings("nodefs.available=100", "", "nodefs.available=50");
+        play(
+            &settings,
+            &[
+                (0, &[(NodeFsAvailable, 120)], &[], None),
+                (10, &[(NodeFsAvailable, 90)], &[DiskPressure], Some(NodeFsAvailable)),
+                (20, &[(NodeFsAvailable, 149)], &[DiskPressure], Some(NodeFsAvailable)),
+                (30, &[(NodeFsAvailable, 150)], &[DiskPressure], None),
+                (40, &[(NodeFsAvailable, 120)], &[DiskPressure], None),
+            ],
+        );
+    }
+
+    #[test]
+    fn memory_comes_first() {
+        let settings = settings("imagefs.inodesFree=5% memory.available=100 pid.available=10", "", "");
+        play(
+            &settings,
+            &[(
+                0,
+                &[(PidAvailable, 9), (ImageFsInodesFree, 49), (MemoryAvailable, 1)],
+                &[DiskPressure, MemoryPressure, PidPressure],
+                Some(MemoryAvailable),
+            )],
+        );
+    }
+}

@@ -1,0 +1,130 @@
+//! Limits that no kernel enforces: what a pod may have on the node's disks. Pure.
+
+use api_machinery::quantity::{Notation, Quantity};
+use host::space::Space;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::pod::{all_containers, spec};
+use crate::podspec::{limit, total_limit};
+use crate::stats::PodDisks;
+
+const STORAGE: &str = "ephemeral-storage";
+
+/// A limit that a pod has broken.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Broken {
+    /// As the kubelet's metrics count it.
+    pub signal: &'static str,
+    pub message: String,
+}
+
+/// Whether a pod has a limit that must be looked after.
+pub(crate) fn has_limits(pod: &Pod) -> bool {
+    let sized = |volume: &k8s_openapi::api::core::v1::Volume| size_limit(volume).is_some();
+    spec(pod).volumes.iter().flatten().any(sized) || total_limit(pod, STORAGE).is_some()
+}
+
+fn size_limit(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Quantity> {
+    let limit = volume.empty_dir.as_ref()?.size_limit.as_ref()?;
+    Quantity::parse(&limit.0).ok().filter(|limit| limit.units() > 0)
+}
+
+fn exceeds(used: Space, limit: i64) -> bool {
+    i128::from(used.bytes) > i128::from(limit)
+}
+
+/// The first limit that the pod has broken.
+pub(crate) fn broken(pod: &Pod, disks: &PodDisks) -> Option<Broken> {
+    for volume in spec(pod).volumes.iter().flatten() {
+        let Some(limit) = size_limit(volume) else { continue };
+        let found = disks.volumes.iter().find(|found| found.name == volume.name);
+        if found.is_some_and(|found| exceeds(found.used, limit.units())) {
+            let message =
+                format!("Usage of EmptyDir volume {:?} exceeds the limit \"{limit}\". ", volume.name);
+            return Some(Broken { signal: "emptydirfs.limit", message });
+        }
+    }
+    if let Some(limit) = total_limit(pod, STORAGE)
+        && exceeds(disks.ephemeral(), limit)
+    {
+        let limit = Quantity::from_units(limit, Notation::BinarySi);
+        let message =
+            format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ");
+        return Some(Broken { signal: "ephemeralpodfs.limit", message });
+    }
+    all_containers(pod).find_map(|container| {
+        let limit = limit(container, STORAGE)?;
+        let part = |list: &std::collections::BTreeMap<String, Space>| {
+            list.get(&container.name).copied().unwrap_or_default()
+        };
+        let used = part(&disks.logs) + part(&disks.layers);
+        exceeds(used, limit.units()).then(|| Broken {
+            signal: "ephemeralcontainerfs.limit",
+            message: format!(
+                "Container {} exceeded its local ephemeral storage limit \"{limit}\". ",
+                container.name
+            ),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use host::system::Disk;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::stats::VolumeUse;
+
+    fn pod(spec: Value) -> Pod {
+        serde_json::from_value(json!({"spec": spec})).expect("a pod")
+    }
+
+    fn limited(name: &str, limit: &str) -> Value {
+        json!({"name": name, "resources": {"limits": {"ephemeral-storage": limit}}})
+    }
+
+    #[test]
+    fn each_limit_has_its_own_words() {
+        let mib = |count: u64| Space { bytes: count << 20, inodes: 1 };
+        let volume = |name: &str, used| VolumeUse {
+            name: name.to_owned(),
+            claim: None,
+            is_local: true,
+            used,
+            disk: Disk::default(),
+        };
+        let disks = PodDisks {
+            volumes: vec![volume("scratch", mib(11))],
+            logs: [("a".to_owned(), mib(3))].into(),
+            layers: [("a".to_owned(), mib(2)), ("b".to_owned(), mib(1))].into(),
+            own: mib(4),
+        };
+        let scratch = |limit: &str| json!([{"name": "scratch", "emptyDir": {"sizeLimit": limit}}]);
+        let cases = [
+            (
+                json!({"containers": [{"name": "a"}], "volumes": scratch("10Mi")}),
+                Some("Usage of EmptyDir volume \"scratch\" exceeds the limit \"10Mi\". "),
+            ),
+            (json!({"containers": [{"name": "a"}], "volumes": scratch("11Mi")}), None),
+            (
+                // Logs, layers, volumes and what the kubelet made for the pod.
+                json!({"containers": [limited("a", "10Mi"), limited("b", "10Mi")]}),
+                Some("Pod ephemeral local storage usage exceeds the total limit of containers 20Mi. "),
+            ),
+            (
+                json!({"containers": [limited("a", "4Mi"), limited("b", "1Gi")]}),
+                Some("Container a exceeded its local ephemeral storage limit \"4Mi\". "),
+            ),
+            (json!({"containers": [limited("a", "5Mi"), limited("b", "16Mi")]}), None),
+        ];
+        for (spec, words) in cases {
+            let pod = pod(spec.clone());
+            assert!(has_limits(&pod), "{spec}");
+            assert_eq!(broken(&pod, &disks).map(|broken| broken.message).as_deref(), words, "{spec}");
+        }
+        assert!(!has_limits(&pod(
+            json!({"containers": [{"name": "a"}], "volumes": [{"name": "v", "emptyDir": {}}]})
+        )));
+    }
+}

@@ -1,0 +1,168 @@
+//! Which pod goes first when the node is short of something, and what is said about it. Pure.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use api_machinery::quantity::{Notation, Quantity};
+use host::space::Space;
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use super::judge::Shortage;
+use crate::pod::{all_containers, name, namespace, spec};
+use crate::podspec::quantity;
+
+/// What a pod uses.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Used {
+    pub memory: u64,
+    /// On the disk that is short.
+    pub disk: Space,
+    pub processes: u64,
+    /// By container, memory and disk.
+    pub containers: Vec<(String, u64, u64)>,
+}
+
+/// A pod that could go.
+#[derive(Debug, Clone)]
+pub(crate) struct Candidate {
+    pub pod: Arc<Pod>,
+    /// `None` when nobody knows; such a pod goes first.
+    pub used: Option<Used>,
+}
+
+/// Puts first what goes first: who uses more than it asked for, who matters least, who is furthest above its request.
+pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
+    candidates.sort_by_cached_key(|candidate| {
+        let pod = &candidate.pod;
+        let priority = spec(pod).priority.unwrap_or(0);
+        let who = (namespace(pod).to_owned(), name(pod).to_owned());
+        let Some(used) = &candidate.used else { return ((false, false), priority, Reverse(0), who) };
+        let requests = pod_rules::resources::requests(pod);
+        let above = |used: u64, request: i64| i128::from(used) - i128::from(request);
+        let (over, counts) = match resource {
+            "memory" => (above(used.memory, requests.memory), true),
+            "ephemeral-storage" => (above(used.disk.bytes, requests.ephemeral_storage), true),
+            "inodes" => (above(used.disk.inodes, 0), true),
+            // Nobody can ask for process ids.
+            _ => (above(used.processes, 0), false),
+        };
+        ((true, counts && over <= 0), priority, Reverse(over), who)
+    });
+}
+
+/// Why this pod had to go.
+pub(crate) fn message(shortage: &Shortage, candidate: &Candidate) -> String {
+    let resource = shortage.threshold.signal.resource();
+    let mut text = format!("The node was low on resource: {resource}. ");
+    let binary = !matches!(resource, "inodes" | "pids");
+    let shown = |amount: u64| {
+        let notation = if binary { Notation::BinarySi } else { Notation::DecimalSi };
+        Quantity::from_units(i64::try_from(amount).unwrap_or(i64::MAX), notation).to_string()
+    };
+    let threshold = shortage.threshold.amount.of(shortage.room.whole);
+    text.push_str(&format!(
+        "Threshold quantity: {}, available: {}. ",
+        shown(threshold),
+        shown(shortage.room.available)
+    ));
+    for (name, memory, disk) in candidate.used.iter().flat_map(|used| &used.containers) {
+        let used = match resource {
+            "memory" => *memory,
+            "ephemeral-storage" => *disk,
+            _ => continue,
+        };
+        let Some(container) = all_containers(&candidate.pod).find(|container| container.name == *name) else {
+            continue;
+        };
+        let request = request(container, resource);
+        if i128::from(used) > i128::from(request.units()) {
+            text.push_str(&format!(
+                "Container {name} was using {}, request is {request}, has larger consumption of {resource}. ",
+                shown(used)
+            ));
+        }
+    }
+    text
+}
+
+fn request(container: &Container, resource: &str) -> Quantity {
+    let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+    quantity(requests, resource).unwrap_or(Quantity::ZERO)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::judge::Room;
+    use super::*;
+    use crate::config::eviction::{Amount, Signal, Threshold};
+
+    fn candidate(name: &str, priority: i32, request: u64, memory: u64) -> Candidate {
+        let requests = json!({"memory": request.to_string(), "ephemeral-storage": request.to_string()});
+        let pod = json!({
+            "metadata": {"name": name, "namespace": "n"},
+            "spec": {"priority": priority, "containers": [{"name": "c", "resources": {"requests": requests}}]},
+        });
+        let used = Used {
+            memory,
+            disk: Space { bytes: memory, inodes: 1000_u64.saturating_sub(memory) },
+            processes: memory,
+            containers: vec![("c".to_owned(), memory, memory)],
+        };
+        Candidate { pod: Arc::new(serde_json::from_value(pod).expect("a pod")), used: Some(used) }
+    }
+
+    #[test]
+    fn who_takes_more_than_he_asked_for_and_matters_least_goes_first() {
+        let mut all = vec![
+            candidate("modest", 0, 500, 400),
+            candidate("important", 100, 100, 900),
+            candidate("greedy", 0, 100, 300),
+            candidate("greediest", 0, 100, 500),
+            candidate("unimportant", -5, 100, 101),
+            candidate("unknown", 1000, 0, 0),
+        ];
+        all[5].used = None;
+        let expected = [
+            ("memory", "unknown unimportant greediest greedy important modest"),
+            ("ephemeral-storage", "unknown unimportant greediest greedy important modest"),
+            ("inodes", "unknown unimportant greedy modest greediest important"),
+            ("pids", "unknown unimportant greediest modest greedy important"),
+        ];
+        for (resource, order) in expected {
+            rank(resource, &mut all);
+            let names: Vec<_> = all.iter().map(|candidate| name(&candidate.pod)).collect();
+            assert_eq!(names.join(" "), order, "{resource}");
+        }
+    }
+
+    #[test]
+    fn the_message_says_what_was_short_and_who_took_it() {
+        let threshold = Threshold {
+            signal: Signal::MemoryAvailable,
+            amount: Amount::Units(100 << 20),
+            grace: None,
+            reclaim: Amount::Units(0),
+        };
+        let room = Room { available: 99 << 20, whole: 1 << 30 };
+        let text = message(&Shortage { threshold, room }, &candidate("p", 0, 1024, 3 << 20));
+        assert_eq!(
+            text,
+            "The node was low on resource: memory. Threshold quantity: 100Mi, available: 99Mi. \
+             Container c was using 3Mi, request is 1024, has larger consumption of memory. "
+        );
+    }
+
+    #[test]
+    fn what_the_cluster_needs_stays() {
+        assert!(!is_critical(&candidate("p", 1_000_000_000, 0, 0).pod));
+        assert!(is_critical(&candidate("p", CRITICAL, 0, 0).pod));
+        let marked = |value: &str| Pod {
+            metadata: serde_json::from_value(json!({"annotations": {"kubernetes.io/config.source": value}}))
+                .expect("metadata"),
+            ..Pod::default()
+        };
+        assert!(is_critical(&marked("file")) && !is_critical(&marked("api")));
+    }
+}

@@ -1,0 +1,411 @@
+//! Images that containers need: pull policy, pulls with back-off and credentials, and archives that an operator put
+//! into the images directory.
+
+pub(crate) mod gc;
+mod pull_records;
+mod pull_secrets;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use component::Context;
+use component::events::EventType;
+use cri::messages::{Image, ImageSpec, PodSandboxConfig, PullImageRequest};
+use host::process::LinuxRunner;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use self::pull_records::{Access, Pulled};
+use crate::config::Config;
+use crate::credentials::{Credentials, Providers, repository};
+use crate::events::EventRecorder;
+use crate::lifecycle::{Backoff, Waiting, go_duration};
+use crate::object_cache::Objects;
+use crate::pod::uid;
+use crate::runtime::{Progress, Runtime};
+use crate::tokens::Tokens;
+
+/// How long a pull takes before it is told how far it is; each time twice as long, as every telling is an event.
+const LONG: Duration = Duration::from_secs(10);
+/// After this time without a try a failure does not count any more: twice the longest delay.
+const FORGOTTEN: SignedDuration = SignedDuration::from_mins(10);
+
+/// When an image was last tried in vain.
+#[derive(Debug, Clone, Default)]
+struct Failed {
+    backoff: Backoff,
+    at: Option<Timestamp>,
+    error: String,
+}
+
+impl Failed {
+    fn until(&self) -> Option<Timestamp> {
+        self.backoff.until(self.at?)
+    }
+}
+
+/// A pod and an image: that one pod may not have it does not hold up others.
+type Key = (String, String);
+
+fn key(pod: &Pod, image: &str) -> Key {
+    (uid(pod).to_owned(), with_tag(image))
+}
+
+/// What the pulls of this node know of each other.
+pub(crate) struct Images {
+    context: Context,
+    runtime: Arc<dyn Runtime>,
+    events: EventRecorder,
+    objects: Arc<Objects>,
+    tokens: Arc<Tokens>,
+    providers: Providers,
+    /// Places for pulls at the same time.
+    places: Semaphore,
+    pulled: Pulled,
+    failed: Mutex<BTreeMap<Key, Failed>>,
+    busy: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+}
+
+/// An image that a pod needs.
+pub(crate) struct Wanted<'a> {
+    pub name: &'a str,
+    pub policy: Option<&'a str>,
+    /// The container that it is for; none when it is a volume.
+    pub container: Option<&'a str>,
+}
+
+impl<'a> Wanted<'a> {
+    pub fn of(container: &'a Container) -> Self {
+        Self {
+            name: container.image.as_deref().unwrap_or_default(),
+            policy: container.image_pull_policy.as_deref(),
+            container: Some(&container.name),
+        }
+    }
+
+    /// Whether a pull is wanted although the image may be there.
+    fn is_always_pulled(&self) -> bool {
+        match self.policy {
+            Some(policy) => policy == "Always",
+            None => with_tag(self.name).ends_with(":latest"),
+        }
+    }
+
+    fn event(&self, events: &EventRecorder, pod: &Pod, kind: EventType, reason: &str, note: &str) {
+        match self.container {
+            Some(container) => events.container_event(pod, container, kind, reason, note),
+            None => events.pod_event(pod, kind, reason, note),
+        }
+    }
+}
+
+/// A name with its tag: `nginx` is `nginx:latest`.
+pub(crate) fn with_tag(image: &str) -> String {
+    let last = image.rsplit('/').next().unwrap_or(image);
+    if last.contains(':') || last.contains('@') { image.to_owned() } else { format!("{image}:latest") }
+}
+
+/// Whether this can be an image's name: `[host[:port]/]path[:tag][@digest]`, the path in small letters.
+fn is_reference(name: &str) -> bool {
+    let (rest, digest) = name.split_once('@').map_or((name, None), |(rest, digest)| (rest, Some(digest)));
+    let is_hex = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let digest_fits = digest.is_none_or(|digest| digest.split_once(':').is_some_and(|(_, hex)| is_hex(hex)));
+    let (host, path) = match rest.split_once('/') {
+        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
+        _ => ("", rest),
+    };
+    let (path, tag) = path.split_once(':').map_or((path, None), |(path, tag)| (path, Some(tag)));
+    let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    let tag_fits = tag.is_none_or(|tag| {
+        tag.len() <= 128
+            && tag.bytes().next().is_some_and(word)
+            && tag.bytes().all(|byte| word(byte) || b".-".contains(&byte))
+    });
+    let small = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let part_fits = |part: &str| {
+        let ends = part.bytes().next().is_some_and(small) && part.bytes().last().is_some_and(small);
+        ends && part.bytes().all(|byte| small(byte) || b"._-".contains(&byte))
+    };
+    let port = host.rsplit_once(':').map_or("", |(_, port)| port);
+    let host_fits = port.bytes().all(|byte| byte.is_ascii_digit() || byte == b']');
+    let host_fits =
+        host_fits && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte));
+    digest_fits && tag_fits && host_fits && rest.len() <= 512 && path.split('/').all(part_fits)
+}
+
+impl Images {
+    /// For a node with this configuration.
+    ///
+    /// # Errors
+    /// What earlier kubelets knew cannot be read.
+    pub fn new(
+        context: Context,
+        config: &Config,
+        runtime: Arc<dyn Runtime>,
+        events: EventRecorder,
+        objects: Arc<Objects>,
+        tokens: Arc<Tokens>,
+    ) -> std::io::Result<Self> {
+        Ok(Self {
+            context,
+            runtime,
+            events,
+            objects,
+            tokens,
+            providers: Providers::new(config.credential_providers.clone(), Arc::new(LinuxRunner)),
+            places: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
+            pulled: Pulled::open(config.paths().pulled_images())?,
+            failed: Mutex::default(),
+            busy: Mutex::default(),
+        })
+    }
+
+    /// What whoever pulls or mounts this holds.
+    pub fn lock(&self, image: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+        // Only those that somebody holds are worth keeping.
+        busy.retain(|_, lock| Arc::strong_count(lock) > 1);
+        busy.entry(image.to_owned()).or_default().clone()
+    }
+
+    fn held_back(&self, key: &Key, now: Timestamp) -> Option<String> {
+        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = failed.get(key)?;
+        (failed.until()? > now).then(|| failed.error.clone())
+    }
+
+    /// Until when an image is not asked for again for a pod.
+    pub fn held_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&key(pod, image))?.until()
+    }
+
+    fn failed(&self, key: Key, error: String, now: Timestamp) {
+        let mut table = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        // Pods that went away do not ask again.
+        table.retain(|_, failed| failed.at.is_some_and(|at| now.duration_since(at) < FORGOTTEN));
+        let entry = table.entry(key).or_default();
+        entry.backoff = entry.backoff.next(now, now);
+        entry.at = Some(now);
+        entry.error = error;
+    }
+
+    fn succeeded(&self, key: &Key) {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
+    }
+
+    /// Makes sure that an image is there, and says how the runtime knows it.
+    pub async fn ensure(
+        &self,
+        pod: &Pod,
+        wanted: &Wanted<'_>,
+        sandbox: &PodSandboxConfig,
+    ) -> Result<Image, Waiting> {
+        let name = wanted.name;
+        let event = |kind, reason: &str, note: String| wanted.event(&self.events, pod, kind, reason, &note);
+        if !is_reference(name) {
+            let message = format!(
+                "Failed to apply default image tag {name:?}: couldn't parse image name {name:?}: invalid reference format"
+            );
+            event(EventType::Warning, "InspectFailed", message.clone());
+            return Err(Waiting::new("InvalidImageName", message));
+        }
+        let full = with_tag(name);
+        let asked = Instant::now();
+        let lock = self.lock(&full);
+        let _one_at_a_time = lock.lock().await;
+        let found = self.runtime.image(&full).await.map_err(|error| {
+            let message = format!("Failed to inspect image {name:?}: {error}");
+            Waiting::new("ImageInspectError", message)
+        })?;
+        match found {
+            Some(image) if !wanted.is_always_pulled() && self.may_use(pod, &full, &image).await => {
+                let note = format!(
+                    "Container image {name:?} already present on machine and can be accessed by the pod"
+                );
+                event(EventType::Normal, "Pulled", note);
+                return Ok(image);
+            }
+            _ if wanted.policy == Some("Never") => {
+                let message = format!("Container image {name:?} is not present with pull policy of Never");
+                event(EventType::Warning, "ErrImageNeverPull", message.clone());
+                return Err(Waiting::new("ErrImageNeverPull", message));
+            }
+            _ => {}
+        }
+        let key = key(pod, name);
+        if let Some(error) = self.held_back(&key, self.context.clock.now()) {
+            event(EventType::Normal, "BackOff", format!("Back-off pulling image {name:?}"));
+            event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
+            let message = format!("Back-off pulling image {name:?}: ErrImagePull: {error}");
+            return Err(Waiting::new("ImagePullBackOff", message));
+        }
+        event(EventType::Normal, "Pulling", format!("Pulling image {name:?}"));
+        match self.pull(pod, wanted, sandbox).await {
+            Ok((image, took)) => {
+                self.succeeded(&key);
+                let (took, waited) = (go_duration(took), go_duration(asked.elapsed()));
+                let note = format!(
+                    "Successfully pulled image {name:?} in {took} ({waited} including waiting). Image size: {} bytes.",
+                    image.size
+                );
+                event(EventType::Normal, "Pulled", note);
+                Ok(image)
+            }
+            Err(error) => {
+                event(EventType::Warning, "Failed", format!("Failed to pull image {name:?}: {error}"));
+                event(EventType::Warning, "Failed", "Error: ErrImagePull".to_owned());
+                self.failed(key, error.clone(), self.context.clock.now());
+                Err(Waiting::new("ErrImagePull", error))
+            }
+        }
+    }
+
+    /// Whether a pod could have pulled an image that is here.
+    async fn may_use(&self, pod: &Pod, name: &str, image: &Image) -> bool {
+        match self.pulled.access(name, &image.id) {
+            Access::Everybody => true,
+            Access::Holders(holders) => {
+                let held = self.credentials(pod, name).await;
+                held.iter().filter_map(|held| held.holder.as_ref()).any(|holder| holders.contains(holder))
+            }
+        }
+    }
+
+    /// Pulls an image with one of the credentials that may be for it, and says how long that took.
+    async fn pull(
+        &self,
+        pod: &Pod,
+        wanted: &Wanted<'_>,
+        sandbox: &PodSandboxConfig,
+    ) -> Result<(Image, Duration), String> {
+        let (name, pulled) = (with_tag(wanted.name), &self.pulled);
+        let _place = self.places.acquire().await.map_err(|error| error.to_string())?;
+        let begun = Instant::now();
+        let held = self.credentials(pod, &name).await;
+        if held.iter().any(|held| held.holder.is_some()) {
+            pulled.begin(&name).map_err(|error| {
+                format!("Failed to record image pull intent for container image {:?}: {error}", wanted.name)
+            })?;
+        }
+        match self.try_each(pod, wanted, sandbox, held).await {
+            Ok(with) => {
+                let found = self.runtime.image(&name).await.map_err(|error| error.to_string())?;
+                let found = found.ok_or_else(|| "the image was pulled and is not there".to_owned())?;
+                let took = begun.elapsed();
+                let present = self.runtime.images().await.map_err(|error| error.to_string())?;
+                let holder = with.and_then(|with| with.holder);
+                pulled.succeed(&name, &found, holder, &present).map_err(|error| error.to_string())?;
+                Ok((found, took))
+            }
+            Err(error) => {
+                pulled.fail(&name).map_err(|error| error.to_string())?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Pulls with one after the other, or without any; says which were good.
+    async fn try_each(
+        &self,
+        pod: &Pod,
+        wanted: &Wanted<'_>,
+        sandbox: &PodSandboxConfig,
+        held: Vec<Credentials>,
+    ) -> Result<Option<Credentials>, String> {
+        let name = with_tag(wanted.name);
+        let image = ImageSpec { image: name.clone(), ..ImageSpec::default() };
+        let mut candidates: Vec<_> = held.into_iter().map(Some).collect();
+        if candidates.is_empty() {
+            candidates.push(None);
+        }
+        let tell = |progress| {
+            let note = format!("Pulling image {:?}: {progress}", wanted.name);
+            wanted.event(&self.events, pod, EventType::Normal, "Pulling", &note);
+        };
+        let mut last = String::new();
+        for with in candidates {
+            let request = PullImageRequest {
+                image: Some(image.clone()),
+                auth: with.as_ref().map(|with| with.auth.clone()),
+                sandbox_config: Some(sandbox.clone()),
+            };
+            match self.follow(&name, request, tell).await {
+                Ok(()) => return Ok(with),
+                Err(error) => last = error.to_string(),
+            }
+        }
+        Err(last)
+    }
+
+    /// Pulls, and tells now and then how far it is.
+    async fn follow(
+        &self,
+        name: &str,
+        request: PullImageRequest,
+        tell: impl Fn(Progress),
+    ) -> Result<(), cri::Error> {
+        let mut pulled = self.runtime.pull(request);
+        let mut pause = LONG;
+        loop {
+            if let Ok(answer) = tokio::time::timeout(pause, &mut pulled).await {
+                return answer.map(drop);
+            }
+            pause *= 2;
+            match self.runtime.progress(&repository(name)).await {
+                Ok(progress) => progress.into_iter().for_each(&tell),
+                // The pull goes on all the same, and its own end is what counts.
+                Err(error) => tracing::debug!(%error, name, "how far a pull is cannot be told"),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_get_their_tag() {
+        let cases = [
+            ("nginx", "nginx:latest"),
+            ("nginx:1", "nginx:1"),
+            ("host:5000/nginx", "host:5000/nginx:latest"),
+            ("a/b@sha256:00", "a/b@sha256:00"),
+        ];
+        for (image, full) in cases {
+            assert_eq!(with_tag(image), full);
+        }
+    }
+
+    #[test]
+    fn what_cannot_be_an_image_is_not_asked_for() {
+        let digest = format!("nginx@sha256:{}", "0".repeat(64));
+        for good in
+            ["nginx", "nginx:1.22", "a/b/c:v1_2-x", "host.example:5000/a__b/c-d.e:T", "localhost/x", &digest]
+        {
+            assert!(is_reference(good), "{good}");
+        }
+        let bad = [
+            "",
+            "Nginx",
+            "a b",
+            " a",
+            "a:",
+            "a:b:c",
+            "a//b",
+            "/a",
+            "a/",
+            "-a",
+            "a:-x",
+            "a@sha256:12",
+            "a@b",
+            "a:1host/b:2",
+        ];
+        for bad in bad {
+            assert!(!is_reference(bad), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Registry credentials for a pod's image pulls.
+
+use component::events::EventType;
+use cri::messages::AuthConfig;
+use k8s_openapi::api::core::v1::Pod;
+use prost::Message as _;
+use sha2::{Digest, Sha256};
+
+use super::Images;
+use crate::credentials::{Credentials, of_secret, repository};
+use crate::object_cache::Known;
+use crate::pod::{namespace, spec};
+
+impl Images {
+    /// Credentials for an image in the order in which they are tried: the pod's own come first.
+    pub(super) async fn credentials(&self, pod: &Pod, image: &str) -> Vec<Credentials> {
+        let repository = repository(image);
+        let mut found = Vec::new();
+        for reference in spec(pod).image_pull_secrets.iter().flatten() {
+            match self.objects.secret(namespace(pod), &reference.name).await {
+                Known::Found(secret) => found.extend(of_secret(&secret, &repository)),
+                Known::Missing | Known::Unread => {
+                    let note = format!(
+                        "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+                        reference.name
+                    );
+                    self.events.pod_event(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", note);
+                }
+            }
+        }
+        // Secrets themselves are not kept.
+        let holder = |auth: &AuthConfig| format!("{:x}", Sha256::digest(auth.encode_to_vec()));
+        let own = found.into_iter().map(|auth| Credentials { holder: Some(holder(&auth)), auth });
+        let known = self.providers.credentials(&self.context, &self.tokens, pod, &repository).await;
+        own.chain(known).collect()
+    }
+}

@@ -1,0 +1,188 @@
+//! Constructs the managers, and gives each its dependencies. Nothing is started here but the Service informer.
+
+use std::sync::{Arc, Mutex};
+
+use component::informer::{Informer, Selection};
+use component::{Api, Context};
+use host::cgroup::Groups;
+use host::mount::Mounts;
+
+use crate::allocation::Ledger;
+use crate::cgroups::CgroupManager;
+use crate::config::Config;
+use crate::csi::Csi;
+use crate::devices::Devices;
+use crate::dra::DraManager;
+use crate::events::EventRecorder;
+use crate::eviction::Evictions;
+use crate::images::Images;
+use crate::isolation::IsolationResolver;
+use crate::node_info::NodeInfo;
+use crate::object_cache::Objects;
+use crate::pod_certificates::Certificates;
+use crate::pod_setup::PodSetup;
+use crate::pod_workers::WorkerDeps;
+use crate::podspec::PodGroups;
+use crate::probes::{Counts, ProbeManager};
+use crate::runtime::Runtime;
+use crate::runtime_class::RuntimeClassManager;
+use crate::runtime_manager::{EnvResolver, RuntimeManager};
+use crate::status_manager::StatusManager;
+use crate::tokens::Tokens;
+use crate::volumes::{Projector, VolumeManager};
+use crate::worker_registry::{Signal, Workers};
+
+/// The parts that exist before the container runtime has responded.
+pub(crate) struct Kubelet {
+    pub(super) context: Context,
+    pub(super) config: Config,
+    pub(super) runtime: Arc<dyn Runtime>,
+    pub(super) events: EventRecorder,
+    pub(super) workers: Workers,
+    pub(super) groups: PodGroups,
+    pub(super) probed: Counts,
+    pub(super) evictions: Evictions,
+    pub(super) devices: Arc<Devices>,
+    pub(super) dra: Arc<DraManager>,
+    pub(super) csi: Arc<Csi>,
+    tokens: Arc<Tokens>,
+    mounts: Arc<dyn Mounts>,
+}
+
+impl Kubelet {
+    pub fn new(
+        context: Context,
+        config: Config,
+        runtime: Arc<dyn Runtime>,
+        mounts: Arc<dyn Mounts>,
+        workers: Workers,
+    ) -> Self {
+        let (events, tokens) = (EventRecorder::new(&context, &config.node_name), Arc::<Tokens>::default());
+        Self {
+            groups: config.groups(),
+            probed: Counts::default(),
+            evictions: Evictions::default(),
+            devices: Devices::new(context.clone(), &config),
+            dra: DraManager::new(context.clone(), &config),
+            csi: Csi::new(context.clone(), &config, events.clone(), tokens.clone(), mounts.clone()),
+            context,
+            config,
+            runtime,
+            events,
+            workers,
+            tokens,
+            mounts,
+        }
+    }
+
+    /// Constructs the managers that pod workers drive. Fails if the image pull records cannot be read.
+    pub fn worker_deps(&self, node: NodeInfo, cgroups: Option<Groups>) -> std::io::Result<WorkerDeps> {
+        let Self { context, config, runtime, events, tokens, .. } = self;
+        let node = Arc::new(node);
+        let objects = Arc::new(Objects::new(context.clone(), self.workers.clone()));
+        let images = Arc::new(Images::new(
+            context.clone(),
+            config,
+            runtime.clone(),
+            events.clone(),
+            objects.clone(),
+            tokens.clone(),
+        )?);
+        let projector = Arc::new(Projector {
+            context: context.clone(),
+            node_name: config.node_name.clone(),
+            node: node.clone(),
+            objects: objects.clone(),
+            tokens: tokens.clone(),
+            certificates: Certificates::default(),
+        });
+        let volumes = Arc::new(VolumeManager {
+            context: context.clone(),
+            paths: config.paths(),
+            node: node.clone(),
+            events: events.clone(),
+            runtime: runtime.clone(),
+            mounts: self.mounts.clone(),
+            images: images.clone(),
+            csi: self.csi.clone(),
+            projector: projector.clone(),
+        });
+        let names = node.cluster.groups.clone();
+        let cgroups = Arc::new(CgroupManager { cgroups, names, cpu_cfs_quota: config.cpu_cfs_quota });
+        let workers = self.workers.clone();
+        let wake = move |uid: &str| workers.raise(uid, Signal::Room);
+        Ok(WorkerDeps {
+            clock: context.clock.clone(),
+            runtime: runtime.clone(),
+            events: events.clone(),
+            allocations: Ledger::new(node.resources.cpu_millis, node.resources.memory, wake),
+            devices: self.devices.clone(),
+            dra: self.dra.clone(),
+            containers: self.runtime_manager(&node, &objects, &images, &volumes, &cgroups),
+            setup: PodSetup {
+                paths: config.paths(),
+                mounts: self.mounts.clone(),
+                cgroups,
+                volumes,
+                dra: self.dra.clone(),
+            },
+            probes: Arc::new(ProbeManager {
+                runtime: runtime.clone(),
+                events: events.clone(),
+                entropy: context.entropy.clone(),
+                counts: self.probed.clone(),
+            }),
+            status: StatusManager { client: context.client.clone(), events: events.clone() },
+            node,
+            objects,
+            projector,
+            images,
+        })
+    }
+
+    fn runtime_manager(
+        &self,
+        node: &Arc<NodeInfo>,
+        objects: &Arc<Objects>,
+        images: &Arc<Images>,
+        volumes: &Arc<VolumeManager>,
+        cgroups: &Arc<CgroupManager>,
+    ) -> RuntimeManager {
+        let Self { context, config, runtime, events, .. } = self;
+        let own_containerd = config.runtime_endpoint.is_none();
+        let classes =
+            Arc::new(RuntimeClassManager { client: context.client.clone(), handlers: Mutex::default() });
+        let api = Api::all(context.client.clone());
+        let services = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
+        RuntimeManager {
+            isolation: IsolationResolver {
+                runtime: runtime.clone(),
+                classes: classes.clone(),
+                node: node.clone(),
+                events: events.clone(),
+                paths: config.paths(),
+                own_containerd,
+            },
+            env: EnvResolver {
+                objects: objects.clone(),
+                services,
+                node: node.clone(),
+                paths: config.paths(),
+                runtime: runtime.clone(),
+            },
+            runtime: runtime.clone(),
+            events: events.clone(),
+            paths: config.paths(),
+            node: node.clone(),
+            cgroups: cgroups.clone(),
+            classes,
+            images: images.clone(),
+            volumes: volumes.clone(),
+            devices: self.devices.clone(),
+            dra: self.dra.clone(),
+            network_gate: config.network_gate.clone(),
+            resolv_conf: config.resolv_conf.clone(),
+            own_containerd,
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! Putting the kubelet together: what starts in which order, and what waits for what. The node registers at once; pods
+//! wait for the runtime's first answer.
+
+mod managers;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use component::Context;
+use component::freshness::Freshness;
+use component::informer::Informer;
+use futures::future::BoxFuture;
+use host::cgroup::{Groups, Hierarchy};
+use host::mount::LinuxMounts;
+use host::system::Machine;
+use k8s_openapi::api::core::v1::Pod;
+use retry::Backoff;
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::containerd::{Containerd, ContainerdError, manager};
+use crate::eviction::{self, Conditions};
+use crate::images::gc::ImageKeeper;
+use crate::lifecycle::NodeFacts;
+use crate::node::{self, NodeKeeper};
+use crate::node_info::NodeInfo;
+use crate::paths::LISTER;
+use crate::pleg::{self, Health, Listener};
+use crate::plugin_watcher::PluginWatcher;
+use crate::pod_workers::{self, Pods};
+use crate::podspec::ClusterFacts;
+use crate::server::access::Access;
+use crate::server::{self, ServerError};
+use crate::stats::Stats;
+use crate::worker_registry::Workers;
+use crate::{devices, local_path, log_rotation, network, node_shutdown, pod_resources};
+
+pub(crate) use self::managers::Kubelet;
+
+/// How soon a runtime that somebody else runs is asked again for its name.
+const RETRY: Backoff = Backoff::from_millis(250, 5_000);
+
+/// Why the kubelet cannot run at all. What may get better by itself is waited for instead.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A directory cannot be made, or the machine cannot be read.
+    #[error("{path}: {source}")]
+    File {
+        /// Which.
+        path: PathBuf,
+        /// What the system said.
+        source: std::io::Error,
+    },
+    /// Our containerd has no place to be.
+    #[error(transparent)]
+    Containerd(#[from] ContainerdError),
+    /// The kubelet's server cannot be started.
+    #[error(transparent)]
+    Server(#[from] ServerError),
+}
+
+/// Runs the kubelet until `context.shutdown`. Containers go on.
+///
+/// # Errors
+/// See [`Error`]; all of them are told at the start.
+pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
+    config.resolve_data_dir().map_err(|source| Error::File { path: config.data_dir.clone(), source })?;
+    let paths = config.paths();
+    let own = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
+    for (directory, mode) in own.into_iter().chain(config.static_pod_path.clone().map(|path| (path, 0o755))) {
+        let fail = |source| Error::File { path: directory.clone(), source };
+        host::files::make_dir_if_missing(&directory, mode).map_err(fail)?;
+    }
+    let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
+        Some((address, tls)) => Some((server::bind(*address, tls).await?, tls.clients.clone())),
+        None => None,
+    };
+    let (socket, containerd) = match &config.runtime_endpoint {
+        Some(socket) => (socket.clone(), None),
+        None => {
+            let (program, plugins) = (config.containerd.clone(), config.cni_plugins.clone());
+            let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?;
+            (containerd.layout().socket.clone(), Some(containerd.with_cgroups_by(config.cgroup_driver)))
+        }
+    };
+    let shutdown = context.shutdown.clone();
+    let kubelet = Kubelet::new(
+        context,
+        config,
+        Arc::new(cri::Client::new(&socket)),
+        Arc::new(LinuxMounts),
+        Workers::default(),
+    );
+    shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
+}
+
+/// A server that listens already, and who may ask it.
+type Bound =
+    ((tokio::net::TcpListener, component::reload::Reloading<tokio_rustls::TlsAcceptor>), Vec<String>);
+
+impl Kubelet {
+    async fn run(self, containerd: Option<Containerd>, bound: Option<Bound>) -> Result<(), Error> {
+        let (health, healthy) = watch::channel(Health::Down("it did not answer yet".to_owned()));
+
+        let addresses = match self.config.node_ips.as_slice() {
+            [] => vec![host::system::primary_address()],
+            given => given.to_vec(),
+        };
+        let (pod_cidr, range) = watch::channel(self.config.pod_cidr.clone());
+        let own = node::informer(&self.context, &self.config.node_name);
+        if self.config.pod_cidr.is_none() {
+            network::follow(&own, pod_cidr.clone());
+        }
+        let name = self.config.node_name.clone();
+        self.spawn(local_path::run(
+            self.context.clone(),
+            own.clone(),
+            name,
+            self.config.paths().storage_dir(),
+        ));
+        let informer = pod_workers::informer(&self.context, &self.config.node_name);
+        let mut imported = None;
+        if let Some(containerd) = containerd {
+            let (done, wait) = watch::channel(false);
+            imported = Some(wait);
+            let keeper = manager::Keeper {
+                containerd,
+                paths: self.config.paths(),
+                pod_mtu: self.config.pod_mtu,
+                workers: self.workers.clone(),
+                range,
+                ready: done,
+            };
+            self.spawn(keeper.run(self.context.shutdown.clone()));
+        }
+        let listener = Listener { health, workers: self.workers.clone() };
+        self.spawn(pleg::follow(self.context.clone(), self.runtime.clone(), listener));
+        let hierarchy = Hierarchy::detect()
+            .map_err(|source| Error::File { path: "/proc/self/mountinfo".into(), source })?;
+        let machine =
+            host::system::machine().map_err(|source| Error::File { path: "/proc".into(), source })?;
+        let cgroups = (hierarchy.clone(), self.groups.clone());
+        let stats = Arc::new(Stats::new(
+            self.context.clone(),
+            &self.config,
+            cgroups,
+            informer.clone(),
+            self.workers.clone(),
+            self.runtime.clone(),
+        ));
+        let pressure = self.start_eviction(&stats, &informer, &machine);
+        let ending = self.follow_machine();
+        self.start_plugins();
+        let (beat, beats) = watch::channel(tokio::time::Instant::now());
+        let keeper = NodeKeeper {
+            context: self.context.clone(),
+            config: self.config.clone(),
+            addresses: addresses.clone(),
+            runtime: self.runtime.clone(),
+            health: healthy.clone(),
+            events: self.events.clone(),
+            pressure: pressure.clone(),
+            ending: ending.clone(),
+            devices: self.devices.amounts(),
+            volumes: self.csi.changes(),
+            pod_cidr,
+            own: own.clone(),
+            beat,
+            written: Freshness::default(),
+        };
+        self.spawn(keeper.run());
+        self.serve(bound, &informer, stats, beats);
+        if let Some(mut imported) = imported {
+            // The sender lives in a task that ends only with us.
+            if imported.wait_for(|done| *done).await.is_err() {
+                return Ok(());
+            }
+        }
+        let runtime_name = self.runtime_name(healthy).await;
+        self.rotate_logs();
+        self.devices.restore(self.runtime.as_ref()).await;
+        let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
+        let cgroups = Groups::new(hierarchy, self.groups.driver());
+        node::enforce(&self.config, &machine, (&self.groups.all(), &cgroups), &self.events).await;
+        let deps = self
+            .worker_deps(node, Some(cgroups))
+            .map_err(|source| Error::File { path: self.config.paths().pulled_images(), source })?;
+        Pods::new(&self.context, &self.config, deps, informer, own, self.workers.clone(), (pressure, ending))
+            .run()
+            .await;
+        Ok(())
+    }
+
+    fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        let shutdown = self.context.shutdown.clone();
+        let future: BoxFuture<'static, ()> = Box::pin(future);
+        self.context.tasks.spawn(shutdown.run_until_cancelled_owned(future));
+    }
+
+    /// Serves the APIs of device plugins, CSI drivers and DRA plugins, and the PodResources API.
+    fn start_plugins(&self) {
+        self.dra.start();
+        self.devices.serve();
+        let service = pod_resources::service(&self.devices, &self.dra, &self.workers);
+        devices::serve(&self.context, &self.config.data_dir.join(LISTER), service);
+        let watcher = PluginWatcher {
+            context: self.context.clone(),
+            paths: self.config.paths(),
+            csi: self.csi.clone(),
+            dra: self.dra.clone(),
+        };
+        self.spawn(Arc::new(watcher).run());
+    }
+
+    /// Starts image garbage collection and the eviction manager. Returns the node's pressure conditions.
+    fn start_eviction(
+        &self,
+        stats: &Arc<Stats>,
+        pods: &Informer<Pod>,
+        machine: &Machine,
+    ) -> watch::Receiver<Conditions> {
+        let (events, clock) = (self.events.clone(), self.context.clock.clone());
+        let images =
+            Arc::new(ImageKeeper::new(&self.config, self.runtime.clone(), events.clone(), clock.clone()));
+        self.spawn(images.clone().run());
+        let (conditions, pressure) = watch::channel(Conditions::default());
+        let manager = eviction::Keeper {
+            settings: self.config.pressure.clone(),
+            stats: stats.clone(),
+            images,
+            events,
+            clock,
+            pods: pods.clone(),
+            workers: self.workers.clone(),
+            data_dir: self.config.data_dir.clone(),
+            evictions: self.evictions.clone(),
+            pods_memory: machine.memory.saturating_sub(self.config.reserved.memory),
+            conditions,
+        };
+        self.spawn(manager.run());
+        pressure
+    }
+
+    fn node_info(
+        &self,
+        addresses: &[IpAddr],
+        runtime_name: String,
+        machine: &Machine,
+        hierarchy: &Hierarchy,
+    ) -> Result<NodeInfo, Error> {
+        let config = &self.config;
+        let disk = host::system::disk(&config.data_dir)
+            .map_err(|source| Error::File { path: config.data_dir.clone(), source })?;
+        Ok(NodeInfo {
+            facts: NodeFacts {
+                addresses: addresses.iter().map(ToString::to_string).collect(),
+                runtime_name,
+                unsafe_sysctls: config.allowed_unsafe_sysctls.clone(),
+                app_armor: host::kernel_features::has_app_armor(),
+                selinux: host::kernel_features::has_container_selinux(),
+            },
+            cluster: ClusterFacts {
+                domain: config.cluster_domain.clone(),
+                dns_servers: config.cluster_dns.iter().map(ToString::to_string).collect(),
+                groups: self.groups.clone(),
+                seccomp_root: config.paths().agent_dir().join("seccomp").to_string_lossy().into_owned(),
+                cgroup_v2: matches!(hierarchy, Hierarchy::V2(_)),
+            },
+            resources: node::resources(config, machine, disk.total),
+        })
+    }
+
+    fn rotate_logs(&self) {
+        let keep = log_rotation::Keep {
+            longest: self.config.container_log_max_size,
+            files: self.config.container_log_max_files,
+        };
+        self.spawn(log_rotation::run(self.context.clone(), self.runtime.clone(), self.workers.clone(), keep));
+    }
+
+    /// Begins to end pods in order when the machine shuts down, if it is to wait for that; says whether it does.
+    fn follow_machine(&self) -> watch::Receiver<bool> {
+        let (ending, ends) = watch::channel(false);
+        if !self.config.shutdown.is_empty() {
+            let keeper = node_shutdown::Keeper {
+                settings: self.config.shutdown.clone(),
+                events: self.events.clone(),
+                workers: self.workers.clone(),
+                ending,
+            };
+            self.spawn(keeper.run());
+        }
+        ends
+    }
+
+    fn serve(
+        &self,
+        bound: Option<Bound>,
+        pods: &Informer<Pod>,
+        stats: Arc<Stats>,
+        beats: watch::Receiver<tokio::time::Instant>,
+    ) {
+        let Some(((listener, acceptor), clients)) = bound else { return };
+        let source = server::Source {
+            context: self.context.clone(),
+            pods: pods.clone(),
+            workers: self.workers.clone(),
+            access: Arc::new(Access::new(self.context.client.clone(), &self.config.node_name, clients)),
+            runtime: self.runtime.clone(),
+            endpoints: self.config.endpoints,
+            streams: server::streams::places(),
+            stats,
+            beats,
+            probed: self.probed.clone(),
+            evictions: self.evictions.clone(),
+            version: self.config.version.clone(),
+            config: Arc::new(self.config.published()),
+        };
+        self.spawn(server::serve(listener, acceptor, source));
+    }
+
+    /// Container ids begin with it, so nothing can be said of pods before it is known. The runtime says, too, who makes
+    /// cgroups.
+    async fn runtime_name(&self, mut health: watch::Receiver<Health>) -> String {
+        let mut backoff = RETRY;
+        loop {
+            if health.wait_for(|health| *health == Health::Up).await.is_ok() {
+                let answers = futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver());
+                match answers {
+                    Ok((version, driver)) => {
+                        driver.into_iter().for_each(|driver| self.groups.follow_runtime(driver));
+                        return version.runtime_name;
+                    }
+                    Err(error) => tracing::debug!(%error, "the runtime went away again"),
+                }
+            }
+            backoff.wait().await;
+        }
+    }
+}

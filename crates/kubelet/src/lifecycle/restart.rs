@@ -1,0 +1,56 @@
+//! Restart policies and restart rules of containers.
+
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use crate::pod::{is_sidecar, spec};
+
+/// Whether containers are restarted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Restart {
+    Always,
+    OnFailure,
+    Never,
+}
+
+impl Restart {
+    fn parse(text: Option<&str>) -> Option<Self> {
+        match text? {
+            "Always" => Some(Self::Always),
+            "OnFailure" => Some(Self::OnFailure),
+            "Never" => Some(Self::Never),
+            _ => None,
+        }
+    }
+
+    pub(super) fn of_pod(pod: &Pod) -> Self {
+        Self::parse(spec(pod).restart_policy.as_deref()).unwrap_or(Self::Always)
+    }
+}
+
+/// Whether a container that ended with `exit_code` is to be started again.
+pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
+    for rule in container.restart_policy_rules.iter().flatten() {
+        let Some(codes) = &rule.exit_codes else { continue };
+        let listed = codes.values.iter().flatten().any(|code| *code == exit_code);
+        let matches = if codes.operator == "NotIn" { !listed } else { listed };
+        if matches && rule.action == "Restart" {
+            return true;
+        }
+    }
+    match Restart::parse(container.restart_policy.as_deref()).unwrap_or_else(|| Restart::of_pod(pod)) {
+        Restart::Always => true,
+        Restart::OnFailure => exit_code != 0,
+        Restart::Never => false,
+    }
+}
+
+/// Whether a container that its probes gave up on has another one take its place.
+pub(super) fn replaces_failed(pod: &Pod, container: &Container) -> bool {
+    let own = Restart::parse(container.restart_policy.as_deref());
+    own.unwrap_or_else(|| Restart::of_pod(pod)) != Restart::Never
+}
+
+/// Whether an init container that ended with `exit_code` is to be started again: once it succeeded it never is.
+pub(super) fn init_restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
+    is_sidecar(container) || (exit_code != 0 && restarts(pod, container, exit_code))
+}

@@ -1,0 +1,82 @@
+//! What programs that collect logs find: the logs of pods where upstream has them, and a link for each container's.
+//!
+//! The links are of the time before there were folders of pods, and the usual way to this day: their names alone say whose a
+//! log is.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::pod::{name, namespace};
+
+/// Where the logs of pods are on every node of every distribution.
+pub const POD_LOGS: &str = "/var/log/pods";
+/// The longest name of a file.
+const LONGEST: usize = 255;
+const ENDING: &str = ".log";
+
+/// The folder of the links that belong to this folder of logs.
+#[must_use]
+pub fn links_beside(pod_logs: &Path) -> PathBuf {
+    pod_logs.with_file_name("containers")
+}
+
+/// Makes the link of a container's log.
+pub(crate) fn link(folder: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
+    let whose = format!("{}_{}_{container}-{id}", name(pod), namespace(pod));
+    let whose = whose.get(..LONGEST - ENDING.len()).unwrap_or(&whose);
+    host::files::make_dir(folder, 0o755)?;
+    match std::os::unix::fs::symlink(log, folder.join(format!("{whose}{ENDING}"))) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Removes the links that lead nowhere any more.
+///
+/// # Errors
+/// The folder cannot be read, or a link not be removed.
+pub fn remove_dead_links(folder: &Path) -> io::Result<()> {
+    let links = match std::fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        links => links?,
+    };
+    for link in links {
+        let link = link?;
+        if link.file_type()?.is_symlink() && !link.path().exists() {
+            match std::fs::remove_file(link.path()) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_link_says_whose_the_log_is_and_goes_with_it() {
+        let root = tempfile::tempdir().expect("a folder");
+        let (log, links) = (root.path().join("0.log"), links_beside(&root.path().join("pods")));
+        std::fs::write(&log, "words").expect("a log");
+        let pod =
+            |name: &str| serde_json::from_value::<Pod>(json!({"metadata": {"name": name, "namespace": "n"}}));
+        let make =
+            |name: &str| link(&links, &pod(name).expect("a pod"), "main", "abc", &log).expect("a link");
+        make("web");
+        make("web");
+        assert_eq!(std::fs::read_to_string(links.join("web_n_main-abc.log")).expect("a log"), "words");
+        make(&"x".repeat(253));
+        assert_eq!(std::fs::read_dir(&links).expect("links").count(), 2);
+        std::fs::remove_file(&log).expect("removed");
+        remove_dead_links(&links).expect("removed");
+        assert_eq!(std::fs::read_dir(&links).expect("links").count(), 0);
+        remove_dead_links(&root.path().join("none")).expect("nothing to do");
+    }
+}

@@ -1,0 +1,118 @@
+//! When the machine shuts down, pods end before it does: in groups, the least important first, each with its time. How much
+//! time that is, and who is in which group, is in `settings`. When the machine shuts down is logind's to say.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::events::EventType;
+use futures::future::join_all;
+use host::logind::{Inhibitor, Logind, Places};
+use k8s_openapi::api::core::v1::Pod;
+use retry::Backoff;
+use tokio::sync::watch;
+
+use crate::config::shutdown::Settings;
+use crate::events::EventRecorder;
+use crate::pod::{full_name, uid};
+use crate::worker_registry::{Eviction, Workers};
+
+const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
+const REFUSAL: &str = "Pod was rejected as the node is shutting down.";
+/// Between attempts to reach logind: the first pause, doubled up to the last.
+const RETRY: Backoff = Backoff::from_millis(1_000, 300_000);
+
+/// Why a pod that has not begun may not begin here, if so.
+pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
+    let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+    (ending && !began).then(|| Eviction {
+        reason: "NodeShutdown".to_owned(),
+        message: format!("{REJECTED}{REFUSAL}"),
+        grace: Duration::ZERO,
+        for_the_node: false,
+    })
+}
+
+/// Ends pods when the machine shuts down.
+pub(crate) struct Keeper {
+    pub settings: Settings,
+    pub events: EventRecorder,
+    pub workers: Workers,
+    /// Whether the machine is shutting down, for whoever reports that or decides by it.
+    pub ending: watch::Sender<bool>,
+}
+
+impl Keeper {
+    /// Follows the machine's logind until the kubelet ends.
+    pub async fn run(self) {
+        let mut backoff = RETRY;
+        loop {
+            let error = match Logind::follow(&Places::default(), self.settings.total()).await {
+                Ok(mut logind) => self.follow(&mut logind).await,
+                Err(error) => error,
+            };
+            tracing::warn!(%error, "pods of this node would not be ended in order at a shutdown; trying again");
+            // Nobody would say that the shutdown was given up.
+            self.ending.send_replace(false);
+            backoff.wait().await;
+        }
+    }
+
+    /// Follows until nothing can be heard any more, and says why.
+    pub async fn follow(&self, machine: &mut dyn Inhibitor) -> io::Error {
+        match self.try_follow(machine).await {
+            Ok(never) => match never {},
+            Err(error) => error,
+        }
+    }
+
+    async fn try_follow(&self, machine: &mut dyn Inhibitor) -> io::Result<std::convert::Infallible> {
+        machine.hold().await?;
+        let mut news = None;
+        loop {
+            let begins = match news.take() {
+                Some(begins) => begins,
+                None => machine.next().await?,
+            };
+            let what = if begins { "event" } else { "cancellation" };
+            let note = format!("Shutdown manager detected shutdown {what}");
+            self.events.node_event(EventType::Normal, "NodeShutdown", note);
+            self.ending.send_replace(begins);
+            if !begins {
+                machine.hold().await?;
+                continue;
+            }
+            tokio::select! {
+                () = self.end_pods() => machine.release(),
+                // Given up: who has not been told to end may stay.
+                next = machine.next() => news = Some(next?),
+            }
+        }
+    }
+
+    async fn end_pods(&self) {
+        for (time, pods) in self.settings.groups(self.workers.active()) {
+            let all = join_all(pods.iter().map(|pod| self.end(pod, time)));
+            if tokio::time::timeout(time, all).await.is_err() {
+                let pods = pods.iter().map(|pod| full_name(pod)).collect::<Vec<_>>().join(", ");
+                tracing::warn!(?time, pods, "not all of these pods ended in their time");
+            }
+        }
+    }
+
+    async fn end(&self, pod: &Arc<Pod>, grace: Duration) {
+        let eviction = Eviction {
+            reason: "Terminated".to_owned(),
+            message: MESSAGE.to_owned(),
+            grace,
+            for_the_node: true,
+        };
+        if !self.workers.evict(uid(pod), eviction) {
+            tracing::debug!(pod = full_name(pod), "is gone, or ends already");
+        }
+        let Some(mut observed) = self.workers.observed(pod) else { return };
+        if observed.wait_for(|seen| !seen.has_life()).await.is_err() {
+            tracing::debug!(pod = full_name(pod), "is gone");
+        }
+    }
+}

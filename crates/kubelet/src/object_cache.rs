@@ -1,0 +1,239 @@
+//! Config maps, secrets and trust bundles, each one followed for as long as a pod on this node mentions it, and no others: a
+//! node is not allowed to see more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use component::api::Object;
+use component::informer::{Informer, Selection};
+use component::{Api, Context, ObjectKey};
+use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
+use k8s_openapi::api::core::v1::{ClusterTrustBundleProjection, ConfigMap, Pod, Secret};
+use kube::Client;
+use kube::core::NamespaceResourceScope;
+use tokio_util::sync::CancellationToken;
+
+use crate::pod::{all_containers, ephemeral_containers, namespace, spec};
+use crate::worker_registry::{Signal, Workers};
+
+/// How long a container's start waits for config maps, secrets and services to be read for the first time.
+pub(crate) const FIRST_READ: Duration = Duration::from_secs(3);
+
+/// A config map or secret.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Mentioned {
+    ConfigMap(String),
+    Secret(String),
+}
+
+/// What is known of an object.
+#[derive(Debug, Clone)]
+pub(crate) enum Known<K> {
+    /// As last read.
+    Found(Arc<K>),
+    /// It does not exist.
+    Missing,
+    /// Nothing could be read so far.
+    Unread,
+}
+
+struct Followed<K> {
+    informer: Informer<K>,
+    stop: CancellationToken,
+    pods: Arc<Mutex<BTreeSet<String>>>,
+}
+
+/// What is followed: objects of a namespace, or of none, that a field selector picks.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Picked {
+    namespace: String,
+    fields: String,
+}
+
+impl Picked {
+    fn named(namespace: &str, name: &str) -> Self {
+        Self { namespace: namespace.to_owned(), fields: format!("metadata.name={name}") }
+    }
+
+    /// All that a projection may mean. Labels are left to whoever reads.
+    fn bundles(projection: &ClusterTrustBundleProjection) -> Self {
+        match (&projection.name, &projection.signer_name) {
+            (None, Some(signer)) => {
+                Self { namespace: String::new(), fields: format!("spec.signerName={signer}") }
+            }
+            (name, _) => Self::named("", name.as_deref().unwrap_or_default()),
+        }
+    }
+}
+
+type Table<K> = Mutex<BTreeMap<Picked, Followed<K>>>;
+
+pub(crate) struct Objects {
+    context: Context,
+    workers: Workers,
+    config_maps: Table<ConfigMap>,
+    secrets: Table<Secret>,
+    bundles: Table<ClusterTrustBundle>,
+}
+
+impl Objects {
+    pub fn new(context: Context, workers: Workers) -> Self {
+        Self {
+            context,
+            workers,
+            config_maps: Mutex::default(),
+            secrets: Mutex::default(),
+            bundles: Mutex::default(),
+        }
+    }
+
+    /// Follows what the pod mentions, and no longer what only it mentioned before.
+    pub fn follow(&self, uid: &str, pod: &Pod) {
+        let place = namespace(pod);
+        let mentioned = mentioned(pod);
+        let picked = |wanted: fn(&Mentioned) -> Option<&String>| -> BTreeSet<Picked> {
+            mentioned.iter().filter_map(wanted).map(|name| Picked::named(place, name)).collect()
+        };
+        let maps = picked(|found| if let Mentioned::ConfigMap(name) = found { Some(name) } else { None });
+        let secrets = picked(|found| if let Mentioned::Secret(name) = found { Some(name) } else { None });
+        self.adjust(&self.config_maps, uid, &maps, namespaced);
+        self.adjust(&self.secrets, uid, &secrets, namespaced);
+        self.adjust(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
+    }
+
+    /// The pod is gone.
+    pub fn forget(&self, uid: &str) {
+        self.follow(uid, &Pod::default());
+    }
+
+    /// A config map that the pod mentions.
+    pub async fn config_map(&self, namespace: &str, name: &str) -> Known<ConfigMap> {
+        read_one(&self.config_maps, namespace, name).await
+    }
+
+    /// A secret that the pod mentions.
+    pub async fn secret(&self, namespace: &str, name: &str) -> Known<Secret> {
+        read_one(&self.secrets, namespace, name).await
+    }
+
+    /// The trust bundles among which those are that a pod's projection means; `None` before they were read.
+    pub async fn trust_bundles(
+        &self,
+        projection: &ClusterTrustBundleProjection,
+    ) -> Option<Vec<Arc<ClusterTrustBundle>>> {
+        Some(read(&self.bundles, &Picked::bundles(projection)).await?.list())
+    }
+
+    fn adjust<K: Object + kube::Resource<DynamicType = ()>>(
+        &self,
+        table: &Table<K>,
+        uid: &str,
+        wanted: &BTreeSet<Picked>,
+        api: fn(Client, &str) -> Api<K>,
+    ) {
+        let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
+        table.retain(|picked, followed| {
+            let mut pods = followed.pods.lock().unwrap_or_else(PoisonError::into_inner);
+            if !wanted.contains(picked) {
+                pods.remove(uid);
+            }
+            if pods.is_empty() {
+                followed.stop.cancel();
+            }
+            !pods.is_empty()
+        });
+        for picked in wanted {
+            let start = || self.start(api(self.context.client.clone(), &picked.namespace), picked);
+            let followed = table.entry(picked.clone()).or_insert_with(start);
+            followed.pods.lock().unwrap_or_else(PoisonError::into_inner).insert(uid.to_owned());
+        }
+    }
+
+    fn start<K: Object + kube::Resource<DynamicType = ()>>(
+        &self,
+        api: Api<K>,
+        picked: &Picked,
+    ) -> Followed<K> {
+        let stop = self.context.shutdown.child_token();
+        let selection = Selection { fields: Some(picked.fields.clone()), ..Selection::default() };
+        let informer = Informer::start(&self.context.tasks, stop.clone(), api, selection);
+        let pods: Arc<Mutex<BTreeSet<String>>> = Arc::default();
+        let (mentioning, workers) = (pods.clone(), self.workers.clone());
+        informer.on_change(move |_| {
+            let pods = mentioning.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            for uid in &pods {
+                workers.raise(uid, Signal::Objects);
+            }
+        });
+        Followed { informer, stop, pods }
+    }
+}
+
+fn namespaced<K>(client: Client, namespace: &str) -> Api<K>
+where
+    K: Object + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+{
+    Api::namespaced(client, namespace)
+}
+
+/// The view of what is followed, once there is one.
+async fn read<K: Object>(table: &Table<K>, picked: &Picked) -> Option<Informer<K>> {
+    let informer = {
+        let table = table.lock().unwrap_or_else(PoisonError::into_inner);
+        table.get(picked)?.informer.clone()
+    };
+    tokio::time::timeout(FIRST_READ, informer.synced()).await.ok()?;
+    Some(informer)
+}
+
+async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str) -> Known<K> {
+    match read(table, &Picked::named(namespace, name)).await {
+        Some(informer) if informer.is_unreadable(&ObjectKey::new(namespace, name)) => Known::Unread,
+        Some(informer) => informer.get(&ObjectKey::new(namespace, name)).map_or(Known::Missing, Known::Found),
+        None => Known::Unread,
+    }
+}
+
+/// Whether the pod's volumes are made of trust bundles, too.
+pub(crate) fn has_trust_bundles(pod: &Pod) -> bool {
+    !trust_bundles(pod).is_empty()
+}
+
+/// Trust bundles that the pod's volumes are made of.
+fn trust_bundles(pod: &Pod) -> BTreeSet<Picked> {
+    let volumes = spec(pod).volumes.iter().flatten();
+    let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();
+    sources.filter_map(|source| source.cluster_trust_bundle.as_ref()).map(Picked::bundles).collect()
+}
+
+/// Everything that a pod mentions by name.
+pub(crate) fn mentioned(pod: &Pod) -> BTreeSet<Mentioned> {
+    let map = |name: &String| Mentioned::ConfigMap(name.clone());
+    let secret = |name: &String| Mentioned::Secret(name.clone());
+    let mut found = BTreeSet::new();
+    let added = ephemeral_containers(pod);
+    let from = added.iter().map(|container| &container.env_from);
+    let from = all_containers(pod).map(|container| &container.env_from).chain(from);
+    for source in from.flatten().flatten() {
+        found.extend(source.config_map_ref.iter().map(|source| map(&source.name)));
+        found.extend(source.secret_ref.iter().map(|source| secret(&source.name)));
+    }
+    let variables = added.iter().map(|container| &container.env);
+    let variables = all_containers(pod).map(|container| &container.env).chain(variables);
+    for source in variables.flatten().flatten().filter_map(|variable| variable.value_from.as_ref()) {
+        found.extend(source.config_map_key_ref.iter().map(|source| map(&source.name)));
+        found.extend(source.secret_key_ref.iter().map(|source| secret(&source.name)));
+    }
+    for volume in spec(pod).volumes.iter().flatten() {
+        found.extend(volume.config_map.iter().map(|source| map(&source.name)));
+        found.extend(volume.secret.iter().filter_map(|source| source.secret_name.as_ref()).map(secret));
+        let projected = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
+        for source in projected {
+            found.extend(source.config_map.iter().map(|source| map(&source.name)));
+            found.extend(source.secret.iter().map(|source| secret(&source.name)));
+        }
+    }
+    found.extend(spec(pod).image_pull_secrets.iter().flatten().map(|reference| secret(&reference.name)));
+    found
+}

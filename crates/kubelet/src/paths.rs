@@ -1,0 +1,145 @@
+//! The layout of the kubelet's files, and how paths below upstream's kubelet root map to it.
+
+use std::path::{Path, PathBuf};
+
+use host::mount::Mounts;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::log_links;
+use crate::podspec::log_folder;
+
+/// The kubelet's directories.
+#[derive(Debug, Clone)]
+pub(crate) struct Paths {
+    /// The data directory with its symlinks resolved.
+    pub data_dir: PathBuf,
+    /// The data directory as it was configured.
+    pub configured_data_dir: PathBuf,
+    /// `podLogsDir`.
+    pub pod_logs_dir: Option<PathBuf>,
+}
+
+impl Paths {
+    pub fn agent_dir(&self) -> PathBuf {
+        agent_dir_in(&self.data_dir)
+    }
+
+    pub fn pods_dir(&self) -> PathBuf {
+        self.agent_dir().join("pods")
+    }
+
+    pub fn logs_dir(&self) -> PathBuf {
+        self.pod_logs_dir.clone().unwrap_or_else(|| self.own_logs_dir())
+    }
+
+    /// Where logs are without `pod_logs_dir`, and where those of pods may still be that began without it.
+    pub fn own_logs_dir(&self) -> PathBuf {
+        self.agent_dir().join("pod-logs")
+    }
+
+    /// Where logs have links, if they do.
+    pub fn links_dir(&self) -> Option<PathBuf> {
+        self.pod_logs_dir.as_deref().map(log_links::links_beside)
+    }
+
+    /// Folders that are volumes: what is in them outlives pods.
+    pub fn storage_dir(&self) -> PathBuf {
+        self.configured_data_dir.join("storage")
+    }
+
+    /// The file that says who may use which image.
+    pub fn pulled_images(&self) -> PathBuf {
+        self.agent_dir().join("pulled-images.json")
+    }
+
+    pub fn images_dir(&self) -> PathBuf {
+        self.agent_dir().join("images")
+    }
+
+    /// The pod's own directory.
+    pub fn pod_dir(&self, uid: &str) -> PathBuf {
+        self.pods_dir().join(uid)
+    }
+
+    /// The pod's log directory.
+    pub fn log_dir(&self, pod: &Pod) -> PathBuf {
+        self.logs_dir().join(log_folder(pod))
+    }
+
+    /// Removes the links of logs that are gone.
+    pub fn remove_dead_links(&self) {
+        if let Some(links) = self.links_dir()
+            && let Err(error) = log_links::remove_dead_links(&links)
+        {
+            tracing::warn!(%error, folder = %links.display(), "links of logs that are gone stay");
+        }
+    }
+}
+
+/// The node's own folder of a data directory.
+pub(crate) fn agent_dir_in(data_dir: &Path) -> PathBuf {
+    data_dir.join("agent")
+}
+
+/// Where upstream's kubelets have their files unless told otherwise, and drivers look for them.
+pub(crate) const UPSTREAM: &str = "/var/lib/kubelet";
+/// Folders that drivers know there; ours are in the agent's own.
+pub(crate) const KNOWN: [&str; 3] = ["plugins", REGISTRY, "pods"];
+/// The one with the sockets of those who register.
+pub(crate) const REGISTRY: &str = "plugins_registry";
+/// Where something is that a manifest of a driver names by upstream's path; `None` for what is no driver's.
+pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBuf> {
+    let below = path.strip_prefix(UPSTREAM).ok()?;
+    // Some have all of it. Where it is our data directory as well, the folders are to be found in it.
+    let whole = below.as_os_str().is_empty() && !is_upstream_root(data_dir);
+    let known = KNOWN.iter().any(|folder| below.starts_with(folder));
+    (whole || known).then(|| agent_dir_in(data_dir).join(below))
+}
+
+/// Whether the resolved data directory is upstream's kubelet root.
+pub(crate) fn is_upstream_root(data_dir: &Path) -> bool {
+    host::paths::resolve(Path::new(UPSTREAM)).is_ok_and(|root| root == data_dir)
+}
+
+/// Where plugins have their sockets, and the kubelet one for them.
+pub(crate) const PLUGINS: &str = "device-plugins";
+/// Where the kubelet tells who has what.
+pub(crate) const LISTER: &str = "pod-resources";
+/// A path on the node as a pod's owner means it. Manifests of plugins name the directories of upstream's kubelet; wherever
+/// ours are, that is where they lead.
+pub(crate) fn resolve_host_path(pod_dir: &Path, path: &Path) -> PathBuf {
+    let Some(data_dir) = pod_dir.ancestors().nth(3) else { return path.to_owned() };
+    let below = path.strip_prefix(UPSTREAM).ok();
+    let below = below.filter(|below| below.starts_with(PLUGINS) || below.starts_with(LISTER));
+    let own = below.map(|below| data_dir.join(below)).or_else(|| resolve_plugin_path(data_dir, path));
+    own.unwrap_or_else(|| path.to_owned())
+}
+
+/// Removes a directory tree after unmounting everything in it, so that no volume's data is deleted.
+pub(crate) fn unmount_and_remove(mounts: &dyn Mounts, directory: &Path) -> std::io::Result<()> {
+    host::mount::unmount_under(mounts, directory)?;
+    host::remove::remove_tree(directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn drivers_find_upstreams_folders_in_ours() {
+        let cases = [
+            ("/data", "/var/lib/kubelet/plugins/a/csi.sock", Some("/data/agent/plugins/a/csi.sock")),
+            ("/data", "/var/lib/kubelet/plugins_registry/", Some("/data/agent/plugins_registry")),
+            ("/data", "/var/lib/kubelet/pods", Some("/data/agent/pods")),
+            ("/data", "/var/lib/kubelet", Some("/data/agent")),
+            ("/data", "/var/lib/kubelet/config.yaml", None),
+            ("/data", "/var/lib", None),
+            (UPSTREAM, "/var/lib/kubelet", None),
+            (UPSTREAM, "/var/lib/kubelet/pods", Some("/var/lib/kubelet/agent/pods")),
+        ];
+        for (data_dir, path, expected) in cases {
+            let found = resolve_plugin_path(Path::new(data_dir), Path::new(path));
+            assert_eq!(found.as_deref(), expected.map(Path::new), "{path}");
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! Follows the runtime: which pods something happened to, and whether it answers at all. The runtime's own event stream
+//! wakes this; a full list says what changed. Without such a stream the list is taken every second.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::Context;
+use retry::Backoff;
+use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
+
+use crate::runtime::{Changed, POD_UID, Runtime};
+use crate::worker_registry::{Signal, Workers};
+
+/// Between lists, when there are no events.
+const RELIST: Duration = Duration::from_secs(1);
+/// Between lists beside events, as a net under them.
+const RELIST_SELDOM: Duration = Duration::from_secs(60);
+/// Between attempts to reach a runtime that does not answer.
+const RECONNECT: Backoff = Backoff::from_millis(50, 2000);
+/// Between subscriptions to an event stream that keeps ending, as CRI-O's does by default. Relisting continues meanwhile.
+const RESUBSCRIBE: Backoff = Backoff::from_millis(1000, 60_000);
+/// An end is looked for in the lists first after this, then half as often each time.
+const SETTLE: Backoff = Backoff::new(Duration::from_millis(10), SETTLE_LIMIT);
+/// An end that the lists do not show after this time is no news any more.
+const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+
+/// Whether the runtime answers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Health {
+    /// Nothing was heard of it yet, or it went away; in words.
+    Down(String),
+    /// It answers.
+    Up,
+}
+
+/// What is told to whom.
+pub(crate) struct Listener {
+    pub health: watch::Sender<Health>,
+    pub workers: Workers,
+}
+
+/// Follows the runtime until shutdown.
+pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, listener: Listener) {
+    let mut backoff = RECONNECT;
+    let mut known = BTreeMap::new();
+    loop {
+        match runtime.version().await {
+            Ok(_) => {
+                let error = connected(&context, runtime.as_ref(), &listener, &mut known).await;
+                tracing::warn!(%error, "failed to list containers");
+                listener.health.send_replace(Health::Down(error.to_string()));
+            }
+            Err(error) => {
+                let text = error.to_string();
+                if *listener.health.borrow() == Health::Up {
+                    tracing::warn!(error = text, "the container runtime does not answer");
+                }
+                listener.health.send_replace(Health::Down(text));
+            }
+        }
+        backoff.wait().await;
+    }
+}
+
+/// A container or sandbox: whose it is, and its state.
+type Known = BTreeMap<String, (String, i32)>;
+
+/// Follows while the connection lives; the reason why it does not is returned.
+async fn connected(
+    context: &Context,
+    runtime: &dyn Runtime,
+    listener: &Listener,
+    known: &mut Known,
+) -> cri::Error {
+    let stop = context.shutdown.child_token();
+    let _ends_with_us = stop.clone().drop_guard();
+    let (mut events, mut ending) = (None, Ending::default());
+    let (mut resubscribe, mut subscribe_at) = (RESUBSCRIBE, Instant::now());
+    let mut settled = Instant::now();
+    loop {
+        if events.is_none() && Instant::now() >= subscribe_at {
+            match runtime.changes(&context.tasks, stop.clone()).await {
+                Ok(stream) => events = Some(stream),
+                Err(error) => {
+                    tracing::debug!(%error, "no container events; relisting periodically");
+                    subscribe_at = Instant::now() + resubscribe.next_delay();
+                }
+            }
+            // A container that exited just before the subscription has no event, and the lists may not show it yet.
+            settled = Instant::now() + SETTLE_LIMIT;
+        }
+        if let Err(error) = relist(runtime, listener, known).await {
+            return error;
+        }
+        if *listener.health.borrow() != Health::Up {
+            listener.health.send_replace(Health::Up);
+            listener.workers.raise_all(Signal::RuntimeBack);
+        }
+        ending.settle(known);
+        let usual = if events.is_some() && Instant::now() > settled { RELIST_SELDOM } else { RELIST };
+        let next = ending.next().unwrap_or(usual).min(usual);
+        tokio::select! {
+            changed = receive(&mut events) => match changed {
+                Some(Changed::Ended(id)) => ending.add(id),
+                Some(Changed::Other) => {}
+                None => (events, subscribe_at) = (None, Instant::now() + resubscribe.next_delay()),
+            },
+            () = tokio::time::sleep(next) => {}
+        }
+    }
+}
+
+async fn receive(events: &mut Option<mpsc::Receiver<Changed>>) -> Option<Changed> {
+    match events {
+        Some(events) => events.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Ends that were told of and that the lists do not show yet.
+#[derive(Default)]
+struct Ending {
+    ids: BTreeMap<String, Instant>,
+    /// Relists since the last exit event.
+    relists: u32,
+}
+
+impl Ending {
+    fn add(&mut self, id: String) {
+        self.ids.insert(id, Instant::now() + SETTLE_LIMIT);
+        self.relists = 0;
+    }
+
+    fn settle(&mut self, known: &Known) {
+        let now = Instant::now();
+        self.ids.retain(|id, limit| *limit > now && known.get(id).is_some_and(|(_, state)| !is_over(*state)));
+        self.relists = self.relists.saturating_add(1);
+    }
+
+    fn next(&self) -> Option<Duration> {
+        (!self.ids.is_empty()).then(|| SETTLE.delay(self.relists))
+    }
+}
+
+/// Sandboxes' states are negative here, so that the two kinds do not mix: -2 is one that is not ready. What ends at once
+/// may be listed as created, and as running after that, when its end was already told.
+fn is_over(state: i32) -> bool {
+    state == cri::messages::ContainerState::ContainerExited as i32 || state == -2
+}
+
+async fn relist(runtime: &dyn Runtime, listener: &Listener, known: &mut Known) -> Result<(), cri::Error> {
+    let mut seen = Known::new();
+    for sandbox in runtime.sandboxes(None).await? {
+        if let Some(uid) = sandbox.labels.get(POD_UID) {
+            seen.insert(sandbox.id, (uid.clone(), -1 - sandbox.state));
+        }
+    }
+    for container in runtime.containers(None).await? {
+        if let Some(uid) = container.labels.get(POD_UID) {
+            seen.insert(container.id, (uid.clone(), container.state));
+        }
+    }
+    let mut changed = BTreeSet::new();
+    for (id, now) in &seen {
+        if known.get(id) != Some(now) {
+            changed.insert(now.0.clone());
+        }
+    }
+    let gone = known.iter().filter(|(id, _)| !seen.contains_key(*id));
+    changed.extend(gone.map(|(_, (uid, _))| uid.clone()));
+    *known = seen;
+    for uid in &changed {
+        listener.workers.raise(uid, Signal::Runtime);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use cri::messages::ContainerState::{self, ContainerCreated, ContainerExited, ContainerRunning};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_end_is_looked_for_until_the_lists_show_it() {
+        let listed = |state: ContainerState| Known::from([("c".to_owned(), ("u".to_owned(), state as i32))]);
+        let mut ending = Ending::default();
+        ending.add("c".to_owned());
+        for state in [ContainerCreated, ContainerRunning] {
+            ending.settle(&listed(state));
+            assert!(ending.next().is_some(), "{state:?}");
+        }
+        // The delay must not overflow, however many relists follow an exit.
+        for _ in 0..1000 {
+            ending.settle(&listed(ContainerExited));
+        }
+        assert_eq!(ending.next(), None);
+    }
+}

@@ -1,0 +1,147 @@
+//! The plugin watcher: registers the CSI drivers and DRA plugins whose sockets appear in `plugins_registry`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use component::Context;
+use grpc::Connection;
+use host::folder::Folder;
+use retry::Backoff;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::csi::messages::{Empty, PluginInfo, RegistrationStatus};
+use crate::csi::{Csi, QUICK, registration};
+use crate::dra::DraManager;
+use crate::dra::messages::DRA_PLUGIN;
+use crate::dra::plugins::Plugin;
+use crate::paths::{KNOWN, Paths, REGISTRY, is_upstream_root, resolve_plugin_path};
+
+/// Backoff for watching the directory and for registering a plugin.
+const RETRY: Backoff = Backoff::from_millis(250, 10_000);
+
+/// A socket, and which one of those that had its path.
+type Socket = (PathBuf, u64);
+
+/// A plugin that has registered.
+enum Registered {
+    /// A CSI driver: its name, and which registration it is.
+    Csi(String, u64),
+    /// A DRA plugin, which is registered until this is dropped.
+    Dra { _plugin: Arc<Plugin> },
+}
+
+/// Watches the registration directory.
+pub(crate) struct PluginWatcher {
+    pub context: Context,
+    pub paths: Paths,
+    pub csi: Arc<Csi>,
+    pub dra: Arc<DraManager>,
+}
+
+impl PluginWatcher {
+    /// Follows the folder of sockets.
+    pub async fn run(self: Arc<Self>) {
+        let registry = self.paths.agent_dir().join(REGISTRY);
+        let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();
+        let mut backoff = RETRY;
+        loop {
+            if let Err(error) = self.follow(&registry, &mut known).await {
+                tracing::warn!(%error, folder = %registry.display(), "drivers of volumes are not heard");
+            }
+            backoff.wait().await;
+        }
+    }
+
+    async fn follow(
+        self: &Arc<Self>,
+        registry: &Path,
+        known: &mut BTreeMap<Socket, DropGuard>,
+    ) -> std::io::Result<()> {
+        for folder in KNOWN {
+            host::files::make_dir(&self.paths.agent_dir().join(folder), 0o750)?;
+            let there = self.paths.data_dir.join(folder);
+            if is_upstream_root(&self.paths.data_dir) && !there.exists() {
+                std::os::unix::fs::symlink(Path::new("agent").join(folder), there)?;
+            }
+        }
+        let mut folder = Folder::watch_sockets(registry)?;
+        loop {
+            let there = sockets(registry)?;
+            known.retain(|socket, _| there.contains(socket));
+            for socket in there {
+                known.entry(socket).or_insert_with_key(|(path, _)| {
+                    let stop = self.context.shutdown.child_token();
+                    self.context.tasks.spawn(self.clone().serve(path.clone(), stop.clone()));
+                    stop.drop_guard()
+                });
+            }
+            folder.changed().await?;
+        }
+    }
+
+    /// One plugin, from its socket's appearance until that is gone.
+    async fn serve(self: Arc<Self>, socket: PathBuf, stop: CancellationToken) {
+        let plugin = Connection::new(&socket);
+        let greet = async {
+            let mut backoff = RETRY;
+            loop {
+                let info = plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, QUICK).await;
+                let words = match info {
+                    Ok(info) => match self.greet(&plugin, info).await {
+                        Ok(named) => return named,
+                        Err(words) => words,
+                    },
+                    Err(error) => error.to_string(),
+                };
+                tracing::info!(socket = %socket.display(), words, "a plugin is not registered yet");
+                backoff.wait().await;
+            }
+        };
+        let Some(registered) = stop.run_until_cancelled(greet).await else { return };
+        stop.cancelled().await;
+        let Registered::Csi(name, number) = registered else { return };
+        // A kubelet that ends leaves drivers as they are.
+        let shutdown = &self.context.shutdown;
+        if !shutdown.is_cancelled() {
+            shutdown.run_until_cancelled(registration::forget(&self.csi, &name, number)).await;
+        }
+    }
+
+    /// Registers a plugin and tells it the result.
+    async fn greet(&self, plugin: &Connection, info: PluginInfo) -> Result<Registered, String> {
+        let known = if info.r#type == DRA_PLUGIN {
+            // Without an endpoint, the plugin serves at its registration socket.
+            let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
+            let endpoint = if info.endpoint.is_empty() { plugin.socket() } else { endpoint };
+            let socket =
+                resolve_plugin_path(&self.paths.data_dir, endpoint).unwrap_or_else(|| endpoint.to_owned());
+            let registered = self.dra.plugins.register(&info.name, &socket, &info.supported_versions);
+            registered.map(|plugin| Registered::Dra { _plugin: plugin })
+        } else {
+            registration::meet(&self.csi, &info)
+                .await
+                .map(|number| Registered::Csi(info.name.clone(), number))
+        };
+        let status = RegistrationStatus {
+            plugin_registered: known.is_ok(),
+            error: known.as_ref().err().cloned().unwrap_or_default(),
+        };
+        let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
+        let told: Result<Empty, _> = plugin.unary(path, status, QUICK).await;
+        told.map_err(|error| error.to_string())?;
+        known
+    }
+}
+
+fn sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
+    let mut found = BTreeSet::new();
+    for entry in std::fs::read_dir(registry)? {
+        let entry = entry?;
+        if entry.file_type()?.is_socket() {
+            found.insert((entry.path(), entry.metadata()?.ino()));
+        }
+    }
+    Ok(found)
+}

@@ -1,0 +1,146 @@
+//! Accessors and predicates for `Pod` objects.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
+
+/// What a pod without a grace period gets.
+const DEFAULT_GRACE: i64 = 30;
+
+pub(crate) fn spec(pod: &Pod) -> &PodSpec {
+    static EMPTY: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
+    pod.spec.as_ref().unwrap_or(&EMPTY)
+}
+
+pub(crate) fn init_containers(pod: &Pod) -> &[Container] {
+    spec(pod).init_containers.as_deref().unwrap_or_default()
+}
+
+/// An init container that goes on running beside the others.
+pub(crate) fn is_sidecar(container: &Container) -> bool {
+    container.restart_policy.as_deref() == Some("Always")
+}
+
+/// Whether the pod shares the node's network.
+pub(crate) fn is_host_network(pod: &Pod) -> bool {
+    spec(pod).host_network.unwrap_or(false)
+}
+
+/// The containers that were added to look into the pod.
+pub(crate) fn ephemeral_containers(pod: &Pod) -> &[EphemeralContainer] {
+    spec(pod).ephemeral_containers.as_deref().unwrap_or_default()
+}
+
+/// An ephemeral container in the terms of the others. What only it has, the container that it looks into, is left out.
+pub(crate) fn as_container(found: &EphemeralContainer) -> Container {
+    let found = found.clone();
+    Container {
+        args: found.args,
+        command: found.command,
+        env: found.env,
+        env_from: found.env_from,
+        image: found.image,
+        image_pull_policy: found.image_pull_policy,
+        lifecycle: found.lifecycle,
+        liveness_probe: found.liveness_probe,
+        name: found.name,
+        ports: found.ports,
+        readiness_probe: found.readiness_probe,
+        resize_policy: found.resize_policy,
+        resources: found.resources,
+        restart_policy: found.restart_policy,
+        restart_policy_rules: found.restart_policy_rules,
+        security_context: found.security_context,
+        startup_probe: found.startup_probe,
+        stdin: found.stdin,
+        stdin_once: found.stdin_once,
+        termination_message_path: found.termination_message_path,
+        termination_message_policy: found.termination_message_policy,
+        tty: found.tty,
+        volume_devices: found.volume_devices,
+        volume_mounts: found.volume_mounts,
+        working_dir: found.working_dir,
+    }
+}
+
+/// The container with this name, of whatever kind.
+pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Container>> {
+    let mut lasting = init_containers(pod).iter().chain(&spec(pod).containers);
+    let found = lasting.find(|container| container.name == name).map(Cow::Borrowed);
+    let mut ephemeral = ephemeral_containers(pod).iter();
+    found.or_else(|| ephemeral.find(|found| found.name == name).map(|found| Cow::Owned(as_container(found))))
+}
+
+/// The annotation of static pods and their mirrors: the identity of the former.
+pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
+
+fn mirrored(pod: &Pod) -> Option<&String> {
+    pod.metadata.annotations.as_ref()?.get(MIRROR)
+}
+
+/// Whether the pod is a static one, or what the API shows of such a pod.
+pub(crate) fn is_mirror(pod: &Pod) -> bool {
+    mirrored(pod).is_some()
+}
+
+/// The pod's identity on this node: the API's uid, but of static pods one of their own, which the API cannot change.
+pub(crate) fn uid(pod: &Pod) -> &str {
+    mirrored(pod).or(pod.metadata.uid.as_ref()).map_or("", String::as_str)
+}
+
+/// `name_namespace(uid)`, as messages name a pod.
+pub(crate) fn full_name(pod: &Pod) -> String {
+    let name = pod.metadata.name.as_deref().unwrap_or_default();
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    format!("{name}_{namespace}({})", uid(pod))
+}
+
+/// How long the pod may take to end. Deleting it can shorten that.
+pub(crate) fn grace_period(pod: &Pod) -> Duration {
+    let asked = pod.metadata.deletion_timestamp.as_ref().and(pod.metadata.deletion_grace_period_seconds);
+    let seconds = asked.or(spec(pod).termination_grace_period_seconds).unwrap_or(DEFAULT_GRACE);
+    // Upstream's least: zero would be no chance at all.
+    lasting(seconds.max(1))
+}
+
+/// So many seconds, of which the API takes any number. More than a machine lives are as good as that, and can be added to any
+/// time.
+pub(crate) fn lasting(seconds: i64) -> Duration {
+    Duration::from_secs(seconds.clamp(0, i32::MAX.into()).unsigned_abs())
+}
+
+/// Whether the pod is to be ended and its object removed.
+pub(crate) fn is_deleted(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_some()
+}
+
+/// Whether the API already calls the pod finished; it never lives again then.
+pub(crate) fn is_terminal(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+pub(crate) fn name(pod: &Pod) -> &str {
+    pod.metadata.name.as_deref().unwrap_or_default()
+}
+
+pub(crate) fn namespace(pod: &Pod) -> &str {
+    pod.metadata.namespace.as_deref().unwrap_or_default()
+}
+
+/// Init containers, then the regular ones.
+pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers)
+}
+
+/// Annotations by which a static pod and its shadow in the API are known.
+const STATIC: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];
+/// From this priority on a pod is the cluster's own (`system-cluster-critical`).
+const CRITICAL: i32 = 2_000_000_000;
+/// Whether a pod stays, whatever it uses.
+pub(crate) fn is_critical(pod: &Pod) -> bool {
+    let mut marks = pod.metadata.annotations.iter().flatten();
+    spec(pod).priority.unwrap_or(0) >= CRITICAL
+        || marks.any(|(key, value)| STATIC.contains(&key.as_str()) && value != "api")
+}

@@ -1,0 +1,237 @@
+//! Certificates for pods: the node makes a key, asks a signer by a PodCertificateRequest, and shows both to the pod. They are
+//! kept in memory alone and renewed when the signer said; one that could not be renewed is used until it ends.
+//!
+//! Deliberately absent: RSA keys, which nothing in this program can make, and the curve P-521.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use component::{Api, Context};
+use futures::TryStreamExt as _;
+use jiff::Timestamp;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::certificates::v1::{PodCertificateRequest, PodCertificateRequestSpec};
+use k8s_openapi::api::core::v1::{Node, Pod, PodCertificateProjection, ServiceAccount};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, OwnerReference};
+use kube::api::{PostParams, WatchEvent, WatchParams};
+use pem::{EncodeConfig, LineEnding, Pem};
+use rcgen::{CertificateParams, DistinguishedName, KeyPair, SignatureAlgorithm};
+
+use crate::api::REQUEST_TIMEOUT;
+use crate::pod::{name, namespace, spec, uid};
+
+/// After a renewal that failed.
+const AGAIN: Duration = Duration::from_secs(60);
+
+/// A key and its certificates, in PEM.
+#[derive(Debug, Clone)]
+pub(crate) struct Issued {
+    pub key: String,
+    pub chain: String,
+    pub renew_at: Timestamp,
+    expires: Timestamp,
+}
+
+/// What was asked for and is not there yet.
+#[derive(Debug, Clone)]
+struct Asked {
+    name: String,
+    key: String,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Entry {
+    issued: Option<Issued>,
+    asked: Option<Asked>,
+}
+
+/// A pod and what it wants.
+type Key = (String, String);
+
+#[derive(Default)]
+pub(crate) struct Certificates {
+    known: Mutex<BTreeMap<Key, Entry>>,
+}
+
+impl Certificates {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Entry>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A certificate that is fresh enough, asked for if needed.
+    pub async fn get(
+        &self,
+        context: &Context,
+        node: &str,
+        pod: &Pod,
+        wanted: &PodCertificateProjection,
+    ) -> Result<Issued, String> {
+        let what = serde_json::to_string(wanted).map_err(|error| error.to_string())?;
+        let key = (uid(pod).to_owned(), what);
+        let now = context.clock.now();
+        let Entry { issued, asked } = self.lock().get(&key).cloned().unwrap_or_default();
+        if let Some(issued) = issued.as_ref().filter(|issued| issued.renew_at > now) {
+            return Ok(issued.clone());
+        }
+        let place = Place { context, node, pod, wanted };
+        let fresh = match place.asked(asked).await {
+            Ok((asked, request)) => {
+                self.lock().entry(key.clone()).or_default().asked = Some(asked.clone());
+                place.answer(asked, request).await
+            }
+            Err(error) => Err(error),
+        };
+        match fresh {
+            Ok(fresh) => {
+                self.lock().insert(key, Entry { issued: Some(fresh.clone()), asked: None });
+                Ok(fresh)
+            }
+            Err(error) => match issued.filter(|issued| issued.expires > now) {
+                Some(issued) => {
+                    tracing::warn!(%error, signer = wanted.signer_name, "cannot renew a pod's certificate, using the old one");
+                    Ok(Issued { renew_at: now + AGAIN, ..issued })
+                }
+                None => Err(error),
+            },
+        }
+    }
+
+    /// The pod is gone.
+    pub fn forget(&self, uid: &str) {
+        self.lock().retain(|(pod, _), _| pod != uid);
+    }
+}
+
+/// For whom a certificate is.
+struct Place<'a> {
+    context: &'a Context,
+    node: &'a str,
+    pod: &'a Pod,
+    wanted: &'a PodCertificateProjection,
+}
+
+impl Place<'_> {
+    fn api(&self) -> Api<PodCertificateRequest> {
+        Api::namespaced(self.context.client.clone(), namespace(self.pod))
+    }
+
+    /// The request that was made before, if it is still there, or another one.
+    async fn asked(&self, before: Option<Asked>) -> Result<(Asked, PodCertificateRequest), String> {
+        if let Some(asked) = before
+            && let Some(request) = self.api().get_opt(&asked.name).await.map_err(text)?
+        {
+            return Ok((asked, request));
+        }
+        let key = KeyPair::generate_for(algorithm(&self.wanted.key_type)?).map_err(text)?;
+        let request = self.request(&key).await?;
+        let request = self.api().create(&PostParams::default(), &request).await.map_err(text)?;
+        let name = request.metadata.name.clone().unwrap_or_default();
+        Ok((Asked { name, key: key.serialize_pem() }, request))
+    }
+
+    async fn request(&self, key: &KeyPair) -> Result<PodCertificateRequest, String> {
+        let Self { context, node, pod, wanted } = self;
+        let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
+        let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
+        let account = accounts.get(account).await.map_err(text)?.metadata;
+        let node = Api::<Node>::all(context.client.clone()).get(node).await.map_err(text)?.metadata;
+        let mut params = CertificateParams::new(Vec::new()).map_err(text)?;
+        // Who the pod is, the request says; signers believe nothing else.
+        params.distinguished_name = DistinguishedName::new();
+        let proof = params.serialize_request(key).map_err(text)?;
+        let owner = OwnerReference {
+            api_version: "v1".to_owned(),
+            kind: "Pod".to_owned(),
+            name: name(pod).to_owned(),
+            uid: uid(pod).to_owned(),
+            ..OwnerReference::default()
+        };
+        Ok(PodCertificateRequest {
+            metadata: ObjectMeta {
+                name: Some(format!("req-{:016x}", context.entropy.u64())),
+                owner_references: Some(vec![owner]),
+                ..ObjectMeta::default()
+            },
+            spec: PodCertificateRequestSpec {
+                max_expiration_seconds: wanted.max_expiration_seconds,
+                node_name: node.name.unwrap_or_default(),
+                node_uid: node.uid.unwrap_or_default(),
+                pod_name: name(pod).to_owned(),
+                pod_uid: uid(pod).to_owned(),
+                service_account_name: account.name.unwrap_or_default(),
+                service_account_uid: account.uid.unwrap_or_default(),
+                signer_name: wanted.signer_name.clone(),
+                stub_pkc_s10_request: ByteString(proof.der().to_vec()),
+                unverified_user_annotations: wanted.user_annotations.clone(),
+            },
+            status: None,
+        })
+    }
+
+    /// What the signer says, for which it has some time.
+    async fn answer(&self, asked: Asked, request: PodCertificateRequest) -> Result<Issued, String> {
+        let signer = &self.wanted.signer_name;
+        let answered = tokio::time::timeout(REQUEST_TIMEOUT, self.answered(request)).await;
+        let late =
+            |_| format!("signer {signer:?} has not answered PodCertificateRequest {:?} yet", asked.name);
+        let request = answered.map_err(late)??;
+        if let Some(decision) = decision(&request).filter(|decision| decision.type_ != "Issued") {
+            let Condition { type_, reason, message, .. } = decision;
+            return Err(format!(
+                "signer {signer:?} answered PodCertificateRequest {:?} with {type_}: {reason}: {message}",
+                asked.name
+            ));
+        }
+        let status = request.status.unwrap_or_default();
+        let blocks = pem::parse_many(status.certificate_chain.unwrap_or_default()).map_err(text)?;
+        // Without what may stand between the certificates.
+        let blocks: Vec<_> =
+            blocks.into_iter().map(|block| Pem::new("CERTIFICATE", block.into_contents())).collect();
+        let chain = pem::encode_many_config(&blocks, EncodeConfig::new().set_line_ending(LineEnding::LF));
+        let (Some(renew_at), Some(expires)) = (status.begin_refresh_at, status.not_after) else {
+            return Err(format!("PodCertificateRequest {:?} does not say how long it is good", asked.name));
+        };
+        Ok(Issued { key: asked.key, chain, renew_at: renew_at.0, expires: expires.0 })
+    }
+
+    async fn answered(&self, request: PodCertificateRequest) -> Result<PodCertificateRequest, String> {
+        if decision(&request).is_some() {
+            return Ok(request);
+        }
+        // Nodes may follow their own ones only.
+        let parameters = WatchParams::default().fields(&format!("spec.nodeName={}", self.node));
+        let from = request.metadata.resource_version.clone().unwrap_or_default();
+        let mut events = self.api().watch(&parameters, &from).await.map_err(text)?;
+        while let Some(event) = events.try_next().await.map_err(text)? {
+            if let WatchEvent::Modified(found) = event
+                && found.metadata.name == request.metadata.name
+                && decision(&found).is_some()
+            {
+                return Ok(found);
+            }
+        }
+        Err("the API server went away".to_owned())
+    }
+}
+
+/// The condition by which a signer answered.
+fn decision(request: &PodCertificateRequest) -> Option<&Condition> {
+    let conditions = request.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| {
+        condition.status == "True" && ["Issued", "Denied", "Failed"].contains(&condition.type_.as_str())
+    })
+}
+
+fn algorithm(key: &str) -> Result<&'static SignatureAlgorithm, String> {
+    match key {
+        "ED25519" => Ok(&rcgen::PKCS_ED25519),
+        "ECDSAP256" => Ok(&rcgen::PKCS_ECDSA_P256_SHA256),
+        "ECDSAP384" => Ok(&rcgen::PKCS_ECDSA_P384_SHA384),
+        _ => Err(format!("keyType {key:?} is not supported, only ED25519, ECDSAP256 and ECDSAP384 are")),
+    }
+}
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}

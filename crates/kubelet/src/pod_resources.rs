@@ -1,0 +1,56 @@
+//! Who has which devices, for whoever asks at the kubelet's socket: exporters of metrics, networks, schedulers of their own.
+//! Processors and memory are not given to containers one by one here, so nothing is said of them.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use grpc::{Service, Status};
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use crate::devices::Devices;
+use crate::devices::messages::*;
+use crate::dra::DraManager;
+use crate::pod::{is_sidecar, name, namespace, spec, uid};
+use crate::worker_registry::Workers;
+
+/// What clients call.
+pub(crate) fn service(devices: &Arc<Devices>, dra: &Arc<DraManager>, workers: &Workers) -> Service {
+    let all = (devices.clone(), dra.clone(), workers.clone());
+    let one = all.clone();
+    let usable = devices.clone();
+    Service::default()
+        .unary("/v1.PodResourcesLister/List", move |Empty {}| {
+            let (devices, dra, workers) = &all;
+            let pod_resources = workers.active().iter().map(|pod| of_pod(devices, dra, pod)).collect();
+            ready(Ok(ListPodResourcesResponse { pod_resources }))
+        })
+        .unary("/v1.PodResourcesLister/Get", move |asked: GetPodResourcesRequest| {
+            let (devices, dra, workers) = &one;
+            let GetPodResourcesRequest { pod_name, pod_namespace } = asked;
+            let mut pods = workers.active().into_iter();
+            let found = pods.find(|pod| (namespace(pod), name(pod)) == (&pod_namespace, &pod_name));
+            let words = || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
+            let answer =
+                |pod: Arc<Pod>| GetPodResourcesResponse { pod_resources: Some(of_pod(devices, dra, &pod)) };
+            ready(found.map(answer).ok_or_else(words))
+        })
+        .unary("/v1.PodResourcesLister/GetAllocatableResources", move |Empty {}| {
+            ready(Ok(AllocatableResourcesResponse { devices: usable.allocatable() }))
+        })
+}
+
+fn of_pod(devices: &Devices, dra: &DraManager, pod: &Pod) -> PodResources {
+    // Init containers had their time, sidecars apart.
+    let lasting = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
+    let resources = |container: &Container| ContainerResources {
+        name: container.name.clone(),
+        devices: devices.allocated(uid(pod), &container.name),
+        // A container has none until its claims are prepared.
+        dynamic_resources: dra.resources(pod, container).unwrap_or_default(),
+    };
+    PodResources {
+        name: name(pod).to_owned(),
+        namespace: namespace(pod).to_owned(),
+        containers: lasting.chain(&spec(pod).containers).map(resources).collect(),
+    }
+}

@@ -1,0 +1,97 @@
+//! What a pod has on the node outside the container runtime: directories, a cgroup, volumes and a user namespace range.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use host::cgroup::Limits;
+use host::mount::Mounts;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::cgroups::CgroupManager;
+use crate::dra::DraManager;
+use crate::paths::{Paths, unmount_and_remove};
+use crate::pod::uid;
+use crate::user_namespaces;
+use crate::volumes::VolumeManager;
+
+/// Creates and removes the node-side state of pods.
+pub(crate) struct PodSetup {
+    pub paths: Paths,
+    pub mounts: Arc<dyn Mounts>,
+    pub cgroups: Arc<CgroupManager>,
+    pub volumes: Arc<VolumeManager>,
+    pub dra: Arc<DraManager>,
+}
+
+impl PodSetup {
+    /// Creates the pod's directories, cgroup and volumes. Returns when the volumes must be refreshed.
+    pub async fn prepare(
+        &self,
+        pod: &Pod,
+        pod_ips: &[String],
+        limits: Limits,
+    ) -> Result<Option<Timestamp>, String> {
+        let text = |error: std::io::Error| error.to_string();
+        let directory = self.paths.pod_dir(uid(pod));
+        host::files::make_dir(&directory, 0o750).map_err(text)?;
+        host::files::make_dir(&directory.join("volumes"), 0o750).map_err(text)?;
+        host::files::make_dir(&self.paths.log_dir(pod), 0o755).map_err(text)?;
+        self.cgroups.apply(pod, limits).await?;
+        self.volumes.prepare(pod, pod_ips).await.map_err(|error| error.to_string())
+    }
+
+    /// Unprepares ResourceClaims, unmounts volumes and removes the cgroup.
+    pub async fn teardown(&self, uid: &str) -> Result<(), String> {
+        // A failing DRA driver must not keep volumes mounted.
+        let unprepared = self.dra.unprepare(uid).await;
+        self.volumes.teardown(uid).await?;
+        unprepared?;
+        self.cgroups.remove(uid).await.map_err(|error| error.to_string())?;
+        user_namespaces::release(&self.paths.pod_dir(uid)).map_err(|error| error.to_string())
+    }
+
+    /// Removes the directories of a pod that was torn down. After a failure the next kubelet start tries again.
+    pub fn remove_directories(&self, pod: &Pod) {
+        for directory in [self.paths.pod_dir(uid(pod)), self.paths.log_dir(pod)] {
+            if let Err(error) = unmount_and_remove(self.mounts.as_ref(), &directory) {
+                tracing::warn!(%error, directory = %directory.display(), "failed to remove a pod directory");
+            }
+        }
+        self.paths.remove_dead_links();
+    }
+
+    /// Tears down and removes what belongs to pods whose UIDs are not `known`.
+    pub async fn remove_orphans(&self, known: &BTreeSet<String>) {
+        self.remove_orphans_in(&self.paths.pods_dir(), known, |name| Some(name)).await;
+        for logs in BTreeSet::from([self.paths.logs_dir(), self.paths.own_logs_dir()]) {
+            self.remove_orphans_in(&logs, known, |name| Some(name.rsplit_once('_')?.1)).await;
+        }
+        self.paths.remove_dead_links();
+    }
+
+    async fn remove_orphans_in(
+        &self,
+        parent: &Path,
+        known: &BTreeSet<String>,
+        uid: fn(&str) -> Option<&str>,
+    ) {
+        let entries = match std::fs::read_dir(parent) {
+            Ok(entries) => entries,
+            Err(error) => {
+                return tracing::debug!(%error, directory = %parent.display(), "nothing to tidy up");
+            }
+        };
+        for entry in entries.flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let Some(uid) = uid(&name).filter(|uid| !known.contains(*uid)) else { continue };
+            let removed = self.teardown(uid).await.and_then(|()| {
+                unmount_and_remove(self.mounts.as_ref(), &entry.path()).map_err(|error| error.to_string())
+            });
+            if let Err(error) = removed {
+                tracing::warn!(%error, directory = %entry.path().display(), "an old pod's directory stays");
+            }
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! One pod's worker: it looks at the runtime, asks `lifecycle` what to do, does it, and reports. It wakes when the pod or
+//! what it mentions changes, the runtime has news, a probe does, something that it began ends, or a deadline passes.
+//! It decides nothing itself, and knows no other pod.
+
+mod operations;
+mod resize;
+mod sync_loop;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::clock::Clock;
+use component::events::EventType;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use tokio::sync::watch;
+
+use self::operations::Ops;
+use crate::allocation::Ledger;
+use crate::devices::{self, Devices};
+use crate::dra::DraManager;
+use crate::events::EventRecorder;
+use crate::images::Images;
+use crate::lifecycle::resize::{Grants, is_under_way};
+use crate::lifecycle::{Inputs, Memory, RuntimePod, decide, pod_status};
+use crate::node_info::NodeInfo;
+use crate::object_cache::Objects;
+use crate::pod::{full_name, is_mirror, uid};
+use crate::pod_setup::PodSetup;
+use crate::probes::{ProbeManager, Probing};
+use crate::runtime::{Runtime, observe};
+use crate::runtime_manager::RuntimeManager;
+use crate::static_pods::with_mirror;
+use crate::status_manager::{Answer, Report, StatusManager};
+use crate::volumes::Projector;
+use crate::worker_registry::{Eviction, Handle, Signal, Signals, View};
+
+pub(crate) use self::sync_loop::{Pods, informer};
+
+/// How long after a failed look at the runtime it is looked at again, unless news come before.
+const LOOK_AGAIN: Duration = Duration::from_secs(5);
+
+/// The managers that pod workers drive. Nothing outside this module reads it.
+pub(crate) struct WorkerDeps {
+    pub clock: Clock,
+    pub runtime: Arc<dyn Runtime>,
+    pub events: EventRecorder,
+    pub node: Arc<NodeInfo>,
+    pub objects: Arc<Objects>,
+    pub projector: Arc<Projector>,
+    pub allocations: Ledger,
+    pub devices: Arc<Devices>,
+    pub dra: Arc<DraManager>,
+    pub images: Arc<Images>,
+    pub setup: PodSetup,
+    pub containers: RuntimeManager,
+    pub probes: Arc<ProbeManager>,
+    pub status: StatusManager,
+}
+
+/// Drives one pod from admission to deletion.
+struct Worker {
+    deps: Arc<WorkerDeps>,
+    /// The newest of what the API showed and what it answered to our own writes.
+    pod: Arc<Pod>,
+    /// The same with the resources that the node grants.
+    granted: Arc<Pod>,
+    /// These resources; unknown until the runtime was seen.
+    grants: Option<Grants>,
+    /// What the API showed last, for telling news from it.
+    viewed: Arc<Pod>,
+    gone: bool,
+    memory: Memory,
+    runtime: Option<Arc<RuntimePod>>,
+    /// The runtime may have changed since it was looked at.
+    stale: bool,
+    look_at: Option<Timestamp>,
+    refresh_at: Option<Timestamp>,
+    view: watch::Receiver<View>,
+    signals: Arc<Signals>,
+    observed: watch::Sender<Arc<RuntimePod>>,
+    ops: Ops,
+    probing: Probing,
+    report: Report,
+    /// Containers whose back-off was told.
+    announced: BTreeSet<String>,
+    eviction: watch::Receiver<Option<Eviction>>,
+    /// Why the pod cannot begin.
+    refused: Option<Eviction>,
+    /// Raised when devices may be ill; only for pods that have some.
+    device_news: Option<watch::Receiver<()>>,
+}
+
+impl Worker {
+    /// A worker for the pod of a view, and the handle to steer it by.
+    fn new(deps: Arc<WorkerDeps>, view: View) -> (Self, Handle) {
+        let signals = Arc::<Signals>::default();
+        let (view_sender, view_receiver) = watch::channel(view.clone());
+        let (observed, observed_receiver) = watch::channel(Arc::default());
+        let (evict, eviction) = watch::channel(None);
+        let started_at = Some(deps.clock.now());
+        let awaits_devices = !view.gone && devices::are_wanted(&view.pod);
+        let mut memory = Memory { started_at, deleted: view.gone, awaits_devices, ..Memory::default() };
+        resize::remember(&mut memory, view.pod.status.as_ref());
+        let probing = Probing::new(deps.probes.clone(), signals.clone());
+        deps.objects.follow(uid(&view.pod), &view.pod);
+        let device_news = awaits_devices.then(|| deps.devices.news());
+        let worker = Self {
+            deps,
+            pod: view.pod.clone(),
+            granted: view.pod.clone(),
+            grants: None,
+            viewed: view.pod,
+            gone: view.gone,
+            memory,
+            runtime: None,
+            stale: true,
+            look_at: None,
+            refresh_at: None,
+            view: view_receiver,
+            signals: signals.clone(),
+            observed,
+            ops: Ops::default(),
+            probing,
+            report: Report::default(),
+            announced: BTreeSet::new(),
+            eviction,
+            refused: None,
+            device_news,
+        };
+        (worker, Handle { view: view_sender, signals, observed: observed_receiver, eviction: evict })
+    }
+
+    /// Works until nothing is left of the pod. Dropping the future touches no container.
+    async fn run(mut self) {
+        loop {
+            self.take_news();
+            if self.stale {
+                self.look().await;
+            }
+            let mut wake = None;
+            if !self.stale {
+                match self.step() {
+                    Step::Finished => break,
+                    Step::Wait(time) => wake = time,
+                }
+            }
+            let wake = wake.into_iter().chain(self.look_at).chain(self.report.retry_at()).min();
+            if !self.wait(wake).await {
+                return;
+            }
+        }
+        self.clear_away();
+    }
+
+    fn now(&self) -> Timestamp {
+        self.deps.clock.now()
+    }
+
+    async fn look(&mut self) {
+        match observe(self.deps.runtime.as_ref(), uid(&self.pod)).await {
+            Ok(seen) => {
+                let seen = Arc::new(seen);
+                self.observed.send_replace(seen.clone());
+                self.runtime = Some(seen);
+                self.stale = false;
+                self.look_at = None;
+            }
+            Err(error) => {
+                tracing::debug!(pod = full_name(&self.pod), %error, "the runtime was not seen");
+                self.look_at = Some(self.now() + LOOK_AGAIN);
+            }
+        }
+    }
+
+    /// One decision, carried out as far as it goes without waiting.
+    fn step(&mut self) -> Step {
+        let Some(runtime) = self.runtime.clone() else { return Step::Wait(None) };
+        let now = self.now();
+        let evicted = self.refused.clone().or_else(|| self.eviction.borrow().clone());
+        let removing = self.gone || self.pod.metadata.deletion_timestamp.is_some();
+        let phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        let ending = removing || evicted.is_some() || matches!(phase, Some("Succeeded" | "Failed"));
+        if ending && self.memory.ending_since.is_none() {
+            self.memory.ending_since = Some(now);
+        }
+        self.grant(&runtime, ending);
+        let pod = match &evicted {
+            Some(eviction) => Arc::new(eviction.applied(&self.granted, now)),
+            None => self.granted.clone(),
+        };
+        let deps = self.deps.clone();
+        self.probing.adjust(
+            &mut self.memory,
+            &pod,
+            &runtime,
+            &deps.node.pod_ips(&pod, &runtime),
+            ending,
+            now,
+        );
+        if self.memory.resizing.begun && !is_under_way(&self.inputs(&pod, &runtime, &deps.node, now)) {
+            self.resized();
+        }
+        let inputs = self.inputs(&pod, &runtime, &deps.node, now);
+        let decision = decide(&inputs);
+        let mut status = pod_status(&inputs);
+        if self.device_news.is_some() {
+            deps.devices.tell(uid(&pod), &mut status);
+        }
+        deps.dra.delay_terminal_phase(&self.pod, &mut status);
+        self.announce(&status);
+        if !self.gone && !self.memory.deleted {
+            self.report.want(&deps.status, &self.pod, status, now);
+        }
+        for action in decision.actions {
+            if !self.begin(action, &runtime, now) {
+                return Step::Finished;
+            }
+        }
+        let refresh = if ending { None } else { self.refresh(&runtime, now) };
+        Step::Wait(decision.wake.into_iter().chain(refresh).min())
+    }
+
+    fn inputs<'a>(
+        &'a self,
+        pod: &'a Pod,
+        runtime: &'a RuntimePod,
+        node: &'a NodeInfo,
+        now: Timestamp,
+    ) -> Inputs<'a> {
+        Inputs { pod, gone: self.gone, runtime, memory: &self.memory, node: &node.facts, now }
+    }
+
+    /// Tells of a container that has to wait before it is started again, once each time.
+    fn announce(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
+        let init = status.init_container_statuses.iter().flatten();
+        let mut held = BTreeSet::new();
+        for found in init.chain(status.container_statuses.iter().flatten()) {
+            let waiting = found.state.as_ref().and_then(|state| state.waiting.as_ref());
+            let reason = waiting.and_then(|waiting| waiting.reason.as_deref());
+            let Some(id) = found.container_id.as_ref().filter(|_| reason == Some("CrashLoopBackOff")) else {
+                continue;
+            };
+            held.insert(id.clone());
+            if !self.announced.contains(id) {
+                let pod = full_name(&self.pod);
+                let note = format!("Back-off restarting failed container {} in pod {pod}", found.name);
+                self.deps.events.container_event(&self.pod, &found.name, EventType::Warning, "BackOff", note);
+            }
+        }
+        self.announced = held;
+    }
+
+    /// Returns false when the kubelet itself ends.
+    async fn wait(&mut self, wake: Option<Timestamp>) -> bool {
+        let now = self.now();
+        let left = wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO));
+        let alarm = async {
+            match left {
+                // Timers may be a little early by the wall clock; deciding a moment too soon would spin.
+                Some(left) => tokio::time::sleep(left + Duration::from_millis(1)).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            changed = self.view.changed() => if changed.is_err() {
+                return false;
+            },
+            () = self.signals.raised() => {}
+            done = self.ops.next() => self.complete(done),
+            answer = self.report.answered() => self.reported(answer),
+            () = raised(&mut self.device_news) => {}
+            () = alarm => if self.look_at.is_some_and(|time| time <= self.now()) {
+                self.stale = true;
+            },
+        }
+        true
+    }
+
+    /// Takes in what happened since the last decision.
+    fn take_news(&mut self) {
+        let view = self.view.borrow_and_update().clone();
+        if !Arc::ptr_eq(&view.pod, &self.viewed) {
+            self.viewed = view.pod.clone();
+            self.see(view.pod);
+        }
+        if view.gone && !self.gone {
+            self.gone = true;
+            self.memory.deleted = true;
+        }
+        for signal in self.signals.take() {
+            match signal {
+                Signal::Runtime => self.stale = true,
+                Signal::RuntimeBack => {
+                    self.stale = true;
+                    self.try_again();
+                }
+                Signal::Objects => {
+                    self.refresh_at = Some(self.now());
+                    self.try_again();
+                }
+                Signal::Probes | Signal::Room | Signal::Evicted => {}
+            }
+        }
+        self.probing.heed(&mut self.memory, &self.pod);
+    }
+
+    /// Takes a newer state of the pod's object.
+    fn see(&mut self, pod: Arc<Pod>) {
+        if uid(&pod) != uid(&self.pod) || version(&pod) < version(&self.pod) {
+            return;
+        }
+        let pod = if is_mirror(&pod) { Arc::new(with_mirror(&self.pod, &pod)) } else { pod };
+        if pod.metadata.generation != self.pod.metadata.generation {
+            self.try_again();
+        }
+        let (old, new) = (&self.pod.metadata, &pod.metadata);
+        if old.labels != new.labels || old.annotations != new.annotations {
+            // Downward API volumes show them.
+            self.refresh_at = Some(self.now());
+        }
+        self.pod = pod;
+        self.deps.objects.follow(uid(&self.pod), &self.pod);
+    }
+
+    /// What failed may be tried again at once: what it failed for may be different now.
+    fn try_again(&mut self) {
+        self.ops.forgive();
+        self.memory.retry_at.clear();
+        for memory in self.memory.containers.values_mut() {
+            // How often an image is asked for is the images' own business.
+            memory.retry_at = None;
+        }
+    }
+
+    fn reported(&mut self, answer: Answer) {
+        match answer {
+            Answer::Written(pod) => self.see(Arc::new(*pod)),
+            Answer::Failed(error) => {
+                tracing::warn!(pod = full_name(&self.pod), %error, "the pod's status was not written");
+                self.report.retry_after(self.now());
+            }
+            Answer::Gone => {}
+        }
+    }
+
+    /// The last traces: directories, and what was followed for this pod only.
+    fn clear_away(&self) {
+        let uid = uid(&self.pod);
+        self.deps.objects.forget(uid);
+        self.deps.projector.forget(uid);
+        self.probing.forget(uid);
+        self.deps.allocations.release(uid);
+        self.deps.devices.release(uid);
+        self.deps.setup.remove_directories(&self.pod);
+    }
+}
+
+/// Waits for news; for ever, where there are none.
+async fn raised(news: &mut Option<watch::Receiver<()>>) {
+    let Some(news) = news else { return std::future::pending().await };
+    if news.changed().await.is_err() {
+        std::future::pending().await
+    }
+}
+
+enum Step {
+    Finished,
+    Wait(Option<Timestamp>),
+}
+
+/// The resourceVersion as a number; another server's that is none counts as newest, and a pod that no server has as oldest.
+fn version(pod: &Pod) -> u64 {
+    let version = pod.metadata.resource_version.as_deref();
+    version.map_or(0, |version| version.parse().unwrap_or(u64::MAX))
+}

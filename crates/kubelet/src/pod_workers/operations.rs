@@ -1,0 +1,382 @@
+//! Beginning what was decided, and taking in how it ended. Each op is a task of its own; at most one of a kind runs.
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::events::EventType;
+use host::cgroup::Limits;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
+use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
+
+use super::Worker;
+use crate::isolation::IsolationError;
+use crate::lifecycle::{Action, Backoff, Container, Op, RuntimePod, Waiting};
+use crate::pod::{ephemeral_containers, uid};
+use crate::podspec::pod_limits;
+use crate::runtime_manager::{Kill, Resize, Start, StartGuard};
+use crate::worker_registry::{Eviction, Signal};
+
+/// The first delay after something failed, doubled with each failure.
+const RETRY_FIRST: Duration = Duration::from_secs(1);
+const RETRY_LAST: Duration = Duration::from_secs(60);
+/// How soon a container is tried again that could not be configured or made.
+const START_AGAIN: Duration = Duration::from_secs(10);
+/// How long a pull that just failed shows as such before it shows as held back.
+const PULL_FAILED: Duration = Duration::from_secs(3);
+
+/// How something ended.
+pub(super) enum Outcome {
+    /// Why the pod cannot have its devices, if so.
+    Admitted(Result<(), String>),
+    /// The node does not admit the pod: a reason and a message.
+    Rejected(&'static str, &'static str),
+    Volumes(Result<Option<Timestamp>, String>),
+    Started(Backoff, Result<(), Waiting>),
+    /// What containers have now, and the pod's group.
+    Resized(Result<(Has, Limits), String>),
+    Stopped(Vec<String>, Result<(), String>),
+    /// The pod's ResourceClaims could not be prepared, so no sandbox was created.
+    ClaimsFailed(String),
+    Plain(Result<(), String>),
+}
+
+/// Resources by names and ids of containers.
+type Has = Vec<(String, String, ResourceRequirements)>;
+
+pub(super) type Done = Result<(Id, Outcome), JoinError>;
+
+/// What is under way.
+#[derive(Default)]
+pub(super) struct Ops {
+    tasks: JoinSet<Outcome>,
+    running: BTreeMap<Op, AbortHandle>,
+    failures: BTreeMap<Op, u32>,
+    /// Of the latest start of each container.
+    start_guards: BTreeMap<Op, StartGuard>,
+}
+
+impl Ops {
+    /// The next op to end; never, while there is none.
+    pub async fn next(&mut self) -> Done {
+        match self.tasks.join_next_with_id().await {
+            Some(done) => done,
+            None => std::future::pending().await,
+        }
+    }
+
+    fn start(&mut self, op: Op, future: impl Future<Output = Outcome> + Send + 'static) {
+        self.abort(&op);
+        let handle = self.tasks.spawn(future);
+        self.running.insert(op, handle);
+    }
+
+    fn abort(&mut self, op: &Op) {
+        if let Some(handle) = self.running.remove(op) {
+            handle.abort();
+        }
+    }
+
+    /// Which op a task was, unless it was given up.
+    fn ended(&mut self, id: Id) -> Option<Op> {
+        let op = self.running.iter().find(|(_, handle)| handle.id() == id).map(|(op, _)| op.clone())?;
+        self.running.remove(&op);
+        Some(op)
+    }
+
+    /// What failed so far does not count any more.
+    pub fn forgive(&mut self) {
+        self.failures.clear();
+    }
+
+    fn failed(&mut self, op: &Op) -> Duration {
+        let failures = self.failures.entry(op.clone()).or_default();
+        *failures += 1;
+        retry::Backoff::new(RETRY_FIRST, RETRY_LAST).delay(*failures - 1)
+    }
+}
+
+fn with_ids(runtime: &RuntimePod, ids: &[String]) -> Vec<Container> {
+    runtime.containers.iter().filter(|found| ids.contains(&found.id)).cloned().collect()
+}
+
+fn start_of(
+    pod: &Pod,
+    runtime: &RuntimePod,
+    name: String,
+    sandbox: String,
+    attempt: u32,
+    pod_ips: Vec<String>,
+) -> Start {
+    let id_of = |name: &str| runtime.newest(name).map(|found| found.id.clone());
+    let added = ephemeral_containers(pod).iter().find(|added| added.name == name);
+    let target = added.and_then(|added| added.target_container_name.clone());
+    let target = target.filter(|target| !target.is_empty()).map(|target| (target.clone(), id_of(&target)));
+    Start { previous: id_of(&name), name, sandbox, attempt, pod_ips, target, guard: StartGuard::default() }
+}
+
+impl Worker {
+    /// Begins one action. False when nothing is left to be done, ever.
+    pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) -> bool {
+        let (deps, pod) = (self.deps.clone(), self.granted.clone());
+        tracing::debug!(pod = crate::pod::full_name(&pod), ?action, "begun");
+        let Some(op) = action.op() else { return self.at_once(&action) };
+
+        let ips = deps.node.pod_ips(&pod, runtime);
+        let mut limit = None;
+        match action {
+            Action::Admit => {
+                self.ops.start(op.clone(), async move { Outcome::Admitted(deps.devices.admit(&pod).await) })
+            }
+            Action::PrepareVolumes => self.prepare(ips),
+            Action::CreateSandbox { attempt } => self.create_sandbox(attempt),
+            Action::StopSandboxes { ids } => {
+                self.ops.start(op.clone(), async move {
+                    let result = deps.containers.stop_sandboxes(&ids).await;
+                    Outcome::Stopped(ids, result)
+                });
+            }
+            Action::Start { name, restart_count, sandbox, crash } => {
+                let start = start_of(&pod, runtime, name, sandbox, restart_count, ips);
+                self.ops.start_guards.insert(op.clone(), start.guard.clone());
+                let future =
+                    async move { Outcome::Started(crash, deps.containers.start(&pod, &start).await) };
+                self.ops.start(op.clone(), future);
+            }
+            Action::Kill { name, id, grace, message, replace } => {
+                limit = Some(now + grace);
+                if replace {
+                    self.memory.containers.entry(name.clone()).or_default().replaced = Some(id.clone());
+                }
+                let again = self.memory.in_flight.contains_key(&op);
+                let kill = Kill { name, id, grace, message, again };
+                let ip = ips.into_iter().next().unwrap_or_default();
+                self.plain(op.clone(), async move { deps.containers.kill(&pod, &kill, &ip).await });
+            }
+            Action::Resize { ids, before } => {
+                let resize = Resize { containers: with_ids(runtime, &ids), before };
+                let future = async move { deps.containers.resize(&pod, resize).await };
+                self.ops.start(op.clone(), async move { Outcome::Resized(future.await) });
+            }
+            Action::Collect { containers, sandboxes } => {
+                let dead = with_ids(runtime, &containers);
+                self.plain(op.clone(), async move { deps.containers.collect(&pod, &dead, &sandboxes).await });
+            }
+            Action::Teardown => {
+                self.plain(op.clone(), async move { deps.setup.teardown(uid(&pod)).await });
+            }
+            Action::Delete => {
+                // The last word about the pod is said before it goes.
+                let last = self.report.pending(&pod);
+                self.plain(op.clone(), async move { deps.status.delete(&pod, last).await });
+            }
+            Action::Cancel(_) | Action::Finish => {}
+        }
+        self.memory.in_flight.insert(op, limit);
+        true
+    }
+
+    fn at_once(&mut self, action: &Action) -> bool {
+        if let Action::Cancel(op) = action
+            && self.ops.start_guards.get(op).is_none_or(StartGuard::cancel)
+        {
+            self.ops.abort(op);
+            self.memory.in_flight.remove(op);
+            self.stale = true;
+            self.signals.raise(Signal::Runtime);
+        }
+        !matches!(action, Action::Finish)
+    }
+
+    fn plain(&mut self, op: Op, future: impl Future<Output = Result<(), String>> + Send + 'static) {
+        self.ops.start(op, async move { Outcome::Plain(future.await) });
+    }
+
+    fn create_sandbox(&mut self, attempt: u32) {
+        let (deps, pod) = (self.deps.clone(), self.granted.clone());
+        self.ops.start(Op::Sandbox, async move {
+            if let Err(error) = deps.dra.prepare(&pod).await {
+                return Outcome::ClaimsFailed(error);
+            }
+            match deps.containers.create_sandbox(&pod, attempt).await {
+                Ok(()) => Outcome::Plain(Ok(())),
+                Err(IsolationError::Rejected { reason, message }) => Outcome::Rejected(reason, message),
+                Err(IsolationError::Failed(error)) => Outcome::Plain(Err(error)),
+            }
+        });
+    }
+
+    fn prepare(&mut self, ips: Vec<String>) {
+        let (deps, pod) = (self.deps.clone(), self.granted.clone());
+        self.refresh_at = None;
+        // Containers that run are brought to other limits in an order of their own.
+        let limits = *self.memory.limits.get_or_insert_with(|| pod_limits(&pod));
+        self.ops.start(
+            Op::Volumes,
+            async move { Outcome::Volumes(deps.setup.prepare(&pod, &ips, limits).await) },
+        );
+    }
+
+    /// Brings volumes up to date when that is due; says when it will be.
+    pub(super) fn refresh(&mut self, runtime: &Arc<RuntimePod>, now: Timestamp) -> Option<Timestamp> {
+        let due = self.refresh_at?;
+        if !self.memory.volumes_ready || self.memory.in_flight.contains_key(&Op::Volumes) {
+            return None;
+        }
+        if due > now {
+            return Some(due);
+        }
+
+        let ips = self.deps.node.pod_ips(&self.pod, runtime);
+        self.prepare(ips);
+        self.memory.in_flight.insert(Op::Volumes, None);
+        None
+    }
+
+    /// Takes in how an op ended.
+    pub(super) fn complete(&mut self, done: Done) {
+        let (id, outcome) = match done {
+            Ok((id, outcome)) => (id, outcome),
+            Err(error) => {
+                let text = error.to_string();
+                (error.id(), Outcome::Plain(Err(text)))
+            }
+        };
+        let Some(op) = self.ops.ended(id) else { return };
+        tracing::debug!(pod = crate::pod::full_name(&self.pod), ?op, "ended");
+        self.memory.in_flight.remove(&op);
+        self.stale = true;
+        let now = self.now();
+        match (&op, outcome) {
+            (_, Outcome::Admitted(result)) => self.admitted(result),
+            (_, Outcome::Rejected(reason, message)) => self.reject(reason, message),
+            (_, Outcome::Volumes(Ok(refresh))) => {
+                self.memory.volumes_ready = true;
+                self.refresh_at = self.refresh_at.into_iter().chain(refresh).min();
+                self.succeeded(&op);
+            }
+            (_, Outcome::Volumes(Err(error))) => {
+                self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedMount", error);
+                let delay = self.ops.failed(&op);
+                self.memory.retry_at.insert(op, now + delay);
+                if self.memory.volumes_ready {
+                    self.refresh_at = Some(now + delay);
+                }
+            }
+            (Op::Start(name), Outcome::Started(crash, result)) => {
+                self.memory.containers.entry(name.clone()).or_default().crash = crash;
+                self.started(name, result, now);
+            }
+            (_, Outcome::Stopped(ids, result)) => {
+                let all = result.is_ok();
+                self.memory.stopped.extend(ids.into_iter().filter(|_| all));
+                match result {
+                    Ok(()) => self.succeeded(&op),
+                    Err(error) => {
+                        let note = format!("error killing pod: failed to \"KillPodSandbox\": {error}");
+                        self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedKillPod", note);
+                        self.later(op, now);
+                    }
+                }
+            }
+            (_, Outcome::Resized(Ok((has, limits)))) => {
+                self.memory.limits = Some(limits);
+                for (name, id, resources) in has {
+                    self.memory.containers.entry(name).or_default().has = Some((id, resources));
+                }
+                self.succeeded(&op);
+            }
+            (_, Outcome::Resized(Err(error))) => {
+                self.not_resized(&error);
+                self.later(op, now);
+            }
+            (_, Outcome::ClaimsFailed(error)) => self.claims_failed(op, &error, now),
+            (_, Outcome::Plain(Ok(()))) => self.succeeded(&op),
+            (_, Outcome::Plain(Err(error))) => self.failed(op, &error, now),
+            (_, Outcome::Started(..)) => {}
+        }
+    }
+
+    fn succeeded(&mut self, op: &Op) {
+        self.ops.failures.remove(op);
+        self.memory.retry_at.remove(op);
+        match op {
+            Op::Teardown => {
+                self.memory.torn_down = true;
+                self.deps.allocations.release(uid(&self.pod));
+                self.deps.devices.release(uid(&self.pod));
+            }
+            Op::Delete => self.memory.deleted = true,
+            _ => {}
+        }
+    }
+
+    fn failed(&mut self, op: Op, error: &str, now: Timestamp) {
+        let (deps, pod) = (&self.deps, &self.pod);
+        match &op {
+            Op::Sandbox => {
+                let note = format!("Failed to create pod sandbox: {error}");
+                deps.events.pod_event(pod, EventType::Warning, "FailedCreatePodSandBox", note);
+            }
+            Op::Kill(name) => {
+                let note = format!("error killing pod: failed to \"KillContainer\" for {name:?}: {error}");
+                deps.events.pod_event(pod, EventType::Warning, "FailedKillPod", note);
+            }
+            _ => tracing::warn!(?op, %error, pod = crate::pod::full_name(pod), "failed; trying again"),
+        }
+        self.later(op, now);
+    }
+
+    fn claims_failed(&mut self, op: Op, error: &str, now: Timestamp) {
+        let note = format!("Failed to prepare dynamic resources: {error}");
+        self.deps.events.pod_event(&self.pod, EventType::Warning, "FailedPrepareDynamicResources", note);
+        self.later(op, now);
+    }
+
+    fn later(&mut self, op: Op, now: Timestamp) {
+        let delay = self.ops.failed(&op);
+        self.memory.retry_at.insert(op, now + delay);
+    }
+
+    fn started(&mut self, name: &str, result: Result<(), Waiting>, now: Timestamp) {
+        let container = crate::pod::find_container(&self.pod, name);
+        let image = container.and_then(|container| container.image.clone()).unwrap_or_default();
+        let memory = self.memory.containers.entry(name.to_owned()).or_default();
+        match result {
+            Ok(()) => {
+                memory.waiting = None;
+                memory.retry_at = None;
+            }
+            Err(waiting) => {
+                let again = match waiting.reason.as_str() {
+                    "ErrImagePull" => now + PULL_FAILED,
+                    "ImagePullBackOff" => {
+                        self.deps.images.held_until(&self.pod, &image).unwrap_or(now + START_AGAIN)
+                    }
+                    _ => now + START_AGAIN,
+                };
+                memory.retry_at = Some(again);
+                memory.waiting = Some(waiting);
+            }
+        }
+    }
+}
+
+/// The reason of pods whose devices cannot be had.
+const UNEXPECTED: &str = "UnexpectedAdmissionError";
+impl Worker {
+    /// The pod has its devices, or never will: then it is over before it began.
+    fn admitted(&mut self, result: Result<(), String>) {
+        self.memory.awaits_devices = false;
+        let Err(words) = result else { return };
+        self.reject(UNEXPECTED, &format!("Allocate failed due to {words}, which is unexpected"));
+    }
+
+    /// Fails a pod that this node cannot run.
+    fn reject(&mut self, reason: &'static str, message: &str) {
+        self.deps.events.pod_event(&self.pod, EventType::Warning, reason, message);
+        self.refused = Some(Eviction::rejection(reason, message));
+    }
+}

@@ -1,0 +1,105 @@
+//! A pod whose resources change while it runs: asking the node's ledger for them, and telling how far it has come. What the
+//! rest of the worker sees is the pod as it was granted.
+
+use std::sync::Arc;
+
+use component::events::EventType;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use pod_rules::resources::{Resources, spec_requests};
+
+use super::Worker;
+use crate::allocation::{Answer, Wish};
+use crate::lifecycle::resize::{Grants, as_granted, asked, event, granted_before, is_same};
+use crate::lifecycle::{Memory, Resizing, RuntimePod, Waiting};
+use crate::pod::{spec, uid};
+
+/// What the node's ledger keeps of a pod.
+pub(super) fn amount(pod: &Pod) -> Resources {
+    spec_requests(spec(pod))
+}
+
+/// What containers have by their status, which an earlier kubelet wrote.
+pub(super) fn remember(memory: &mut Memory, status: Option<&PodStatus>) {
+    let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
+    for known in lists.into_iter().flatten().flatten().flatten() {
+        let id = known.container_id.as_deref().and_then(|id| id.rsplit('/').next());
+        if let Some((id, resources)) = id.zip(known.resources.clone()) {
+            memory.containers.entry(known.name.clone()).or_default().has = Some((id.to_owned(), resources));
+        }
+    }
+}
+
+impl Worker {
+    /// Sees to it that `self.granted` is the pod as it may be now.
+    pub(super) fn grant(&mut self, runtime: &RuntimePod, ending: bool) {
+        let wanted = asked(&self.pod);
+        let mut grants = match self.grants.take() {
+            Some(grants) => grants,
+            None => {
+                let grants = granted_before(&self.pod, runtime, &self.memory);
+                self.deps.allocations.note(uid(&self.pod), amount(&as_granted(&self.pod, &grants)));
+                grants
+            }
+        };
+        if is_same(&grants, &wanted) {
+            if self.memory.resizing.pending.take().is_some() {
+                self.deps.allocations.content(uid(&self.pod));
+            }
+        } else if !ending {
+            self.ask(&mut grants, &wanted);
+        }
+        self.granted = match is_same(&grants, &wanted) {
+            true => self.pod.clone(),
+            false => Arc::new(as_granted(&self.pod, &grants)),
+        };
+        self.grants = Some(grants);
+    }
+
+    fn ask(&mut self, grants: &mut Grants, wanted: &Grants) {
+        let wish = Wish {
+            amount: amount(&self.pod),
+            priority: spec(&self.pod).priority.unwrap_or(0),
+            class: pod_rules::qos::class(&self.pod),
+        };
+        let (reason, message) = match self.deps.allocations.ask(uid(&self.pod), wish) {
+            Answer::Granted => {
+                grants.clone_from(wanted);
+                self.memory.resizing = Resizing { begun: true, ..Resizing::default() };
+                // Downward API volumes show requests and limits.
+                self.refresh_at = Some(self.now());
+                // What failed before may do now.
+                self.memory.retry_at.remove(&crate::lifecycle::Op::Resize);
+                let note = event(&self.pod, "started", "");
+                return self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeStarted", note);
+            }
+            Answer::TooEarly => return,
+            Answer::Deferred(message) => ("Deferred", message),
+            Answer::Infeasible(message) => ("Infeasible", message),
+        };
+        let pending = Waiting { reason: reason.to_owned(), message };
+        if self.memory.resizing.pending.as_ref() != Some(&pending) {
+            let note = event(&self.pod, reason, &pending.message);
+            let kind = format!("Resize{reason}");
+            self.deps.events.pod_event(&self.pod, EventType::Warning, &kind, note);
+            self.memory.resizing.pending = Some(pending);
+        }
+    }
+
+    /// Everything that runs has what it was granted.
+    pub(super) fn resized(&mut self) {
+        if std::mem::take(&mut self.memory.resizing.begun) {
+            self.memory.resizing.error = None;
+            let note = event(&self.granted, "completed", "");
+            self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeCompleted", note);
+        }
+    }
+
+    /// Something does not get what it was granted; it is tried again.
+    pub(super) fn not_resized(&mut self, error: &str) {
+        if self.memory.resizing.error.as_deref() != Some(error) {
+            let note = event(&self.granted, "error", error);
+            self.deps.events.pod_event(&self.pod, EventType::Warning, "ResizeError", note);
+            self.memory.resizing.error = Some(error.to_owned());
+        }
+    }
+}

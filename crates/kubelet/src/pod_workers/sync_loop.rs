@@ -1,0 +1,404 @@
+//! The pods of this node: a worker for each that the API has, the end of those that it no longer has, and the tidying of
+//! what an earlier kubelet left. Nothing is ended for being unknown before the API told all that it knows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use component::events::EventType;
+use component::informer::{Change, Informer, Selection};
+use component::{Api, Context, ObjectKey};
+use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use retry::Backoff;
+use tokio::sync::{Notify, watch};
+use tokio::task::{Id, JoinSet};
+use tokio_util::sync::CancellationToken;
+
+use super::resize::amount;
+use super::{Worker, WorkerDeps};
+use crate::admission::{self, AdmissionQueue, Admitted, Recheck, Verdict};
+use crate::config::Config;
+use crate::eviction::{Conditions, refusal};
+use crate::lifecycle::REJECTED;
+use crate::node_shutdown;
+use crate::pod::{grace_period, is_mirror, uid};
+use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
+use crate::static_pods::{self, Step, Wanted, Writes};
+use crate::worker_registry::{Eviction, View, Workers};
+
+const GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
+const PRE_STOP: &str = "io.kubernetes.container.preStopHandler";
+/// Between attempts to tidy up.
+const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
+
+/// What the API said since it was last taken in.
+#[derive(Clone, Default)]
+struct Inbox(Arc<(Mutex<BTreeMap<String, View>>, Notify)>);
+
+impl Inbox {
+    fn put(&self, pod: &Arc<Pod>, gone: bool) {
+        let view = View { pod: pod.clone(), gone };
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        self.0.0.lock().unwrap_or_else(PoisonError::into_inner).insert(uid, view);
+        self.0.1.notify_one();
+    }
+
+    fn take(&self) -> BTreeMap<String, View> {
+        std::mem::take(&mut *self.0.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn note(&self, change: &Change<'_, Pod>) {
+        let replaced =
+            change.old.filter(|old| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid));
+        if let Some(old) = replaced {
+            self.put(old, true);
+        }
+        if let Some(new) = change.new {
+            self.put(new, false);
+        }
+    }
+}
+
+/// Follows the pods of a node.
+pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
+    let selection = Selection { fields: Some(format!("spec.nodeName={node}")), labels: None };
+    Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
+}
+
+pub(crate) struct Pods {
+    deps: Arc<WorkerDeps>,
+    shutdown: CancellationToken,
+    /// The node's pressure conditions.
+    pressure: watch::Receiver<Conditions>,
+    /// Whether the machine is shutting down.
+    ending: watch::Receiver<bool>,
+    manifests: watch::Receiver<Wanted>,
+    informer: Informer<Pod>,
+    workers: Workers,
+    inbox: Inbox,
+    tasks: JoinSet<()>,
+    running: BTreeMap<Id, String>,
+    /// Static pods that have a worker.
+    statics: BTreeMap<ObjectKey, Arc<Pod>>,
+    mirrors: Writes,
+    admission: AdmissionQueue,
+}
+
+impl Pods {
+    pub fn new(
+        context: &Context,
+        config: &Config,
+        deps: WorkerDeps,
+        informer: Informer<Pod>,
+        nodes: Informer<Node>,
+        workers: Workers,
+        (pressure, ending): (watch::Receiver<Conditions>, watch::Receiver<bool>),
+    ) -> Self {
+        let inbox = Inbox::default();
+        let notes = inbox.clone();
+        informer.on_change(move |change| notes.note(&change));
+        Self {
+            shutdown: context.shutdown.clone(),
+            pressure,
+            ending,
+            manifests: static_pods::follow(context, config),
+            informer,
+            workers,
+            inbox,
+            tasks: JoinSet::new(),
+            running: BTreeMap::new(),
+            statics: BTreeMap::new(),
+            mirrors: Writes::new(context.client.clone(), &config.node_name),
+            admission: AdmissionQueue::new(
+                context.client.clone(),
+                &config.node_name,
+                nodes,
+                deps.runtime.clone(),
+            ),
+            deps: Arc::new(deps),
+        }
+    }
+
+    /// Keeps pods until shutdown; they go on without us.
+    pub async fn run(mut self) {
+        let shutdown = self.shutdown.clone();
+        let mut backoff = CLEANUP_RETRY;
+        let mut tidy = Some(tokio::time::Instant::now());
+        let informer = self.informer.clone();
+        let synced = informer.synced();
+        tokio::pin!(synced);
+        let mut has_synced = false;
+        let mut recheck = None;
+
+        loop {
+            for (_, view) in self.inbox.take() {
+                self.take(view);
+            }
+            let wanted = self.manifests.borrow_and_update().clone();
+            self.follow_manifests(&wanted, has_synced);
+            // The pods that run already must all be known before a new one is compared with them.
+            if has_synced {
+                self.admit_queued(recheck.take());
+            }
+            let alarm = async {
+                match tidy.filter(|_| has_synced) {
+                    Some(at) => tokio::time::sleep_until(at).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = self.inbox.0.1.notified() => {}
+                Ok(()) = self.manifests.changed() => {}
+                () = self.mirrors.next() => {}
+                facts = self.admission.rechecked() => recheck = facts,
+                () = &mut synced, if !has_synced => {
+                    has_synced = true;
+                    // What the API told is in the inbox at the latest now, and its pods hold what they have.
+                    for (_, view) in self.inbox.take() {
+                        self.take(view);
+                    }
+                    let known: Vec<_> = self.workers.lock().keys().cloned().collect();
+                    self.deps.allocations.open(known);
+                }
+                Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
+                () = alarm => tidy = self.tidy().await.err().map(|error| {
+                    tracing::debug!(%error, "not tidied up; trying again");
+                    tokio::time::Instant::now() + backoff.next_delay()
+                }),
+            }
+        }
+    }
+
+    /// Brings static pods to their manifests, and what the API shows of them to the pods.
+    fn follow_manifests(&mut self, wanted: &Wanted, has_synced: bool) {
+        let shown = has_synced.then(|| {
+            let all = self.informer.list().into_iter().map(|pod| (ObjectKey::of(pod.as_ref()), pod));
+            all.filter(|(key, pod)| is_mirror(pod) || self.statics.contains_key(key)).collect()
+        });
+        for step in static_pods::plan(wanted, &self.statics, shown.as_ref()) {
+            match step {
+                Step::Start(pod) => {
+                    let key = ObjectKey::of(pod.as_ref());
+                    let shown = shown.as_ref().and_then(|shown| shown.get(&key)).cloned();
+                    self.statics.insert(key, pod.clone());
+                    // A static pod may be what serves the API, so it never waits for it. Those that are there when the
+                    // kubelet starts may be running, and are not checked.
+                    let node = self.admission.cached_node().filter(|_| has_synced);
+                    let verdict = node.map_or(Verdict::Admit, |node| self.evaluate(&pod, &node));
+                    self.conclude_admission(pod, verdict);
+                    shown.into_iter().for_each(|pod| self.take(View { pod, gone: false }));
+                    // The next pass creates its mirror pod; on a quiet node nothing else would trigger one.
+                    self.inbox.0.1.notify_one();
+                }
+                Step::End(pod) => {
+                    if let Some(handle) = self.workers.lock().get(uid(&pod)) {
+                        handle.view.send_if_modified(|view| !std::mem::replace(&mut view.gone, true));
+                    }
+                }
+                write => self.mirrors.begin(write),
+            }
+        }
+    }
+
+    fn take(&mut self, view: View) {
+        if is_mirror(&view.pod) {
+            // What becomes of a mirror ends no pod, and nobody starts one by making a mirror.
+            let own = self.statics.get(&ObjectKey::of(view.pod.as_ref()));
+            let is_own = own.is_some_and(|own| uid(own) == uid(&view.pod));
+            if let Some(handle) = self.workers.lock().get(uid(&view.pod)).filter(|_| is_own && !view.gone) {
+                handle.view.send_if_modified(|known| {
+                    !known.gone && {
+                        known.pod = view.pod;
+                        true
+                    }
+                });
+            }
+            return;
+        }
+        let uid = uid(&view.pod).to_owned();
+        {
+            let workers = self.workers.lock();
+            if let Some(handle) = workers.get(&uid) {
+                handle.view.send_replace(view);
+                return;
+            }
+        }
+        let was_queued = self.admission.remove(&uid);
+        if !view.gone && admission::is_new(&view.pod) {
+            self.admission.insert(view.pod);
+        } else if !view.gone || was_queued {
+            self.start(view, None);
+        }
+    }
+
+    /// Starts the queued pods that fit. The others are decided once a recheck covers them.
+    fn admit_queued(&mut self, recheck: Option<Recheck>) {
+        let cached = self.admission.cached_node();
+        for pod in self.admission.pods() {
+            let fresh =
+                recheck.as_ref().and_then(|facts| Some((&facts.node, *facts.has_sandbox.get(uid(&pod))?)));
+            let verdict = match (fresh, &cached) {
+                (Some((_, true)), _) => Verdict::Admit,
+                (Some((node, false)), _) => self.evaluate(&pod, node),
+                (None, Some(node)) if self.evaluate(&pod, node) == Verdict::Admit => Verdict::Admit,
+                // Younger pods wait too: they must not take what this one may turn out to be entitled to.
+                (None, _) => break,
+            };
+            self.admission.remove(uid(&pod));
+            self.conclude_admission(pod, verdict);
+        }
+        self.admission.start_recheck();
+    }
+
+    fn evaluate(&self, pod: &Pod, node: &Node) -> Verdict {
+        let devices = self.deps.devices.amounts().borrow().keys().cloned().collect();
+        admission::evaluate(pod, node, &self.admitted(), &devices)
+    }
+
+    /// The pods that count against a new one: those that have not finished and are not being evicted.
+    fn admitted(&self) -> Vec<Admitted> {
+        let mut pods = self.workers.active();
+        pods.retain(|pod| {
+            self.workers.lock().get(uid(pod)).is_some_and(|handle| handle.eviction.borrow().is_none())
+        });
+        let admitted = pods.into_iter().filter_map(|pod| {
+            // Until a worker has seen the runtime, the ledger has the spec's requests even if a resize to them is infeasible.
+            let (mut requests, reported) =
+                (self.deps.allocations.granted(uid(&pod))?, pod_rules::resources::requests(&pod));
+            requests.milli_cpu = requests.milli_cpu.min(reported.milli_cpu);
+            requests.memory = requests.memory.min(reported.memory);
+            Some(Admitted { pod, requests })
+        });
+        admitted.collect()
+    }
+
+    fn conclude_admission(&mut self, pod: Arc<Pod>, verdict: Verdict) {
+        let mut rejection = None;
+        match verdict {
+            Verdict::Admit => {}
+            Verdict::Preempt(victims) => victims.iter().for_each(|victim| self.preempt(victim)),
+            Verdict::Reject { reason, message } => rejection = Some(Eviction::rejection(&reason, &message)),
+        }
+        self.start(View { pod, gone: false }, rejection);
+    }
+
+    fn preempt(&self, victim: &Pod) {
+        let (reason, message) =
+            ("Preempting".to_owned(), "Preempted in order to admit critical pod".to_owned());
+        self.deps.events.pod_event(victim, EventType::Warning, &reason, &message);
+        self.workers.evict(
+            uid(victim),
+            Eviction { reason, message, grace: grace_period(victim), for_the_node: true },
+        );
+    }
+
+    /// Starts a pod's worker. That of a rejected pod only reports the rejection.
+    fn start(&mut self, view: View, rejection: Option<Eviction>) {
+        let uid = uid(&view.pod).to_owned();
+        let refusal = node_shutdown::refusal(*self.ending.borrow(), &view.pod)
+            .or_else(|| refusal(&self.pressure.borrow(), &view.pod))
+            .or(rejection)
+            .filter(|_| !view.gone);
+        if let Some(Eviction { reason, message, .. }) = &refusal {
+            let note = message.strip_prefix(REJECTED).unwrap_or(message);
+            self.deps.events.pod_event(&view.pod, EventType::Warning, reason, note);
+        }
+        self.deps.allocations.note(&uid, amount(&view.pod));
+        let (worker, handle) = Worker::new(self.deps.clone(), view);
+        handle.eviction.send_replace(refusal);
+        self.workers.lock().insert(uid.clone(), handle);
+        let task = self.tasks.spawn(worker.run());
+        self.running.insert(task.id(), uid);
+    }
+
+    fn ended(&mut self, ended: Result<(Id, ()), tokio::task::JoinError>) {
+        let id = match &ended {
+            Ok((id, ())) => *id,
+            Err(error) => error.id(),
+        };
+        let Some(uid) = self.running.remove(&id) else { return };
+        let Some(handle) = self.workers.lock().remove(&uid) else { return };
+        let view = handle.view.borrow().clone();
+        let key = ObjectKey::of(view.pod.as_ref());
+        let own = self.statics.get(&key).filter(|own| crate::pod::uid(own) == uid).cloned();
+        if let Err(error) = ended {
+            // It ended by a bug of ours; the pod must not suffer for it.
+            tracing::error!(uid, %error, "a pod's worker failed; another one takes over");
+            let pod = own.unwrap_or(view.pod);
+            self.start(View { pod, gone: view.gone }, handle.eviction.borrow().clone());
+        } else if own.is_some() {
+            self.statics.remove(&key);
+        }
+    }
+
+    /// Ends what the API does not know, and removes what nobody needs. The API has told all that it knows by now.
+    async fn tidy(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let unreadable = self.informer.unreadable();
+        // Of static pods the manifests say which there are, and they have workers.
+        let pods = self.informer.list();
+        let pods = pods.iter().filter(|pod| !is_mirror(pod));
+        let mut known: BTreeSet<String> = pods.map(|pod| uid(pod).to_owned()).collect();
+        known.extend(self.workers.lock().keys().cloned());
+        let runtime = &self.deps.runtime;
+        let mut orphans: BTreeMap<String, Pod> = BTreeMap::new();
+        for sandbox in runtime.sandboxes(None).await? {
+            note_orphan(&mut orphans, &known, &sandbox.labels);
+        }
+        for container in runtime.containers(None).await? {
+            if let Some(pod) = note_orphan(&mut orphans, &known, &container.labels) {
+                note_container(pod, &container.labels, &container.annotations);
+            }
+        }
+        known.extend(orphans.keys().cloned());
+        orphans.retain(|_, pod| !unreadable.contains(&ObjectKey::of(pod)));
+        for (uid, pod) in orphans {
+            tracing::info!(uid, pod = ?pod.metadata.name, "ending a pod that the API does not know");
+            self.start(View { pod: Arc::new(pod), gone: true }, None);
+        }
+        if let Some(pod) = unreadable.first() {
+            // Its UID is unknown, so any pod directory may be its.
+            return Err(format!("pod {pod} is unreadable").into());
+        }
+        self.deps.setup.remove_orphans(&known).await;
+        Ok(())
+    }
+}
+
+/// The pod that these labels are of, if the API does not know it.
+fn note_orphan<'a>(
+    orphans: &'a mut BTreeMap<String, Pod>,
+    known: &BTreeSet<String>,
+    labels: &cri::messages::StringMap,
+) -> Option<&'a mut Pod> {
+    let uid = labels.get(POD_UID).filter(|uid| !known.contains(*uid))?;
+    Some(orphans.entry(uid.clone()).or_insert_with(|| Pod {
+        metadata: ObjectMeta {
+            name: labels.get(POD_NAME).cloned(),
+            namespace: labels.get(POD_NAMESPACE).cloned(),
+            uid: Some(uid.clone()),
+            ..ObjectMeta::default()
+        },
+        spec: Some(PodSpec::default()),
+        status: None,
+    }))
+}
+
+/// As much of a container's spec as its end needs.
+fn note_container(pod: &mut Pod, labels: &cri::messages::StringMap, annotations: &cri::messages::StringMap) {
+    let Some(name) = labels.get(CONTAINER_NAME) else { return };
+    let spec = pod.spec.get_or_insert_default();
+    if let Some(grace) = annotations.get(GRACE).and_then(|grace| grace.parse().ok()) {
+        spec.termination_grace_period_seconds = Some(grace);
+    }
+    if spec.containers.iter().any(|known| known.name == *name) {
+        return;
+    }
+    let hook = annotations.get(PRE_STOP).and_then(|text| serde_json::from_str(text).ok());
+    let lifecycle = Some(k8s_openapi::api::core::v1::Lifecycle {
+        pre_stop: hook,
+        stop_signal: annotations.get(crate::podspec::stop_signal::ANNOTATION).cloned(),
+        ..k8s_openapi::api::core::v1::Lifecycle::default()
+    });
+    spec.containers.push(Container { name: name.clone(), lifecycle, ..Container::default() });
+}

@@ -1,0 +1,106 @@
+//! Pods on a machine that shuts down.
+
+use std::io;
+
+use host::logind::Inhibitor;
+use tokio::sync::mpsc;
+
+use super::*;
+use crate::config::shutdown::{Settings, Told};
+use crate::node_shutdown::Keeper;
+
+/// A machine that does what the test says, and writes down since when it need not wait.
+struct Machine {
+    says: mpsc::UnboundedReceiver<bool>,
+    held: watch::Sender<bool>,
+}
+
+#[async_trait]
+impl Inhibitor for Machine {
+    async fn hold(&mut self) -> io::Result<()> {
+        self.held.send_replace(true);
+        Ok(())
+    }
+
+    fn release(&mut self) {
+        self.held.send_replace(false);
+    }
+
+    async fn next(&mut self) -> io::Result<bool> {
+        self.says.recv().await.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+}
+
+/// Begins to follow a machine: what it says, and whether it waits.
+fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
+    let (say, says) = mpsc::unbounded_channel();
+    let (held, is_held) = watch::channel(false);
+    let told = Told { grace: Duration::from_secs(30), critical: Duration::from_secs(10), ..Told::default() };
+    let keeper = Keeper {
+        settings: Settings::new(&told).expect("sound"),
+        events: EventRecorder::new(&node.context, "node-1"),
+        workers: node.workers.clone(),
+        ending: node.ending.clone(),
+    };
+    node.context.tasks.spawn(async move { keeper.follow(&mut Machine { says, held }).await });
+    (say, is_held)
+}
+
+#[tokio::test(start_paused = true)]
+async fn pods_end_in_order_before_the_machine_does() {
+    let node = Node::new();
+    let (say, mut held) = follow(&node);
+    node.runtime.set_script(Script { stop: Duration::from_secs(1000), ..Script::default() });
+    let path = node.pod(json!({}), json!({"terminationGracePeriodSeconds": 600}));
+    let critical = "namespaces/default/pods/critical";
+    let container = json!({"name": "main", "image": "image:1", "imagePullPolicy": "IfNotPresent"});
+    let spec = json!({"nodeName": "node-1", "containers": [container], "priority": 2_000_001_000,
+        "terminationGracePeriodSeconds": 4});
+    node.api.put(critical, json!({"metadata": {"generation": 1, "uid": "c"}, "spec": spec}));
+    node.status(&path, "ready", is_ready).await;
+    node.status(critical, "ready", is_ready).await;
+    let begun = node.seconds();
+    say.send(true).expect("it is heard");
+    let ended = |status: &Value| status.pointer("/containerStatuses/0/state/terminated").is_some();
+    let status = node.status(&path, "ended", ended).await;
+    assert!((20..=21).contains(&(node.seconds() - begun)), "the critical ones' 10 s are not its own");
+    assert_eq!((&status["phase"], &status["reason"]), (&json!("Failed"), &json!("Terminated")));
+    assert_eq!(status["message"], "Pod was terminated in response to imminent node shutdown.");
+    let conditions = status["conditions"].as_array().expect("a list");
+    assert!(
+        conditions
+            .iter()
+            .any(|found| found["type"] == "DisruptionTarget" && found["reason"] == "TerminationByKubelet")
+    );
+    assert!(*held.borrow(), "the machine waits for the others");
+    held.wait_for(|held| !held).await.expect("it lives");
+    assert!((24..=26).contains(&(node.seconds() - begun)), "{}", node.seconds() - begun);
+    assert_eq!(node.api.get(critical).expect("it stays")["status"]["reason"], "Terminated");
+    assert_eq!(node.events("NodeShutdown"), ["Shutdown manager detected shutdown event"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_begins_while_the_machine_shuts_down() {
+    let node = Node::new();
+    let (say, mut held) = follow(&node);
+    say.send(true).expect("it is heard");
+    node.ending.subscribe().wait_for(|ending| *ending).await.expect("it lives");
+    let path = node.pod(json!({}), json!({}));
+    let status = node.status(&path, "refused", |status| status["phase"] == "Failed").await;
+    assert_eq!(
+        (&status["reason"], &status["message"]),
+        (&json!("NodeShutdown"), &json!("Pod was rejected: Pod was rejected as the node is shutting down."))
+    );
+    assert!(
+        node.events("NodeShutdown").contains(&"Pod was rejected as the node is shutting down.".to_owned())
+    );
+    say.send(false).expect("it is heard");
+    node.ending.subscribe().wait_for(|ending| !*ending).await.expect("it lives");
+    held.wait_for(|held| *held).await.expect("the next shutdown waits again");
+    node.api.delete_pod(&path, 0);
+    let later = "namespaces/default/pods/later";
+    let container = json!({"name": "main", "image": "image:1", "imagePullPolicy": "IfNotPresent"});
+    let spec = json!({"nodeName": "node-1", "containers": [container]});
+    node.api.put(later, json!({"metadata": {"generation": 1, "uid": "l"}, "spec": spec}));
+    node.status(later, "ready", is_ready).await;
+}

@@ -1,0 +1,217 @@
+//! The probers of one pod's containers: started with a container, gone with it, and what they found.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api_machinery::entropy::Entropy;
+use component::events::EventType;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe as ProbeSpec};
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::{Counts, Outcome, Prober, Subject, Target, Verdict};
+use crate::events::EventRecorder;
+use crate::lifecycle::{Container, Memory, Probe, Probed, RuntimePod, State};
+use crate::pod::{is_sidecar, spec};
+use crate::runtime::Runtime;
+use crate::worker_registry::{Signal, Signals};
+
+/// Which prober: the container's name and id, and the kind.
+type Key = (String, Probe, String);
+
+/// What a prober has to tell; an untold older message is replaced.
+#[derive(Default)]
+struct News {
+    verdict: Option<Verdict>,
+    outcome: Option<Outcome>,
+}
+
+type Board = Arc<Mutex<BTreeMap<Key, News>>>;
+
+/// Runs probes, and counts their results.
+pub(crate) struct ProbeManager {
+    pub runtime: Arc<dyn Runtime>,
+    pub events: EventRecorder,
+    pub entropy: Entropy,
+    pub counts: Counts,
+}
+
+/// The probers of one pod.
+pub(crate) struct Probing {
+    manager: Arc<ProbeManager>,
+    signals: Arc<Signals>,
+    board: Board,
+    tasks: JoinSet<()>,
+    running: BTreeMap<Key, AbortHandle>,
+    /// The first pass finds the containers that ran before this kubelet. Only their probes are spread out.
+    is_first_pass: bool,
+}
+
+impl Probing {
+    pub fn new(manager: Arc<ProbeManager>, signals: Arc<Signals>) -> Self {
+        Self {
+            manager,
+            signals,
+            board: Board::default(),
+            tasks: JoinSet::new(),
+            running: BTreeMap::new(),
+            is_first_pass: true,
+        }
+    }
+
+    /// Starts and stops probers as containers come and go.
+    pub fn adjust(
+        &mut self,
+        memory: &mut Memory,
+        pod: &Pod,
+        runtime: &RuntimePod,
+        pod_ips: &[String],
+        ending: bool,
+        now: Timestamp,
+    ) {
+        while self.tasks.try_join_next().is_some() {}
+        let mut wanted: BTreeMap<Key, (ContainerSpec, ProbeSpec, Container)> = BTreeMap::new();
+        let init = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
+        for container in init.chain(&spec(pod).containers) {
+            let Some(found) = runtime.newest(&container.name).filter(|found| found.state == State::Running)
+            else {
+                continue;
+            };
+            let started = remember(memory, pod, container, found).started;
+            for (kind, probe) in probes_now(container, started, ending) {
+                let key = (container.name.clone(), kind, found.id.clone());
+                wanted.insert(key, (container.clone(), probe.clone(), found.clone()));
+            }
+        }
+        self.running.retain(|key, handle| {
+            let keep = wanted.contains_key(key);
+            if !keep {
+                handle.abort();
+            }
+            keep
+        });
+        let ip = pod_ips.first().map_or("", String::as_str);
+        for (key, probed) in wanted {
+            if !self.running.contains_key(&key) {
+                let subject = Subject::new(pod, &probed.0.name, word(key.1));
+                self.start(key, probed, ip, subject, now);
+            }
+        }
+        self.is_first_pass = false;
+    }
+
+    fn start(
+        &mut self,
+        key: Key,
+        (container, probe, found): (ContainerSpec, ProbeSpec, Container),
+        ip: &str,
+        subject: Subject,
+        now: Timestamp,
+    ) {
+        let since = found.started_at.unwrap_or(now);
+        let prober = Prober {
+            kind: key.1,
+            container,
+            spec: probe,
+            target: Target { container_id: found.id, pod_ip: ip.to_owned() },
+            age: Duration::try_from(now.duration_since(since)).unwrap_or(Duration::ZERO),
+            jitter: if self.is_first_pass { self.manager.entropy.unit_f64() } else { 0.0 },
+            counts: (self.manager.counts.clone(), subject),
+        };
+        let (board, signals, own) = (self.board.clone(), self.signals.clone(), key.clone());
+        let runtime = self.manager.runtime.clone();
+        let tell = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
+            let mut board = board.lock().unwrap_or_else(PoisonError::into_inner);
+            let news = board.entry(own.clone()).or_default();
+            news.verdict = verdict.or(news.verdict);
+            news.outcome = outcome.or(news.outcome.take());
+            signals.raise(Signal::Probes);
+        };
+        let handle = self.tasks.spawn(async move { prober.run(runtime.as_ref(), tell).await });
+        self.running.insert(key, handle);
+    }
+
+    /// Drops the metrics of a pod that is gone.
+    pub fn forget(&self, uid: &str) {
+        self.manager.counts.forget(uid);
+    }
+
+    /// Takes in what probers found.
+    pub fn heed(&mut self, memory: &mut Memory, pod: &Pod) {
+        let news = std::mem::take(&mut *self.board.lock().unwrap_or_else(PoisonError::into_inner));
+        for ((name, kind, id), news) in news {
+            let Some(probed) = memory.containers.get_mut(&name).and_then(|memory| memory.probed.as_mut())
+            else {
+                continue;
+            };
+            if probed.id != id {
+                continue;
+            }
+            let event = match news.outcome {
+                Some(Outcome::Failure(message)) => Some(("Unhealthy", format!("failed: {message}"))),
+                Some(Outcome::Warning(message)) => Some(("ProbeWarning", format!("warning: {message}"))),
+                Some(Outcome::Unknown(error)) => {
+                    Some(("Unhealthy", format!("errored and resulted in unknown state: {error}")))
+                }
+                Some(Outcome::Success) | None => None,
+            };
+            if let Some((reason, note)) = event {
+                let note = format!("{} probe {note}", word(kind));
+                self.manager.events.container_event(pod, &name, EventType::Warning, reason, note);
+            }
+            match (kind, news.verdict) {
+                (_, None) | (Probe::Liveness, Some(Verdict::Good)) => {}
+                (Probe::Startup, Some(Verdict::Good)) => probed.started = true,
+                (Probe::Readiness, Some(verdict)) => probed.ready = verdict == Verdict::Good,
+                (Probe::Liveness | Probe::Startup, Some(Verdict::Bad)) => probed.failed = Some(kind),
+            }
+        }
+    }
+}
+
+fn word(kind: Probe) -> &'static str {
+    match kind {
+        Probe::Liveness => "Liveness",
+        Probe::Readiness => "Readiness",
+        Probe::Startup => "Startup",
+    }
+}
+
+/// What is known of a container's probes. Of one that ran before this kubelet did, the API remembers the rest, so that a
+/// restart of the kubelet takes no pod out of its services.
+fn remember<'a>(
+    memory: &'a mut Memory,
+    pod: &Pod,
+    container: &ContainerSpec,
+    found: &Container,
+) -> &'a Probed {
+    let memory = memory.containers.entry(container.name.clone()).or_default();
+    if memory.probed.as_ref().is_none_or(|probed| probed.id != found.id) {
+        let status = pod.status.as_ref();
+        let regular = status.and_then(|status| status.container_statuses.as_ref());
+        let init = status.and_then(|status| status.init_container_statuses.as_ref());
+        let mut all = regular.into_iter().chain(init).flatten();
+        let same = |id: &str| id.rsplit('/').next() == Some(found.id.as_str());
+        let known = all.find(|known| known.container_id.as_deref().is_some_and(same));
+        memory.probed = Some(Probed {
+            id: found.id.clone(),
+            started: container.startup_probe.is_none()
+                || known.is_some_and(|known| known.started == Some(true)),
+            ready: container.readiness_probe.is_none() || known.is_some_and(|known| known.ready),
+            failed: None,
+        });
+    }
+    memory.probed.as_ref().expect("it was just set")
+}
+
+/// Until a container has started it is asked about nothing else; one that is to end is not restarted any more.
+fn probes_now(container: &ContainerSpec, started: bool, ending: bool) -> Vec<(Probe, &ProbeSpec)> {
+    let startup = container.startup_probe.as_ref().filter(|_| !ending).map(|probe| (Probe::Startup, probe));
+    let liveness = container.liveness_probe.as_ref().filter(|_| !ending && started);
+    let readiness = container.readiness_probe.as_ref().filter(|_| started);
+    let startup = startup.filter(|_| !started);
+    let rest = liveness.map(|probe| (Probe::Liveness, probe)).into_iter();
+    let rest = rest.chain(readiness.map(|probe| (Probe::Readiness, probe)));
+    startup.into_iter().chain(rest).collect()
+}

@@ -1,0 +1,456 @@
+//! The container runtime behind a trait, so that workers run against a fake in tests, and what it says about a pod in
+//! the kubelet's own terms.
+
+mod exec_cleanup;
+#[cfg(test)]
+pub(crate) mod fake;
+mod pull_progress;
+mod snapshots;
+mod termination_message;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cri::Error;
+use cri::messages::*;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use host::cgroup::Driver;
+use jiff::Timestamp;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::lifecycle::{Container, RuntimePod, Sandbox, State};
+use crate::podspec::RESOURCES;
+
+pub use self::pull_progress::Progress;
+
+/// Names a pod's containers and sandboxes in the runtime.
+pub const POD_UID: &str = "io.kubernetes.pod.uid";
+pub(crate) const POD_NAME: &str = "io.kubernetes.pod.name";
+pub(crate) const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
+pub(crate) const CONTAINER_NAME: &str = "io.kubernetes.container.name";
+const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
+const HASH: &str = "io.kubernetes.container.hash";
+/// A runtime that does not know a stream says so within this time.
+const REFUSAL: Duration = Duration::from_millis(200);
+/// Changes that wait to be looked at; beyond them the runtime waits.
+const WAITING: usize = 64;
+
+/// Something that may have changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Changed {
+    /// This container or sandbox ended, which the runtime's own lists may show a little later.
+    Ended(String),
+    /// Something else, which the lists show already.
+    Other,
+}
+
+/// A stream that the runtime is to serve.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StreamRequest {
+    /// A command.
+    Exec(ExecRequest),
+    /// A container's own process.
+    Attach(AttachRequest),
+    /// Ports of a sandbox.
+    PortForward(PortForwardRequest),
+}
+
+/// A container runtime. The calls are the CRI's.
+#[async_trait]
+pub trait Runtime: Send + Sync {
+    /// Its name and version.
+    async fn version(&self) -> Result<VersionResponse, Error>;
+    /// Its conditions and features; with `verbose`, also its own details.
+    async fn status(&self, verbose: bool) -> Result<StatusResponse, Error>;
+    /// Who makes cgroups, containers' included; `None` when the runtime does not tell.
+    async fn cgroup_driver(&self) -> Result<Option<Driver>, Error> {
+        Ok(None)
+    }
+    /// Makes a sandbox.
+    async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, Error>;
+    /// Stops a sandbox and what runs in it.
+    async fn stop_sandbox(&self, id: &str) -> Result<(), Error>;
+    /// Removes a sandbox and what is in it.
+    async fn remove_sandbox(&self, id: &str) -> Result<(), Error>;
+    /// One sandbox.
+    async fn sandbox(&self, id: &str) -> Result<PodSandboxStatus, Error>;
+    /// The runtime's own details of a sandbox, if it has any.
+    async fn sandbox_info(&self, _id: &str) -> Result<StringMap, Error> {
+        Ok(StringMap::new())
+    }
+    /// Sandboxes of one pod, or all.
+    async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error>;
+    /// Makes a container.
+    async fn create_container(&self, request: CreateContainerRequest) -> Result<String, Error>;
+    /// Starts a container.
+    async fn start_container(&self, id: &str) -> Result<(), Error>;
+    /// Ends a container, by force after `seconds`.
+    async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error>;
+    /// Sends a signal to a container and waits up to `timeout` for it to exit. Only containerd implements this.
+    async fn signal_container(&self, _id: &str, _signal: u32, _timeout: Duration) -> Result<(), Error> {
+        Err(Error::Unimplemented("signalling containers".to_owned()))
+    }
+    /// Removes a container.
+    async fn remove_container(&self, id: &str) -> Result<(), Error>;
+    /// Changes what a container may use.
+    async fn update_container(&self, id: &str, resources: LinuxContainerResources) -> Result<(), Error>;
+    /// Bytes of memory that a container uses and cannot give back at once.
+    async fn memory_in_use(&self, id: &str) -> Result<u64, Error>;
+    /// Containers of one pod, or all.
+    async fn containers(&self, uid: Option<&str>) -> Result<Vec<cri::messages::Container>, Error>;
+    /// One container, with the runtime's own details when asked for.
+    async fn container(&self, id: &str, verbose: bool) -> Result<ContainerStatusResponse, Error>;
+    /// Makes the runtime go on with a new log file, after the old one was moved.
+    async fn reopen_log(&self, id: &str) -> Result<(), Error>;
+    /// Runs a command in a container.
+    async fn exec(&self, request: ExecSyncRequest) -> Result<ExecSyncResponse, Error>;
+    /// The address at which the runtime serves a stream, once.
+    async fn open_stream(&self, wanted: StreamRequest) -> Result<String, Error>;
+    /// Sees to it that clients that write to commands in a container hear of their end, for as long as this is polled. It may
+    /// have nothing to do.
+    async fn release_commands(&self, _container: &str) -> Result<(), Error> {
+        Ok(())
+    }
+    /// An image, if it is there.
+    async fn image(&self, name: &str) -> Result<Option<Image>, Error>;
+    /// Fetches an image.
+    async fn pull(&self, request: PullImageRequest) -> Result<String, Error>;
+    /// How far the pull of an image is that is under way; `None` when the runtime does not tell.
+    async fn progress(&self, repository: &str) -> Result<Option<Progress>, Error>;
+    /// Images on this node.
+    async fn images(&self) -> Result<Vec<Image>, Error>;
+    /// Removes an image.
+    async fn remove_image(&self, id: &str) -> Result<(), Error>;
+    /// The directories that an image consists of, the first one hiding the others. They stay until the view is removed.
+    /// `None` when the runtime does not tell: then it mounts images into containers itself.
+    async fn view_image(&self, image: &str, key: &str) -> Result<Option<Vec<PathBuf>>, Error>;
+    /// Removes a view of an image.
+    async fn remove_view(&self, key: &str) -> Result<(), Error>;
+    /// What the containers of one pod, or all, use.
+    async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error>;
+    /// The disks of images and of containers' own files.
+    async fn filesystems(&self) -> Result<ImageFsInfoResponse, Error>;
+    /// A message whenever something may have changed, until the runtime goes away. An error when the runtime offers
+    /// no such thing or is away.
+    async fn changes(
+        &self,
+        tasks: &TaskTracker,
+        stop: CancellationToken,
+    ) -> Result<mpsc::Receiver<Changed>, Error>;
+}
+
+fn by_uid(uid: Option<&str>) -> StringMap {
+    uid.map(|uid| (POD_UID.to_owned(), uid.to_owned())).into_iter().collect()
+}
+
+#[async_trait]
+impl Runtime for cri::Client {
+    async fn version(&self) -> Result<VersionResponse, Error> {
+        self.version(VersionRequest::default()).await
+    }
+
+    async fn status(&self, verbose: bool) -> Result<StatusResponse, Error> {
+        self.status(StatusRequest { verbose }).await
+    }
+
+    async fn cgroup_driver(&self) -> Result<Option<Driver>, Error> {
+        let said = match self.runtime_config(RuntimeConfigRequest {}).await {
+            Err(Error::Unimplemented(_)) => return Ok(None),
+            said => said?.linux,
+        };
+        Ok(said.map(|linux| match linux.cgroup_driver() {
+            CgroupDriver::Systemd => Driver::Systemd,
+            CgroupDriver::Cgroupfs => Driver::Cgroupfs,
+        }))
+    }
+
+    async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, Error> {
+        Ok(self.run_pod_sandbox(request).await?.pod_sandbox_id)
+    }
+
+    async fn stop_sandbox(&self, id: &str) -> Result<(), Error> {
+        let request = StopPodSandboxRequest { pod_sandbox_id: id.to_owned() };
+        gone_is_fine(self.stop_pod_sandbox(request).await.map(drop))
+    }
+
+    async fn remove_sandbox(&self, id: &str) -> Result<(), Error> {
+        let request = RemovePodSandboxRequest { pod_sandbox_id: id.to_owned() };
+        gone_is_fine(self.remove_pod_sandbox(request).await.map(drop))
+    }
+
+    async fn sandbox(&self, id: &str) -> Result<PodSandboxStatus, Error> {
+        let request = PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
+        let status = self.pod_sandbox_status(request).await?.status;
+        status.ok_or_else(|| Error::NotFound(format!("sandbox {id}")))
+    }
+
+    async fn sandbox_info(&self, id: &str) -> Result<StringMap, Error> {
+        let request = PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: true };
+        Ok(self.pod_sandbox_status(request).await?.info)
+    }
+
+    async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error> {
+        let filter = PodSandboxFilter { label_selector: by_uid(uid), ..PodSandboxFilter::default() };
+        Ok(self.list_pod_sandbox(ListPodSandboxRequest { filter: Some(filter) }).await?.items)
+    }
+
+    async fn create_container(&self, request: CreateContainerRequest) -> Result<String, Error> {
+        Ok(cri::Client::create_container(self, request).await?.container_id)
+    }
+
+    async fn start_container(&self, id: &str) -> Result<(), Error> {
+        let request = StartContainerRequest { container_id: id.to_owned() };
+        cri::Client::start_container(self, request).await.map(drop)
+    }
+
+    async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error> {
+        let request = StopContainerRequest { container_id: id.to_owned(), timeout: seconds };
+        gone_is_fine(cri::Client::stop_container(self, request).await.map(drop))
+    }
+
+    async fn signal_container(&self, id: &str, signal: u32, timeout: Duration) -> Result<(), Error> {
+        gone_is_fine(
+            self.kill_task(KillTaskRequest { container_id: id.to_owned(), signal }).await.map(drop),
+        )?;
+        let request = ProcessRequest { container_id: id.to_owned(), exec_id: String::new() };
+        let exited = tokio::time::timeout(timeout, self.wait_task(request, timeout)).await;
+        exited.map_or(Ok(()), |result| gone_is_fine(result.map(drop)))
+    }
+
+    async fn remove_container(&self, id: &str) -> Result<(), Error> {
+        let request = RemoveContainerRequest { container_id: id.to_owned() };
+        gone_is_fine(cri::Client::remove_container(self, request).await.map(drop))
+    }
+
+    async fn update_container(&self, id: &str, resources: LinuxContainerResources) -> Result<(), Error> {
+        let request = UpdateContainerResourcesRequest {
+            container_id: id.to_owned(),
+            linux: Some(resources),
+            annotations: StringMap::new(),
+        };
+        self.update_container_resources(request).await.map(drop)
+    }
+
+    async fn memory_in_use(&self, id: &str) -> Result<u64, Error> {
+        let answer = self.container_stats(ContainerStatsRequest { container_id: id.to_owned() }).await?;
+        let memory = answer.stats.and_then(|stats| stats.memory).unwrap_or_default();
+        Ok(memory.working_set_bytes.map_or(0, |bytes| bytes.value))
+    }
+
+    async fn containers(&self, uid: Option<&str>) -> Result<Vec<cri::messages::Container>, Error> {
+        let filter = ContainerFilter { label_selector: by_uid(uid), ..ContainerFilter::default() };
+        Ok(self.list_containers(ListContainersRequest { filter: Some(filter) }).await?.containers)
+    }
+
+    async fn container(&self, id: &str, verbose: bool) -> Result<ContainerStatusResponse, Error> {
+        self.container_status(ContainerStatusRequest { container_id: id.to_owned(), verbose }).await
+    }
+
+    async fn reopen_log(&self, id: &str) -> Result<(), Error> {
+        self.reopen_container_log(ReopenContainerLogRequest { container_id: id.to_owned() }).await.map(drop)
+    }
+
+    async fn exec(&self, request: ExecSyncRequest) -> Result<ExecSyncResponse, Error> {
+        self.exec_sync(request).await
+    }
+
+    async fn open_stream(&self, wanted: StreamRequest) -> Result<String, Error> {
+        let opened = match wanted {
+            StreamRequest::Exec(request) => self.open_exec(request).await,
+            StreamRequest::Attach(request) => self.open_attach(request).await,
+            StreamRequest::PortForward(request) => self.open_port_forward(request).await,
+        };
+        Ok(opened?.url)
+    }
+
+    async fn release_commands(&self, container: &str) -> Result<(), Error> {
+        exec_cleanup::release(self, container).await
+    }
+
+    async fn image(&self, name: &str) -> Result<Option<Image>, Error> {
+        let image = ImageSpec { image: name.to_owned(), ..ImageSpec::default() };
+        Ok(self.image_status(ImageStatusRequest { image: Some(image), verbose: false }).await?.image)
+    }
+
+    async fn pull(&self, request: PullImageRequest) -> Result<String, Error> {
+        Ok(self.pull_image(request).await?.image_ref)
+    }
+
+    async fn progress(&self, repository: &str) -> Result<Option<Progress>, Error> {
+        pull_progress::of(self, repository).await
+    }
+
+    async fn images(&self) -> Result<Vec<Image>, Error> {
+        Ok(self.list_images(ListImagesRequest::default()).await?.images)
+    }
+
+    async fn remove_image(&self, id: &str) -> Result<(), Error> {
+        let image = ImageSpec { image: id.to_owned(), ..ImageSpec::default() };
+        gone_is_fine(
+            cri::Client::remove_image(self, RemoveImageRequest { image: Some(image) }).await.map(drop),
+        )
+    }
+
+    async fn view_image(&self, image: &str, key: &str) -> Result<Option<Vec<PathBuf>>, Error> {
+        snapshots::view(self, image, key).await
+    }
+
+    async fn remove_view(&self, key: &str) -> Result<(), Error> {
+        gone_is_fine(snapshots::remove(self, key).await)
+    }
+
+    async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error> {
+        let filter = ContainerStatsFilter { label_selector: by_uid(uid), ..ContainerStatsFilter::default() };
+        Ok(self.list_container_stats(ListContainerStatsRequest { filter: Some(filter) }).await?.stats)
+    }
+
+    async fn filesystems(&self) -> Result<ImageFsInfoResponse, Error> {
+        self.image_fs_info(ImageFsInfoRequest {}).await
+    }
+
+    async fn changes(
+        &self,
+        tasks: &TaskTracker,
+        stop: CancellationToken,
+    ) -> Result<mpsc::Receiver<Changed>, Error> {
+        let (sender, receiver) = mpsc::channel(WAITING);
+        let client = self.clone();
+        match opened(async move { client.get_container_events().await }.boxed()).await {
+            Ok(stream) => forward(tasks, stop, stream, sender, |_| Some(Changed::Other)),
+            Err(error) if error.is_unimplemented() => {
+                let filters = ["/tasks/exit", "/tasks/oom"]
+                    .map(|topic| format!("topic==\"{topic}\",namespace==k8s.io"));
+                let (client, request) = (self.clone(), SubscribeRequest { filters: filters.into() });
+                let stream =
+                    opened(async move { client.subscribe_containerd(request).await }.boxed()).await?;
+                // What was run beside a container's own process (a probe's command) changes nothing.
+                forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Ended));
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(receiver)
+    }
+}
+
+fn gone_is_fine(result: Result<(), Error>) -> Result<(), Error> {
+    match result {
+        Err(error) if error.is_not_found() => Ok(()),
+        other => other,
+    }
+}
+
+type Opening<T> = BoxFuture<'static, Result<cri::Streaming<T>, Error>>;
+
+/// A stream that was not refused. Runtimes answer with their first event, for which nobody may wait: on a quiet node it
+/// can be hours away.
+async fn opened<T: Send + 'static>(mut stream: Opening<T>) -> Result<Opening<T>, Error> {
+    match tokio::time::timeout(REFUSAL, &mut stream).await {
+        Ok(answer) => answer.map(|stream| std::future::ready(Ok(stream)).boxed()),
+        Err(_) => Ok(stream),
+    }
+}
+
+fn forward<T: Send + 'static>(
+    tasks: &TaskTracker,
+    stop: CancellationToken,
+    stream: Opening<T>,
+    sender: mpsc::Sender<Changed>,
+    read: fn(T) -> Option<Changed>,
+) {
+    tasks.spawn(async move {
+        let follow = async {
+            let Ok(mut stream) = stream.await else { return };
+            while let Ok(Some(message)) = stream.next().await {
+                let Some(changed) = read(message) else { continue };
+                if sender.send(changed).await.is_err() {
+                    return;
+                }
+            }
+        };
+        // The receiver learns of the end by the sender's drop.
+        stop.run_until_cancelled(follow).await;
+    });
+}
+
+/// What the runtime has of one pod. What disappears between the list and the question about it is left out.
+///
+/// # Errors
+/// The runtime does not answer.
+pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Error> {
+    let mut pod = RuntimePod::default();
+    for listed in runtime.sandboxes(Some(uid)).await? {
+        match runtime.sandbox(&listed.id).await {
+            Ok(status) => pod.sandboxes.push(sandbox(&status)),
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    for listed in runtime.containers(Some(uid)).await? {
+        match runtime.container(&listed.id, false).await {
+            Ok(answer) => {
+                let status = answer.status.unwrap_or_default();
+                let message = termination_message::read(&status);
+                pod.containers.push(container(&status, &listed.pod_sandbox_id, message));
+            }
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    pod.sort();
+    Ok(pod)
+}
+
+fn sandbox(status: &PodSandboxStatus) -> Sandbox {
+    let network = status.network.clone().unwrap_or_default();
+    let more = network.additional_ips.into_iter().map(|ip| ip.ip);
+    let options = status.linux.as_ref().and_then(|linux| linux.namespaces.as_ref()?.options.as_ref());
+    Sandbox {
+        id: status.id.clone(),
+        ready: status.state() == PodSandboxState::SandboxReady,
+        attempt: status.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
+        created_at: nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
+        ips: std::iter::once(network.ip).chain(more).filter(|ip| !ip.is_empty()).collect(),
+        host_users: options.is_some_and(|options| {
+            options.userns_options.as_ref().is_none_or(|users| users.mode() != NamespaceMode::Pod)
+        }),
+    }
+}
+
+fn container(status: &ContainerStatus, sandbox: &str, message: String) -> Container {
+    let image = status.image.as_ref().map(|image| image.image.clone()).unwrap_or_default();
+    let noted = |key: &str| status.annotations.get(key).cloned().unwrap_or_default();
+    let attempt = status.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
+    let recursive = status.mounts.iter().filter(|mount| mount.recursive_read_only);
+    Container {
+        id: status.id.clone(),
+        name: status.labels.get(CONTAINER_NAME).cloned().unwrap_or_default(),
+        sandbox: sandbox.to_owned(),
+        state: match status.state() {
+            ContainerState::ContainerCreated => State::Created,
+            ContainerState::ContainerRunning => State::Running,
+            ContainerState::ContainerExited => State::Exited,
+            ContainerState::ContainerUnknown => State::Unknown,
+        },
+        restart_count: noted(RESTART_COUNT).parse().unwrap_or(attempt),
+        created_at: nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
+        started_at: nanos(status.started_at),
+        finished_at: nanos(status.finished_at),
+        exit_code: status.exit_code,
+        reason: status.reason.clone(),
+        message,
+        image,
+        image_id: status.image_ref.clone(),
+        hash: noted(HASH),
+        resources: status.annotations.get(RESOURCES).and_then(|text| serde_json::from_str(text).ok()),
+        log_path: status.log_path.clone(),
+        recursive_read_only: recursive.map(|mount| mount.container_path.clone()).collect(),
+        user: status.user.clone().and_then(|user| user.linux),
+    }
+}
+
+fn nanos(value: i64) -> Option<Timestamp> {
+    (value > 0).then(|| Timestamp::from_nanosecond(i128::from(value)).ok()).flatten()
+}

@@ -1,0 +1,74 @@
+//! The message in a terminated container's status.
+
+use std::io::{Read, Seek, SeekFrom};
+use std::path::Path;
+
+use cri::messages::{ContainerState, ContainerStatus};
+
+const PATH_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePath";
+const POLICY_ANNOTATION: &str = "io.kubernetes.container.terminationMessagePolicy";
+/// Upstream's limits for a message from the file, and for one from the log.
+const FILE_BYTES: usize = 4096;
+const LOG_BYTES: usize = 2048;
+const LOG_LINES: usize = 80;
+/// How much of the log file is read. Each record has a prefix, and holds up to 16 KiB.
+const LOG_WINDOW: usize = 32 << 10;
+
+/// The runtime's message, followed by the termination file or, if the policy allows it, by the end of the log.
+pub(crate) fn read(status: &ContainerStatus) -> String {
+    if status.state() != ContainerState::ContainerExited {
+        return String::new();
+    }
+    let path = status.annotations.get(PATH_ANNOTATION).map(String::as_str).unwrap_or_default();
+    let mount = status.mounts.iter().find(|mount| !path.is_empty() && mount.container_path == path);
+    let mut message = mount.map(|mount| tail(Path::new(&mount.host_path), FILE_BYTES)).unwrap_or_default();
+    let policy = status.annotations.get(POLICY_ANNOTATION).map(String::as_str);
+    if message.is_empty() && policy == Some("FallbackToLogsOnError") && status.exit_code != 0 {
+        let log = crate::log_reader::plain(&tail(Path::new(&status.log_path), LOG_WINDOW));
+        let length: usize = log.split_inclusive('\n').rev().take(LOG_LINES).map(str::len).sum();
+        message = log[log.ceil_char_boundary(log.len() - length.min(LOG_BYTES))..].to_owned();
+    }
+    let separator = if status.message.is_empty() || message.is_empty() { "" } else { ": " };
+    format!("{}{separator}{message}", status.message)
+}
+
+/// The last `limit` bytes of a file; nothing when it cannot be read.
+fn tail(path: &Path, limit: usize) -> String {
+    let read = || -> std::io::Result<Vec<u8>> {
+        let mut file = std::fs::File::open(path)?;
+        let length = file.metadata()?.len();
+        file.seek(SeekFrom::Start(length.saturating_sub(limit as u64)))?;
+        let mut bytes = Vec::new();
+        file.take(limit as u64).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_from_the_log_keeps_its_bytes() {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        let message = |log: &str, runtime: &str| {
+            std::fs::write(file.path(), log).expect("written");
+            read(&ContainerStatus {
+                state: ContainerState::ContainerExited.into(),
+                exit_code: 1,
+                message: runtime.to_owned(),
+                log_path: file.path().to_string_lossy().into_owned(),
+                annotations: [(POLICY_ANNOTATION.to_owned(), "FallbackToLogsOnError".to_owned())].into(),
+                ..ContainerStatus::default()
+            })
+        };
+        let record = |tag: &str, text: &str| format!("2026-01-01T00:00:00.000000001Z stdout {tag} {text}\n");
+        assert_eq!(message(&record("P", "DONE"), ""), "DONE");
+        assert_eq!(message(&record("F", "DONE"), "killed"), "killed: DONE\n");
+        assert_eq!(message("", "no such file"), "no such file");
+        let line = "x".repeat(20);
+        assert_eq!(message(&record("F", &line).repeat(999), ""), format!("{line}\n").repeat(LOG_LINES));
+        assert_eq!(message(&record("P", &"y".repeat(9000)), ""), "y".repeat(LOG_BYTES));
+    }
+}

@@ -1,0 +1,39 @@
+//! RuntimeClass lookup.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+use component::Api;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::node::v1::RuntimeClass;
+use kube::Client;
+
+use crate::api::request;
+use crate::pod::spec;
+
+/// Resolves RuntimeClasses to runtime handlers.
+pub(crate) struct RuntimeClassManager {
+    pub client: Client,
+    /// Handlers by class name.
+    pub handlers: Mutex<BTreeMap<String, String>>,
+}
+
+impl RuntimeClassManager {
+    /// The runtime's own name for what the pod's class stands for. A class never changes its handler, so that one that was read
+    /// once holds while the API is away.
+    pub async fn handler(&self, pod: &Pod) -> Result<String, String> {
+        let Some(class) = spec(pod).runtime_class_name.as_deref().filter(|class| !class.is_empty()) else {
+            return Ok(String::new());
+        };
+        let known = || self.handlers.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(handler) = known().get(class).cloned() {
+            return Ok(handler);
+        }
+        let api = Api::<RuntimeClass>::all(self.client.clone());
+        let found = request(api.get_opt(class)).await;
+        let found = found.and_then(|found| found.ok_or_else(|| format!("RuntimeClass {class:?} not found")));
+        let handler = found.map_err(|error| format!("failed to get runtime handler: {error}"))?.handler;
+        known().insert(class.to_owned(), handler.clone());
+        Ok(handler)
+    }
+}

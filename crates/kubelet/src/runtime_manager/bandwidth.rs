@@ -1,0 +1,85 @@
+//! The `kubernetes.io/ingress-bandwidth` and `egress-bandwidth` annotations: a token bucket on each end of the pod's veth pair.
+//!
+//! Skiff's own network does not use the CNI bandwidth plugin. containerd gives that a burst of 512 MiB, so a limit would take
+//! minutes to apply, and every pod would pay for running it.
+
+use api_machinery::quantity::Quantity;
+use component::events::EventType;
+use host::process::{Command, LinuxRunner, Runner};
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::Value;
+
+use super::RuntimeManager;
+use crate::pod::is_host_network;
+
+const INGRESS: &str = "kubernetes.io/ingress-bandwidth";
+const EGRESS: &str = "kubernetes.io/egress-bandwidth";
+const POD_INTERFACE: &str = "eth0";
+
+impl RuntimeManager {
+    /// Limits the bandwidth of a sandbox, or tells the user why not. Idempotent: it runs before every container start.
+    pub(super) async fn limit_bandwidth(&self, pod: &Pod, sandbox: &str) {
+        if let Err(reason) = self.try_limit_bandwidth(pod, sandbox).await {
+            let note = format!("The kubelet cannot apply the bandwidth annotations: {reason}");
+            self.events.pod_event(pod, EventType::Warning, "BandwidthNotLimited", note);
+        }
+    }
+
+    async fn try_limit_bandwidth(&self, pod: &Pod, sandbox: &str) -> Result<(), String> {
+        let (ingress, egress) = (rate(pod, INGRESS)?, rate(pod, EGRESS)?);
+        if ingress.is_none() && egress.is_none() {
+            return Ok(());
+        }
+        if is_host_network(pod) {
+            return Err("the pod uses the host's network".to_owned());
+        }
+        if !self.own_containerd {
+            // The runtime passes the annotations to the administrator's CNI plugins.
+            let info = self.runtime.status(true).await.map_err(|error| error.to_string())?.info;
+            let has_plugin = info.get("cniconfig").is_some_and(|config| config.contains("\"bandwidth\""));
+            return has_plugin
+                .then_some(())
+                .ok_or_else(|| "the runtime reports no CNI bandwidth plugin".to_owned());
+        }
+        let info = self.runtime.sandbox_info(sandbox).await.map_err(|error| error.to_string())?;
+        let (host_interface, namespace) =
+            info.get("info").and_then(|info| veth_pair(info)).ok_or("the pod has no veth pair")?;
+        if let Some(rate) = ingress {
+            shape(Command::new("tc"), &host_interface, rate).await?;
+        }
+        if let Some(rate) = egress {
+            shape(
+                Command::new("nsenter").args([format!("--net={namespace}").as_str(), "tc"]),
+                POD_INTERFACE,
+                rate,
+            )
+            .await?;
+        }
+        Ok(())
+    }
+}
+
+/// Bits per second.
+fn rate(pod: &Pod, key: &str) -> Result<Option<i64>, String> {
+    let Some(text) = pod.metadata.annotations.as_ref().and_then(|all| all.get(key)) else { return Ok(None) };
+    match Quantity::parse(text).map(Quantity::units) {
+        Ok(rate @ 1000..=1_000_000_000_000_000) => Ok(Some(rate)),
+        _ => Err(format!("{key} must be a quantity between 1k and 1P")),
+    }
+}
+
+/// The host's end of the pair and the path of the pod's network namespace, from containerd's details of a sandbox.
+fn veth_pair(info: &str) -> Option<(String, String)> {
+    let info: Value = serde_json::from_str(info).ok()?;
+    let interfaces = info.pointer("/cniResult/Interfaces")?.as_object()?;
+    let host = interfaces.keys().find(|name| name.starts_with("veth"))?;
+    Some((host.clone(), interfaces.get(POD_INTERFACE)?["Sandbox"].as_str()?.to_owned()))
+}
+
+async fn shape(tc: Command, interface: &str, rate: i64) -> Result<(), String> {
+    // 100 ms of traffic. The bucket must hold a jumbo frame, and the queue two segmentation offload batches.
+    let burst = (rate / 80).clamp(16 << 10, 1 << 30);
+    let bucket = format!("root tbf rate {rate}bit burst {burst} limit {}", burst.max(128 << 10));
+    let command = tc.args(["qdisc", "replace", "dev", interface]).args(bucket.split(' '));
+    LinuxRunner.run(&command).await.map(drop).map_err(|error| error.to_string())
+}

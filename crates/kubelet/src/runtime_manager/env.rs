@@ -1,0 +1,112 @@
+//! Resolves the environment variables of containers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use component::informer::Informer;
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Service};
+
+use super::Start;
+use crate::node_info::NodeInfo;
+use crate::object_cache::{FIRST_READ, Known, Mentioned, Objects, mentioned};
+use crate::paths::Paths;
+use crate::pod::{is_mirror, namespace, uid};
+use crate::podspec::{ConfigError, EnvSources, environment};
+use crate::runtime::Runtime;
+use crate::volumes;
+
+/// Reads the sources of environment variables.
+pub(crate) struct EnvResolver {
+    pub objects: Arc<Objects>,
+    pub services: Informer<Service>,
+    pub node: Arc<NodeInfo>,
+    pub paths: Paths,
+    pub runtime: Arc<dyn Runtime>,
+}
+
+enum EnvError {
+    Config(ConfigError),
+    Unread(String),
+}
+
+impl EnvResolver {
+    pub(super) async fn container_env(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        start: &Start,
+    ) -> Result<Vec<(String, String)>, ConfigError> {
+        match self.fresh_env(pod, container, &start.pod_ips).await {
+            Ok(env) => Ok(env),
+            Err(EnvError::Config(error)) => Err(error),
+            Err(EnvError::Unread(what)) => {
+                // The control plane is away: what its predecessor had is what it would get.
+                let previous = match &start.previous {
+                    Some(id) => self.previous_env(id).await,
+                    None => None,
+                };
+                previous.ok_or_else(|| ConfigError::new(format!("{what} could not be read yet")))
+            }
+        }
+    }
+
+    async fn fresh_env(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        pod_ips: &[String],
+    ) -> Result<Vec<(String, String)>, EnvError> {
+        let place = namespace(pod);
+        let mut config_maps: BTreeMap<String, Arc<ConfigMap>> = BTreeMap::new();
+        let mut secrets: BTreeMap<String, Arc<Secret>> = BTreeMap::new();
+        for found in of_environment(pod, container) {
+            match &found {
+                Mentioned::ConfigMap(name) => match self.objects.config_map(place, name).await {
+                    Known::Found(object) => drop(config_maps.insert(name.clone(), object)),
+                    Known::Missing => {}
+                    Known::Unread => return Err(EnvError::Unread(format!("configmap {name:?}"))),
+                },
+                Mentioned::Secret(name) => match self.objects.secret(place, name).await {
+                    Known::Found(object) => drop(secrets.insert(name.clone(), object)),
+                    Known::Missing => {}
+                    Known::Unread => return Err(EnvError::Unread(format!("secret {name:?}"))),
+                },
+            }
+        }
+        // A static pod does without: it may be what serves the API.
+        if !is_mirror(pod) && tokio::time::timeout(FIRST_READ, self.services.synced()).await.is_err() {
+            return Err(EnvError::Unread("services".to_owned()));
+        }
+        let services: Vec<Arc<Service>> = self.services.list();
+        let downward = self.node.downward(pod, pod_ips);
+        let files =
+            volumes::env_files(&self.paths.pod_dir(uid(pod)), pod, container).map_err(EnvError::Config)?;
+        let sources = EnvSources {
+            downward,
+            config_maps: &config_maps,
+            secrets: &secrets,
+            services: &services,
+            files: &files,
+        };
+        environment(&sources, container).map_err(EnvError::Config)
+    }
+
+    /// The environment of a container that is or was, from the runtime's own records.
+    async fn previous_env(&self, id: &str) -> Option<Vec<(String, String)>> {
+        let answer = self.runtime.container(id, true).await.ok()?;
+        let info: serde_json::Value = serde_json::from_str(answer.info.get("info")?).ok()?;
+        let envs = info.get("config")?.get("envs")?.as_array()?;
+        let pair = |entry: &serde_json::Value| {
+            let key = entry.get("key")?.as_str()?.to_owned();
+            Some((key, entry.get("value").and_then(|value| value.as_str()).unwrap_or_default().to_owned()))
+        };
+        envs.iter().map(pair).collect()
+    }
+}
+
+/// What one container's environment mentions: the whole pod's mentions, were it the pod's only container.
+fn of_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<Mentioned> {
+    let alone =
+        k8s_openapi::api::core::v1::PodSpec { containers: vec![container.clone()], ..Default::default() };
+    mentioned(&Pod { metadata: pod.metadata.clone(), spec: Some(alone), status: None })
+}

@@ -1,0 +1,80 @@
+//! Stops containers: the preStop hook, the stop signal, and SIGKILL when the grace period is over.
+
+use std::time::Duration;
+
+use component::events::EventType;
+use k8s_openapi::api::core::v1::Pod;
+use tokio::time::Instant;
+
+use super::{RuntimeManager, hooks};
+use crate::pod::find_container;
+use crate::podspec::stop_signal::{self, StopSignal};
+use crate::runtime::Runtime;
+
+/// Seconds that a container gets after its hook used up its time.
+const LEAST_SECONDS: i64 = 2;
+/// What a container's end is told.
+pub(crate) struct Kill {
+    pub name: String,
+    pub id: String,
+    pub grace: Duration,
+    /// For the event.
+    pub message: String,
+    /// It is being ended already and may only live shorter now: its hook had its chance.
+    pub again: bool,
+}
+
+impl RuntimeManager {
+    /// The hook before the end, the stop signal, and force when the time is over.
+    pub async fn kill(&self, pod: &Pod, kill: &Kill, pod_ip: &str) -> Result<(), String> {
+        let Kill { name, id, grace, message, again } = kill;
+        let begun = Instant::now();
+        if !again {
+            self.events.container_event(pod, name, EventType::Normal, "Killing", message);
+            self.run_pre_stop_hook(pod, kill, pod_ip).await;
+        }
+        let left = grace.saturating_sub(begun.elapsed());
+        // The runtime counts whole seconds: what is left of one is one.
+        let whole = i64::try_from(left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
+        let seconds = whole.max(LEAST_SECONDS.min(i64::try_from(grace.as_secs()).unwrap_or(i64::MAX)));
+        let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
+        stop(self.runtime.as_ref(), id, signal, seconds).await.map_err(|error| error.to_string())
+    }
+
+    async fn run_pre_stop_hook(&self, pod: &Pod, kill: &Kill, pod_ip: &str) {
+        let Some(container) = find_container(pod, &kill.name) else { return };
+        let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref())
+        else {
+            return;
+        };
+        let run = hooks::run(self.runtime.as_ref(), &container, &kill.id, pod_ip, hook, kill.grace);
+        match tokio::time::timeout(kill.grace, run).await {
+            Ok(Ok(())) => {}
+            Ok(Err(words)) => {
+                tracing::info!(container = kill.name, words, "the hook before the end failed");
+                let note = "PreStopHook failed";
+                self.events.container_event(pod, &kill.name, EventType::Warning, "FailedPreStopHook", note);
+            }
+            Err(_) => {
+                tracing::info!(container = kill.name, "the hook before the end took all of the grace period")
+            }
+        }
+    }
+}
+
+/// Stops a container with `signal` instead of its image's, and with SIGKILL after `seconds`.
+async fn stop(
+    runtime: &dyn Runtime,
+    id: &str,
+    signal: Option<StopSignal>,
+    seconds: i64,
+) -> Result<(), cri::Error> {
+    let Some(signal) = signal.filter(|_| seconds > 0) else {
+        return runtime.stop_container(id, seconds).await;
+    };
+    match runtime.signal_container(id, signal.number, Duration::from_secs(seconds.unsigned_abs())).await {
+        Ok(()) => runtime.stop_container(id, 0).await,
+        Err(error) if error.is_unimplemented() => runtime.stop_container(id, seconds).await,
+        Err(error) => Err(error),
+    }
+}

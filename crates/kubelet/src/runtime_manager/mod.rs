@@ -1,0 +1,134 @@
+//! The runtime manager (upstream's `kuberuntime`): creates and removes sandboxes, and starts, resizes and stops containers.
+//!
+//! Each operation may be dropped at any await, because the next decision is based on what the runtime then has.
+
+mod bandwidth;
+mod env;
+mod hooks;
+mod kill;
+mod resize;
+mod start;
+mod start_guard;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use component::events::EventType;
+use cri::messages::{PodSandboxConfig, RunPodSandboxRequest};
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::cgroups::CgroupManager;
+use crate::devices::Devices;
+use crate::dra::DraManager;
+use crate::events::EventRecorder;
+use crate::images::Images;
+use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
+use crate::lifecycle::Container as Found;
+use crate::log_rotation;
+use crate::network_gate::NetworkGate;
+use crate::node_info::NodeInfo;
+use crate::paths::Paths;
+use crate::pod::uid;
+use crate::podspec::{Resolver, pod_limits, sandbox_config};
+use crate::runtime::Runtime;
+use crate::runtime_class::RuntimeClassManager;
+use crate::volumes::{VolumeManager, termination_file};
+
+pub(crate) use self::env::EnvResolver;
+pub(crate) use self::kill::Kill;
+pub(crate) use self::resize::Resize;
+pub(crate) use self::start::Start;
+pub(crate) use self::start_guard::StartGuard;
+
+/// Carries out the decisions of pod workers in the container runtime.
+pub(crate) struct RuntimeManager {
+    pub runtime: Arc<dyn Runtime>,
+    pub events: EventRecorder,
+    pub paths: Paths,
+    pub node: Arc<NodeInfo>,
+    pub cgroups: Arc<CgroupManager>,
+    pub classes: Arc<RuntimeClassManager>,
+    pub isolation: IsolationResolver,
+    pub env: EnvResolver,
+    pub images: Arc<Images>,
+    pub volumes: Arc<VolumeManager>,
+    pub devices: Arc<Devices>,
+    pub dra: Arc<DraManager>,
+    pub network_gate: Option<Arc<dyn NetworkGate>>,
+    /// The resolver configuration that pods inherit.
+    pub resolv_conf: PathBuf,
+    /// The kubelet runs its own containerd, with its own CNI configuration.
+    pub own_containerd: bool,
+}
+
+fn text(error: cri::Error) -> String {
+    error.to_string()
+}
+
+impl RuntimeManager {
+    /// Checks that the node can isolate the pod as its spec requires, and creates a sandbox.
+    pub async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), IsolationError> {
+        let isolation = self.isolation.resolve(pod, None).await?;
+        self.run_sandbox(pod, attempt, &isolation).await.map_err(IsolationError::Failed)
+    }
+
+    /// Reads the node's resolver configuration anew each time.
+    fn sandbox_config(&self, pod: &Pod, attempt: u32) -> PodSandboxConfig {
+        let resolver = Resolver::parse(&std::fs::read_to_string(&self.resolv_conf).unwrap_or_default());
+        sandbox_config(
+            pod,
+            attempt,
+            &self.node.cluster,
+            &resolver,
+            &self.paths.log_dir(pod).to_string_lossy(),
+        )
+    }
+
+    async fn run_sandbox(&self, pod: &Pod, attempt: u32, isolation: &PodIsolation) -> Result<(), String> {
+        if attempt > 0 {
+            let note = "Pod sandbox changed, it will be killed and re-created.";
+            self.events.pod_event(pod, EventType::Normal, "SandboxChanged", note);
+        }
+        let log_dir = self.paths.log_dir(pod);
+        host::files::make_dir(&log_dir, 0o755).map_err(|error| error.to_string())?;
+        self.cgroups.apply(pod, pod_limits(pod)).await?;
+        let mut config = self.sandbox_config(pod, attempt);
+        isolation.apply_to_sandbox(&mut config);
+        let runtime_handler = self.classes.handler(pod).await?;
+        let request = RunPodSandboxRequest { config: Some(config), runtime_handler };
+        self.runtime.run_sandbox(request).await.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Stops sandboxes and what runs in them.
+    pub async fn stop_sandboxes(&self, ids: &[String]) -> Result<(), String> {
+        for id in ids {
+            self.runtime.stop_sandbox(id).await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Removes containers with their logs and last messages, then sandboxes.
+    pub async fn collect(&self, pod: &Pod, containers: &[Found], sandboxes: &[String]) -> Result<(), String> {
+        let file = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
+        for dead in containers {
+            self.runtime.remove_container(&dead.id).await.map_err(text)?;
+            if !dead.log_path.is_empty() {
+                let log = Path::new(&dead.log_path);
+                log_rotation::remove(log).map_err(|error| file(log, error))?;
+            }
+            let message = termination_file(&self.paths.pod_dir(uid(pod)), &dead.name, dead.restart_count);
+            match std::fs::remove_file(&message) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    return Err(file(&message, error));
+                }
+                _ => {}
+            }
+        }
+        self.paths.remove_dead_links();
+        for id in sandboxes {
+            self.runtime.stop_sandbox(id).await.map_err(|error| error.to_string())?;
+            self.runtime.remove_sandbox(id).await.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,205 @@
+//! Starts a container: image, configuration, CreateContainer, StartContainer and the postStart hook.
+
+use std::path::Path;
+use std::time::Duration;
+
+use component::events::EventType;
+use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value};
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use super::{Kill, RuntimeManager, StartGuard, hooks};
+use crate::images::Wanted;
+use crate::lifecycle::Waiting;
+use crate::log_links;
+use crate::pod::find_container;
+use crate::podspec::{ConfigError, ContainerParts, container_config, runs_as_root, stop_signal};
+use crate::volumes::MountParts;
+
+/// What a container's start is told.
+pub(crate) struct Start {
+    pub name: String,
+    pub sandbox: String,
+    pub attempt: u32,
+    pub pod_ips: Vec<String>,
+    /// Its predecessor in the runtime.
+    pub previous: Option<String>,
+    /// The name of the container that it is there to look into, and the runtime's id of it.
+    pub target: Option<(String, Option<String>)>,
+    pub guard: StartGuard,
+}
+
+impl RuntimeManager {
+    /// Image, configuration, creation, start, and the hook after it.
+    pub async fn start(&self, pod: &Pod, start: &Start) -> Result<(), Waiting> {
+        let Some(container) = find_container(pod, &start.name) else { return Ok(()) };
+        let result = self.try_start(pod, &container, start).await;
+        if let Err(waiting) = &result
+            && !matches!(
+                waiting.reason.as_str(),
+                "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName"
+            )
+        {
+            let note = format!("Error: {}", waiting.message);
+            self.events.container_event(pod, &start.name, EventType::Warning, "Failed", note);
+        }
+        result
+    }
+
+    async fn try_start(&self, pod: &Pod, container: &Container, start: &Start) -> Result<(), Waiting> {
+        if let Some(gate) = &self.network_gate {
+            gate.wait(pod, &start.pod_ips)
+                .await
+                .map_err(|message| Waiting::new("NetworkNotReady", message))?;
+        }
+        let log_dir = self.paths.log_dir(pod);
+        let mut sandbox = self.sandbox_config(pod, 0);
+        let by_runtime = self.volumes.provide_images(pod, container, &sandbox).await?;
+        let image = self.images.ensure(pod, &Wanted::of(container), &sandbox).await?;
+        let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
+        let isolation = self.isolation.resolve(pod, Some(container)).await;
+        let isolation = isolation.map_err(|error| config_error(ConfigError(error.to_string())))?;
+        isolation.apply_to_sandbox(&mut sandbox);
+        stop_signal::validate(container).map_err(config_error)?;
+        check_user(pod, container, &image).map_err(config_error)?;
+        let env = self.env.container_env(pod, container, start).await.map_err(config_error)?;
+        let equipment = self.devices.equipment(pod, &container.name).await.map_err(config_error)?;
+        let env = equipment.environment(env);
+        let parts = MountParts {
+            env: &env,
+            pod_ips: &start.pod_ips,
+            attempt: start.attempt,
+            images: &by_runtime,
+            isolation: &isolation,
+        };
+        let mounts = self.volumes.container_mounts(pod, container, &parts).map_err(config_error)?;
+        host::files::make_dir(&log_dir.join(&container.name), 0o755)
+            .map_err(|error| Waiting::new("CreateContainerError", error.to_string()))?;
+        let target = match start.target.clone() {
+            Some((name, None)) => {
+                return Err(config_error(ConfigError(format!("unable to find target container {name}"))));
+            }
+            Some((_, id)) => id,
+            None => None,
+        };
+        let (image_ref, restart_count) = (image.id.clone(), start.attempt);
+        let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
+        let mut config = container_config(pod, container, parts, &self.node.cluster, &self.node.resources);
+        equipment.add_to(&mut config);
+        self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
+        isolation.apply_to_container(&mut config);
+        default_user(&mut config, &image);
+        self.limit_bandwidth(pod, &start.sandbox).await;
+        let log = log_dir.join(&config.log_path);
+        let request = CreateContainerRequest {
+            pod_sandbox_id: start.sandbox.clone(),
+            config: Some(config),
+            sandbox_config: Some(sandbox),
+        };
+        self.create_and_start(pod, container, start, request, &log).await
+    }
+
+    async fn create_and_start(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        start: &Start,
+        request: CreateContainerRequest,
+        log: &Path,
+    ) -> Result<(), Waiting> {
+        let Some(created) = start.guard.protect(self.runtime.create_container(request)).await else {
+            return Ok(());
+        };
+        let id = created.map_err(|error| Waiting::new("CreateContainerError", error.to_string()))?;
+        let event = |reason: &str, note: &str| {
+            self.events.container_event(pod, &container.name, EventType::Normal, reason, note);
+        };
+        event("Created", "Container created");
+        self.warn_if_stop_signal_ignored(pod, container, &id).await;
+        let Some(started) = start.guard.protect(self.runtime.start_container(&id)).await else {
+            return Ok(());
+        };
+        started.map_err(|error| Waiting::new("RunContainerError", error.to_string()))?;
+        event("Started", "Container started");
+        if let Some(links) = self.paths.links_dir()
+            && let Err(error) = log_links::link(&links, pod, &container.name, &id, log)
+        {
+            tracing::warn!(%error, log = %log.display(), "collectors of logs will not find this one");
+        }
+        self.run_post_start_hook(pod, container, &id, start).await
+    }
+
+    /// Adds the CDI devices of the container's ResourceClaims.
+    async fn add_claimed_devices(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        config: &mut ContainerConfig,
+    ) -> Result<(), ConfigError> {
+        let names = self.dra.cdi_devices(pod, container).await.map_err(ConfigError)?;
+        if !names.is_empty() {
+            crate::dra::cdi::check_runtime(self.runtime.as_ref()).await.map_err(ConfigError)?;
+        }
+        config.cdi_devices.extend(names.into_iter().map(|name| cri::messages::CdiDevice { name }));
+        Ok(())
+    }
+
+    async fn run_post_start_hook(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        id: &str,
+        start: &Start,
+    ) -> Result<(), Waiting> {
+        let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref())
+        else {
+            return Ok(());
+        };
+        let pod_ip = start.pod_ips.first().map(String::as_str).unwrap_or_default();
+        let result =
+            hooks::run(self.runtime.as_ref(), container, id, pod_ip, hook, Duration::from_secs(600)).await;
+        let Err(words) = result else { return Ok(()) };
+        // Its words may hold secrets; they are in the container's status.
+        let note = "PostStartHook failed";
+        self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
+        let end = Kill {
+            name: container.name.clone(),
+            id: id.to_owned(),
+            grace: crate::pod::grace_period(pod),
+            message: "FailedPostStartHook".to_owned(),
+            again: false,
+        };
+        self.kill(pod, &end, pod_ip).await.map_err(|error| Waiting::new("PostStartHookError", error))?;
+        Err(Waiting::new("PostStartHookError", words))
+    }
+
+    /// Tells the user if the signal of a new container depends on the runtime, and the runtime does not confirm it.
+    async fn warn_if_stop_signal_ignored(&self, pod: &Pod, container: &Container, id: &str) {
+        let Some(signal) =
+            stop_signal::of(container).filter(|_| self.node.facts.runtime_name != "containerd")
+        else {
+            return;
+        };
+        let note = match self.runtime.container(id, false).await.map(|response| response.status) {
+            Ok(Some(status)) if status.stop_signal == signal.cri => return,
+            Ok(_) => {
+                "The container runtime does not support stopSignal; the image's signal is used".to_owned()
+            }
+            Err(error) => format!("The container runtime did not confirm stopSignal: {error}"),
+        };
+        self.events.container_event(pod, &container.name, EventType::Warning, "StopSignalNotSupported", note);
+    }
+}
+
+fn check_user(pod: &Pod, container: &Container, image: &Image) -> Result<(), ConfigError> {
+    let uid = image.uid.map(|uid| uid.value);
+    runs_as_root(pod, container, uid, &image.username)
+}
+
+/// Runtimes refuse `runAsGroup` without a user: that is the image's then.
+fn default_user(config: &mut ContainerConfig, image: &Image) {
+    let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
+    if context.run_as_group.is_some() && context.run_as_user.is_none() {
+        context.run_as_user = image.uid.or(image.username.is_empty().then_some(Int64Value { value: 0 }));
+        context.run_as_username.clone_from(&image.username);
+    }
+}

@@ -1,0 +1,107 @@
+//! `/metrics`: the kubelet's own.
+
+use host::system::Disk;
+
+use super::Source;
+use crate::lifecycle::State;
+use crate::metrics::{Kind, Page, seconds};
+use crate::pod::spec;
+use crate::stats::{Disks, StatsError, is_external};
+
+/// The page.
+pub(super) async fn page(source: &Source) -> Result<String, StatsError> {
+    let mut page = Page::default();
+    page.family(
+        "kubernetes_build_info",
+        Kind::Gauge,
+        "[BETA] A metric with a constant '1' value labeled by version.",
+    )
+    .add(&[("git_version", &source.version)], 1, None);
+    page.family("kubelet_node_name", Kind::Gauge, "[ALPHA] The node's name. The count is always 1.").add(
+        &[("node", source.stats.node())],
+        1,
+        None,
+    );
+    running(source, &mut page);
+    source.evictions.write(&mut page);
+    let process = host::system::own_process()?;
+    page.family(
+        "process_cpu_seconds_total",
+        Kind::Counter,
+        "Total user and system CPU time spent in seconds.",
+    )
+    .add(&[], seconds(process.cpu), None);
+    page.family("process_resident_memory_bytes", Kind::Gauge, "Resident memory size in bytes.").add(
+        &[],
+        process.resident,
+        None,
+    );
+    let mut pods = source.pods.list().into_iter();
+    // Counting disks is worth the work only for who has volumes of his own.
+    if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(is_external)) {
+        match source.stats.disks().await {
+            Ok(disks) => volumes(source, &disks, &mut page),
+            Err(error) => tracing::warn!(%error, "volume metrics are omitted"),
+        }
+    }
+    Ok(page.text())
+}
+
+fn running(source: &Source, page: &mut Page) {
+    let seen = source.workers.all_observed();
+    let pods = seen.iter().filter(|pod| pod.active().is_some()).count();
+    page.family("kubelet_running_pods", Kind::Gauge, "[BETA] Number of pods that have a running pod sandbox")
+        .add(&[], pods, None);
+    let mut family = page.family(
+        "kubelet_running_containers",
+        Kind::Gauge,
+        "[BETA] Number of containers currently running",
+    );
+    for (word, state) in [
+        ("created", State::Created),
+        ("exited", State::Exited),
+        ("running", State::Running),
+        ("unknown", State::Unknown),
+    ] {
+        let containers = seen.iter().flat_map(|pod| &pod.containers);
+        let count = containers.filter(|container| container.state == state).count();
+        if count > 0 {
+            family.add(&[("container_state", word)], count, None);
+        }
+    }
+}
+
+type Series = (&'static str, &'static str, fn(&Disk, u64) -> u64);
+
+const VOLUMES: [Series; 5] = [
+    ("kubelet_volume_stats_available_bytes", "[ALPHA] Number of available bytes in the volume", |disk, _| {
+        disk.available
+    }),
+    ("kubelet_volume_stats_capacity_bytes", "[ALPHA] Capacity in bytes of the volume", |disk, _| disk.total),
+    ("kubelet_volume_stats_inodes", "[ALPHA] Maximum number of inodes in the volume", |disk, _| disk.inodes),
+    ("kubelet_volume_stats_inodes_free", "[ALPHA] Number of free inodes in the volume", |disk, _| {
+        disk.inodes_free
+    }),
+    ("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", |_, used| used),
+];
+
+/// What volumes with a claim hold.
+fn volumes(source: &Source, disks: &Disks, page: &mut Page) {
+    let pods = source.pods.list();
+    for (name, help, value) in VOLUMES {
+        let mut family = page.family(name, Kind::Gauge, help);
+        // Pods can share a PVC, and a series may appear only once.
+        let mut reported = std::collections::BTreeSet::new();
+        for pod in &pods {
+            let found = disks.pods.get(crate::pod::uid(pod));
+            for volume in found.iter().flat_map(|found| &found.volumes) {
+                let Some(claim) = &volume.claim else { continue };
+                let labels =
+                    [("namespace", crate::pod::namespace(pod)), ("persistentvolumeclaim", claim.as_str())];
+                if reported.insert(labels) {
+                    family.add(&labels, value(&volume.disk, volume.used.bytes), None);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! From files of the manifest folder to pods. Pure, but for reading the folder.
+//!
+//! A pod gets the API server's defaults but not its validation. What a pod cannot have without the API is refused.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::Path;
+
+use api_machinery::decode::{self, Decoded};
+use api_machinery::names;
+use component::ObjectKey;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Container, Pod, Toleration};
+use sha2::{Digest, Sha256};
+
+use crate::config::Config;
+use crate::object_cache::{has_trust_bundles, mentioned};
+use crate::pod::{MIRROR, spec, uid};
+
+const HASH: &str = "kubernetes.io/config.hash";
+const SEEN: &str = "kubernetes.io/config.seen";
+const SOURCE: &str = "kubernetes.io/config.source";
+/// The largest manifest that is read.
+const LONGEST: u64 = 1 << 20;
+
+/// Pods by name.
+pub(crate) type Wanted = BTreeMap<ObjectKey, Pod>;
+
+/// Reads the folder. A file that cannot be understood leaves the pod that it was before as it is: half a file, or a slip in
+/// an editor, ends nothing.
+pub(crate) fn read(
+    folder: &Path,
+    config: &Config,
+    now: Timestamp,
+    before: &BTreeMap<String, Pod>,
+) -> std::io::Result<BTreeMap<String, Pod>> {
+    let mut found = BTreeMap::new();
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        // A link counts as what it leads to.
+        let Ok(about) = std::fs::metadata(entry.path()) else { continue };
+        if name.starts_with('.') || !about.is_file() {
+            continue;
+        }
+        let read = match about.len() {
+            0..=LONGEST => std::fs::read(entry.path()).map_err(|error| error.to_string()),
+            length => Err(format!("{length} bytes are too many")),
+        };
+        match read.and_then(|bytes| parse(&bytes, config, now)) {
+            Ok(pod) => drop(found.insert(name, pod)),
+            Err(error) => {
+                tracing::warn!(file = %entry.path().display(), error, "not the manifest of a pod");
+                found.extend(before.get(&name).cloned().map(|pod| (name, pod)));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// By the names of pods; of two files with the same pod the first counts.
+pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> Wanted {
+    let mut wanted = Wanted::new();
+    for (file, pod) in files {
+        let key = ObjectKey::of(pod);
+        match wanted.entry(key) {
+            Entry::Vacant(place) => drop(place.insert(pod.clone())),
+            Entry::Occupied(place) => {
+                tracing::warn!(file, pod = %place.key(), "another manifest has this pod already");
+            }
+        }
+    }
+    wanted
+}
+
+fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
+    let node = &config.node_name;
+    let mut text = decode::yaml::text(bytes).map_err(|error| error.to_string())?.into_owned();
+    // Earlier releases ended a block scalar with a newline even at the end of a file without one. The hash must not change.
+    if !text.ends_with('\n') {
+        text.push('\n');
+    }
+    let Decoded { value, findings } =
+        decode::yaml(text.as_bytes(), None).map_err(|error| error.to_string())?;
+    for finding in findings {
+        tracing::warn!(pod = value["metadata"]["name"].as_str(), finding, "static pod manifest is ambiguous");
+    }
+    if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
+        return Err("it has no pod of version v1".to_owned());
+    }
+    let written: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let mut value = serde_json::json!(written);
+    // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
+    let digest = Sha256::digest(format!("{node}\n{value}"));
+    (config.default_pod)(&mut value);
+    let mut pod: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+    let name = pod.metadata.name.take().unwrap_or_default();
+    pod.metadata.name = Some(format!("{name}-{node}"));
+    pod.metadata.namespace =
+        pod.metadata.namespace.filter(|place| !place.is_empty()).or(Some("default".to_owned()));
+    pod.metadata.uid = None;
+    pod.status = None;
+    let annotations = pod.metadata.annotations.get_or_insert_default();
+    for (key, value) in
+        [(HASH, hash.clone()), (MIRROR, hash), (SEEN, now.to_string()), (SOURCE, "file".to_owned())]
+    {
+        annotations.insert(key.to_owned(), value);
+    }
+    fill(&mut pod, node);
+    check(&pod)?;
+    Ok(pod)
+}
+
+fn fill(pod: &mut Pod, node: &str) {
+    let spec = pod.spec.get_or_insert_default();
+    spec.node_name = Some(node.to_owned());
+    // Whatever ails the node, its own pods stay.
+    spec.tolerations.get_or_insert_default().push(Toleration {
+        effect: Some("NoExecute".to_owned()),
+        operator: Some("Exists".to_owned()),
+        ..Toleration::default()
+    });
+}
+
+fn check(pod: &Pod) -> Result<(), String> {
+    let key = ObjectKey::of(pod);
+    let mut wrong = names::is_dns1123_subdomain(&key.name);
+    wrong.extend(names::is_dns1123_label(&key.namespace));
+    let all = || spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers);
+    wrong.extend(all().flat_map(|container| names::is_dns1123_label(&container.name)));
+    let image = |container: &Container| container.image.as_deref().unwrap_or_default().is_empty();
+    if spec(pod).containers.is_empty() || all().any(image) {
+        wrong.push("it needs containers, and each of them an image".to_owned());
+    }
+    let account = spec(pod).service_account_name.as_deref().or(spec(pod).service_account.as_deref());
+    let mentions = !mentioned(pod).is_empty() || has_trust_bundles(pod);
+    if mentions || account.is_some_and(|name| !name.is_empty()) {
+        wrong.push("static pods may not reference other objects of the API".to_owned());
+    }
+    debug_assert!(!uid(pod).is_empty(), "it was just given one");
+    if wrong.is_empty() { Ok(()) } else { Err(wrong.join("; ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WEB: &str =
+        "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec: {containers: [{name: c, image: i}]}\n";
+
+    fn config(node: &str) -> Config {
+        Config {
+            default_pod: |pod| pod["spec"]["dnsPolicy"] = "ClusterFirst".into(),
+            ..Config::new(node, "/d")
+        }
+    }
+
+    #[test]
+    fn defaults_are_applied_and_leave_the_hash_of_earlier_releases() {
+        let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n containers:\n - name: c\n   image: i\n   \
+                    args:\n   - |\n     x";
+        let pod = parse(text.as_bytes(), &config("n1"), Timestamp::UNIX_EPOCH).expect("a pod");
+        assert_eq!(spec(&pod).dns_policy.as_deref(), Some("ClusterFirst"));
+        assert_eq!(uid(&pod), "7069cbf4bc3fe90e8dfa11d61b92f0b7");
+    }
+
+    #[test]
+    fn a_manifest_becomes_a_pod_of_this_node() {
+        let now = Timestamp::UNIX_EPOCH;
+        let pod = parse(WEB.as_bytes(), &config("n1"), now).expect("a pod");
+        assert_eq!(ObjectKey::of(&pod), ObjectKey::new("default", "web-n1"));
+        assert_eq!((uid(&pod).len(), pod.metadata.uid.as_ref()), (32, None));
+        assert_eq!(spec(&pod).node_name.as_deref(), Some("n1"));
+        let again = |text: &str, node: &str| {
+            uid(&parse(text.as_bytes(), &config(node), now).expect("a pod")).to_owned()
+        };
+        assert_eq!(again(&format!("# a remark\n{WEB}"), "n1"), uid(&pod), "the same pod");
+        assert_ne!(again(&WEB.replace("image: i", "image: j"), "n1"), uid(&pod));
+        assert_ne!(again(WEB, "n2"), uid(&pod));
+    }
+
+    #[test]
+    fn what_cannot_run_without_the_api_is_refused() {
+        let refused = [
+            ("kind: Pod", "kind: Job", "no pod"),
+            ("name: web", "name: ../web", "RFC 1123"),
+            ("image: i", "image: ''", "an image"),
+            ("image: i", "image: i, envFrom: [{secretRef: {name: s}}]", "may not reference"),
+            ("spec: {", "spec: {serviceAccountName: a, ", "may not reference"),
+            (
+                "spec: {",
+                "spec: {volumes: [{name: v, projected: {sources: [{clusterTrustBundle: {name: b, path: p}}]}}], ",
+                "may not reference",
+            ),
+            ("spec: {", "spec: [", "yaml"),
+        ];
+        for (from, to, words) in refused {
+            let text = WEB.replace(from, to);
+            let error = parse(text.as_bytes(), &config("n1"), Timestamp::UNIX_EPOCH).expect_err(to);
+            assert!(error.contains(words), "{to}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_broken_file_leaves_its_pod() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
+        let read = |before: &BTreeMap<String, Pod>| {
+            read(dir.path(), &config("n1"), Timestamp::UNIX_EPOCH, before).expect("a folder")
+        };
+        write("web.yaml", WEB);
+        write(".web.yaml.swp", &WEB.replace("web", "draft"));
+        write("copy.yaml", WEB);
+        write("notes.txt", "nothing");
+        let first = read(&BTreeMap::new());
+        assert_eq!((first.len(), by_name(&first).len()), (2, 1));
+        write("web.yaml", "apiVersion: v1\nkind: P");
+        assert_eq!(read(&first), first);
+        std::fs::remove_file(dir.path().join("web.yaml")).expect("removed");
+        std::fs::remove_file(dir.path().join("copy.yaml")).expect("removed");
+        assert!(read(&first).is_empty());
+    }
+}

@@ -1,0 +1,263 @@
+//! Static pods: those that the node has from a folder of manifests, whether there is a control plane or not. The API shows
+//! each by a mirror pod, which is written here and follows the pod; nobody can change the pod through it.
+//!
+//! What is to be done is decided by `plan`; running the pods is the workers' part, as of all others.
+
+mod manifest;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api_machinery::clock::Clock;
+use component::{Api, Context, ObjectKey};
+use host::folder::Folder;
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use kube::Client;
+use kube::api::PostParams;
+use retry::Backoff;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, delete_pod};
+use crate::config::Config;
+use crate::pod::{is_mirror, namespace, uid};
+
+pub(crate) use manifest::Wanted;
+
+/// After a failed write of a mirror, doubled each time.
+const RETRY: Backoff = Backoff::from_millis(1_000, 60_000);
+/// Our view may be a little older than our last write: until then the same is not written again.
+const SETTLE: Duration = Duration::from_millis(300);
+/// Between attempts to watch the folder.
+const WATCH_RETRY: Backoff = Backoff::from_millis(500, 10_000);
+
+/// Reads the folder now, and whenever it changes until the receiver is gone.
+pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<Wanted> {
+    let Some(folder) = config.static_pod_path.clone() else { return watch::channel(Wanted::new()).1 };
+    let files = read(&context.clock, config, &folder, &BTreeMap::new()).unwrap_or_default();
+    let (sender, receiver) = watch::channel(manifest::by_name(&files));
+    let reading = keep_reading(context.clock.clone(), config.clone(), folder, files, sender);
+    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(reading));
+    receiver
+}
+
+fn read(
+    clock: &Clock,
+    config: &Config,
+    folder: &Path,
+    before: &BTreeMap<String, Pod>,
+) -> Option<BTreeMap<String, Pod>> {
+    let read = manifest::read(folder, config, clock.now(), before);
+    read.map_err(|error| tracing::warn!(folder = %folder.display(), %error, "manifests were not read")).ok()
+}
+
+async fn keep_reading(
+    clock: Clock,
+    config: Config,
+    path: PathBuf,
+    mut files: BTreeMap<String, Pod>,
+    sender: watch::Sender<Wanted>,
+) {
+    let mut backoff = WATCH_RETRY;
+    while !sender.is_closed() {
+        let mut folder = match Folder::watch(&path) {
+            Ok(folder) => folder,
+            Err(error) => {
+                tracing::warn!(folder = %path.display(), %error, "the folder of manifests is not watched");
+                backoff.wait().await;
+                continue;
+            }
+        };
+        loop {
+            // What changed before the watch began is read, too.
+            if let Some(now) = read(&clock, &config, &path, &files) {
+                files = now;
+                let wanted = manifest::by_name(&files);
+                sender.send_if_modified(|known| {
+                    let same = known.values().map(uid).eq(wanted.values().map(uid));
+                    if !same {
+                        *known = wanted;
+                    }
+                    !same
+                });
+            }
+            if let Err(error) = folder.changed().await {
+                tracing::warn!(folder = %path.display(), %error, "the folder of manifests is watched anew");
+                backoff.wait().await;
+                break;
+            }
+        }
+    }
+}
+
+/// The static pod with what the API keeps of its mirror.
+pub(crate) fn with_mirror(own: &Pod, mirror: &Pod) -> Pod {
+    let kept = mirror.metadata.clone();
+    let metadata = ObjectMeta {
+        uid: kept.uid,
+        resource_version: kept.resource_version,
+        creation_timestamp: kept.creation_timestamp,
+        generation: kept.generation,
+        ..own.metadata.clone()
+    };
+    Pod { metadata, spec: own.spec.clone(), status: mirror.status.clone() }
+}
+
+/// One thing to do.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Step {
+    Start(Arc<Pod>),
+    End(Arc<Pod>),
+    /// Make the mirror of this pod.
+    Create(Arc<Pod>),
+    /// Remove this mirror.
+    Delete(Arc<Pod>),
+}
+
+type Pods = BTreeMap<ObjectKey, Arc<Pod>>;
+
+/// Brings pods to the manifests, and mirrors to the pods. A pod whose manifest changed is another pod, which begins when the
+/// former has ended. `shown` is what the API has under these names, and all mirrors; `None` while that is not known.
+pub(crate) fn plan(wanted: &Wanted, running: &Pods, shown: Option<&Pods>) -> Vec<Step> {
+    let is_wanted =
+        |key: &ObjectKey, pod: &Pod| wanted.get(key).is_some_and(|wanted| uid(wanted) == uid(pod));
+    let mut steps = Vec::new();
+    for (key, pod) in running.iter().filter(|(key, pod)| !is_wanted(key, pod)) {
+        tracing::debug!(pod = %key, "its manifest is gone, or another one");
+        steps.push(Step::End(pod.clone()));
+    }
+    steps.extend(
+        wanted
+            .iter()
+            .filter(|(key, _)| !running.contains_key(key))
+            .map(|(_, pod)| Step::Start(Arc::new(pod.clone()))),
+    );
+    let Some(shown) = shown else { return steps };
+    for (key, pod) in running {
+        match shown.get(key) {
+            None if is_wanted(key, pod) => steps.push(Step::Create(pod.clone())),
+            Some(mirror) if is_mirror(mirror) => {
+                let deleted = mirror.metadata.deletion_timestamp.is_some();
+                if uid(mirror) != uid(pod) || deleted {
+                    steps.push(Step::Delete(mirror.clone()));
+                }
+            }
+            // Nothing to show, or somebody else's pod has the name.
+            _ => {}
+        }
+    }
+    let left = shown.iter().filter(|(key, pod)| is_mirror(pod) && !running.contains_key(key));
+    steps.extend(left.map(|(_, mirror)| Step::Delete(mirror.clone())));
+    steps
+}
+
+/// Writes of mirrors that are under way, one for each name.
+pub(crate) struct Writes {
+    client: Client,
+    node_name: String,
+    tasks: JoinSet<(ObjectKey, Result<(), String>)>,
+    busy: BTreeSet<ObjectKey>,
+    /// How often in a row a write failed, and when the next one may begin.
+    held: BTreeMap<ObjectKey, (u32, Instant)>,
+}
+
+impl Writes {
+    pub fn new(client: Client, node_name: &str) -> Self {
+        let node_name = node_name.to_owned();
+        Self { client, node_name, tasks: JoinSet::new(), busy: BTreeSet::new(), held: BTreeMap::new() }
+    }
+
+    /// Begins a write, unless one of this name is under way or has just ended.
+    pub fn begin(&mut self, step: Step) {
+        let (Step::Create(pod) | Step::Delete(pod)) = &step else { return };
+        let key = ObjectKey::of(pod.as_ref());
+        let held = self.held.get(&key).is_some_and(|(_, until)| *until > Instant::now());
+        if held || !self.busy.insert(key.clone()) {
+            return;
+        }
+        let (client, node_name) = (self.client.clone(), self.node_name.clone());
+        self.tasks.spawn(async move {
+            let writing = async {
+                match &step {
+                    Step::Create(pod) => create(&client, &node_name, pod).await,
+                    Step::Delete(mirror) => delete_pod(&client, mirror, mirror.metadata.uid.clone()).await,
+                    Step::Start(_) | Step::End(_) => Ok(()),
+                }
+            };
+            let answer = tokio::time::timeout(REQUEST_TIMEOUT, writing).await;
+            (key, answer.unwrap_or_else(|_| Err(TIMED_OUT.to_owned())))
+        });
+    }
+
+    /// Returns when a write has ended, or one that failed may be tried again.
+    pub async fn next(&mut self) {
+        let now = Instant::now();
+        self.held.retain(|_, (times, until)| *times > 0 || *until > now);
+        let due = self.held.values().map(|(_, until)| *until).filter(|until| *until > now).min();
+        let alarm = async {
+            match due {
+                Some(due) => tokio::time::sleep_until(due).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            Some(done) = self.tasks.join_next(), if !self.tasks.is_empty() => match done {
+                Ok((key, answer)) => self.ended(key, answer),
+                Err(error) => {
+                    tracing::error!(%error, "a mirror pod was not written");
+                    self.busy.clear();
+                }
+            },
+            () = alarm => {}
+        }
+    }
+
+    fn ended(&mut self, key: ObjectKey, answer: Result<(), String>) {
+        self.busy.remove(&key);
+        match answer {
+            Ok(()) => drop(self.held.insert(key, (0, Instant::now() + SETTLE))),
+            Err(error) => {
+                tracing::warn!(pod = %key, error, "failed to write the mirror pod; retrying");
+                let times = self.held.get(&key).map_or(0, |(times, _)| *times);
+                let delay = RETRY.delay(times);
+                self.held.insert(key, (times + 1, Instant::now() + delay));
+            }
+        }
+    }
+}
+
+async fn create(client: &Client, node_name: &str, pod: &Pod) -> Result<(), String> {
+    let text = |error: kube::Error| error.to_string();
+    let node = Api::<Node>::all(client.clone()).get(node_name).await.map_err(text)?;
+    let owner = OwnerReference {
+        api_version: "v1".to_owned(),
+        kind: "Node".to_owned(),
+        name: node_name.to_owned(),
+        uid: node.metadata.uid.unwrap_or_default(),
+        controller: Some(true),
+        block_owner_deletion: None,
+    };
+    let metadata = ObjectMeta {
+        name: pod.metadata.name.clone(),
+        namespace: pod.metadata.namespace.clone(),
+        labels: pod.metadata.labels.clone(),
+        annotations: pod.metadata.annotations.clone(),
+        owner_references: Some(vec![owner]),
+        ..ObjectMeta::default()
+    };
+    let mirror = Pod { metadata, spec: pod.spec.clone(), status: None };
+    let api = Api::<Pod>::namespaced(client.clone(), namespace(pod));
+    match api.create(&PostParams::default(), &mirror).await {
+        Ok(_) => Ok(()),
+        // Our view is older than our last write.
+        Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

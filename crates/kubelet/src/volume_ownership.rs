@@ -1,0 +1,59 @@
+//! Who owns a volume's files: `fsGroup`, `fsGroupChangePolicy` and `runAsUser`.
+
+use std::io;
+use std::path::Path;
+
+use component::Context;
+use component::events::EventType;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::events::EventRecorder;
+use crate::pod::{all_containers, spec};
+
+/// The pod's `fsGroup`.
+pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
+    let group = spec(pod).security_context.as_ref()?.fs_group?;
+    u32::try_from(group).ok().filter(|group| *group != u32::MAX)
+}
+
+/// The `runAsUser` that all containers of the pod have in common. Ephemeral ones do not count: `kubectl debug` must not
+/// change who can read the token.
+pub(crate) fn fs_user(pod: &Pod) -> Option<i64> {
+    let default = spec(pod).security_context.as_ref().and_then(|context| context.run_as_user);
+    let contexts = all_containers(pod).map(|container| &container.security_context);
+    let mut users =
+        contexts.map(|context| context.as_ref().and_then(|context| context.run_as_user).or(default));
+    users.next()?.filter(|first| users.all(|user| user == Some(*first)))
+}
+
+/// Sets the mode and group of a volume's root directory. Files that are created in it inherit the group.
+pub(crate) fn set_root(pod: &Pod, path: &Path, mode: u32) -> io::Result<()> {
+    let Some(group) = fs_group(pod) else { return host::files::set_mode(path, mode) };
+    std::os::unix::fs::chown(path, None, Some(group))?;
+    host::files::set_mode(path, mode | 0o2770)
+}
+
+/// Applies `fsGroup` to a local or CSI volume. As upstream, files that cannot be changed (on NFS with root squashing, for
+/// example) do not keep the pod from starting.
+pub(crate) async fn apply_fs_group(
+    context: &Context,
+    events: &EventRecorder,
+    pod: &Pod,
+    volume: &str,
+    path: &Path,
+) {
+    let Some(group) = fs_group(pod) else { return };
+    let policy =
+        spec(pod).security_context.as_ref().and_then(|context| context.fs_group_change_policy.as_deref());
+    let (only_on_mismatch, path) = (policy == Some("OnRootMismatch"), path.to_owned());
+    let walk = context.tasks.spawn_blocking(move || {
+        if only_on_mismatch && host::fs_group::root_matches(&path, group) {
+            return Ok(());
+        }
+        host::fs_group::apply(&path, group)
+    });
+    if let Err(error) = walk.await.unwrap_or_else(|error| Err(error.into())) {
+        let note = format!("fsGroup was not applied to all files of volume {volume:?}: {error}");
+        events.pod_event(pod, EventType::Warning, "VolumePermissionChangeFailed", note);
+    }
+}

@@ -1,0 +1,61 @@
+//! A pod that the node itself ends: to save itself, for a limit that the pod broke, since the machine shuts down, or for what the
+//! pod cannot begin without.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+
+/// The reason of pods that the node ends.
+pub(crate) const EVICTED: &str = "Evicted";
+
+/// Why a pod is ended, and how much time it has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Eviction {
+    pub reason: String,
+    pub message: String,
+    /// The most time; a pod that wants less gets less.
+    pub grace: Duration,
+    /// The node ended it to save itself, which whoever owns the pod may want to tell from a fault of the pod's.
+    pub for_the_node: bool,
+}
+
+impl Eviction {
+    /// For a pod that the node does not admit.
+    pub fn rejection(reason: &str, message: &str) -> Self {
+        let message = format!("{REJECTED}{message}");
+        Self { reason: reason.to_owned(), message, grace: Duration::from_secs(1), for_the_node: false }
+    }
+
+    /// The pod as it is from now on: failed, for this reason. Everything else follows from that.
+    pub fn applied(&self, pod: &Pod, now: Timestamp) -> Pod {
+        let mut pod = pod.clone();
+        let grace = i64::try_from(self.grace.as_secs()).unwrap_or(i64::MAX);
+        let spec = pod.spec.get_or_insert_default();
+        let own = spec.termination_grace_period_seconds.unwrap_or(30);
+        spec.termination_grace_period_seconds = Some(own.min(grace));
+        let status = pod.status.get_or_insert_default();
+        if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            return pod;
+        }
+        status.phase = Some("Failed".to_owned());
+        status.reason = Some(self.reason.clone());
+        status.message = Some(self.message.clone());
+        if self.for_the_node {
+            const KIND: &str = "DisruptionTarget";
+            let conditions = status.conditions.get_or_insert_default();
+            conditions.retain(|condition| condition.type_ != KIND);
+            conditions.push(PodCondition {
+                type_: KIND.to_owned(),
+                status: "True".to_owned(),
+                reason: Some("TerminationByKubelet".to_owned()),
+                message: Some(self.message.clone()),
+                last_transition_time: Some(Time(now)),
+                observed_generation: pod.metadata.generation,
+                ..PodCondition::default()
+            });
+        }
+        pod
+    }
+}

@@ -22,10 +22,10 @@ const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 /// Why a wish was not carried out.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("the node's annotations were not written: {0}")]
+    #[error("failed to update the Node's annotations: {0}")]
     Api(#[from] kube::Error),
-    #[error("a volume's folder was not removed: {0}")]
-    Folder(#[from] io::Error),
+    #[error("failed to remove the directory of a deleted PersistentVolume: {0}")]
+    Directory(#[from] io::Error),
 }
 
 /// Keeps the bargain until shutdown. `own` follows this node's object.
@@ -88,7 +88,7 @@ fn remove(folder: &Path, volume: &str) -> io::Result<()> {
         let name = entry.file_name();
         if name.to_str().is_some_and(|name| local_path::is_folder_of(name, volume)) {
             host::remove::remove_tree(&entry.path())?;
-            tracing::info!(folder = %entry.path().display(), "removed with its volume");
+            tracing::info!(folder = %entry.path().display(), "removed the directory of a deleted PersistentVolume");
         }
     }
     Ok(())

@@ -13,8 +13,8 @@ use crate::pod::{name, namespace};
 /// Where the logs of pods are on every node of every distribution.
 pub const POD_LOGS: &str = "/var/log/pods";
 /// The longest name of a file.
-const LONGEST: usize = 255;
-const ENDING: &str = ".log";
+const MAX_FILE_NAME: usize = 255;
+const SUFFIX: &str = ".log";
 
 /// The folder of the links that belong to this folder of logs.
 #[must_use]
@@ -23,11 +23,11 @@ pub fn links_beside(pod_logs: &Path) -> PathBuf {
 }
 
 /// Makes the link of a container's log.
-pub(crate) fn link(folder: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
-    let whose = format!("{}_{}_{container}-{id}", name(pod), namespace(pod));
-    let whose = whose.get(..LONGEST - ENDING.len()).unwrap_or(&whose);
-    host::files::make_dir(folder, 0o755)?;
-    match std::os::unix::fs::symlink(log, folder.join(format!("{whose}{ENDING}"))) {
+pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
+    let stem = format!("{}_{}_{container}-{id}", name(pod), namespace(pod));
+    let stem = stem.get(..MAX_FILE_NAME - SUFFIX.len()).unwrap_or(&stem);
+    host::files::make_dir(directory, 0o755)?;
+    match std::os::unix::fs::symlink(log, directory.join(format!("{stem}{SUFFIX}"))) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => Ok(()),
     }
@@ -37,8 +37,8 @@ pub(crate) fn link(folder: &Path, pod: &Pod, container: &str, id: &str, log: &Pa
 ///
 /// # Errors
 /// The folder cannot be read, or a link not be removed.
-pub fn remove_dead_links(folder: &Path) -> io::Result<()> {
-    let links = match std::fs::read_dir(folder) {
+pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
+    let links = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         links => links?,
     };

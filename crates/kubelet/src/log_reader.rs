@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::lifecycle::{RuntimePod, State};
 /// Bytes read at once; a line that is longer is sent in parts.
-const BLOCK: usize = 64 << 10;
+const READ_SIZE: usize = 64 << 10;
 
 /// Which stream is asked for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) enum Stream {
 
 /// What part of a log is asked for, and how.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Options {
+pub(crate) struct LogOptions {
     pub follow: bool,
     pub previous: bool,
     pub timestamps: bool,
@@ -38,7 +38,7 @@ pub(crate) struct Options {
     pub stream: Stream,
 }
 
-impl Options {
+impl LogOptions {
     /// From a query, in upstream's names.
     ///
     /// # Errors
@@ -131,7 +131,7 @@ fn parse(line: &[u8]) -> Option<Line<'_>> {
 
 /// The text of a log without what the runtime adds. What is no line of a log (the first, cut one) is left out.
 pub(crate) fn plain(text: &str) -> String {
-    let mut filter = Filter::new(&Options::default());
+    let mut filter = Filter::new(&LogOptions::default());
     let mut out = Vec::new();
     for line in text.lines() {
         filter.take(line.as_bytes(), &mut out);
@@ -149,7 +149,7 @@ struct Filter {
 }
 
 impl Filter {
-    fn new(options: &Options) -> Self {
+    fn new(options: &LogOptions) -> Self {
         Self {
             timestamps: options.timestamps,
             since: options.since,
@@ -205,9 +205,9 @@ async fn tail_offset(file: &mut File, count: u64) -> io::Result<u64> {
     }
     let mut left = count;
     let mut at = end;
-    let mut block = vec![0; BLOCK];
+    let mut block = vec![0; READ_SIZE];
     while at > 0 {
-        let size = at.min(BLOCK as u64);
+        let size = at.min(READ_SIZE as u64);
         at -= size;
         let part = &mut block[..usize::try_from(size).map_err(io::Error::other)?];
         file.seek(SeekFrom::Start(at)).await?;
@@ -228,12 +228,12 @@ async fn tail_offset(file: &mut File, count: u64) -> io::Result<u64> {
 }
 
 /// Whose log it is, for knowing when there will be no more of it.
-pub(crate) struct Subject {
+pub(crate) struct LogSource {
     pub id: String,
     pub observed: watch::Receiver<Arc<RuntimePod>>,
 }
 
-impl Subject {
+impl LogSource {
     fn runs(&self) -> bool {
         let seen = self.observed.borrow();
         seen.containers
@@ -248,8 +248,8 @@ impl Subject {
 /// The file cannot be read.
 pub(crate) async fn send(
     path: &Path,
-    options: &Options,
-    mut subject: Subject,
+    options: &LogOptions,
+    mut subject: LogSource,
     out: &mpsc::Sender<Result<Bytes, io::Error>>,
 ) -> io::Result<()> {
     let mut watch = if options.follow { Some(host::notify::Watch::of_log(path)?) } else { None };
@@ -305,7 +305,7 @@ struct Reader {
 impl Reader {
     /// Sends what there is. False when no more is wanted.
     async fn drain(&mut self, out: &mpsc::Sender<Result<Bytes, io::Error>>) -> io::Result<bool> {
-        let mut block = vec![0; BLOCK];
+        let mut block = vec![0; READ_SIZE];
         loop {
             let count = self.file.read(&mut block).await?;
             if count == 0 {
@@ -331,7 +331,7 @@ impl Reader {
             begin += length + 1;
         }
         // A line without end is no log's.
-        if bytes.len() - begin > 2 * BLOCK {
+        if bytes.len() - begin > 2 * READ_SIZE {
             begin = bytes.len();
         }
         self.rest.drain(..begin);
@@ -350,10 +350,10 @@ mod tests {
         let path = dir.path().join("0.log");
         std::fs::write(&path, LOG).expect("written");
         let now = "2026-01-01T00:00:04Z".parse().expect("a time");
-        let options = Options::parse(query, now).expect("a query");
+        let options = LogOptions::parse(query, now).expect("a query");
         let (_sender, observed) = watch::channel(Arc::default());
         let (out, mut parts) = mpsc::channel(16);
-        send(&path, &options, Subject { id: "c".into(), observed }, &out).await.expect("read");
+        send(&path, &options, LogSource { id: "c".into(), observed }, &out).await.expect("read");
         drop(out);
         let mut text = Vec::new();
         while let Some(part) = parts.recv().await {
@@ -395,7 +395,7 @@ mod tests {
             "sinceTime=yesterday",
             "stream=x",
         ] {
-            assert!(Options::parse(query, now).is_err(), "{query}");
+            assert!(LogOptions::parse(query, now).is_err(), "{query}");
         }
     }
 
@@ -413,8 +413,8 @@ mod tests {
             |state| Arc::new(RuntimePod { containers: vec![container(state)], ..RuntimePod::default() });
         let (sender, observed) = watch::channel(with(State::Running));
         let (out, mut parts) = mpsc::channel(1);
-        let options = Options { follow: true, ..Options::default() };
-        let subject = Subject { id: "c".into(), observed };
+        let options = LogOptions { follow: true, ..LogOptions::default() };
+        let subject = LogSource { id: "c".into(), observed };
         let reading = send(&path, &options, subject, &out);
         let writing = async {
             assert_eq!(parts.recv().await.expect("a part").expect("bytes"), "one\n");

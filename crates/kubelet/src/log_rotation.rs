@@ -9,28 +9,33 @@ use std::time::Duration;
 use component::Context;
 
 use crate::runtime::Runtime;
-use crate::worker_registry::Workers;
+use crate::worker_registry::WorkerRegistry;
 
 /// Between looks at the sizes; upstream's interval.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How much is kept of one log.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Keep {
+pub(crate) struct RotationPolicy {
     /// A log that is longer is moved aside.
-    pub longest: u64,
+    pub max_size: u64,
     /// Files of one log, the present one included.
     pub files: usize,
 }
 
 /// Looks after all logs until it is dropped.
-pub(crate) async fn run(context: Context, runtime: Arc<dyn Runtime>, workers: Workers, keep: Keep) {
+pub(crate) async fn run(
+    context: Context,
+    runtime: Arc<dyn Runtime>,
+    workers: WorkerRegistry,
+    policy: RotationPolicy,
+) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
         for (id, path) in workers.logs() {
             let mark = context.clock.now().strftime("%Y%m%d-%H%M%S").to_string();
-            if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, keep).await {
-                tracing::warn!(%error, log = %path.display(), "a log grows beyond its limit");
+            if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, policy).await {
+                tracing::warn!(%error, log = %path.display(), "failed to rotate a container log");
             }
         }
     }
@@ -49,10 +54,10 @@ async fn rotate(
     id: &str,
     path: &Path,
     mark: &str,
-    keep: Keep,
+    policy: RotationPolicy,
 ) -> Result<(), RotateError> {
     match std::fs::metadata(path) {
-        Ok(found) if found.len() > keep.longest => {}
+        Ok(found) if found.len() > policy.max_size => {}
         Ok(_) => return Ok(()),
         // It ended, and its pod with it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -67,13 +72,13 @@ async fn rotate(
         std::fs::rename(&aside, path)?;
         return Err(error.into());
     }
-    let old = moved_aside(path)?;
-    let surplus = old.len().saturating_sub(keep.files.saturating_sub(1));
+    let old = rotated_files(path)?;
+    let surplus = old.len().saturating_sub(policy.files.saturating_sub(1));
     Ok(old.iter().take(surplus).try_for_each(std::fs::remove_file)?)
 }
 
 /// Earlier parts of a log, the oldest first.
-fn moved_aside(path: &Path) -> io::Result<Vec<PathBuf>> {
+fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     let Some((directory, name)) = path.parent().zip(path.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
     let mut old = Vec::new();
@@ -93,7 +98,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    let parts = match moved_aside(path) {
+    let parts = match rotated_files(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         parts => parts?,
     };
@@ -122,20 +127,20 @@ mod tests {
             names.sort();
             names
         };
-        let keep = Keep { longest: 5, files: 5 };
+        let policy = RotationPolicy { max_size: 5, files: 5 };
         std::fs::write(&path, "short").expect("written");
-        rotate(&runtime, "c", &path, "1", keep).await.expect("nothing to do");
+        rotate(&runtime, "c", &path, "1", policy).await.expect("nothing to do");
         assert_eq!(names(), ["0.log"]);
         for mark in ["1", "2", "3", "4", "5", "6"] {
             std::fs::write(&path, "longer").expect("written");
-            rotate(&runtime, "c", &path, mark, keep).await.expect("moved");
+            rotate(&runtime, "c", &path, mark, policy).await.expect("moved");
         }
         assert_eq!(names(), ["0.log.3", "0.log.4", "0.log.5", "0.log.6"], "the runtime makes the new one");
         assert_eq!(runtime.calls("reopen").len(), 6);
 
         std::fs::write(&path, "longer").expect("written");
         runtime.set_away(true);
-        rotate(&runtime, "c", &path, "7", keep).await.expect_err("the runtime is away");
+        rotate(&runtime, "c", &path, "7", policy).await.expect_err("the runtime is away");
         assert!(names().contains(&"0.log".to_owned()), "the log has its name again");
 
         std::fs::write(dir.path().join("1.log"), "its successor's").expect("written");

@@ -1,61 +1,80 @@
-//! Text that Prometheus reads.
-
-use std::fmt::{Display, Write};
+//! Pages of metrics in the Prometheus text format, built for each scrape.
 
 use jiff::Timestamp;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::registry::Registry;
 
-/// What a series is.
+/// A metric's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Counter,
     Gauge,
 }
 
-/// A page of metrics.
+/// The response to one scrape.
 #[derive(Debug, Default)]
-pub(crate) struct Page(String);
+pub(crate) struct Page(Vec<Family>);
 
 impl Page {
-    /// Begins the series of one name.
-    pub fn family(&mut self, name: &'static str, kind: Kind, help: &str) -> Family<'_> {
-        let word = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-        };
-        self.0.push_str(&format!("# HELP {name} {help}\n# TYPE {name} {word}\n"));
-        Family { page: self, name }
+    /// Adds a metric family.
+    pub fn family(&mut self, name: &'static str, kind: Kind, help: &str) -> &mut Family {
+        self.0.push(Family { name, kind, help: help.to_owned(), samples: Vec::new(), times: Vec::new() });
+        self.0.last_mut().expect("a family was just added")
     }
 
+    /// prometheus-client writes no timestamps, which metrics-server requires, and appends `_total` to every counter, which
+    /// `kubelet_evictions` must not have. So families are encoded as gauges, and both are filled in here.
     pub fn text(self) -> String {
-        self.0
+        let mut page = String::new();
+        for mut family in self.0 {
+            let (kind, times) = (family.kind, std::mem::take(&mut family.times));
+            let (mut registry, mut text) = (Registry::default(), String::new());
+            registry.register_collector(Box::new(family));
+            prometheus_text::encode(&mut text, &registry).expect("writing to a string");
+            if kind == Kind::Counter {
+                text = text.replacen(" gauge\n", " counter\n", 1);
+            }
+            // The HELP and TYPE lines come first.
+            for (line, time) in text.lines().zip([None, None].into_iter().chain(times)) {
+                page.push_str(line);
+                page.extend(time.map(|time| format!(" {}", time.as_millisecond())));
+                page.push('\n');
+            }
+        }
+        page
     }
 }
 
-/// The series of one name.
-pub(crate) struct Family<'a> {
-    page: &'a mut Page,
+/// The samples of one metric name.
+#[derive(Debug)]
+pub(crate) struct Family {
     name: &'static str,
+    kind: Kind,
+    help: String,
+    samples: Vec<(Vec<(String, String)>, f64)>,
+    times: Vec<Option<Timestamp>>,
 }
 
-impl Family<'_> {
-    /// Adds a value, as of a time if it is not of now.
-    pub fn add(&mut self, labels: &[(&str, &str)], value: impl Display, at: Option<Timestamp>) -> &mut Self {
-        let out = &mut self.page.0;
-        out.push_str(self.name);
-        for (position, (name, value)) in labels.iter().enumerate() {
-            out.push_str(if position == 0 { "{" } else { "," });
-            let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            write!(out, "{name}=\"{value}\"").expect("writing to a string");
-        }
-        if !labels.is_empty() {
-            out.push('}');
-        }
-        write!(out, " {value}").expect("writing to a string");
-        if let Some(at) = at {
-            write!(out, " {}", at.as_millisecond()).expect("writing to a string");
-        }
-        out.push('\n');
+impl Family {
+    /// Adds a sample, with the time at which it was taken unless that is now.
+    pub fn add(&mut self, labels: &[(&str, &str)], value: f64, at: Option<Timestamp>) -> &mut Self {
+        self.samples.push((labels.iter().map(|&(name, value)| (name.into(), value.into())).collect(), value));
+        self.times.push(at);
         self
+    }
+}
+
+impl Collector for Family {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
+        let mut family = encoder.encode_descriptor(self.name, &self.help, None, MetricType::Gauge)?;
+        for (labels, value) in &self.samples {
+            let (mut sample, whole) = (family.encode_family(labels)?, *value as i64);
+            // Go writes whole numbers without a fraction.
+            if whole as f64 == *value { sample.encode_gauge(&whole)? } else { sample.encode_gauge(value)? }
+        }
+        Ok(())
     }
 }
 
@@ -73,7 +92,7 @@ mod tests {
         let mut page = Page::default();
         page.family("a", Kind::Counter, "Help.").add(&[("b", "x\"} 1\nc"), ("d", "\\")], 1.5, None).add(
             &[],
-            2,
+            2.0,
             Some(Timestamp::UNIX_EPOCH),
         );
         let expected = "# HELP a Help.\n# TYPE a counter\na{b=\"x\\\"} 1\\nc\",d=\"\\\\\"} 1.5\na 2 0\n";

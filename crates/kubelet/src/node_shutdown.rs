@@ -15,43 +15,43 @@ use tokio::sync::watch;
 use crate::config::shutdown::Settings;
 use crate::events::EventRecorder;
 use crate::pod::{full_name, uid};
-use crate::worker_registry::{Eviction, Workers};
+use crate::worker_registry::{Eviction, WorkerRegistry};
 
-const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
-const REFUSAL: &str = "Pod was rejected as the node is shutting down.";
+const TERMINATED_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
+const REJECTED_MESSAGE: &str = "Pod was rejected as the node is shutting down.";
 /// Between attempts to reach logind: the first pause, doubled up to the last.
-const RETRY: Backoff = Backoff::from_millis(1_000, 300_000);
+const LOGIND_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 
 /// Why a pod that has not begun may not begin here, if so.
 pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
     let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
     (ending && !began).then(|| Eviction {
         reason: "NodeShutdown".to_owned(),
-        message: format!("{REJECTED}{REFUSAL}"),
+        message: format!("{REJECTED}{REJECTED_MESSAGE}"),
         grace: Duration::ZERO,
-        for_the_node: false,
+        disruption_target: false,
     })
 }
 
 /// Ends pods when the machine shuts down.
-pub(crate) struct Keeper {
+pub(crate) struct ShutdownManager {
     pub settings: Settings,
     pub events: EventRecorder,
-    pub workers: Workers,
+    pub workers: WorkerRegistry,
     /// Whether the machine is shutting down, for whoever reports that or decides by it.
     pub ending: watch::Sender<bool>,
 }
 
-impl Keeper {
+impl ShutdownManager {
     /// Follows the machine's logind until the kubelet ends.
     pub async fn run(self) {
-        let mut backoff = RETRY;
+        let mut backoff = LOGIND_BACKOFF;
         loop {
             let error = match Logind::follow(&Places::default(), self.settings.total()).await {
                 Ok(mut logind) => self.follow(&mut logind).await,
                 Err(error) => error,
             };
-            tracing::warn!(%error, "pods of this node would not be ended in order at a shutdown; trying again");
+            tracing::warn!(%error, "graceful node shutdown is unavailable: failed to watch logind; retrying");
             // Nobody would say that the shutdown was given up.
             self.ending.send_replace(false);
             backoff.wait().await;
@@ -83,19 +83,23 @@ impl Keeper {
                 continue;
             }
             tokio::select! {
-                () = self.end_pods() => machine.release(),
+                () = self.terminate_pods() => machine.release(),
                 // Given up: who has not been told to end may stay.
                 next = machine.next() => news = Some(next?),
             }
         }
     }
 
-    async fn end_pods(&self) {
+    async fn terminate_pods(&self) {
         for (time, pods) in self.settings.groups(self.workers.active()) {
             let all = join_all(pods.iter().map(|pod| self.end(pod, time)));
             if tokio::time::timeout(time, all).await.is_err() {
                 let pods = pods.iter().map(|pod| full_name(pod)).collect::<Vec<_>>().join(", ");
-                tracing::warn!(?time, pods, "not all of these pods ended in their time");
+                tracing::warn!(
+                    seconds = time.as_secs(),
+                    pods,
+                    "not all of these pods terminated within their shutdown grace period"
+                );
             }
         }
     }
@@ -103,16 +107,16 @@ impl Keeper {
     async fn end(&self, pod: &Arc<Pod>, grace: Duration) {
         let eviction = Eviction {
             reason: "Terminated".to_owned(),
-            message: MESSAGE.to_owned(),
+            message: TERMINATED_MESSAGE.to_owned(),
             grace,
-            for_the_node: true,
+            disruption_target: true,
         };
         if !self.workers.evict(uid(pod), eviction) {
-            tracing::debug!(pod = full_name(pod), "is gone, or ends already");
+            tracing::debug!(pod = full_name(pod), "pod is already gone or terminating");
         }
         let Some(mut observed) = self.workers.observed(pod) else { return };
-        if observed.wait_for(|seen| !seen.has_life()).await.is_err() {
-            tracing::debug!(pod = full_name(pod), "is gone");
+        if observed.wait_for(|seen| !seen.has_running_containers()).await.is_err() {
+            tracing::debug!(pod = full_name(pod), "pod is gone");
         }
     }
 }

@@ -15,21 +15,21 @@ use kube::core::NamespaceResourceScope;
 use tokio_util::sync::CancellationToken;
 
 use crate::pod::{all_containers, ephemeral_containers, namespace, spec};
-use crate::worker_registry::{Signal, Workers};
+use crate::worker_registry::{Signal, WorkerRegistry};
 
 /// How long a container's start waits for config maps, secrets and services to be read for the first time.
-pub(crate) const FIRST_READ: Duration = Duration::from_secs(3);
+pub(crate) const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A config map or secret.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Mentioned {
+pub(crate) enum ObjectRef {
     ConfigMap(String),
     Secret(String),
 }
 
 /// What is known of an object.
 #[derive(Debug, Clone)]
-pub(crate) enum Known<K> {
+pub(crate) enum Cached<K> {
     /// As last read.
     Found(Arc<K>),
     /// It does not exist.
@@ -38,7 +38,7 @@ pub(crate) enum Known<K> {
     Unread,
 }
 
-struct Followed<K> {
+struct SharedWatch<K> {
     informer: Informer<K>,
     stop: CancellationToken,
     pods: Arc<Mutex<BTreeSet<String>>>,
@@ -46,12 +46,12 @@ struct Followed<K> {
 
 /// What is followed: objects of a namespace, or of none, that a field selector picks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Picked {
+struct WatchKey {
     namespace: String,
     fields: String,
 }
 
-impl Picked {
+impl WatchKey {
     fn named(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.to_owned(), fields: format!("metadata.name={name}") }
     }
@@ -67,18 +67,18 @@ impl Picked {
     }
 }
 
-type Table<K> = Mutex<BTreeMap<Picked, Followed<K>>>;
+type Table<K> = Mutex<BTreeMap<WatchKey, SharedWatch<K>>>;
 
-pub(crate) struct Objects {
+pub(crate) struct ObjectCache {
     context: Context,
-    workers: Workers,
+    workers: WorkerRegistry,
     config_maps: Table<ConfigMap>,
     secrets: Table<Secret>,
     bundles: Table<ClusterTrustBundle>,
 }
 
-impl Objects {
-    pub fn new(context: Context, workers: Workers) -> Self {
+impl ObjectCache {
+    pub fn new(context: Context, workers: WorkerRegistry) -> Self {
         Self {
             context,
             workers,
@@ -92,11 +92,11 @@ impl Objects {
     pub fn follow(&self, uid: &str, pod: &Pod) {
         let place = namespace(pod);
         let mentioned = mentioned(pod);
-        let picked = |wanted: fn(&Mentioned) -> Option<&String>| -> BTreeSet<Picked> {
-            mentioned.iter().filter_map(wanted).map(|name| Picked::named(place, name)).collect()
+        let picked = |wanted: fn(&ObjectRef) -> Option<&String>| -> BTreeSet<WatchKey> {
+            mentioned.iter().filter_map(wanted).map(|name| WatchKey::named(place, name)).collect()
         };
-        let maps = picked(|found| if let Mentioned::ConfigMap(name) = found { Some(name) } else { None });
-        let secrets = picked(|found| if let Mentioned::Secret(name) = found { Some(name) } else { None });
+        let maps = picked(|found| if let ObjectRef::ConfigMap(name) = found { Some(name) } else { None });
+        let secrets = picked(|found| if let ObjectRef::Secret(name) = found { Some(name) } else { None });
         self.adjust(&self.config_maps, uid, &maps, namespaced);
         self.adjust(&self.secrets, uid, &secrets, namespaced);
         self.adjust(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
@@ -108,12 +108,12 @@ impl Objects {
     }
 
     /// A config map that the pod mentions.
-    pub async fn config_map(&self, namespace: &str, name: &str) -> Known<ConfigMap> {
+    pub async fn config_map(&self, namespace: &str, name: &str) -> Cached<ConfigMap> {
         read_one(&self.config_maps, namespace, name).await
     }
 
     /// A secret that the pod mentions.
-    pub async fn secret(&self, namespace: &str, name: &str) -> Known<Secret> {
+    pub async fn secret(&self, namespace: &str, name: &str) -> Cached<Secret> {
         read_one(&self.secrets, namespace, name).await
     }
 
@@ -122,14 +122,14 @@ impl Objects {
         &self,
         projection: &ClusterTrustBundleProjection,
     ) -> Option<Vec<Arc<ClusterTrustBundle>>> {
-        Some(read(&self.bundles, &Picked::bundles(projection)).await?.list())
+        Some(read(&self.bundles, &WatchKey::bundles(projection)).await?.list())
     }
 
     fn adjust<K: Object + kube::Resource<DynamicType = ()>>(
         &self,
         table: &Table<K>,
         uid: &str,
-        wanted: &BTreeSet<Picked>,
+        wanted: &BTreeSet<WatchKey>,
         api: fn(Client, &str) -> Api<K>,
     ) {
         let mut table = table.lock().unwrap_or_else(PoisonError::into_inner);
@@ -153,8 +153,8 @@ impl Objects {
     fn start<K: Object + kube::Resource<DynamicType = ()>>(
         &self,
         api: Api<K>,
-        picked: &Picked,
-    ) -> Followed<K> {
+        picked: &WatchKey,
+    ) -> SharedWatch<K> {
         let stop = self.context.shutdown.child_token();
         let selection = Selection { fields: Some(picked.fields.clone()), ..Selection::default() };
         let informer = Informer::start(&self.context.tasks, stop.clone(), api, selection);
@@ -163,10 +163,10 @@ impl Objects {
         informer.on_change(move |_| {
             let pods = mentioning.lock().unwrap_or_else(PoisonError::into_inner).clone();
             for uid in &pods {
-                workers.raise(uid, Signal::Objects);
+                workers.raise(uid, Signal::ObjectChanged);
             }
         });
-        Followed { informer, stop, pods }
+        SharedWatch { informer, stop, pods }
     }
 }
 
@@ -178,20 +178,22 @@ where
 }
 
 /// The view of what is followed, once there is one.
-async fn read<K: Object>(table: &Table<K>, picked: &Picked) -> Option<Informer<K>> {
+async fn read<K: Object>(table: &Table<K>, picked: &WatchKey) -> Option<Informer<K>> {
     let informer = {
         let table = table.lock().unwrap_or_else(PoisonError::into_inner);
         table.get(picked)?.informer.clone()
     };
-    tokio::time::timeout(FIRST_READ, informer.synced()).await.ok()?;
+    tokio::time::timeout(CACHE_SYNC_TIMEOUT, informer.synced()).await.ok()?;
     Some(informer)
 }
 
-async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str) -> Known<K> {
-    match read(table, &Picked::named(namespace, name)).await {
-        Some(informer) if informer.is_unreadable(&ObjectKey::new(namespace, name)) => Known::Unread,
-        Some(informer) => informer.get(&ObjectKey::new(namespace, name)).map_or(Known::Missing, Known::Found),
-        None => Known::Unread,
+async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str) -> Cached<K> {
+    match read(table, &WatchKey::named(namespace, name)).await {
+        Some(informer) if informer.is_unreadable(&ObjectKey::new(namespace, name)) => Cached::Unread,
+        Some(informer) => {
+            informer.get(&ObjectKey::new(namespace, name)).map_or(Cached::Missing, Cached::Found)
+        }
+        None => Cached::Unread,
     }
 }
 
@@ -201,16 +203,16 @@ pub(crate) fn has_trust_bundles(pod: &Pod) -> bool {
 }
 
 /// Trust bundles that the pod's volumes are made of.
-fn trust_bundles(pod: &Pod) -> BTreeSet<Picked> {
+fn trust_bundles(pod: &Pod) -> BTreeSet<WatchKey> {
     let volumes = spec(pod).volumes.iter().flatten();
     let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();
-    sources.filter_map(|source| source.cluster_trust_bundle.as_ref()).map(Picked::bundles).collect()
+    sources.filter_map(|source| source.cluster_trust_bundle.as_ref()).map(WatchKey::bundles).collect()
 }
 
 /// Everything that a pod mentions by name.
-pub(crate) fn mentioned(pod: &Pod) -> BTreeSet<Mentioned> {
-    let map = |name: &String| Mentioned::ConfigMap(name.clone());
-    let secret = |name: &String| Mentioned::Secret(name.clone());
+pub(crate) fn mentioned(pod: &Pod) -> BTreeSet<ObjectRef> {
+    let map = |name: &String| ObjectRef::ConfigMap(name.clone());
+    let secret = |name: &String| ObjectRef::Secret(name.clone());
     let mut found = BTreeSet::new();
     let added = ephemeral_containers(pod);
     let from = added.iter().map(|container| &container.env_from);

@@ -6,7 +6,7 @@ use host::mount::Mounts;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::log_links;
-use crate::podspec::log_folder;
+use crate::podspec::log_directory_name;
 
 /// The kubelet's directories.
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ impl Paths {
 
     /// The pod's log directory.
     pub fn log_dir(&self, pod: &Pod) -> PathBuf {
-        self.logs_dir().join(log_folder(pod))
+        self.logs_dir().join(log_directory_name(pod))
     }
 
     /// Removes the links of logs that are gone.
@@ -71,7 +71,7 @@ impl Paths {
         if let Some(links) = self.links_dir()
             && let Err(error) = log_links::remove_dead_links(&links)
         {
-            tracing::warn!(%error, folder = %links.display(), "links of logs that are gone stay");
+            tracing::warn!(%error, folder = %links.display(), "failed to remove dangling container log links");
         }
     }
 }
@@ -82,35 +82,36 @@ pub(crate) fn agent_dir_in(data_dir: &Path) -> PathBuf {
 }
 
 /// Where upstream's kubelets have their files unless told otherwise, and drivers look for them.
-pub(crate) const UPSTREAM: &str = "/var/lib/kubelet";
+pub(crate) const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
 /// Folders that drivers know there; ours are in the agent's own.
-pub(crate) const KNOWN: [&str; 3] = ["plugins", REGISTRY, "pods"];
+pub(crate) const PLUGIN_DIRS: [&str; 3] = ["plugins", PLUGIN_REGISTRY_DIR, "pods"];
 /// The one with the sockets of those who register.
-pub(crate) const REGISTRY: &str = "plugins_registry";
+pub(crate) const PLUGIN_REGISTRY_DIR: &str = "plugins_registry";
 /// Where something is that a manifest of a driver names by upstream's path; `None` for what is no driver's.
 pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBuf> {
-    let below = path.strip_prefix(UPSTREAM).ok()?;
+    let below = path.strip_prefix(UPSTREAM_ROOT).ok()?;
     // Some have all of it. Where it is our data directory as well, the folders are to be found in it.
     let whole = below.as_os_str().is_empty() && !is_upstream_root(data_dir);
-    let known = KNOWN.iter().any(|folder| below.starts_with(folder));
+    let known = PLUGIN_DIRS.iter().any(|folder| below.starts_with(folder));
     (whole || known).then(|| agent_dir_in(data_dir).join(below))
 }
 
 /// Whether the resolved data directory is upstream's kubelet root.
 pub(crate) fn is_upstream_root(data_dir: &Path) -> bool {
-    host::paths::resolve(Path::new(UPSTREAM)).is_ok_and(|root| root == data_dir)
+    host::paths::resolve(Path::new(UPSTREAM_ROOT)).is_ok_and(|root| root == data_dir)
 }
 
 /// Where plugins have their sockets, and the kubelet one for them.
-pub(crate) const PLUGINS: &str = "device-plugins";
+pub(crate) const DEVICE_PLUGINS_DIR: &str = "device-plugins";
 /// Where the kubelet tells who has what.
-pub(crate) const LISTER: &str = "pod-resources";
+pub(crate) const POD_RESOURCES_DIR: &str = "pod-resources";
 /// A path on the node as a pod's owner means it. Manifests of plugins name the directories of upstream's kubelet; wherever
 /// ours are, that is where they lead.
 pub(crate) fn resolve_host_path(pod_dir: &Path, path: &Path) -> PathBuf {
     let Some(data_dir) = pod_dir.ancestors().nth(3) else { return path.to_owned() };
-    let below = path.strip_prefix(UPSTREAM).ok();
-    let below = below.filter(|below| below.starts_with(PLUGINS) || below.starts_with(LISTER));
+    let below = path.strip_prefix(UPSTREAM_ROOT).ok();
+    let below =
+        below.filter(|below| below.starts_with(DEVICE_PLUGINS_DIR) || below.starts_with(POD_RESOURCES_DIR));
     let own = below.map(|below| data_dir.join(below)).or_else(|| resolve_plugin_path(data_dir, path));
     own.unwrap_or_else(|| path.to_owned())
 }
@@ -134,8 +135,8 @@ mod tests {
             ("/data", "/var/lib/kubelet", Some("/data/agent")),
             ("/data", "/var/lib/kubelet/config.yaml", None),
             ("/data", "/var/lib", None),
-            (UPSTREAM, "/var/lib/kubelet", None),
-            (UPSTREAM, "/var/lib/kubelet/pods", Some("/var/lib/kubelet/agent/pods")),
+            (UPSTREAM_ROOT, "/var/lib/kubelet", None),
+            (UPSTREAM_ROOT, "/var/lib/kubelet/pods", Some("/var/lib/kubelet/agent/pods")),
         ];
         for (data_dir, path, expected) in cases {
             let found = resolve_plugin_path(Path::new(data_dir), Path::new(path));

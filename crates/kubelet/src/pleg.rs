@@ -11,24 +11,24 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::runtime::{Changed, POD_UID, Runtime};
-use crate::worker_registry::{Signal, Workers};
+use crate::worker_registry::{Signal, WorkerRegistry};
 
 /// Between lists, when there are no events.
-const RELIST: Duration = Duration::from_secs(1);
+const RELIST_INTERVAL: Duration = Duration::from_secs(1);
 /// Between lists beside events, as a net under them.
-const RELIST_SELDOM: Duration = Duration::from_secs(60);
+const EVENTED_RELIST_INTERVAL: Duration = Duration::from_secs(60);
 /// Between attempts to reach a runtime that does not answer.
-const RECONNECT: Backoff = Backoff::from_millis(50, 2000);
+const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(50, 2000);
 /// Between subscriptions to an event stream that keeps ending, as CRI-O's does by default. Relisting continues meanwhile.
-const RESUBSCRIBE: Backoff = Backoff::from_millis(1000, 60_000);
+const RESUBSCRIBE_BACKOFF: Backoff = Backoff::from_millis(1000, 60_000);
 /// An end is looked for in the lists first after this, then half as often each time.
-const SETTLE: Backoff = Backoff::new(Duration::from_millis(10), SETTLE_LIMIT);
+const EXIT_RELIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), EXIT_TIMEOUT);
 /// An end that the lists do not show after this time is no news any more.
-const SETTLE_LIMIT: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the runtime answers.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Health {
+pub(crate) enum RuntimeHealth {
     /// Nothing was heard of it yet, or it went away; in words.
     Down(String),
     /// It answers.
@@ -36,28 +36,28 @@ pub(crate) enum Health {
 }
 
 /// What is told to whom.
-pub(crate) struct Listener {
-    pub health: watch::Sender<Health>,
-    pub workers: Workers,
+pub(crate) struct PlegOutput {
+    pub health: watch::Sender<RuntimeHealth>,
+    pub workers: WorkerRegistry,
 }
 
 /// Follows the runtime until shutdown.
-pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, listener: Listener) {
-    let mut backoff = RECONNECT;
+pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, output: PlegOutput) {
+    let mut backoff = RECONNECT_BACKOFF;
     let mut known = BTreeMap::new();
     loop {
         match runtime.version().await {
             Ok(_) => {
-                let error = connected(&context, runtime.as_ref(), &listener, &mut known).await;
+                let error = connected(&context, runtime.as_ref(), &output, &mut known).await;
                 tracing::warn!(%error, "failed to list containers");
-                listener.health.send_replace(Health::Down(error.to_string()));
+                output.health.send_replace(RuntimeHealth::Down(error.to_string()));
             }
             Err(error) => {
                 let text = error.to_string();
-                if *listener.health.borrow() == Health::Up {
-                    tracing::warn!(error = text, "the container runtime does not answer");
+                if *output.health.borrow() == RuntimeHealth::Up {
+                    tracing::warn!(error = text, "the container runtime is not responding");
                 }
-                listener.health.send_replace(Health::Down(text));
+                output.health.send_replace(RuntimeHealth::Down(text));
             }
         }
         backoff.wait().await;
@@ -65,19 +65,19 @@ pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, listener
 }
 
 /// A container or sandbox: whose it is, and its state.
-type Known = BTreeMap<String, (String, i32)>;
+type States = BTreeMap<String, (String, i32)>;
 
 /// Follows while the connection lives; the reason why it does not is returned.
 async fn connected(
     context: &Context,
     runtime: &dyn Runtime,
-    listener: &Listener,
-    known: &mut Known,
+    output: &PlegOutput,
+    known: &mut States,
 ) -> cri::Error {
     let stop = context.shutdown.child_token();
     let _ends_with_us = stop.clone().drop_guard();
-    let (mut events, mut ending) = (None, Ending::default());
-    let (mut resubscribe, mut subscribe_at) = (RESUBSCRIBE, Instant::now());
+    let (mut events, mut ending) = (None, PendingExits::default());
+    let (mut resubscribe, mut subscribe_at) = (RESUBSCRIBE_BACKOFF, Instant::now());
     let mut settled = Instant::now();
     loop {
         if events.is_none() && Instant::now() >= subscribe_at {
@@ -89,17 +89,21 @@ async fn connected(
                 }
             }
             // A container that exited just before the subscription has no event, and the lists may not show it yet.
-            settled = Instant::now() + SETTLE_LIMIT;
+            settled = Instant::now() + EXIT_TIMEOUT;
         }
-        if let Err(error) = relist(runtime, listener, known).await {
+        if let Err(error) = relist(runtime, output, known).await {
             return error;
         }
-        if *listener.health.borrow() != Health::Up {
-            listener.health.send_replace(Health::Up);
-            listener.workers.raise_all(Signal::RuntimeBack);
+        if *output.health.borrow() != RuntimeHealth::Up {
+            output.health.send_replace(RuntimeHealth::Up);
+            output.workers.raise_all(Signal::RuntimeRecovered);
         }
         ending.settle(known);
-        let usual = if events.is_some() && Instant::now() > settled { RELIST_SELDOM } else { RELIST };
+        let usual = if events.is_some() && Instant::now() > settled {
+            EVENTED_RELIST_INTERVAL
+        } else {
+            RELIST_INTERVAL
+        };
         let next = ending.next().unwrap_or(usual).min(usual);
         tokio::select! {
             changed = receive(&mut events) => match changed {
@@ -121,26 +125,26 @@ async fn receive(events: &mut Option<mpsc::Receiver<Changed>>) -> Option<Changed
 
 /// Ends that were told of and that the lists do not show yet.
 #[derive(Default)]
-struct Ending {
+struct PendingExits {
     ids: BTreeMap<String, Instant>,
     /// Relists since the last exit event.
     relists: u32,
 }
 
-impl Ending {
+impl PendingExits {
     fn add(&mut self, id: String) {
-        self.ids.insert(id, Instant::now() + SETTLE_LIMIT);
+        self.ids.insert(id, Instant::now() + EXIT_TIMEOUT);
         self.relists = 0;
     }
 
-    fn settle(&mut self, known: &Known) {
+    fn settle(&mut self, known: &States) {
         let now = Instant::now();
         self.ids.retain(|id, limit| *limit > now && known.get(id).is_some_and(|(_, state)| !is_over(*state)));
         self.relists = self.relists.saturating_add(1);
     }
 
     fn next(&self) -> Option<Duration> {
-        (!self.ids.is_empty()).then(|| SETTLE.delay(self.relists))
+        (!self.ids.is_empty()).then(|| EXIT_RELIST_BACKOFF.delay(self.relists))
     }
 }
 
@@ -150,8 +154,8 @@ fn is_over(state: i32) -> bool {
     state == cri::messages::ContainerState::ContainerExited as i32 || state == -2
 }
 
-async fn relist(runtime: &dyn Runtime, listener: &Listener, known: &mut Known) -> Result<(), cri::Error> {
-    let mut seen = Known::new();
+async fn relist(runtime: &dyn Runtime, output: &PlegOutput, known: &mut States) -> Result<(), cri::Error> {
+    let mut seen = States::new();
     for sandbox in runtime.sandboxes(None).await? {
         if let Some(uid) = sandbox.labels.get(POD_UID) {
             seen.insert(sandbox.id, (uid.clone(), -1 - sandbox.state));
@@ -172,7 +176,7 @@ async fn relist(runtime: &dyn Runtime, listener: &Listener, known: &mut Known) -
     changed.extend(gone.map(|(_, (uid, _))| uid.clone()));
     *known = seen;
     for uid in &changed {
-        listener.workers.raise(uid, Signal::Runtime);
+        output.workers.raise(uid, Signal::Runtime);
     }
     Ok(())
 }
@@ -185,8 +189,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_end_is_looked_for_until_the_lists_show_it() {
-        let listed = |state: ContainerState| Known::from([("c".to_owned(), ("u".to_owned(), state as i32))]);
-        let mut ending = Ending::default();
+        let listed = |state: ContainerState| States::from([("c".to_owned(), ("u".to_owned(), state as i32))]);
+        let mut ending = PendingExits::default();
         ending.add("c".to_owned());
         for state in [ContainerCreated, ContainerRunning] {
             ending.settle(&listed(state));

@@ -12,11 +12,11 @@ use retry::Backoff;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::csi::messages::{Empty, PluginInfo, RegistrationStatus};
-use crate::csi::{Csi, QUICK, registration};
+use crate::csi::{CsiManager, INFO_TIMEOUT, registration};
 use crate::dra::DraManager;
 use crate::dra::messages::DRA_PLUGIN;
 use crate::dra::plugins::Plugin;
-use crate::paths::{KNOWN, Paths, REGISTRY, is_upstream_root, resolve_plugin_path};
+use crate::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, is_upstream_root, resolve_plugin_path};
 
 /// Backoff for watching the directory and for registering a plugin.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
@@ -36,19 +36,19 @@ enum Registered {
 pub(crate) struct PluginWatcher {
     pub context: Context,
     pub paths: Paths,
-    pub csi: Arc<Csi>,
+    pub csi: Arc<CsiManager>,
     pub dra: Arc<DraManager>,
 }
 
 impl PluginWatcher {
     /// Follows the folder of sockets.
     pub async fn run(self: Arc<Self>) {
-        let registry = self.paths.agent_dir().join(REGISTRY);
+        let registry = self.paths.agent_dir().join(PLUGIN_REGISTRY_DIR);
         let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();
         let mut backoff = RETRY;
         loop {
             if let Err(error) = self.follow(&registry, &mut known).await {
-                tracing::warn!(%error, folder = %registry.display(), "drivers of volumes are not heard");
+                tracing::warn!(%error, folder = %registry.display(), "failed to watch plugin registrations");
             }
             backoff.wait().await;
         }
@@ -59,7 +59,7 @@ impl PluginWatcher {
         registry: &Path,
         known: &mut BTreeMap<Socket, DropGuard>,
     ) -> std::io::Result<()> {
-        for folder in KNOWN {
+        for folder in PLUGIN_DIRS {
             host::files::make_dir(&self.paths.agent_dir().join(folder), 0o750)?;
             let there = self.paths.data_dir.join(folder);
             if is_upstream_root(&self.paths.data_dir) && !there.exists() {
@@ -84,33 +84,34 @@ impl PluginWatcher {
     /// One plugin, from its socket's appearance until that is gone.
     async fn serve(self: Arc<Self>, socket: PathBuf, stop: CancellationToken) {
         let plugin = Connection::new(&socket);
-        let greet = async {
+        let handshake = async {
             let mut backoff = RETRY;
             loop {
-                let info = plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, QUICK).await;
-                let words = match info {
-                    Ok(info) => match self.greet(&plugin, info).await {
+                let info =
+                    plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, INFO_TIMEOUT).await;
+                let detail = match info {
+                    Ok(info) => match self.handshake(&plugin, info).await {
                         Ok(named) => return named,
-                        Err(words) => words,
+                        Err(detail) => detail,
                     },
                     Err(error) => error.to_string(),
                 };
-                tracing::info!(socket = %socket.display(), words, "a plugin is not registered yet");
+                tracing::warn!(socket = %socket.display(), detail, "failed to register plugin; retrying");
                 backoff.wait().await;
             }
         };
-        let Some(registered) = stop.run_until_cancelled(greet).await else { return };
+        let Some(registered) = stop.run_until_cancelled(handshake).await else { return };
         stop.cancelled().await;
         let Registered::Csi(name, number) = registered else { return };
         // A kubelet that ends leaves drivers as they are.
         let shutdown = &self.context.shutdown;
         if !shutdown.is_cancelled() {
-            shutdown.run_until_cancelled(registration::forget(&self.csi, &name, number)).await;
+            shutdown.run_until_cancelled(registration::deregister(&self.csi, &name, number)).await;
         }
     }
 
     /// Registers a plugin and tells it the result.
-    async fn greet(&self, plugin: &Connection, info: PluginInfo) -> Result<Registered, String> {
+    async fn handshake(&self, plugin: &Connection, info: PluginInfo) -> Result<Registered, String> {
         let known = if info.r#type == DRA_PLUGIN {
             // Without an endpoint, the plugin serves at its registration socket.
             let endpoint = Path::new(info.endpoint.strip_prefix("unix://").unwrap_or(&info.endpoint));
@@ -120,7 +121,7 @@ impl PluginWatcher {
             let registered = self.dra.plugins.register(&info.name, &socket, &info.supported_versions);
             registered.map(|plugin| Registered::Dra { _plugin: plugin })
         } else {
-            registration::meet(&self.csi, &info)
+            registration::register(&self.csi, &info)
                 .await
                 .map(|number| Registered::Csi(info.name.clone(), number))
         };
@@ -129,7 +130,7 @@ impl PluginWatcher {
             error: known.as_ref().err().cloned().unwrap_or_default(),
         };
         let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
-        let told: Result<Empty, _> = plugin.unary(path, status, QUICK).await;
+        let told: Result<Empty, _> = plugin.unary(path, status, INFO_TIMEOUT).await;
         told.map_err(|error| error.to_string())?;
         known
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 
 /// What a pod without a grace period gets.
-const DEFAULT_GRACE: i64 = 30;
+const DEFAULT_GRACE_SECONDS: i64 = 30;
 
 pub(crate) fn spec(pod: &Pod) -> &PodSpec {
     static EMPTY: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
@@ -66,17 +66,17 @@ pub(crate) fn as_container(found: &EphemeralContainer) -> Container {
 
 /// The container with this name, of whatever kind.
 pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Container>> {
-    let mut lasting = init_containers(pod).iter().chain(&spec(pod).containers);
-    let found = lasting.find(|container| container.name == name).map(Cow::Borrowed);
+    let mut declared = init_containers(pod).iter().chain(&spec(pod).containers);
+    let found = declared.find(|container| container.name == name).map(Cow::Borrowed);
     let mut ephemeral = ephemeral_containers(pod).iter();
     found.or_else(|| ephemeral.find(|found| found.name == name).map(|found| Cow::Owned(as_container(found))))
 }
 
 /// The annotation of static pods and their mirrors: the identity of the former.
-pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
+pub(crate) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 fn mirrored(pod: &Pod) -> Option<&String> {
-    pod.metadata.annotations.as_ref()?.get(MIRROR)
+    pod.metadata.annotations.as_ref()?.get(MIRROR_ANNOTATION)
 }
 
 /// Whether the pod is a static one, or what the API shows of such a pod.
@@ -99,14 +99,14 @@ pub(crate) fn full_name(pod: &Pod) -> String {
 /// How long the pod may take to end. Deleting it can shorten that.
 pub(crate) fn grace_period(pod: &Pod) -> Duration {
     let asked = pod.metadata.deletion_timestamp.as_ref().and(pod.metadata.deletion_grace_period_seconds);
-    let seconds = asked.or(spec(pod).termination_grace_period_seconds).unwrap_or(DEFAULT_GRACE);
+    let seconds = asked.or(spec(pod).termination_grace_period_seconds).unwrap_or(DEFAULT_GRACE_SECONDS);
     // Upstream's least: zero would be no chance at all.
-    lasting(seconds.max(1))
+    clamped_seconds(seconds.max(1))
 }
 
 /// So many seconds, of which the API takes any number. More than a machine lives are as good as that, and can be added to any
 /// time.
-pub(crate) fn lasting(seconds: i64) -> Duration {
+pub(crate) fn clamped_seconds(seconds: i64) -> Duration {
     Duration::from_secs(seconds.clamp(0, i32::MAX.into()).unsigned_abs())
 }
 
@@ -135,12 +135,12 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 }
 
 /// Annotations by which a static pod and its shadow in the API are known.
-const STATIC: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];
+const STATIC_POD_ANNOTATIONS: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];
 /// From this priority on a pod is the cluster's own (`system-cluster-critical`).
-const CRITICAL: i32 = 2_000_000_000;
+const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 /// Whether a pod stays, whatever it uses.
 pub(crate) fn is_critical(pod: &Pod) -> bool {
     let mut marks = pod.metadata.annotations.iter().flatten();
-    spec(pod).priority.unwrap_or(0) >= CRITICAL
-        || marks.any(|(key, value)| STATIC.contains(&key.as_str()) && value != "api")
+    spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY
+        || marks.any(|(key, value)| STATIC_POD_ANNOTATIONS.contains(&key.as_str()) && value != "api")
 }

@@ -22,11 +22,11 @@ use crate::api::REQUEST_TIMEOUT;
 use crate::pod::{name, namespace, spec, uid};
 
 /// After a renewal that failed.
-const AGAIN: Duration = Duration::from_secs(60);
+const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A key and its certificates, in PEM.
 #[derive(Debug, Clone)]
-pub(crate) struct Issued {
+pub(crate) struct IssuedCertificate {
     pub key: String,
     pub chain: String,
     pub renew_at: Timestamp,
@@ -35,26 +35,26 @@ pub(crate) struct Issued {
 
 /// What was asked for and is not there yet.
 #[derive(Debug, Clone)]
-struct Asked {
+struct PendingRequest {
     name: String,
     key: String,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Entry {
-    issued: Option<Issued>,
-    asked: Option<Asked>,
+    issued: Option<IssuedCertificate>,
+    asked: Option<PendingRequest>,
 }
 
 /// A pod and what it wants.
 type Key = (String, String);
 
 #[derive(Default)]
-pub(crate) struct Certificates {
+pub(crate) struct PodCertificateManager {
     known: Mutex<BTreeMap<Key, Entry>>,
 }
 
-impl Certificates {
+impl PodCertificateManager {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Entry>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -66,7 +66,7 @@ impl Certificates {
         node: &str,
         pod: &Pod,
         wanted: &PodCertificateProjection,
-    ) -> Result<Issued, String> {
+    ) -> Result<IssuedCertificate, String> {
         let what = serde_json::to_string(wanted).map_err(|error| error.to_string())?;
         let key = (uid(pod).to_owned(), what);
         let now = context.clock.now();
@@ -74,7 +74,7 @@ impl Certificates {
         if let Some(issued) = issued.as_ref().filter(|issued| issued.renew_at > now) {
             return Ok(issued.clone());
         }
-        let place = Place { context, node, pod, wanted };
+        let place = Requester { context, node, pod, wanted };
         let fresh = match place.asked(asked).await {
             Ok((asked, request)) => {
                 self.lock().entry(key.clone()).or_default().asked = Some(asked.clone());
@@ -89,8 +89,8 @@ impl Certificates {
             }
             Err(error) => match issued.filter(|issued| issued.expires > now) {
                 Some(issued) => {
-                    tracing::warn!(%error, signer = wanted.signer_name, "cannot renew a pod's certificate, using the old one");
-                    Ok(Issued { renew_at: now + AGAIN, ..issued })
+                    tracing::warn!(%error, signer = wanted.signer_name, "failed to renew a pod certificate; using the old one");
+                    Ok(IssuedCertificate { renew_at: now + RENEW_RETRY_INTERVAL, ..issued })
                 }
                 None => Err(error),
             },
@@ -104,20 +104,23 @@ impl Certificates {
 }
 
 /// For whom a certificate is.
-struct Place<'a> {
+struct Requester<'a> {
     context: &'a Context,
     node: &'a str,
     pod: &'a Pod,
     wanted: &'a PodCertificateProjection,
 }
 
-impl Place<'_> {
+impl Requester<'_> {
     fn api(&self) -> Api<PodCertificateRequest> {
         Api::namespaced(self.context.client.clone(), namespace(self.pod))
     }
 
     /// The request that was made before, if it is still there, or another one.
-    async fn asked(&self, before: Option<Asked>) -> Result<(Asked, PodCertificateRequest), String> {
+    async fn asked(
+        &self,
+        before: Option<PendingRequest>,
+    ) -> Result<(PendingRequest, PodCertificateRequest), String> {
         if let Some(asked) = before
             && let Some(request) = self.api().get_opt(&asked.name).await.map_err(text)?
         {
@@ -127,7 +130,7 @@ impl Place<'_> {
         let request = self.request(&key).await?;
         let request = self.api().create(&PostParams::default(), &request).await.map_err(text)?;
         let name = request.metadata.name.clone().unwrap_or_default();
-        Ok((Asked { name, key: key.serialize_pem() }, request))
+        Ok((PendingRequest { name, key: key.serialize_pem() }, request))
     }
 
     async fn request(&self, key: &KeyPair) -> Result<PodCertificateRequest, String> {
@@ -170,16 +173,19 @@ impl Place<'_> {
     }
 
     /// What the signer says, for which it has some time.
-    async fn answer(&self, asked: Asked, request: PodCertificateRequest) -> Result<Issued, String> {
+    async fn answer(
+        &self,
+        asked: PendingRequest,
+        request: PodCertificateRequest,
+    ) -> Result<IssuedCertificate, String> {
         let signer = &self.wanted.signer_name;
         let answered = tokio::time::timeout(REQUEST_TIMEOUT, self.answered(request)).await;
-        let late =
-            |_| format!("signer {signer:?} has not answered PodCertificateRequest {:?} yet", asked.name);
+        let late = |_| format!("signer {signer:?} has not issued PodCertificateRequest {:?} yet", asked.name);
         let request = answered.map_err(late)??;
         if let Some(decision) = decision(&request).filter(|decision| decision.type_ != "Issued") {
             let Condition { type_, reason, message, .. } = decision;
             return Err(format!(
-                "signer {signer:?} answered PodCertificateRequest {:?} with {type_}: {reason}: {message}",
+                "signer {signer:?} marked PodCertificateRequest {:?} as {type_}: {reason}: {message}",
                 asked.name
             ));
         }
@@ -190,9 +196,12 @@ impl Place<'_> {
             blocks.into_iter().map(|block| Pem::new("CERTIFICATE", block.into_contents())).collect();
         let chain = pem::encode_many_config(&blocks, EncodeConfig::new().set_line_ending(LineEnding::LF));
         let (Some(renew_at), Some(expires)) = (status.begin_refresh_at, status.not_after) else {
-            return Err(format!("PodCertificateRequest {:?} does not say how long it is good", asked.name));
+            return Err(format!(
+                "PodCertificateRequest {:?} has no validity period in its status",
+                asked.name
+            ));
         };
-        Ok(Issued { key: asked.key, chain, renew_at: renew_at.0, expires: expires.0 })
+        Ok(IssuedCertificate { key: asked.key, chain, renew_at: renew_at.0, expires: expires.0 })
     }
 
     async fn answered(&self, request: PodCertificateRequest) -> Result<PodCertificateRequest, String> {
@@ -211,7 +220,7 @@ impl Place<'_> {
                 return Ok(found);
             }
         }
-        Err("the API server went away".to_owned())
+        Err("lost the connection to the API server".to_owned())
     }
 }
 

@@ -7,14 +7,18 @@ use std::sync::Arc;
 use grpc::{Service, Status};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use crate::devices::Devices;
+use crate::devices::DeviceManager;
 use crate::devices::messages::*;
 use crate::dra::DraManager;
 use crate::pod::{is_sidecar, name, namespace, spec, uid};
-use crate::worker_registry::Workers;
+use crate::worker_registry::WorkerRegistry;
 
 /// What clients call.
-pub(crate) fn service(devices: &Arc<Devices>, dra: &Arc<DraManager>, workers: &Workers) -> Service {
+pub(crate) fn service(
+    devices: &Arc<DeviceManager>,
+    dra: &Arc<DraManager>,
+    workers: &WorkerRegistry,
+) -> Service {
     let all = (devices.clone(), dra.clone(), workers.clone());
     let one = all.clone();
     let usable = devices.clone();
@@ -29,17 +33,17 @@ pub(crate) fn service(devices: &Arc<Devices>, dra: &Arc<DraManager>, workers: &W
             let GetPodResourcesRequest { pod_name, pod_namespace } = asked;
             let mut pods = workers.active().into_iter();
             let found = pods.find(|pod| (namespace(pod), name(pod)) == (&pod_namespace, &pod_name));
-            let words = || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
-            let answer =
+            let detail = || Status::unknown(format!("pod {pod_name} in namespace {pod_namespace} not found"));
+            let response =
                 |pod: Arc<Pod>| GetPodResourcesResponse { pod_resources: Some(of_pod(devices, dra, &pod)) };
-            ready(found.map(answer).ok_or_else(words))
+            ready(found.map(response).ok_or_else(detail))
         })
         .unary("/v1.PodResourcesLister/GetAllocatableResources", move |Empty {}| {
             ready(Ok(AllocatableResourcesResponse { devices: usable.allocatable() }))
         })
 }
 
-fn of_pod(devices: &Devices, dra: &DraManager, pod: &Pod) -> PodResources {
+fn of_pod(devices: &DeviceManager, dra: &DraManager, pod: &Pod) -> PodResources {
     // Init containers had their time, sidecars apart.
     let lasting = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
     let resources = |container: &Container| ContainerResources {

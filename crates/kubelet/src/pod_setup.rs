@@ -80,7 +80,7 @@ impl PodSetup {
         let entries = match std::fs::read_dir(parent) {
             Ok(entries) => entries,
             Err(error) => {
-                return tracing::debug!(%error, directory = %parent.display(), "nothing to tidy up");
+                return tracing::debug!(%error, directory = %parent.display(), "failed to list pod directories");
             }
         };
         for entry in entries.flatten() {
@@ -90,7 +90,7 @@ impl PodSetup {
                 unmount_and_remove(self.mounts.as_ref(), &entry.path()).map_err(|error| error.to_string())
             });
             if let Err(error) = removed {
-                tracing::warn!(%error, directory = %entry.path().display(), "an old pod's directory stays");
+                tracing::warn!(%error, directory = %entry.path().display(), "failed to remove the directory of an orphaned pod");
             }
         }
     }

@@ -20,18 +20,18 @@ use crate::lifecycle::{REJECTED, SYSCTL_FORBIDDEN};
 use crate::pod::{name, namespace, uid};
 
 /// After a failed write.
-const RETRY: Duration = Duration::from_secs(1);
-const RETRY_LAST: Duration = Duration::from_secs(10);
+const RETRY_INITIAL: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(10);
 
 /// What the API said to a write.
-pub(crate) enum Answer {
+pub(crate) enum WriteResult {
     Written(Box<Pod>),
     /// There is no such pod any more.
     Gone,
     Failed(String),
 }
 
-type Sending = Pin<Box<dyn Future<Output = Answer> + Send>>;
+type PendingWrite = Pin<Box<dyn Future<Output = WriteResult> + Send>>;
 
 /// Writes pod statuses to the API server, and deletes pods that have terminated.
 #[derive(Clone)]
@@ -42,16 +42,16 @@ pub(crate) struct StatusManager {
 
 /// The state of one pod's status updates.
 #[derive(Default)]
-pub(crate) struct Report {
+pub(crate) struct PodStatusWriter {
     wanted: Option<PodStatus>,
     /// What was written last, and the version of the object since.
     written: Option<(PodStatus, Option<String>)>,
-    sending: Option<(PodStatus, Sending)>,
+    sending: Option<(PodStatus, PendingWrite)>,
     retry_at: Option<Timestamp>,
     failures: u32,
 }
 
-impl Report {
+impl PodStatusWriter {
     /// Sees to it that the API shows this status.
     pub fn want(&mut self, manager: &StatusManager, pod: &Arc<Pod>, status: PodStatus, now: Timestamp) {
         self.wanted = Some(status);
@@ -86,49 +86,49 @@ impl Report {
     /// The last write failed.
     pub fn retry_after(&mut self, now: Timestamp) {
         self.failures += 1;
-        let delay = retry::Backoff::new(RETRY, RETRY_LAST).delay(self.failures - 1);
+        let delay = retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(self.failures - 1);
         self.retry_at = Some(now + delay);
     }
 
     /// The answer to the write that is under way; never, while there is none.
-    pub async fn answered(&mut self) -> Answer {
+    pub async fn completed(&mut self) -> WriteResult {
         let Some((_, sending)) = &mut self.sending else { return std::future::pending().await };
-        let answer = sending.await;
+        let response = sending.await;
         let status = self.sending.take().map(|(status, _)| status).unwrap_or_default();
-        if let Answer::Written(pod) = &answer {
+        if let WriteResult::Written(pod) = &response {
             self.written = Some((status, pod.metadata.resource_version.clone()));
             self.failures = 0;
         }
-        answer
+        response
     }
 }
 
 impl StatusManager {
-    async fn write(&self, pod: &Pod, patch: &Value) -> Answer {
+    async fn write(&self, pod: &Pod, patch: &Value) -> WriteResult {
         let api = Api::<Pod>::namespaced(self.client.clone(), namespace(pod));
         let parameters = PatchParams::default();
         let patch = Patch::Strategic(patch);
         let call = api.patch_status(name(pod), &parameters, &patch);
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
-            Ok(Ok(answer)) => {
-                self.tell_failure(pod, &answer);
-                Answer::Written(Box::new(answer))
+            Ok(Ok(response)) => {
+                self.record_failure_event(pod, &response);
+                WriteResult::Written(Box::new(response))
             }
             // Another pod may have the name by now: its uid is not ours to change.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409 | 422) => {
                 if status.code == 404 || status.message.contains("uid") {
-                    Answer::Gone
+                    WriteResult::Gone
                 } else {
-                    Answer::Failed(status.message.clone())
+                    WriteResult::Failed(status.message.clone())
                 }
             }
-            Ok(Err(error)) => Answer::Failed(error.to_string()),
-            Err(_) => Answer::Failed(TIMED_OUT.to_owned()),
+            Ok(Err(error)) => WriteResult::Failed(error.to_string()),
+            Err(_) => WriteResult::Failed(TIMED_OUT.to_owned()),
         }
     }
 
     /// That a pod's time is over, or that it was refused, is an event too, the first time that its status says so.
-    fn tell_failure(&self, before: &Pod, after: &Pod) {
+    fn record_failure_event(&self, before: &Pod, after: &Pod) {
         let says = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.clone());
         let Some(reason) = says(after).filter(|reason| says(before).as_ref() != Some(reason)) else { return };
         let kind = match reason.as_str() {
@@ -143,7 +143,7 @@ impl StatusManager {
     /// Writes the pod's final status, if there is a `patch`, and deletes the pod.
     pub async fn delete(&self, pod: &Pod, patch: Option<Value>) -> Result<(), String> {
         if let Some(patch) = patch
-            && let Answer::Failed(error) = self.write(pod, &patch).await
+            && let WriteResult::Failed(error) = self.write(pod, &patch).await
         {
             return Err(error);
         }
@@ -152,7 +152,7 @@ impl StatusManager {
 }
 
 /// Lists that the API merges by a key, so that they are patched item by item.
-const MERGED: [(&str, &str); 3] = [("conditions", "type"), ("podIPs", "ip"), ("hostIPs", "ip")];
+const MERGE_KEYS: [(&str, &str); 3] = [("conditions", "type"), ("podIPs", "ip"), ("hostIPs", "ip")];
 
 /// The strategic merge patch from the object's status to the wanted one; `None` when they are the same.
 fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
@@ -168,7 +168,7 @@ fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
         if before == Some(value) {
             continue;
         }
-        let merged = MERGED.iter().find(|(list, _)| list == field);
+        let merged = MERGE_KEYS.iter().find(|(list, _)| list == field);
         let change = merged.map_or_else(|| value.clone(), |(_, key)| items(before, value, key));
         changes.insert(field.clone(), change);
     }

@@ -16,15 +16,15 @@ use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
 use crate::pod::{name, namespace, spec, uid};
 
 /// The life of a token for which none is asked.
-const DEFAULT_LIFE: i64 = 3600;
+const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
 /// What a token is asked for.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Wanted<'a> {
+pub(crate) struct TokenSpec<'a> {
     /// Empty for the API server.
     pub audience: &'a str,
     /// In seconds.
-    pub life: Option<i64>,
+    pub lifetime: Option<i64>,
     /// The uid that the account must have; empty for whichever has its name.
     pub account: &'a str,
 }
@@ -35,7 +35,7 @@ struct Key {
     account: String,
     uid: String,
     audience: String,
-    life: i64,
+    lifetime: i64,
 }
 
 /// A token and when to ask for the next one.
@@ -47,27 +47,27 @@ pub(crate) struct Token {
 }
 
 #[derive(Default)]
-pub(crate) struct Tokens {
+pub(crate) struct TokenManager {
     known: Mutex<BTreeMap<Key, Token>>,
 }
 
-impl Tokens {
+impl TokenManager {
     /// A token that is fresh enough, asked for if needed.
-    pub async fn get(&self, context: &Context, pod: &Pod, wanted: Wanted<'_>) -> Result<Token, String> {
+    pub async fn get(&self, context: &Context, pod: &Pod, wanted: TokenSpec<'_>) -> Result<Token, String> {
         let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
         let key = Key {
             pod: uid(pod).to_owned(),
             account: account.to_owned(),
             uid: wanted.account.to_owned(),
             audience: wanted.audience.to_owned(),
-            life: wanted.life.unwrap_or(DEFAULT_LIFE),
+            lifetime: wanted.lifetime.unwrap_or(DEFAULT_EXPIRATION_SECONDS),
         };
         let now = context.clock.now();
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&key).cloned();
         if let Some(token) = known.as_ref().filter(|token| token.renew_at > now) {
             return Ok(token.clone());
         }
-        match ask(context, pod, &key).await {
+        match request_token(context, pod, &key).await {
             Ok(token) => {
                 let mut table = self.known.lock().unwrap_or_else(PoisonError::into_inner);
                 table.insert(key, token.clone());
@@ -75,7 +75,7 @@ impl Tokens {
             }
             Err(error) => match known.filter(|token| token.expires > now) {
                 Some(token) => {
-                    tracing::warn!(%error, account, "cannot renew a service account token, using the old one");
+                    tracing::warn!(%error, account, "failed to renew a service account token; using the old one");
                     Ok(Token { renew_at: now + Duration::from_secs(30), ..token })
                 }
                 None => Err(format!("failed to fetch token: {error}")),
@@ -89,14 +89,14 @@ impl Tokens {
     }
 }
 
-async fn ask(context: &Context, pod: &Pod, key: &Key) -> Result<Token, String> {
+async fn request_token(context: &Context, pod: &Pod, key: &Key) -> Result<Token, String> {
     let api = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
     let some = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let request = TokenRequest {
         metadata: ObjectMeta { uid: some(&key.uid), ..ObjectMeta::default() },
         spec: Some(TokenRequestSpec {
             audiences: Some(some(&key.audience).into_iter().collect()),
-            expiration_seconds: Some(key.life),
+            expiration_seconds: Some(key.lifetime),
             bound_object_ref: Some(BoundObjectReference {
                 api_version: Some("v1".to_owned()),
                 kind: Some("Pod".to_owned()),
@@ -109,11 +109,13 @@ async fn ask(context: &Context, pod: &Pod, key: &Key) -> Result<Token, String> {
     };
     let parameters = PostParams::default();
     let call = api.create_subresource::<_, TokenRequest>("token", &key.account, &parameters, &request);
-    let answer = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| TIMED_OUT.to_owned())?;
-    let status = answer.map_err(|error| error.to_string())?.status.unwrap_or_default();
-    let text = status.token.filter(|token| !token.is_empty()).ok_or("an answer without a token")?;
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| TIMED_OUT.to_owned())?;
+    let status = response.map_err(|error| error.to_string())?.status.unwrap_or_default();
+    let text =
+        status.token.filter(|token| !token.is_empty()).ok_or("the TokenRequest response has no token")?;
     let now = context.clock.now();
-    let expires = status.expiration_timestamp.ok_or("an answer without the token's end")?.0;
-    let life = Duration::try_from(expires.duration_since(now)).unwrap_or(Duration::ZERO);
-    Ok(Token { text, renew_at: now + life.mul_f64(0.8), expires })
+    let expires =
+        status.expiration_timestamp.ok_or("the TokenRequest response has no expirationTimestamp")?.0;
+    let lifetime = Duration::try_from(expires.duration_since(now)).unwrap_or(Duration::ZERO);
+    Ok(Token { text, renew_at: now + lifetime.mul_f64(0.8), expires })
 }

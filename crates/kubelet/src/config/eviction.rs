@@ -167,7 +167,7 @@ pub struct Threshold {
 
 /// What a configuration says, as it is written: amounts by signal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct Fields {
     /// `evictionHard`
     pub hard: Option<BTreeMap<String, String>>,
     /// `evictionSoft`
@@ -201,7 +201,7 @@ pub struct Settings {
     pub max_pod_grace: Duration,
 }
 
-const HARD: [(Signal, &str); 5] = [
+const DEFAULT_HARD_THRESHOLDS: [(Signal, &str); 5] = [
     (Signal::MemoryAvailable, "100Mi"),
     (Signal::NodeFsAvailable, "10%"),
     (Signal::NodeFsInodesFree, "5%"),
@@ -209,9 +209,11 @@ const HARD: [(Signal, &str); 5] = [
     (Signal::ImageFsInodesFree, "5%"),
 ];
 
+pub use Fields as Told; // COMPAT
+
 impl Default for Settings {
     fn default() -> Self {
-        Self::new(&Told::default()).expect("the defaults are sound")
+        Self::new(&Fields::default()).expect("the default thresholds are valid")
     }
 }
 
@@ -220,11 +222,11 @@ impl Settings {
     ///
     /// # Errors
     /// Says which field is wrong, and why.
-    pub fn new(told: &Told) -> Result<Settings, Invalid> {
+    pub fn new(told: &Fields) -> Result<Settings, Invalid> {
         let reclaim = amounts("evictionMinimumReclaim", &told.minimum_reclaim)?;
         let mut hard = amounts("evictionHard", told.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
         if told.hard.is_none() || told.merge_defaults {
-            for (signal, amount) in HARD {
+            for (signal, amount) in DEFAULT_HARD_THRESHOLDS {
                 let amount = Amount::parse(amount).expect("a constant");
                 hard.entry(signal).or_insert(amount);
             }
@@ -321,13 +323,13 @@ mod tests {
             "imagefs.inodesFree",
         ];
         assert_eq!(names(&Settings::default()), usual);
-        let mut told = Told { hard: Some(list(&[("pid.available", "5%")])), ..Told::default() };
+        let mut told = Fields { hard: Some(list(&[("pid.available", "5%")])), ..Fields::default() };
         assert_eq!(names(&Settings::new(&told).expect("sound")), ["pid.available"]);
         told.merge_defaults = true;
         assert_eq!(names(&Settings::new(&told).expect("sound")).len(), 7);
         assert_eq!(Settings::default().told(false)["memory.available"], "100Mi");
         assert_eq!(Settings::default().told(false)["nodefs.available"], "10%");
-        let none = Told { hard: Some(list(&[("nodefs.available", "0%")])), ..Told::default() };
+        let none = Fields { hard: Some(list(&[("nodefs.available", "0%")])), ..Fields::default() };
         assert!(Settings::new(&none).expect("sound").thresholds.is_empty());
         assert_eq!(Settings::default().kept_back(Signal::MemoryAvailable, 1 << 40), 100 << 20);
         assert_eq!(Settings::default().kept_back(Signal::NodeFsAvailable, 1000), 100);
@@ -335,8 +337,8 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_named() {
-        let hard = |pairs| Told { hard: Some(list(pairs)), ..Told::default() };
-        let soft = Told { soft: list(&[("memory.available", "1Gi")]), ..Told::default() };
+        let hard = |pairs| Fields { hard: Some(list(pairs)), ..Fields::default() };
+        let soft = Fields { soft: list(&[("memory.available", "1Gi")]), ..Fields::default() };
         let grace = [("disk".to_owned(), Duration::ZERO)].into();
         let cases = [
             (hard(&[("memory.free", "1Gi")]), "evictionHard: unsupported eviction signal memory.free"),
@@ -352,10 +354,10 @@ mod tests {
                 "evictionSoftGracePeriod: grace period must be specified for the soft eviction threshold memory",
             ),
             (
-                Told { minimum_reclaim: list(&[("a", "1")]), ..Told::default() },
+                Fields { minimum_reclaim: list(&[("a", "1")]), ..Fields::default() },
                 "evictionMinimumReclaim: unsupported eviction signal a",
             ),
-            (Told { soft_grace: grace, ..Told::default() }, "evictionSoftGracePeriod: unsupported"),
+            (Fields { soft_grace: grace, ..Fields::default() }, "evictionSoftGracePeriod: unsupported"),
         ];
         for (told, words) in cases {
             let error = Settings::new(&told).expect_err(words).to_string();

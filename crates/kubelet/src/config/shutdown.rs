@@ -9,7 +9,7 @@ use crate::config::eviction::Invalid;
 use crate::pod::spec;
 
 /// From here on pods are the system's own.
-const CRITICAL: i32 = 2_000_000_000;
+const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// What pods have from one priority on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Period {
 
 /// As a configuration says it.
 #[derive(Clone, Debug, Default)]
-pub struct Told {
+pub struct Fields {
     /// `shutdownGracePeriod`: for all pods together.
     pub grace: Duration,
     /// `shutdownGracePeriodCriticalPods`: the part of it that is for the system's own.
@@ -35,12 +35,14 @@ pub struct Told {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings(Vec<Period>);
 
+pub use Fields as Told; // COMPAT
+
 impl Settings {
     /// From a configuration.
     ///
     /// # Errors
     /// Says which field is wrong, and why.
-    pub fn new(told: &Told) -> Result<Self, Invalid> {
+    pub fn new(told: &Fields) -> Result<Self, Invalid> {
         const GRACE: &str = "shutdownGracePeriod";
         const CRITICAL_PODS: &str = "shutdownGracePeriodCriticalPods";
         let second = Duration::from_secs(1);
@@ -69,7 +71,7 @@ impl Settings {
             return Ok(Self::default());
         }
         let others = Period { priority: 0, time: told.grace.saturating_sub(told.critical) };
-        Ok(Self(vec![others, Period { priority: CRITICAL, time: told.critical }]))
+        Ok(Self(vec![others, Period { priority: CRITICAL_PRIORITY, time: told.critical }]))
     }
 
     /// Whether the machine waits for nobody.
@@ -127,7 +129,7 @@ mod tests {
                     .expect("a pod"),
             )
         };
-        let of = |told: &Told, priorities: &[Option<i32>]| -> Vec<(u64, Vec<i32>)> {
+        let of = |told: &Fields, priorities: &[Option<i32>]| -> Vec<(u64, Vec<i32>)> {
             let groups =
                 Settings::new(told).expect("sound").groups(priorities.iter().copied().map(pod).collect());
             let priority = |pod: &Arc<Pod>| spec(pod).priority.unwrap_or(0);
@@ -136,16 +138,17 @@ mod tests {
                 .map(|(time, pods)| (time.as_secs(), pods.iter().map(priority).collect()))
                 .collect()
         };
-        let told = Told { grace: seconds(30), critical: seconds(10), ..Told::default() };
-        let found = of(&told, &[Some(CRITICAL + 1000), None, Some(-5), Some(1000), Some(CRITICAL)]);
-        assert_eq!(found, [(20, vec![0, -5, 1000]), (10, vec![CRITICAL + 1000, CRITICAL])]);
+        let told = Fields { grace: seconds(30), critical: seconds(10), ..Fields::default() };
+        let found =
+            of(&told, &[Some(CRITICAL_PRIORITY + 1000), None, Some(-5), Some(1000), Some(CRITICAL_PRIORITY)]);
+        assert_eq!(found, [(20, vec![0, -5, 1000]), (10, vec![CRITICAL_PRIORITY + 1000, CRITICAL_PRIORITY])]);
         let period = |priority, time| Period { priority, time: seconds(time) };
         let by_priority = vec![period(1000, 3), period(10, 1), period(100, 2)];
-        let told = Told { by_priority, ..Told::default() };
+        let told = Fields { by_priority, ..Fields::default() };
         let found = of(&told, &[Some(5), Some(99), Some(1000), Some(999), Some(5000)]);
         assert_eq!(found, [(1, vec![5, 99]), (2, vec![999]), (3, vec![1000, 5000])]);
         assert_eq!(Settings::new(&told).expect("sound").total(), seconds(6));
-        assert!(Settings::new(&Told::default()).expect("sound").is_empty());
+        assert!(Settings::new(&Fields::default()).expect("sound").is_empty());
     }
 
     #[test]
@@ -153,19 +156,19 @@ mod tests {
         let period = Period { priority: 0, time: seconds(1) };
         let cases = [
             (
-                Told { grace: Duration::from_millis(5), ..Told::default() },
+                Fields { grace: Duration::from_millis(5), ..Fields::default() },
                 "shutdownGracePeriod: 5ms must be either",
             ),
             (
-                Told { grace: seconds(9), critical: Duration::from_millis(5), ..Told::default() },
+                Fields { grace: seconds(9), critical: Duration::from_millis(5), ..Fields::default() },
                 "shutdownGracePeriodCriticalPods: 5ms must be either",
             ),
             (
-                Told { grace: seconds(9), critical: seconds(10), ..Told::default() },
+                Fields { grace: seconds(9), critical: seconds(10), ..Fields::default() },
                 "shutdownGracePeriodCriticalPods: 10s must be <= shutdownGracePeriod 9s",
             ),
             (
-                Told { grace: seconds(9), by_priority: vec![period], ..Told::default() },
+                Fields { grace: seconds(9), by_priority: vec![period], ..Fields::default() },
                 "shutdownGracePeriodByPodPriority: cannot be specified together",
             ),
         ];

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use host::cgroup::Driver;
 
 /// Unix socket paths end here, the terminating zero included; containerd appends `.ttrpc` to ours.
-const SOCKET_PATH_LIMIT: usize = 108 - ".ttrpc".len() - 1;
+const MAX_SOCKET_PATH: usize = 108 - ".ttrpc".len() - 1;
 
 /// What tells the runtime to ask systemd for cgroups.
 const SYSTEMD: &str = "SystemdCgroup = true";
@@ -29,7 +29,7 @@ impl Layout {
     pub fn under(data_dir: &Path) -> Self {
         let directory = data_dir.join("agent/containerd");
         let near = directory.join("containerd.sock");
-        let socket = if near.as_os_str().len() <= SOCKET_PATH_LIMIT {
+        let socket = if near.as_os_str().len() <= MAX_SOCKET_PATH {
             near
         } else {
             let name = crc32fast::hash(data_dir.as_os_str().as_encoded_bytes());
@@ -103,7 +103,7 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
     let mut line = |line: String| writeln!(text, "{line}").expect("writing to a string");
     line(format!("root = {}", path(&layout.directory.join("root"))));
     line(format!("state = {}", path(&layout.directory.join("state"))));
-    line(format!("disabled_plugins = [{}]", DISABLED.map(quote).join(", ")));
+    line(format!("disabled_plugins = [{}]", DISABLED_PLUGINS.map(quote).join(", ")));
     line("[grpc]".into());
     line(format!("address = {}", path(&layout.socket)));
     line("[plugins.\"io.containerd.grpc.v1.cri\"]".into());
@@ -138,7 +138,7 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
 }
 
 /// Snapshotters that need devices or file systems of their own, and services that nobody here calls.
-const DISABLED: [&str; 5] = [
+const DISABLED_PLUGINS: [&str; 5] = [
     "io.containerd.snapshotter.v1.aufs",
     "io.containerd.snapshotter.v1.btrfs",
     "io.containerd.snapshotter.v1.devmapper",
@@ -196,7 +196,7 @@ mod tests {
     fn a_long_data_directory_still_gets_a_socket() {
         let long = PathBuf::from(format!("/tmp/{}", "x".repeat(120)));
         let socket = Layout::under(&long).socket;
-        assert!(socket.as_os_str().len() <= SOCKET_PATH_LIMIT, "{}", socket.display());
+        assert!(socket.as_os_str().len() <= MAX_SOCKET_PATH, "{}", socket.display());
         let other = PathBuf::from(format!("/tmp/{}", "y".repeat(120)));
         assert_ne!(socket, Layout::under(&other).socket);
     }

@@ -13,32 +13,28 @@ use tokio_util::sync::CancellationToken;
 use super::{Containerd, ContainerdError};
 use crate::network;
 use crate::paths::Paths;
-use crate::worker_registry::{Signal, Workers};
+use crate::worker_registry::{Signal, WorkerRegistry};
 
 /// Between attempts to start containerd: the first pause, doubled up to the last.
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
 
-pub(crate) struct Keeper {
+pub(crate) struct ContainerdManager {
     pub containerd: Containerd,
     pub paths: Paths,
     pub pod_mtu: Option<u32>,
-    pub workers: Workers,
+    pub workers: WorkerRegistry,
     /// The range of this node's pods, once it is known.
     pub range: watch::Receiver<Option<String>>,
     /// Told when pods can be run.
     pub ready: watch::Sender<bool>,
 }
 
-impl Keeper {
+impl ContainerdManager {
     pub async fn run(mut self, shutdown: CancellationToken) {
         self.write_network();
         let running = self.start().await;
         let containerd = self.containerd.clone();
-        tokio::join!(
-            containerd.supervise(running, shutdown),
-            containerd.look_for_lost_shims(),
-            self.provide()
-        );
+        tokio::join!(containerd.supervise(running, shutdown), containerd.clean_up_leaks(), self.provide());
     }
 
     /// Everything that a running containerd needs from us.
@@ -46,7 +42,7 @@ impl Keeper {
         let mut watch = match Watch::new(&self.paths.images_dir()) {
             Ok(watch) => Some(watch),
             Err(error) => {
-                tracing::warn!(%error, "new image archives will not be noticed before the next start");
+                tracing::warn!(%error, "failed to watch the images directory; new archives are imported at the next start");
                 None
             }
         };
@@ -64,16 +60,16 @@ impl Keeper {
             tokio::select! {
                 seen = dropped => match seen {
                     Ok(()) => if self.import().await {
-                        self.workers.raise_all(Signal::RuntimeBack);
+                        self.workers.raise_all(Signal::RuntimeRecovered);
                     },
                     Err(error) => {
-                        tracing::warn!(%error, "the images directory is no longer watched");
+                        tracing::warn!(%error, "stopped watching the images directory; new archives are imported at the next start");
                         watch = None;
                     }
                 },
                 changed = range.changed() => if changed.is_ok() {
                     self.write_network();
-                    self.workers.raise_all(Signal::RuntimeBack);
+                    self.workers.raise_all(Signal::RuntimeRecovered);
                 } else {
                     std::future::pending::<()>().await;
                 },
@@ -87,7 +83,7 @@ impl Keeper {
         if let Err(error) =
             network::write(&self.containerd.layout().cni_config, &range, self.pod_mtu, &addresses)
         {
-            tracing::error!(%error, "the pod network's configuration was not written");
+            tracing::error!(%error, "failed to write the CNI configuration");
         }
     }
 
@@ -96,7 +92,7 @@ impl Keeper {
         loop {
             match self.containerd.ensure().await {
                 Ok(identity) => return identity,
-                Err(error) => tracing::error!(%error, "containerd cannot be started"),
+                Err(error) => tracing::error!(%error, "failed to start containerd; retrying"),
             }
             backoff.wait().await;
         }
@@ -106,7 +102,7 @@ impl Keeper {
         let client = cri::Client::new(&self.containerd.layout().socket);
         let mut backoff = RETRY;
         while let Err(error) = self.containerd.ensure_pause_image(&client, &LinuxRunner).await {
-            tracing::error!(%error, "the sandbox's image was not imported");
+            tracing::error!(%error, "failed to import the sandbox image; retrying");
             backoff.wait().await;
         }
     }
@@ -119,7 +115,7 @@ impl Keeper {
         let found = match archives(&self.paths.images_dir()) {
             Ok(found) => found,
             Err(error) => {
-                tracing::warn!(%error, "the images directory cannot be read");
+                tracing::warn!(%error, "failed to read the images directory");
                 return false;
             }
         };
@@ -131,12 +127,12 @@ impl Keeper {
                 }
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::error!(%error, archive = %path.display(), "the images were not imported")
+                    tracing::error!(%error, archive = %path.display(), "failed to import an image archive")
                 }
             }
         }
         if any && let Err(error) = write_marks(&marks, &known) {
-            tracing::warn!(%error, "archives will be imported again at the next start");
+            tracing::warn!(%error, "failed to record imported archives; they are imported again at the next start");
         }
         any
     }
@@ -146,7 +142,7 @@ impl Keeper {
         path: &Path,
         known: &BTreeMap<PathBuf, String>,
     ) -> Result<Option<String>, ContainerdError> {
-        let fail = |source| ContainerdError::File { path: path.to_owned(), source };
+        let fail = |cause| ContainerdError::File { path: path.to_owned(), cause };
         let found = std::fs::metadata(path).map_err(fail)?;
         let mark = format!("{} {:?}", found.len(), found.modified().map_err(fail)?);
         if known.get(path) == Some(&mark) {

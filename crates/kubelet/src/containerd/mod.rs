@@ -3,7 +3,7 @@
 //! What runs in it is the rest of the kubelet's business.
 
 mod config;
-mod lost;
+mod leaks;
 pub(crate) mod manager;
 
 use std::io;
@@ -25,30 +25,30 @@ pub use config::{Facts, Layout};
 use crate::archive::{PAUSE_IMAGE, pause_image};
 
 /// How long containerd may take from its start to its first answer.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long it may take to leave when asked.
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Between looks at a socket that does not answer yet.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The longest pause between two starts of a containerd that keeps dying.
-const RESTART_LIMIT: Duration = Duration::from_secs(30);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 
 /// Why there is no containerd.
 #[derive(Debug, thiserror::Error)]
 pub enum ContainerdError {
     /// A file or directory could not be made.
-    #[error("{path}: {source}")]
+    #[error("failed to access {path}: {cause}")]
     File {
         /// Which.
         path: PathBuf,
         /// What the system said.
-        source: io::Error,
+        cause: io::Error,
     },
     /// The program could not be started, or an import failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
     /// It ended, or said nothing in time.
-    #[error("containerd does not answer at {socket} ({reason}); see {log}")]
+    #[error("containerd is not responding at {socket} ({reason}); see {log}")]
     Silent {
         /// Where it should answer.
         socket: PathBuf,
@@ -61,7 +61,9 @@ pub enum ContainerdError {
     #[error(transparent)]
     Refused(#[from] cri::Error),
     /// Somebody else's containerd has our socket.
-    #[error("another process ({0}) listens at our containerd's socket")]
+    #[error(
+        "another process ({0}) is listening on the socket of Skiff's containerd; stop it or use another data directory"
+    )]
     Foreign(String),
 }
 
@@ -82,7 +84,7 @@ impl Containerd {
         let layout = Layout::under(data_dir);
         let fail = |path: &Path| {
             let path = path.to_owned();
-            move |source| ContainerdError::File { path, source }
+            move |cause| ContainerdError::File { path, cause }
         };
         host::files::make_dir(&layout.directory, 0o700).map_err(fail(&layout.directory))?;
         std::fs::create_dir_all(&layout.cni_config).map_err(fail(&layout.cni_config))?;
@@ -150,15 +152,15 @@ impl Containerd {
     /// Keeps it running until `shutdown`: starts it again when it ends. It is left running then.
     pub async fn supervise(&self, first: Identity, shutdown: CancellationToken) {
         let mut running = first;
-        let mut backoff = Backoff::new(LOOK_AGAIN, RESTART_LIMIT);
+        let mut backoff = Backoff::new(POLL_INTERVAL, MAX_RESTART_DELAY);
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 result = running.exited() => if let Err(error) = result {
-                    warn!(%error, pid = running.pid, "cannot watch containerd");
+                    warn!(%error, pid = running.pid, "failed to watch the containerd process");
                 },
             }
-            warn!(pid = running.pid, "containerd ended, starting it again");
+            warn!(pid = running.pid, "containerd exited; restarting it");
             running = loop {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
@@ -166,7 +168,7 @@ impl Containerd {
                 }
                 match self.ensure().await {
                     Ok(identity) => break identity,
-                    Err(error) => warn!(%error, "containerd cannot be started"),
+                    Err(error) => warn!(%error, "failed to start containerd; retrying"),
                 }
             };
         }
@@ -177,9 +179,9 @@ impl Containerd {
     /// # Errors
     /// It does not leave.
     pub async fn stop(&self, running: Identity) -> Result<(), ContainerdError> {
-        let fail = |source| ContainerdError::File { path: self.layout.identity(), source };
+        let fail = |cause| ContainerdError::File { path: self.layout.identity(), cause };
         running.terminate().map_err(fail)?;
-        if let Ok(result) = tokio::time::timeout(STOP_LIMIT, running.exited()).await {
+        if let Ok(result) = tokio::time::timeout(STOP_TIMEOUT, running.exited()).await {
             return result.map_err(fail);
         }
         running.kill().map_err(fail)?;
@@ -188,8 +190,8 @@ impl Containerd {
 
     async fn start(&self) -> Result<Identity, ContainerdError> {
         self.remove_stale_socket()?;
-        let networks = lost::Networks::read(&self.layout)
-            .map_err(|source| ContainerdError::File { path: self.layout.directory.clone(), source })?;
+        let networks = leaks::Networks::read(&self.layout)
+            .map_err(|cause| ContainerdError::File { path: self.layout.directory.clone(), cause })?;
         let daemon = Daemon::new(&self.program, self.layout.log())
             .args(["--config".into(), self.layout.config().into_os_string()])
             .args(["--log-level", "warn"]);
@@ -197,8 +199,8 @@ impl Containerd {
         self.remember(identity)?;
         info!(pid = identity.pid, socket = %self.layout.socket.display(), "started containerd");
         self.answering(identity).await?;
-        if let Err(error) = networks.give_back(&cri::Client::new(&self.layout.socket)).await {
-            warn!(%error, "what the last containerd had of the network stays");
+        if let Err(error) = networks.unpublish_all(&cri::Client::new(&self.layout.socket)).await {
+            warn!(%error, "failed to clean up the network state of the previous containerd");
         }
         Ok(identity)
     }
@@ -226,7 +228,7 @@ impl Containerd {
     /// Waits until it answers, its CRI plugin included.
     async fn answering(&self, process: Identity) -> Result<(), ContainerdError> {
         let client = cri::Client::new(&self.layout.socket);
-        let deadline = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let reason = match ready(&client).await {
                 Ok(()) => return Ok(()),
@@ -238,7 +240,7 @@ impl Containerd {
                 let (socket, log) = (self.layout.socket.clone(), self.layout.log());
                 return Err(ContainerdError::Silent { socket, reason, log });
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -248,14 +250,14 @@ impl Containerd {
 
     fn write(&self, path: &Path, bytes: &[u8]) -> Result<(), ContainerdError> {
         host::files::write_atomic(path, bytes, 0o600)
-            .map_err(|source| ContainerdError::File { path: path.to_owned(), source })
+            .map_err(|cause| ContainerdError::File { path: path.to_owned(), cause })
     }
 
     fn remove_stale_socket(&self) -> Result<(), ContainerdError> {
         let path = &self.layout.socket;
         match std::fs::symlink_metadata(path) {
             Ok(found) if found.file_type().is_socket() => std::fs::remove_file(path)
-                .map_err(|source| ContainerdError::File { path: path.clone(), source }),
+                .map_err(|cause| ContainerdError::File { path: path.clone(), cause }),
             _ => Ok(()),
         }
     }
@@ -271,16 +273,16 @@ impl Containerd {
     ) -> Result<(), ContainerdError> {
         let image = ImageSpec { image: PAUSE_IMAGE.to_owned(), ..ImageSpec::default() };
         let request = ImageStatusRequest { image: Some(image), verbose: false };
-        if let Ok(answer) = client.image_status(request).await
-            && answer.image.is_some()
+        if let Ok(response) = client.image_status(request).await
+            && response.image.is_some()
         {
             return Ok(());
         }
         let architecture = host::system::machine()
-            .map_err(|source| ContainerdError::File { path: "/proc/meminfo".into(), source })?
+            .map_err(|cause| ContainerdError::File { path: "/proc/meminfo".into(), cause })?
             .architecture;
         let archive = pause_image(&architecture)
-            .map_err(|source| ContainerdError::File { path: PAUSE_IMAGE.into(), source })?;
+            .map_err(|cause| ContainerdError::File { path: PAUSE_IMAGE.into(), cause })?;
         runner.run(&self.import("-").stdin(archive)).await?;
         Ok(())
     }

@@ -11,7 +11,7 @@ use thiserror::Error;
 use super::configuration::TokenAttributes;
 use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
 use crate::pod::{namespace, spec};
-use crate::tokens::{Tokens, Wanted};
+use crate::tokens::{TokenManager, TokenSpec};
 
 /// A service account, as a program is told of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,19 +26,19 @@ pub(super) struct Account {
 
 /// Why a program is not asked.
 #[derive(Debug, Error)]
-pub(super) enum Unasked {
+pub(super) enum SkipReason {
     #[error("the pod has no service account")]
     NoAccount,
     /// By them accounts say that they want the program to be asked.
     #[error("required annotation {0} not found")]
     NoAnnotation(String),
-    #[error("cannot read the service account: {0}")]
+    #[error("failed to get the service account: {0}")]
     Unread(String),
     #[error("{0}")]
     NoToken(String),
 }
 
-impl Unasked {
+impl SkipReason {
     /// Whether the configuration wants it so.
     pub fn is_meant(&self) -> bool {
         matches!(self, Self::NoAccount | Self::NoAnnotation(_))
@@ -48,23 +48,23 @@ impl Unasked {
 /// The pod's service account. Static pods have none.
 pub(super) async fn account(
     context: &Context,
-    tokens: &Tokens,
+    tokens: &TokenManager,
     pod: &Pod,
     wanted: &TokenAttributes,
-) -> Result<Option<Account>, Unasked> {
+) -> Result<Option<Account>, SkipReason> {
     let name = spec(pod).service_account_name.as_deref().unwrap_or_default();
     if name.is_empty() {
-        return if wanted.needs_account() { Err(Unasked::NoAccount) } else { Ok(None) };
+        return if wanted.needs_account() { Err(SkipReason::NoAccount) } else { Ok(None) };
     }
     let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
     let found = tokio::time::timeout(REQUEST_TIMEOUT, accounts.get(name)).await;
-    let found = found.map_err(|_| Unasked::Unread(TIMED_OUT.to_owned()))?;
-    let metadata = found.map_err(|error| Unasked::Unread(error.to_string()))?.metadata;
+    let found = found.map_err(|_| SkipReason::Unread(TIMED_OUT.to_owned()))?;
+    let metadata = found.map_err(|error| SkipReason::Unread(error.to_string()))?.metadata;
     let annotations = annotations(metadata.annotations.unwrap_or_default(), wanted)?;
     let uid = metadata.uid.unwrap_or_default();
     let audience = wanted.service_account_token_audience.as_str();
-    let token = tokens.get(context, pod, Wanted { audience, life: None, account: &uid }).await;
-    let token = token.map_err(Unasked::NoToken)?;
+    let token = tokens.get(context, pod, TokenSpec { audience, lifetime: None, account: &uid }).await;
+    let token = token.map_err(SkipReason::NoToken)?;
     Ok(Some(Account {
         identity: [namespace(pod).to_owned(), name.to_owned(), uid],
         annotations,
@@ -77,11 +77,11 @@ pub(super) async fn account(
 fn annotations(
     mut all: BTreeMap<String, String>,
     wanted: &TokenAttributes,
-) -> Result<BTreeMap<String, String>, Unasked> {
+) -> Result<BTreeMap<String, String>, SkipReason> {
     let (required, optional) =
         (&wanted.required_service_account_annotation_keys, &wanted.optional_service_account_annotation_keys);
     if let Some(missing) = required.iter().find(|key| !all.contains_key(*key)) {
-        return Err(Unasked::NoAnnotation(missing.clone()));
+        return Err(SkipReason::NoAnnotation(missing.clone()));
     }
     all.retain(|key, _| required.contains(key) || optional.contains(key));
     Ok(all)
@@ -98,7 +98,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_program_is_told_what_it_may_know() {
         let api = FakeApi::default();
-        let (context, tokens) = (context(&api), Tokens::default());
+        let (context, tokens) = (context(&api), TokenManager::default());
         let asked = async |name: Option<&str>, wanted: Value| {
             let wanted = serde_json::from_value(wanted).expect("attributes");
             match account(&context, &tokens, &pod("p", name), &wanted).await {
@@ -116,7 +116,7 @@ mod tests {
         };
         assert_eq!(asked(None, json!({})).await, "nobody");
         assert_eq!(asked(None, wants("a", "b")).await, "the pod has no service account");
-        assert!(asked(Some("sa"), json!({})).await.starts_with("cannot read the service account: "));
+        assert!(asked(Some("sa"), json!({})).await.starts_with("failed to get the service account: "));
         make_account(&api, "sa", "u1");
         assert_eq!(asked(Some("sa"), wants("x", "a")).await, "required annotation x not found");
         assert_eq!(asked(Some("sa"), wants("a", "x")).await, "n/sa/u1 1 token-of-3600-r-u1-p");

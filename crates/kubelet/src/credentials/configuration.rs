@@ -45,9 +45,9 @@ pub(super) struct TokenAttributes {
 }
 
 /// An answer holds for all pods of a service account.
-const FOR_ACCOUNT: &str = "ServiceAccount";
+const CACHE_BY_ACCOUNT: &str = "ServiceAccount";
 /// An answer holds for who shows the same token.
-const FOR_TOKEN: &str = "Token";
+const CACHE_BY_TOKEN: &str = "Token";
 
 /// What is wrong with a configuration, in upstream's words.
 pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
@@ -105,8 +105,8 @@ impl ProviderConfiguration {
         if let Some(attributes) = &self.token_attributes {
             let path = path.child("tokenAttributes");
             if self.api_version != VERSIONS[0] {
-                let words = format!("tokenAttributes is only supported for {} API version", VERSIONS[0]);
-                errors.forbidden(&path, words);
+                let detail = format!("tokenAttributes is only supported for {} API version", VERSIONS[0]);
+                errors.forbidden(&path, detail);
             }
             attributes.validate(&path, errors);
         }
@@ -121,7 +121,7 @@ impl TokenAttributes {
 
     /// Whether an answer is good only for who shows the same token.
     pub fn is_for_token(&self) -> bool {
-        self.cache_type == FOR_TOKEN
+        self.cache_type == CACHE_BY_TOKEN
     }
 
     fn validate(&self, path: &Path<'_>, errors: &mut Errors) {
@@ -145,13 +145,13 @@ impl TokenAttributes {
         if !both.is_empty() {
             errors.invalid(path, json!(both), "annotation keys cannot be both required and optional");
         }
-        let (types, path) = ([FOR_ACCOUNT, FOR_TOKEN], path.child("cacheType"));
+        let (types, path) = ([CACHE_BY_ACCOUNT, CACHE_BY_TOKEN], path.child("cacheType"));
         if self.cache_type.is_empty() {
             let types = types.join(", ");
-            let words = format!(
+            let detail = format!(
                 "cacheType is required to be set when tokenAttributes is specified. Supported values are: {types}"
             );
-            errors.required(&path, words);
+            errors.required(&path, detail);
         } else if !types.contains(&self.cache_type.as_str()) {
             errors.not_supported(&path, self.cache_type.as_str(), &types);
         }
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn a_wrong_configuration_names_the_field() {
         assert!(said(&json!({})).is_empty());
-        for (changes, words) in [
+        for (changes, detail) in [
             (json!({"name": "a/b"}), "name: Invalid value: \"a/b\": provider name cannot contain '/'"),
             (json!({"name": ".."}), "name: Invalid value: \"..\": provider name cannot be '..'"),
             (
@@ -209,7 +209,7 @@ mod tests {
                  \"credentialprovider.kubelet.k8s.io/v1alpha1\", \"credentialprovider.kubelet.k8s.io/v1beta1\"",
             ),
         ] {
-            assert_eq!(said(&changes), [format!("providers[0].{words}")]);
+            assert_eq!(said(&changes), [format!("providers[0].{detail}")]);
         }
         let [none, one] = [validate(&[]), validate(&vec![ProviderConfiguration::default(); 2])];
         assert_eq!(none.iter().next().expect("one").field, "providers");
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn what_is_wanted_of_a_service_account_is_clear() {
-        for (changes, words) in [
+        for (changes, detail) in [
             (json!({"serviceAccountTokenAudience": ""}), ".serviceAccountTokenAudience: Required value"),
             (json!({"requireServiceAccount": null}), ".requireServiceAccount: Required value"),
             (
@@ -249,7 +249,7 @@ mod tests {
             ),
         ] {
             let said = said(&json!({"tokenAttributes": changes}));
-            assert_eq!(said, [format!("providers[0].tokenAttributes{words}")]);
+            assert_eq!(said, [format!("providers[0].tokenAttributes{detail}")]);
         }
         assert_eq!(
             said(&json!({"apiVersion": VERSIONS[1]})),

@@ -6,20 +6,20 @@ use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
 
 /// The registry of names without one.
-const HUB: &str = "docker.io";
+const DOCKER_HUB: &str = "docker.io";
 /// What credentials for it are kept under since its first days.
-const HUB_KEY: &str = "index.docker.io";
+const DOCKER_HUB_LEGACY_KEY: &str = "index.docker.io";
 
 /// The full name of an image's repository, without tag and digest: `docker.io/library/nginx` for `nginx:1`.
 pub(crate) fn repository(image: &str) -> String {
     let name = image.split_once('@').map_or(image, |(name, _)| name);
     let (host, path) = match name.split_once('/') {
         Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
-        _ => (HUB, name),
+        _ => (DOCKER_HUB, name),
     };
-    let host = if host == HUB_KEY { HUB } else { host };
+    let host = if host == DOCKER_HUB_LEGACY_KEY { DOCKER_HUB } else { host };
     let path = path.split_once(':').map_or(path, |(path, _)| path);
-    let official = if host == HUB && !path.contains('/') { "library/" } else { "" };
+    let official = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
     format!("{host}/{official}{path}")
 }
 
@@ -33,7 +33,7 @@ pub(super) fn registry(repository: &str) -> &str {
 pub(super) fn means(pattern: &str, repository: &str) -> bool {
     let (host, path) = split(pattern);
     let (real_host, real_path) = split(repository);
-    if host == HUB_KEY && real_host == HUB {
+    if host == DOCKER_HUB_LEGACY_KEY && real_host == DOCKER_HUB {
         return real_path.starts_with(path);
     }
     let ((name, port), (real_name, real_port)) = (port(host), port(real_host));

@@ -13,8 +13,8 @@ use sha2::Digest;
 
 pub use configuration::ProviderConfiguration;
 pub(crate) use keyring::{of_secret, repository};
+pub(crate) use provider::CredentialProviders;
 pub use provider::Provider;
-pub(crate) use provider::Providers;
 
 /// A login for a registry.
 #[derive(Debug, Clone)]

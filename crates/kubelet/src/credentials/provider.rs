@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use api_machinery::duration::nanoseconds;
 use api_machinery::field::aggregate;
 use component::Context;
 use cri::messages::AuthConfig;
@@ -20,10 +21,10 @@ use sha2::{Digest, Sha256};
 use super::account::{Account, account};
 use super::configuration::{ProviderConfiguration, validate};
 use super::{Credentials, keyring};
-use crate::tokens::Tokens;
+use crate::tokens::TokenManager;
 
 /// How long a program may take.
-const LIMIT: Duration = Duration::from_secs(60);
+const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
 /// Versions of the question and the answer; they differ by name only, and in that the first one speaks of service accounts.
 pub(super) const VERSIONS: [&str; 3] = [
     "credentialprovider.kubelet.k8s.io/v1",
@@ -78,7 +79,7 @@ impl Provider {
             }
         }
         let mut command =
-            Command::new(&self.program).args(&self.told.args).stdin(question.to_string()).limit(LIMIT);
+            Command::new(&self.program).args(&self.told.args).stdin(question.to_string()).limit(EXEC_TIMEOUT);
         command.env =
             self.told.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect();
         let output = runner.run(&command).await.map_err(|error| error.to_string())?;
@@ -89,7 +90,7 @@ impl Provider {
             != (version.as_str(), "CredentialProviderResponse")
         {
             return Err(format!(
-                "the answer is {} {}, and not {version} CredentialProviderResponse",
+                "the plugin's response is {} {}, expected {version} CredentialProviderResponse",
                 response.api_version, response.kind
             ));
         }
@@ -119,11 +120,6 @@ impl Provider {
         }
         (json!([identity, annotations]).to_string(), Timestamp::MAX)
     }
-}
-
-/// A time as Go writes it.
-fn duration(text: &str) -> Option<SignedDuration> {
-    text.parse::<SignedDuration>().ok()
 }
 
 /// What a program answers.
@@ -173,12 +169,12 @@ type Logins = BTreeMap<String, Login>;
 type Cache = BTreeMap<(String, String), (Timestamp, Logins)>;
 
 /// The node's programs, and what they answered.
-pub(crate) struct Providers {
+pub(crate) struct CredentialProviders {
     runner: Arc<dyn Runner>,
     all: Vec<(Provider, Mutex<Cache>)>,
 }
 
-impl Providers {
+impl CredentialProviders {
     pub fn new(all: Vec<Provider>, runner: Arc<dyn Runner>) -> Self {
         Self { runner, all: all.into_iter().map(|provider| (provider, Mutex::default())).collect() }
     }
@@ -187,7 +183,7 @@ impl Providers {
     pub async fn credentials(
         &self,
         context: &Context,
-        tokens: &Tokens,
+        tokens: &TokenManager,
         pod: &Pod,
         repository: &str,
     ) -> Vec<Credentials> {
@@ -202,11 +198,11 @@ impl Providers {
                 Some(wanted) => match account(context, tokens, pod, wanted).await {
                     Ok(account) => account,
                     Err(reason) if reason.is_meant() => {
-                        tracing::debug!(%program, repository, %reason, "a provider of credentials is not asked");
+                        tracing::debug!(%program, repository, %reason, "skipping credential provider");
                         continue;
                     }
                     Err(error) => {
-                        tracing::warn!(%program, repository, %error, "a provider of credentials is not asked");
+                        tracing::warn!(%program, repository, %error, "skipping credential provider");
                         continue;
                     }
                 },
@@ -220,7 +216,7 @@ impl Providers {
                     found.extend(logins.into_iter().map(own));
                 }
                 Err(error) => {
-                    tracing::warn!(%program, repository, error, "no credentials from their provider");
+                    tracing::warn!(%program, repository, error, "failed to get credentials from a credential provider");
                 }
             }
         }
@@ -243,7 +239,7 @@ impl Providers {
                 let response = provider.ask(self.runner.as_ref(), repository, account).await?;
                 let holds = match &response.cache_duration {
                     // What cannot be read is not kept.
-                    Some(text) => duration(text).unwrap_or_default(),
+                    Some(text) => SignedDuration::from_nanos(nanoseconds(text).unwrap_or(0)),
                     None => provider.told.default_cache_duration.unwrap_or_default(),
                 };
                 let until = now.checked_add(holds).unwrap_or(Timestamp::MAX).min(limit);
@@ -317,9 +313,9 @@ mod tests {
     /// A node with one program, and who asks there.
     struct Node {
         programs: Arc<Programs>,
-        providers: Providers,
+        providers: CredentialProviders,
         context: Context,
-        tokens: Tokens,
+        tokens: TokenManager,
     }
 
     impl Node {
@@ -328,8 +324,8 @@ mod tests {
             make_account(&api, "sa", "u1");
             make_account(&api, "other", "u2");
             let programs = Arc::new(Programs { answer, asked: Mutex::default() });
-            let providers = Providers::new(told(change).expect("sound"), programs.clone());
-            Self { programs, providers, context: context(&api), tokens: Tokens::default() }
+            let providers = CredentialProviders::new(told(change).expect("sound"), programs.clone());
+            Self { programs, providers, context: context(&api), tokens: TokenManager::default() }
         }
 
         async fn credentials(&self, pod: &Pod, image: &str) -> Vec<Credentials> {
@@ -346,15 +342,15 @@ mod tests {
     #[test]
     fn a_wrong_configuration_names_the_field() {
         told(&json!({})).expect("sound");
-        for (change, words) in [
+        for (change, detail) in [
             (json!({"name": "missing"}), "providers[0].name: plugin binary executable"),
             (json!({"name": "notes"}), "providers[0].name: plugin binary executable"),
             (json!({"matchImages": []}), "providers[0].matchImages: Required value"),
             (json!({"matchImages": [], "apiVersion": "v1"}), "[providers[0].apiVersion: Unsupported value"),
             (json!({"colour": "red"}), "unknown field `colour`"),
         ] {
-            let error = told(&change).expect_err(words);
-            assert!(error.starts_with(words), "{error}");
+            let error = told(&change).expect_err(detail);
+            assert!(error.starts_with(detail), "{error}");
         }
     }
 

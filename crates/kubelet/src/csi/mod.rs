@@ -21,21 +21,21 @@ use tokio::sync::watch;
 
 use crate::config::Config;
 use crate::events::EventRecorder;
-use crate::paths::{Paths, UPSTREAM, agent_dir_in};
-use crate::tokens::Tokens;
+use crate::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
+use crate::tokens::TokenManager;
 
 pub(crate) use self::volumes::{in_use, of_pod, of_volume};
 
 /// Calls that a driver answers from its memory.
-pub(crate) const QUICK: Duration = Duration::from_secs(15);
+pub(crate) const INFO_TIMEOUT: Duration = Duration::from_secs(15);
 /// Volumes may have to be found and formatted.
-const SLOW: Duration = Duration::from_secs(120);
+const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A driver on this node.
 #[derive(Clone, Debug)]
 struct Driver {
     connection: Connection,
-    can: BTreeSet<i32>,
+    capabilities: BTreeSet<i32>,
     /// It sees our files where upstream's kubelet has them.
     sees_upstream: bool,
     /// Which registration this is: one that was followed by another says nothing when it ends.
@@ -57,16 +57,16 @@ struct State {
     drivers: BTreeMap<String, Driver>,
     registrations: u64,
     /// Who is at a volume; the next waits.
-    turns: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
+    volume_locks: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
 }
 
 /// The drivers of this node.
-pub(crate) struct Csi {
+pub(crate) struct CsiManager {
     context: Context,
     node: String,
     paths: Paths,
     events: EventRecorder,
-    tokens: Arc<Tokens>,
+    tokens: Arc<TokenManager>,
     mounts: Arc<dyn Mounts>,
     state: Mutex<State>,
     /// Raised when pods have other volumes than before.
@@ -75,13 +75,13 @@ pub(crate) struct Csi {
     writer: tokio::sync::Mutex<()>,
 }
 
-impl Csi {
+impl CsiManager {
     /// Of one node; nobody has registered yet.
     pub fn new(
         context: Context,
         config: &Config,
         events: EventRecorder,
-        tokens: Arc<Tokens>,
+        tokens: Arc<TokenManager>,
         mounts: Arc<dyn Mounts>,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -117,24 +117,24 @@ impl Csi {
     }
 
     /// Nobody else does anything with the volume while this is held.
-    async fn turn(&self, volume: &str) -> tokio::sync::OwnedMutexGuard<()> {
-        let turn = {
-            let turns = &mut self.lock().turns;
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let known = turns.get(volume).and_then(Weak::upgrade);
+    async fn lock_volume(&self, volume: &str) -> tokio::sync::OwnedMutexGuard<()> {
+        let lock_volume = {
+            let volume_locks = &mut self.lock().volume_locks;
+            volume_locks.retain(|_, lock_volume| lock_volume.strong_count() > 0);
+            let known = volume_locks.get(volume).and_then(Weak::upgrade);
             known.unwrap_or_else(|| {
-                let turn = Arc::default();
-                turns.insert(volume.to_owned(), Arc::downgrade(&turn));
-                turn
+                let lock_volume = Arc::default();
+                volume_locks.insert(volume.to_owned(), Arc::downgrade(&lock_volume));
+                lock_volume
             })
         };
-        turn.lock_owned().await
+        lock_volume.lock_owned().await
     }
 
     /// A place of ours as the driver sees it.
     fn seen_by(&self, driver: &Driver, path: &Path) -> String {
         let root = if driver.sees_upstream {
-            UPSTREAM.into()
+            UPSTREAM_ROOT.into()
         } else {
             agent_dir_in(&self.paths.configured_data_dir)
         };

@@ -14,17 +14,17 @@ use retry::Backoff;
 use serde_json::json;
 
 use super::messages::*;
-use super::{Csi, Driver, QUICK};
+use super::{CsiManager, Driver, INFO_TIMEOUT};
 use crate::paths::resolve_plugin_path;
 
 /// Backoff for updating the CSINode.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 /// What the node's names to drivers are in, a JSON object.
-const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 
 /// Takes a driver that is gone out of the node's CSINode, unless it has registered anew.
-pub(crate) async fn forget(csi: &Csi, name: &str, number: u64) {
-    tracing::info!(driver = name, "a driver of volumes went away");
+pub(crate) async fn deregister(csi: &CsiManager, name: &str, number: u64) {
+    tracing::info!(driver = name, "deregistering CSI driver");
     let mut backoff = RETRY;
     loop {
         let alone = csi.writer.lock().await;
@@ -33,7 +33,7 @@ pub(crate) async fn forget(csi: &Csi, name: &str, number: u64) {
         }
         match write(csi, name, None).await {
             Ok(()) => return drop(csi.lock().drivers.remove(name)),
-            Err(error) => tracing::debug!(%error, "the node's CSINode was not written"),
+            Err(error) => tracing::warn!(%error, "failed to update the CSINode; retrying"),
         }
         drop(alone);
         backoff.wait().await;
@@ -41,7 +41,7 @@ pub(crate) async fn forget(csi: &Csi, name: &str, number: u64) {
 }
 
 /// Registers a CSI driver, and returns the number of the registration.
-pub(crate) async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
+pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> Result<u64, String> {
     let PluginInfo { r#type: kind, name, endpoint, supported_versions } = info;
     if kind != CSI_PLUGIN {
         return Err(format!("no handler registered for plugin type: {kind}"));
@@ -54,11 +54,12 @@ pub(crate) async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
     let endpoint = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));
     let socket = resolve_plugin_path(&csi.paths.data_dir, endpoint);
     let connection = Connection::new(socket.as_deref().unwrap_or(endpoint));
-    let mut driver = Driver { connection, can: BTreeSet::new(), sees_upstream: socket.is_some(), number: 0 };
-    let can: NodeGetCapabilitiesResponse =
-        driver.call("/csi.v1.Node/NodeGetCapabilities", Empty {}, QUICK).await?;
-    driver.can = can.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect();
-    let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, QUICK).await?;
+    let mut driver =
+        Driver { connection, capabilities: BTreeSet::new(), sees_upstream: socket.is_some(), number: 0 };
+    let capabilities: NodeGetCapabilitiesResponse =
+        driver.call("/csi.v1.Node/NodeGetCapabilities", Empty {}, INFO_TIMEOUT).await?;
+    driver.capabilities = capabilities.capabilities.iter().filter_map(|one| Some(one.rpc?.r#type)).collect();
+    let node: NodeGetInfoResponse = driver.call("/csi.v1.Node/NodeGetInfo", Empty {}, INFO_TIMEOUT).await?;
     let _alone = csi.writer.lock().await;
     let own = Api::<Node>::all(csi.context.client.clone()).get(&csi.node).await;
     check_topology(&own.map_err(|error| error.to_string())?, &node)?;
@@ -68,7 +69,7 @@ pub(crate) async fn meet(csi: &Csi, info: &PluginInfo) -> Result<u64, String> {
     driver.number = state.registrations;
     let number = driver.number;
     state.drivers.insert(name.clone(), driver);
-    tracing::info!(driver = name, "a driver of volumes registered");
+    tracing::info!(driver = name, "registered CSI driver");
     Ok(number)
 }
 
@@ -86,13 +87,13 @@ fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> Result<(), String>
 }
 
 /// Says in the API what the node is to a driver, or that the driver is gone. The caller is the only writer.
-async fn write(csi: &Csi, name: &str, found: Option<&NodeGetInfoResponse>) -> kube::Result<()> {
+async fn write(csi: &CsiManager, name: &str, found: Option<&NodeGetInfoResponse>) -> kube::Result<()> {
     let client = &csi.context.client;
     let nodes = Api::<Node>::all(client.clone());
     let node = nodes.get(&csi.node).await?;
     let segments = found.and_then(|found| found.accessible_topology.as_ref()).map(|found| &found.segments);
     let annotations = node.metadata.annotations.as_ref();
-    let ids = annotations.and_then(|all| serde_json::from_str(all.get(NODE_IDS)?).ok());
+    let ids = annotations.and_then(|all| serde_json::from_str(all.get(NODE_ID_ANNOTATION)?).ok());
     let mut ids: BTreeMap<String, String> = ids.unwrap_or_default();
     match found {
         Some(found) => drop(ids.insert(name.to_owned(), found.node_id.clone())),
@@ -101,7 +102,7 @@ async fn write(csi: &Csi, name: &str, found: Option<&NodeGetInfoResponse>) -> ku
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
     // In a merge patch, `labels: null` would delete every label.
     let labels = segments.cloned().unwrap_or_default();
-    let change = json!({"metadata": {"annotations": {NODE_IDS: ids}, "labels": labels}});
+    let change = json!({"metadata": {"annotations": {NODE_ID_ANNOTATION: ids}, "labels": labels}});
     nodes.patch(&csi.node, &PatchParams::default(), &Patch::Merge(change)).await?;
 
     let api = Api::<CSINode>::all(client.clone());

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::messages::*;
-use super::{Csi, Driver, SLOW};
+use super::{CsiManager, Driver, VOLUME_TIMEOUT};
 use crate::api::{REQUEST_TIMEOUT, request};
 use crate::paths::{Paths, unmount_and_remove};
 use crate::pod::{name, namespace, spec, uid};
@@ -22,12 +22,12 @@ use crate::tokens;
 use crate::volume_ownership::apply_fs_group;
 
 /// Where a pod has its volumes of drivers.
-const FOLDER: &str = "volumes/kubernetes.io~csi";
+const VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 /// Where one is in its folder, and what it is.
-const MOUNT: &str = "mount";
-const RECORD: &str = "vol_data.json";
+const MOUNT_DIR: &str = "mount";
+const RECORD_FILE: &str = "vol_data.json";
 /// Between looks at what the node's status says.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Map = BTreeMap<String, String>;
 /// A secret's namespace and name.
@@ -35,10 +35,10 @@ type Reference = (String, String);
 
 /// What a pod wants of a driver.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct CsiVolume {
     /// The PersistentVolume's, or the pod's for its volume.
     name: String,
-    record: Record,
+    record: VolumeRecord,
     fs_type: String,
     read_only: bool,
     attributes: Map,
@@ -51,14 +51,14 @@ pub(crate) struct Wanted {
 /// What a volume is, for whoever gives it back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Record {
+struct VolumeRecord {
     driver_name: String,
     volume_handle: String,
     /// It is the pod's own, and ends with it.
     ephemeral: bool,
 }
 
-impl Record {
+impl VolumeRecord {
     /// How the node's status names it.
     fn unique_name(&self) -> String {
         attachments::volume(&self.driver_name, &self.volume_handle)
@@ -66,15 +66,19 @@ impl Record {
 }
 
 /// What a PersistentVolume of a driver's is to a pod; `None` for others.
-pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<Wanted> {
+pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<CsiVolume> {
     let spec = volume.spec.clone()?;
     let source = spec.csi?;
     let secret = |reference: Option<k8s_openapi::api::core::v1::SecretReference>| {
         reference.and_then(|reference| reference.namespace.zip(reference.name))
     };
-    Some(Wanted {
+    Some(CsiVolume {
         name: volume.metadata.name.clone().unwrap_or_default(),
-        record: Record { driver_name: source.driver, volume_handle: source.volume_handle, ephemeral: false },
+        record: VolumeRecord {
+            driver_name: source.driver,
+            volume_handle: source.volume_handle,
+            ephemeral: false,
+        },
         fs_type: source.fs_type.unwrap_or_default(),
         read_only: read_only || source.read_only == Some(true),
         attributes: source.volume_attributes.unwrap_or_default(),
@@ -86,12 +90,12 @@ pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<Wa
 }
 
 /// What a volume is to a driver that makes it for this pod alone; `None` for others.
-pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<Wanted> {
+pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
     let source = volume.csi.clone()?;
     let secret = source.node_publish_secret_ref.map(|secret| (namespace(pod).to_owned(), secret.name));
-    Some(Wanted {
+    Some(CsiVolume {
         name: volume.name.clone(),
-        record: Record {
+        record: VolumeRecord {
             driver_name: source.driver,
             volume_handle: format!("csi-{}", attachments::digest(&[uid(pod), &volume.name])),
             ephemeral: true,
@@ -100,15 +104,15 @@ pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<Wanted> {
         read_only: source.read_only == Some(true),
         attributes: source.volume_attributes.unwrap_or_default(),
         publish_secret: secret,
-        ..Wanted::default()
+        ..CsiVolume::default()
     })
 }
 
-impl Wanted {
+impl CsiVolume {
     /// The mode in the driver's words.
     fn access_mode(&self, driver: &Driver) -> i32 {
         let has = |mode: &str| self.modes.iter().any(|one| one == mode);
-        match driver.can.contains(&SINGLE_NODE_MULTI_WRITER) {
+        match driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER) {
             _ if has("ReadWriteMany") => 5,
             _ if has("ReadOnlyMany") && !has("ReadWriteOnce") => 3,
             true if has("ReadWriteOncePod") => 6,
@@ -118,7 +122,7 @@ impl Wanted {
     }
 
     fn capability(&self, driver: &Driver, pod: &Pod) -> VolumeCapability {
-        let group = group(pod).filter(|_| driver.can.contains(&VOLUME_MOUNT_GROUP));
+        let group = group(pod).filter(|_| driver.capabilities.contains(&VOLUME_MOUNT_GROUP));
         let mount = MountVolume {
             fs_type: self.fs_type.clone(),
             mount_flags: self.options.clone(),
@@ -139,7 +143,7 @@ impl Wanted {
             Some("File") => true,
             _ => by_type(),
         };
-        wanted && !self.read_only && !driver.can.contains(&VOLUME_MOUNT_GROUP)
+        wanted && !self.read_only && !driver.capabilities.contains(&VOLUME_MOUNT_GROUP)
     }
 }
 
@@ -151,13 +155,13 @@ async fn get<K: Object>(api: Api<K>, name: &str) -> Result<Option<K>, String> {
     request(api.get_opt(name)).await
 }
 
-impl Csi {
+impl CsiManager {
     async fn secret(&self, reference: Option<&Reference>) -> Result<Map, String> {
         let Some((namespace, name)) = reference else { return Ok(Map::new()) };
         let api = Api::<Secret>::namespaced(self.context.client.clone(), namespace);
         let found =
             get(api, name).await.and_then(|found| found.ok_or_else(|| format!("secrets {name:?} not found")));
-        let found = found.map_err(|words| format!("failed to get secret {namespace}/{name}: {words}"))?;
+        let found = found.map_err(|detail| format!("failed to get secret {namespace}/{name}: {detail}"))?;
         let text = |(key, value): (String, k8s_openapi::ByteString)| {
             String::from_utf8(value.0).map(|value| (key, value)).map_err(|error| error.to_string())
         };
@@ -165,8 +169,8 @@ impl Csi {
     }
 
     /// What the volume's attachment to this node says, once it is there.
-    async fn attachment_metadata(&self, record: &Record) -> Result<Map, String> {
-        let Record { driver_name: driver, volume_handle: handle, .. } = record;
+    async fn attachment_metadata(&self, record: &VolumeRecord) -> Result<Map, String> {
+        let VolumeRecord { driver_name: driver, volume_handle: handle, .. } = record;
         let name = attachments::name(driver, handle, &self.node);
         let found = get(Api::<VolumeAttachment>::all(self.context.client.clone()), &name).await?;
         if found.as_ref().is_some_and(|found| found.metadata.deletion_timestamp.is_some()) {
@@ -183,7 +187,12 @@ impl Csi {
     }
 
     /// What the volume's maker said of it, and what the driver wants to know of the pod.
-    async fn volume_context(&self, pod: &Pod, wanted: &Wanted, about: &CSIDriverSpec) -> Result<Map, String> {
+    async fn volume_context(
+        &self,
+        pod: &Pod,
+        wanted: &CsiVolume,
+        about: &CSIDriverSpec,
+    ) -> Result<Map, String> {
         let mut context = wanted.attributes.clone();
         let mut add =
             |key: &str, value: String| drop(context.insert(format!("csi.storage.k8s.io/{key}"), value));
@@ -196,8 +205,8 @@ impl Csi {
         }
         let mut issued = BTreeMap::new();
         for asked in about.token_requests.iter().flatten() {
-            let (audience, life) = (asked.audience.as_str(), asked.expiration_seconds);
-            let token = tokens::Wanted { audience, life, ..tokens::Wanted::default() };
+            let (audience, lifetime) = (asked.audience.as_str(), asked.expiration_seconds);
+            let token = tokens::TokenSpec { audience, lifetime, ..tokens::TokenSpec::default() };
             let token = self.tokens.get(&self.context, pod, token).await?;
             issued.insert(
                 audience,
@@ -219,29 +228,31 @@ impl Csi {
                 .await?
                 .is_none_or(|node| !attachments::in_use(&node).contains(volume))
             {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(())
         };
         let shown = tokio::time::timeout(REQUEST_TIMEOUT, shown).await;
-        shown.unwrap_or_else(|_| Err(format!("the node's status does not say yet that {volume} is in use")))
+        shown.unwrap_or_else(|_| {
+            Err(format!("volume {volume} is not yet listed in the node's status.volumesInUse"))
+        })
     }
 
     /// Has the driver mount a volume for the pod; says where.
-    pub async fn publish(&self, pod: &Pod, wanted: &Wanted) -> Result<PathBuf, String> {
+    pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, String> {
         let record = &wanted.record;
         let driver = self.driver(&record.driver_name)?;
-        let _turn = self.turn(&record.unique_name()).await;
-        let folder = self.paths.pod_dir(uid(pod)).join(FOLDER).join(&wanted.name);
-        let target = folder.join(MOUNT);
+        let _lock = self.lock_volume(&record.unique_name()).await;
+        let directory = self.paths.pod_dir(uid(pod)).join(VOLUMES_DIR).join(&wanted.name);
+        let target = directory.join(MOUNT_DIR);
         let about = get(Api::<CSIDriver>::all(self.context.client.clone()), &record.driver_name).await?;
         let about = about.map(|about| about.spec).unwrap_or_default();
         check_lifecycle_mode(record, &about)?;
         let attaches = !record.ephemeral && about.attach_required != Some(false);
         let text = |error: io::Error| error.to_string();
-        host::files::make_dir(&folder, 0o750).map_err(text)?;
+        host::files::make_dir(&directory, 0o750).map_err(text)?;
         let written = serde_json::to_vec(record).map_err(|error| error.to_string())?;
-        host::files::write_atomic(&folder.join(RECORD), &written, 0o600).map_err(text)?;
+        host::files::write_atomic(&directory.join(RECORD_FILE), &written, 0o600).map_err(text)?;
 
         let mut publish_context = Map::new();
         if attaches {
@@ -252,7 +263,7 @@ impl Csi {
 
         let capability = wanted.capability(&driver, pod);
         let mut staged = String::new();
-        if !record.ephemeral && driver.can.contains(&STAGE_UNSTAGE_VOLUME) {
+        if !record.ephemeral && driver.capabilities.contains(&STAGE_UNSTAGE_VOLUME) {
             let place = staging(&self.paths, record);
             host::files::make_dir(&place, 0o750).map_err(text)?;
             staged = self.seen_by(&driver, &place);
@@ -264,7 +275,7 @@ impl Csi {
                 secrets: self.secret(wanted.stage_secret.as_ref()).await?,
                 volume_context: wanted.attributes.clone(),
             };
-            driver.call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request, SLOW).await?;
+            driver.call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request, VOLUME_TIMEOUT).await?;
         }
         let mut request = NodePublishVolumeRequest {
             volume_id: record.volume_handle.clone(),
@@ -277,7 +288,7 @@ impl Csi {
             volume_context: self.volume_context(pod, wanted, &about).await?,
         };
         move_tokens_to_secrets(&mut request, &about);
-        driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, SLOW).await?;
+        driver.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request, VOLUME_TIMEOUT).await?;
         if wanted.is_given_to_group(about.fs_group_policy.as_deref(), &driver) {
             apply_fs_group(&self.context, &self.events, pod, &wanted.name, &target).await;
         }
@@ -287,33 +298,38 @@ impl Csi {
     /// Whether a driver's volume is mounted at `path`, which is not so after the machine began anew; `None` for what is no such
     /// place.
     pub fn is_published(&self, path: &Path) -> io::Result<Option<bool>> {
-        if path.file_name().is_none_or(|name| name != MOUNT) || !path.with_file_name(RECORD).exists() {
+        if path.file_name().is_none_or(|name| name != MOUNT_DIR) || !path.with_file_name(RECORD_FILE).exists()
+        {
             return Ok(None);
         }
         Ok(Some(self.mounts.under(path)?.iter().any(|at| at == path)))
     }
 
     /// Has drivers take away what they mounted for the pod, and for the node where no other pod has it. Containers must have ended.
-    pub async fn give_back(&self, uid: &str) -> Result<(), String> {
+    pub async fn unpublish_all(&self, uid: &str) -> Result<(), String> {
         let text = |error: io::Error| error.to_string();
-        for (folder, record) in records(&self.paths.pod_dir(uid)).map_err(text)? {
+        for (directory, record) in records(&self.paths.pod_dir(uid)).map_err(text)? {
             let driver = self.driver(&record.driver_name)?;
-            let _turn = self.turn(&record.unique_name()).await;
+            let _lock = self.lock_volume(&record.unique_name()).await;
             let request = |path: &Path| GiveBackRequest {
                 volume_id: record.volume_handle.clone(),
                 path: self.seen_by(&driver, path),
             };
-            let target = folder.join(MOUNT);
-            driver.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request(&target), SLOW).await?;
+            let target = directory.join(MOUNT_DIR);
+            driver
+                .call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request(&target), VOLUME_TIMEOUT)
+                .await?;
             let place = staging(&self.paths, &record);
             let held = held(&self.paths.pods_dir()).map_err(text)?;
-            let is_others = held.iter().any(|(other, held)| *other != folder && *held == record);
+            let is_others = held.iter().any(|(other, held)| *other != directory && *held == record);
             if place.exists() && !is_others {
-                driver.call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request(&place), SLOW).await?;
+                driver
+                    .call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request(&place), VOLUME_TIMEOUT)
+                    .await?;
                 unmount_and_remove(self.mounts.as_ref(), place.parent().unwrap_or(&place)).map_err(text)?;
             }
             // Last: until then the volume is in use, and somebody asks again.
-            std::fs::remove_file(folder.join(RECORD)).map_err(text)?;
+            std::fs::remove_file(directory.join(RECORD_FILE)).map_err(text)?;
             self.changed.send_replace(());
         }
         Ok(())
@@ -321,7 +337,7 @@ impl Csi {
 }
 
 /// Where a volume is made ready for the node.
-fn staging(paths: &Paths, record: &Record) -> PathBuf {
+fn staging(paths: &Paths, record: &VolumeRecord) -> PathBuf {
     let own = attachments::digest(&[&record.volume_handle]);
     paths
         .agent_dir()
@@ -332,7 +348,7 @@ fn staging(paths: &Paths, record: &Record) -> PathBuf {
 }
 
 /// A driver must opt in to inline volumes: their attributes come from the pod's author, not from an administrator.
-fn check_lifecycle_mode(record: &Record, driver: &CSIDriverSpec) -> Result<(), String> {
+fn check_lifecycle_mode(record: &VolumeRecord, driver: &CSIDriverSpec) -> Result<(), String> {
     let mode = if record.ephemeral { "Ephemeral" } else { "Persistent" };
     let supported = driver.volume_lifecycle_modes.clone().filter(|modes| !modes.is_empty());
     let supported = supported.unwrap_or_else(|| vec!["Persistent".to_owned()]);
@@ -355,11 +371,11 @@ fn move_tokens_to_secrets(request: &mut NodePublishVolumeRequest, driver: &CSIDr
 }
 
 /// What the pod whose directory this is has of drivers, with the folders.
-fn records(pod_dir: &Path) -> io::Result<Vec<(PathBuf, Record)>> {
+fn records(pod_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
     let mut found = Vec::new();
-    for folder in folders(&pod_dir.join(FOLDER))? {
-        match std::fs::read(folder.join(RECORD)) {
-            Ok(text) => found.push((folder, serde_json::from_slice(&text)?)),
+    for directory in folders(&pod_dir.join(VOLUMES_DIR))? {
+        match std::fs::read(directory.join(RECORD_FILE)) {
+            Ok(text) => found.push((directory, serde_json::from_slice(&text)?)),
             // Nobody was asked for anything yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -379,7 +395,7 @@ fn folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// What this node's pods have of drivers and is not theirs alone, with the folders.
-fn held(pods_dir: &Path) -> io::Result<Vec<(PathBuf, Record)>> {
+fn held(pods_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
     let mut found = Vec::new();
     for pod in folders(pods_dir)? {
         found.extend(records(&pod)?.into_iter().filter(|(_, record)| !record.ephemeral));
@@ -404,8 +420,9 @@ mod tests {
         let opted_in = json!({"volumeLifecycleModes": ["Ephemeral"], "serviceAccountTokenInSecrets": true});
         for (driver, expected) in [(json!({}), false), (opted_in, true)] {
             let driver: CSIDriverSpec = serde_json::from_value(driver).expect("a spec");
-            let allows =
-                |ephemeral| check_lifecycle_mode(&Record { ephemeral, ..Record::default() }, &driver).is_ok();
+            let allows = |ephemeral| {
+                check_lifecycle_mode(&VolumeRecord { ephemeral, ..VolumeRecord::default() }, &driver).is_ok()
+            };
             assert_eq!((allows(true), allows(false)), (expected, !expected));
             let volume_context =
                 [("csi.storage.k8s.io/serviceAccount.tokens".to_owned(), "{}".to_owned())].into();
@@ -420,9 +437,9 @@ mod tests {
 
     #[tokio::test]
     async fn modes_and_groups_are_as_the_driver_knows_them() {
-        let driver = |can: &[i32]| Driver {
+        let driver = |capabilities: &[i32]| Driver {
             connection: grpc::Connection::new(Path::new("/nobody")),
-            can: can.iter().copied().collect(),
+            capabilities: capabilities.iter().copied().collect(),
             sees_upstream: false,
             number: 1,
         };
@@ -437,7 +454,7 @@ mod tests {
         ];
         for (modes, old, new) in cases {
             let modes = modes.iter().map(|mode| (*mode).to_owned()).collect();
-            let wanted = Wanted { modes, fs_type: "ext4".to_owned(), ..Wanted::default() };
+            let wanted = CsiVolume { modes, fs_type: "ext4".to_owned(), ..CsiVolume::default() };
             assert_eq!((wanted.access_mode(&plain), wanted.access_mode(&newer)), (old, new), "{wanted:?}");
             let once = wanted.modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"));
             assert_eq!(wanted.is_given_to_group(None, &plain), once);

@@ -4,10 +4,10 @@
 //! of resources are in a file, since nobody else knows that a plugin, and not an administrator, stands behind them.
 //! Nothing is aligned to memory nodes here. ResourceClaims are in [`crate::dra`].
 
-mod book;
-mod equipment;
+mod allocations;
 pub mod messages;
 mod plugin;
+mod run_options;
 
 mod registration;
 
@@ -26,34 +26,34 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
-use self::book::{Book, Holdings, Ids, Wish};
+use self::allocations::{DeviceAllocations, DeviceRequest, Ids, PodAllocations};
 use self::messages::ContainerDevices;
 use self::plugin::Plugin;
 use crate::config::Config;
-use crate::paths::PLUGINS;
+use crate::paths::DEVICE_PLUGINS_DIR;
 use crate::pod::{all_containers, is_sidecar, spec, uid};
 use crate::podspec::ConfigError;
 use crate::runtime::{POD_UID, Runtime};
 
 #[cfg(test)]
-pub(crate) use self::book::Amount;
-pub(crate) use self::book::Amounts;
-pub(crate) use self::equipment::Equipment;
+pub(crate) use self::allocations::Amount;
+pub(crate) use self::allocations::Amounts;
+pub(crate) use self::run_options::DeviceRunOptions;
 
 /// Plugins have this long to come back after the kubelet was started. Pods that want their devices wait for them.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between attempts to read from the runtime who has what.
 const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 
 #[derive(Default)]
 struct State {
-    book: Book,
+    allocations: DeviceAllocations,
     /// By resource; who follows a plugin does so until the guard goes.
     plugins: BTreeMap<String, (Plugin, DropGuard)>,
 }
 
 /// The devices of one node.
-pub(crate) struct Devices {
+pub(crate) struct DeviceManager {
     context: Context,
     /// Where plugins have their sockets, and we ours for them.
     directory: PathBuf,
@@ -64,7 +64,7 @@ pub(crate) struct Devices {
     amounts: watch::Sender<Amounts>,
     /// Raised when a plugin said something.
     news: watch::Sender<()>,
-    patient_until: Instant,
+    registration_deadline: Instant,
 }
 
 /// Whether anything in the pod asks for what may be a plugin's.
@@ -78,25 +78,27 @@ fn wanted(container: &Container) -> impl Iterator<Item = (String, usize)> {
     asked.filter_map(|(name, count)| Some((name, usize::try_from(count).ok().filter(|count| *count > 0)?)))
 }
 
-impl Devices {
+impl DeviceManager {
     /// For one node. Resources that plugins offered before are known from the beginning, without devices.
     pub fn new(context: Context, config: &Config) -> Arc<Self> {
         let names = config.paths().agent_dir().join("device-resources");
         let mut state = State::default();
         match std::fs::read_to_string(&names) {
-            Ok(text) => text.lines().for_each(|name| state.book.add(name)),
+            Ok(text) => text.lines().for_each(|name| state.allocations.add(name)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%error, "plugins that do not come back will not be missed"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to access the device plugin checkpoint; resources of plugins that do not register again stay in the node's capacity")
+            }
         }
         Arc::new(Self {
             context,
-            directory: config.data_dir.join(PLUGINS),
+            directory: config.data_dir.join(DEVICE_PLUGINS_DIR),
 
             names,
-            amounts: watch::Sender::new(state.book.amounts()),
+            amounts: watch::Sender::new(state.allocations.amounts()),
             news: watch::Sender::new(()),
             state: Mutex::new(state),
-            patient_until: Instant::now() + PATIENCE,
+            registration_deadline: Instant::now() + REGISTRATION_TIMEOUT,
         })
     }
 
@@ -109,33 +111,33 @@ impl Devices {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Book)) {
+    fn change(&self, change: impl FnOnce(&mut DeviceAllocations)) {
         let mut state = self.lock();
-        change(&mut state.book);
-        let now = state.book.amounts();
+        change(&mut state.allocations);
+        let now = state.allocations.amounts();
         self.amounts.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
         drop(state);
         self.news.send_replace(());
     }
 
     /// Whenever devices may have become ill or well.
-    pub fn news(&self) -> watch::Receiver<()> {
+    pub fn updates(&self) -> watch::Receiver<()> {
         self.news.subscribe()
     }
 
     /// Says in a pod's status how the devices are that its containers have.
-    pub fn tell(&self, uid: &str, status: &mut PodStatus) {
+    pub fn set_health_status(&self, uid: &str, status: &mut PodStatus) {
         let state = self.lock();
         for container in status.container_statuses.iter_mut().flatten() {
-            let health = state.book.health_of(uid, &container.name);
+            let health = state.allocations.health_of(uid, &container.name);
             container.allocated_resources_status = (!health.is_empty()).then_some(health);
         }
     }
 
-    fn remember(&self) {
-        let text: String = self.lock().book.names().flat_map(|name| [name, "\n"]).collect();
+    fn write_checkpoint(&self) {
+        let text: String = self.lock().allocations.names().flat_map(|name| [name, "\n"]).collect();
         if let Err(error) = host::files::write_atomic(&self.names, text.as_bytes(), 0o600) {
-            tracing::warn!(%error, "plugins that do not come back will not be missed");
+            tracing::warn!(%error, "failed to access the device plugin checkpoint; resources of plugins that do not register again stay in the node's capacity");
         }
     }
 
@@ -146,12 +148,12 @@ impl Devices {
 
     /// The devices that are allocated to a container.
     pub fn allocated(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
-        self.lock().book.devices_of(uid, container)
+        self.lock().allocations.devices_of(uid, container)
     }
 
     /// All healthy devices.
     pub fn allocatable(&self) -> Vec<ContainerDevices> {
-        self.lock().book.usable()
+        self.lock().allocations.usable()
     }
 
     /// Reads from the runtime who has what. Nothing may be given away before.
@@ -161,9 +163,13 @@ impl Devices {
             match held(runtime).await {
                 Ok(held) => {
                     let mut state = self.lock();
-                    return held.into_iter().for_each(|(uid, holdings)| state.book.hold(uid, holdings));
+                    return held
+                        .into_iter()
+                        .for_each(|(uid, holdings)| state.allocations.hold(uid, holdings));
                 }
-                Err(error) => tracing::debug!(%error, "not known yet who has which devices"),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to restore device allocations from the runtime; retrying")
+                }
             }
             backoff.wait().await;
         }
@@ -173,7 +179,7 @@ impl Devices {
     /// it has. Resources that no plugin ever offered are somebody else's.
     pub async fn admit(&self, pod: &Pod) -> Result<(), String> {
         let uid = uid(pod);
-        if self.lock().book.holdings(uid).is_some() {
+        if self.lock().allocations.holdings(uid).is_some() {
             return Ok(());
         }
         let mut attempt = Attempt { devices: self, uid, failed: true };
@@ -181,12 +187,13 @@ impl Devices {
         let mut left: BTreeMap<String, Ids> = BTreeMap::new();
         for (position, container) in all_containers(pod).enumerate() {
             for (resource, count) in wanted(container) {
-                if !self.lock().book.knows(&resource) {
+                if !self.lock().allocations.knows(&resource) {
                     continue;
                 }
                 let left = left.entry(resource.clone()).or_default();
-                let wish = Wish { uid, container: &container.name, resource: &resource, count, left };
-                let given = self.give(&wish).await?;
+                let device_request =
+                    DeviceRequest { uid, container: &container.name, resource: &resource, count, left };
+                let given = self.give(&device_request).await?;
                 // What an init container had is free for those after it, unless it stays.
                 if position < passing && !is_sidecar(container) {
                     left.extend(given);
@@ -195,41 +202,41 @@ impl Devices {
                 }
             }
         }
-        self.lock().book.settle(uid);
+        self.lock().allocations.settle(uid);
         attempt.failed = false;
         Ok(())
     }
 
-    async fn give(&self, wish: &Wish<'_>) -> Result<Ids, String> {
-        self.returned(wish.resource).await;
+    async fn give(&self, device_request: &DeviceRequest<'_>) -> Result<Ids, String> {
+        self.wait_for_plugin(device_request.resource).await;
         let (offer, plugin) = {
             let state = self.lock();
-            let plugin = state.plugins.get(wish.resource).map(|(plugin, _)| plugin.clone());
-            (state.book.offer(wish)?, plugin)
+            let plugin = state.plugins.get(device_request.resource).map(|(plugin, _)| plugin.clone());
+            (state.allocations.offer(device_request)?, plugin)
         };
-        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", wish.resource))?;
-        let preferred = plugin.preferred(&offer, wish.count).await;
+        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", device_request.resource))?;
+        let preferred = plugin.preferred(&offer, device_request.count).await;
         let preferred = preferred
             .map_err(|error| format!("device plugin GetPreferredAllocation rpc failed with err: {error}"))?;
-        let ids = self.lock().book.take(wish, &preferred)?;
+        let ids = self.lock().allocations.take(device_request, &preferred)?;
         let with = plugin.allocate(&ids).await.map_err(|error| error.to_string())?;
         let with = with.ok_or("no containers return in allocation response")?;
-        self.lock().book.equip(wish, with);
+        self.lock().allocations.equip(device_request, with);
         Ok(ids)
     }
 
     /// Waits for a plugin that may still come back after the kubelet's start.
-    async fn returned(&self, resource: &str) {
+    async fn wait_for_plugin(&self, resource: &str) {
         let mut amounts = self.amounts();
         let served = amounts.wait_for(|all| all.get(resource).is_some_and(|amount| amount.is_served));
-        if tokio::time::timeout_at(self.patient_until, served).await.is_err() {
-            tracing::debug!(resource, "its plugin is not there");
+        if tokio::time::timeout_at(self.registration_deadline, served).await.is_err() {
+            tracing::debug!(resource, "timed out waiting for the device plugin to register");
         }
     }
 
     /// What a container needs to use its devices. Their plugins are told that it is about to be made.
-    pub async fn equipment(&self, pod: &Pod, container: &str) -> Result<Equipment, ConfigError> {
-        let holdings = self.lock().book.holdings(uid(pod)).cloned().unwrap_or_default();
+    pub async fn run_options(&self, pod: &Pod, container: &str) -> Result<DeviceRunOptions, ConfigError> {
+        let holdings = self.lock().allocations.holdings(uid(pod)).cloned().unwrap_or_default();
         let given = holdings.get(container);
         for (resource, given) in given.into_iter().flatten() {
             let plugin = self.lock().plugins.get(resource).map(|(plugin, _)| plugin.clone());
@@ -241,18 +248,21 @@ impl Devices {
         }
         let record = (!holdings.is_empty()).then(|| serde_json::to_string(&holdings)).transpose();
         let record = record.map_err(|error| ConfigError::new(error.to_string()))?;
-        Ok(Equipment::new(given.into_iter().flat_map(BTreeMap::values).map(|given| &given.with), record))
+        Ok(DeviceRunOptions::new(
+            given.into_iter().flat_map(BTreeMap::values).map(|given| &given.with),
+            record,
+        ))
     }
 
     /// The pod needs nothing any more.
     pub fn release(&self, uid: &str) {
-        self.lock().book.release(uid);
+        self.lock().allocations.release(uid);
     }
 }
 
 /// Of an attempt that fails, or is given up, nothing stays.
 struct Attempt<'a> {
-    devices: &'a Devices,
+    devices: &'a DeviceManager,
     uid: &'a str,
     failed: bool,
 }
@@ -293,18 +303,20 @@ fn listen(directory: &Path) -> std::io::Result<UnixListener> {
 }
 
 /// What pods have whose sandboxes are up. Of the others nothing runs: they ask anew.
-async fn held(runtime: &dyn Runtime) -> Result<BTreeMap<String, Holdings>, cri::Error> {
-    let mut held: BTreeMap<String, Holdings> = BTreeMap::new();
+async fn held(runtime: &dyn Runtime) -> Result<BTreeMap<String, PodAllocations>, cri::Error> {
+    let mut held: BTreeMap<String, PodAllocations> = BTreeMap::new();
     let mut sandboxes = runtime.sandboxes(None).await?;
     sandboxes.retain(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
     for container in runtime.containers(None).await? {
         let is_up = sandboxes.iter().any(|sandbox| sandbox.id == container.pod_sandbox_id);
         let Some(uid) = container.labels.get(POD_UID).filter(|_| is_up) else { continue };
         let holdings = held.entry(uid.clone()).or_default();
-        let Some(record) = container.annotations.get(equipment::DEVICES) else { continue };
+        let Some(record) = container.annotations.get(run_options::DEVICES_ANNOTATION) else { continue };
         match serde_json::from_str(record) {
             Ok(found) => *holdings = found,
-            Err(error) => tracing::warn!(%error, uid, "it is not known which devices the pod has"),
+            Err(error) => {
+                tracing::warn!(%error, uid, "failed to decode the pod's device allocation annotation")
+            }
         }
     }
     Ok(held)

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use grpc::{Connection, Error, Streaming};
 
-use super::book::{Ids, Offer};
+use super::allocations::{Ids, Offer};
 use super::messages::*;
 
 /// Calls that the plugin answers from its memory.
-const QUICK: Duration = Duration::from_secs(10);
+const OPTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Before a container is started.
-const START: Duration = Duration::from_secs(30);
+const PRE_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Devices may have to be prepared.
-const SLOW: Duration = Duration::from_secs(240);
+const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A plugin that registered. Clones share its connection.
 #[derive(Debug, Clone)]
@@ -27,7 +27,7 @@ impl Plugin {
     pub async fn reach(socket: &Path) -> Result<Self, Error> {
         let connection = Connection::new(socket);
         let path = "/v1beta1.DevicePlugin/GetDevicePluginOptions";
-        let options = connection.unary(path, Empty {}, QUICK).await?;
+        let options = connection.unary(path, Empty {}, OPTIONS_TIMEOUT).await?;
         Ok(Self { connection, options })
     }
 
@@ -48,7 +48,8 @@ impl Plugin {
         };
         let question = PreferredAllocationRequest { container_requests: vec![request] };
         let path = "/v1beta1.DevicePlugin/GetPreferredAllocation";
-        let answer: PreferredAllocationResponse = self.connection.unary(path, question, QUICK).await?;
+        let answer: PreferredAllocationResponse =
+            self.connection.unary(path, question, OPTIONS_TIMEOUT).await?;
         Ok(answer.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
     }
 
@@ -56,7 +57,7 @@ impl Plugin {
     pub async fn allocate(&self, ids: &Ids) -> Result<Option<ContainerAllocateResponse>, Error> {
         let question = AllocateRequest { container_requests: vec![request(ids)] };
         let path = "/v1beta1.DevicePlugin/Allocate";
-        let answer: AllocateResponse = self.connection.unary(path, question, SLOW).await?;
+        let answer: AllocateResponse = self.connection.unary(path, question, ALLOCATE_TIMEOUT).await?;
         Ok(answer.container_responses.into_iter().next())
     }
 
@@ -66,7 +67,7 @@ impl Plugin {
             return Ok(());
         }
         let path = "/v1beta1.DevicePlugin/PreStartContainer";
-        self.connection.unary::<_, Empty>(path, request(ids), START).await.map(drop)
+        self.connection.unary::<_, Empty>(path, request(ids), PRE_START_TIMEOUT).await.map(drop)
     }
 }
 

@@ -9,17 +9,17 @@ use api_machinery::names::is_qualified_name;
 use grpc::{Service, Status};
 use pod_rules::resources::is_extended;
 
-use super::Devices;
+use super::DeviceManager;
 use super::messages::{Empty, RegisterRequest, VERSION};
 use super::plugin::Plugin;
 
 /// How long the node says that it has the devices of a plugin that is gone.
-const GRACE: Duration = Duration::from_secs(300);
+const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// The most resources.
-const RESOURCES: usize = 512;
+const MAX_RESOURCES: usize = 512;
 
 /// What plugins call.
-pub(super) fn service(devices: Arc<Devices>) -> Service {
+pub(super) fn service(devices: Arc<DeviceManager>) -> Service {
     Service::default()
         .unary("/v1beta1.Registration/Register", move |request| register(devices.clone(), request))
 }
@@ -41,7 +41,7 @@ fn check(request: &RegisterRequest) -> Result<(), String> {
     Ok(())
 }
 
-async fn register(devices: Arc<Devices>, request: RegisterRequest) -> Result<Empty, Status> {
+async fn register(devices: Arc<DeviceManager>, request: RegisterRequest) -> Result<Empty, Status> {
     check(&request).map_err(Status::unknown)?;
     let RegisterRequest { endpoint, resource_name: name, .. } = request;
     let plugin = Plugin::reach(&devices.directory.join(endpoint)).await;
@@ -50,38 +50,38 @@ async fn register(devices: Arc<Devices>, request: RegisterRequest) -> Result<Emp
     let stop = devices.context.shutdown.child_token();
     let number = {
         let mut state = devices.lock();
-        if !state.book.knows(&name) && state.book.names().len() == RESOURCES {
+        if !state.allocations.knows(&name) && state.allocations.names().len() == MAX_RESOURCES {
             return Err(Status::resource_exhausted("too many resources"));
         }
         // The one before, if any, is not listened to any more.
         state.plugins.insert(name.clone(), (plugin.clone(), stop.clone().drop_guard()));
-        state.book.succeed(&name)
+        state.allocations.succeed(&name)
     };
-    tracing::info!(resource = name, "a device plugin registered");
-    devices.remember();
+    tracing::info!(resource = name, "registered device plugin");
+    devices.write_checkpoint();
     let following = follow(devices.clone(), name, plugin, number);
     devices.context.tasks.spawn(stop.run_until_cancelled_owned(following));
     Ok(Empty {})
 }
 
-async fn follow(devices: Arc<Devices>, resource: String, plugin: Plugin, number: u64) {
-    let words = listen(&devices, &resource, &plugin, number).await;
-    tracing::warn!(resource, words, "a device plugin went away");
-    devices.change(|book| book.lose(&resource, number));
-    tokio::time::sleep(GRACE).await;
-    devices.change(|book| book.forget(&resource, number));
+async fn follow(devices: Arc<DeviceManager>, resource: String, plugin: Plugin, number: u64) {
+    let detail = listen(&devices, &resource, &plugin, number).await;
+    tracing::warn!(resource, detail, "device plugin disconnected");
+    devices.change(|allocations| allocations.lose(&resource, number));
+    tokio::time::sleep(DISCONNECT_GRACE_PERIOD).await;
+    devices.change(|allocations| allocations.forget(&resource, number));
 }
 
 /// Takes in what the plugin has until it ends; why it did.
-async fn listen(devices: &Devices, resource: &str, plugin: &Plugin, number: u64) -> String {
+async fn listen(devices: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) -> String {
     let mut lists = match plugin.devices().await {
         Ok(lists) => lists,
         Err(error) => return error.to_string(),
     };
     loop {
         match lists.next().await {
-            Ok(Some(list)) => devices.change(|book| book.list(resource, number, list.devices)),
-            Ok(None) => return "it said goodbye".to_owned(),
+            Ok(Some(list)) => devices.change(|allocations| allocations.list(resource, number, list.devices)),
+            Ok(None) => return "the plugin closed its ListAndWatch stream".to_owned(),
             Err(error) => return error.to_string(),
         }
     }

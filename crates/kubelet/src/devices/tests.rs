@@ -45,7 +45,7 @@ fn pod(uid: &str, init: &[&str], containers: &[&str]) -> Pod {
     .expect("a pod")
 }
 
-async fn until(devices: &Devices, allocatable: usize) {
+async fn until(devices: &DeviceManager, allocatable: usize) {
     let mut amounts = devices.amounts();
     let there = |all: &Amounts| all.get(RESOURCE).is_some_and(|amount| amount.allocatable == allocatable);
     let found = tokio::time::timeout(Duration::from_secs(20), amounts.wait_for(there)).await;
@@ -73,8 +73,8 @@ async fn containers_of_a_pod_share_what_they_do_not_need_at_once() {
     let data = tempfile::tempdir().expect("a directory");
     let config = Config::new("n", data.path());
     host::files::make_dir(&config.paths().agent_dir(), 0o755).expect("a directory");
-    let devices = Devices::new(context(), &config);
-    devices.serve(&Workers::default());
+    let devices = DeviceManager::new(context(), &config);
+    devices.serve(&WorkerRegistry::default());
     let plugin = FakePlugin::start(&devices.directory, data.path(), "a b c d e");
     let early = pod("early", &[], &["1"]);
     assert_eq!(devices.admit(&early).await, Ok(()), "nobody knows of any plugin");
@@ -87,12 +87,13 @@ async fn containers_of_a_pod_share_what_they_do_not_need_at_once() {
     assert_eq!(devices.admit(&pod("u", &["2", "1+"], &["2"])).await, Ok(()));
     assert_eq!(plugin.calls(), ["allocate a e", "allocate a", "allocate b e"]);
     assert_eq!(devices.admit(&pod("u", &["2", "1+"], &["2"])).await, Ok(()), "it has them");
-    let words = format!("requested number of devices unavailable for {RESOURCE}. Requested: 2, Available: 1");
-    assert_eq!(devices.admit(&pod("v", &[], &["1", "2"])).await, Err(words));
+    let detail =
+        format!("requested number of devices unavailable for {RESOURCE}. Requested: 2, Available: 1");
+    assert_eq!(devices.admit(&pod("v", &[], &["1", "2"])).await, Err(detail));
     assert_eq!(plugin.calls(), ["allocate d"]);
     assert_eq!(devices.admit(&pod("w", &[], &["2"])).await, Ok(()), "of what failed nothing is held");
 
-    let known = Devices::new(context(), &config);
+    let known = DeviceManager::new(context(), &config);
     assert_eq!(
         known.amounts().borrow().get(RESOURCE),
         Some(&Default::default()),

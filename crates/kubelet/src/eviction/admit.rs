@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
-use super::{AT_ONCE, Condition, Conditions};
+use super::{Condition, Conditions, IMMEDIATE_GRACE};
 use crate::pod::is_critical;
 use crate::podspec::qos_class;
 use crate::worker_registry::{EVICTED, Eviction};
@@ -29,7 +29,7 @@ pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
     }
     let names: Vec<_> = conditions.iter().map(|condition| condition.name()).collect();
     let message = format!("The node had condition: [{}]. ", names.join(" "));
-    Some(Eviction { reason: EVICTED.to_owned(), message, grace: AT_ONCE, for_the_node: false })
+    Some(Eviction { reason: EVICTED.to_owned(), message, grace: IMMEDIATE_GRACE, disruption_target: false })
 }
 
 #[cfg(test)]
@@ -65,7 +65,7 @@ mod tests {
             let found = states.each_ref().map(|conditions| refusal(conditions, &pod).is_some());
             assert_eq!(found, expected, "{pod:?}");
         }
-        let words = refusal(&states[2], &pod(&json!({}), json!({}), json!({}))).expect("refused").message;
-        assert_eq!(words, "The node had condition: [DiskPressure MemoryPressure]. ");
+        let detail = refusal(&states[2], &pod(&json!({}), json!({}), json!({}))).expect("refused").message;
+        assert_eq!(detail, "The node had condition: [DiskPressure MemoryPressure]. ");
     }
 }

@@ -12,7 +12,7 @@ const STORAGE: &str = "ephemeral-storage";
 
 /// A limit that a pod has broken.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Broken {
+pub(crate) struct ExceededLimit {
     /// As the kubelet's metrics count it.
     pub signal: &'static str,
     pub message: String,
@@ -34,14 +34,14 @@ fn exceeds(used: Space, limit: i64) -> bool {
 }
 
 /// The first limit that the pod has broken.
-pub(crate) fn broken(pod: &Pod, disks: &PodDisks) -> Option<Broken> {
+pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimit> {
     for volume in spec(pod).volumes.iter().flatten() {
         let Some(limit) = size_limit(volume) else { continue };
         let found = disks.volumes.iter().find(|found| found.name == volume.name);
         if found.is_some_and(|found| exceeds(found.used, limit.units())) {
             let message =
                 format!("Usage of EmptyDir volume {:?} exceeds the limit \"{limit}\". ", volume.name);
-            return Some(Broken { signal: "emptydirfs.limit", message });
+            return Some(ExceededLimit { signal: "emptydirfs.limit", message });
         }
     }
     if let Some(limit) = total_limit(pod, STORAGE)
@@ -50,7 +50,7 @@ pub(crate) fn broken(pod: &Pod, disks: &PodDisks) -> Option<Broken> {
         let limit = Quantity::from_units(limit, Notation::BinarySi);
         let message =
             format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. ");
-        return Some(Broken { signal: "ephemeralpodfs.limit", message });
+        return Some(ExceededLimit { signal: "ephemeralpodfs.limit", message });
     }
     all_containers(pod).find_map(|container| {
         let limit = limit(container, STORAGE)?;
@@ -58,7 +58,7 @@ pub(crate) fn broken(pod: &Pod, disks: &PodDisks) -> Option<Broken> {
             list.get(&container.name).copied().unwrap_or_default()
         };
         let used = part(&disks.logs) + part(&disks.layers);
-        exceeds(used, limit.units()).then(|| Broken {
+        exceeds(used, limit.units()).then(|| ExceededLimit {
             signal: "ephemeralcontainerfs.limit",
             message: format!(
                 "Container {} exceeded its local ephemeral storage limit \"{limit}\". ",
@@ -118,10 +118,14 @@ mod tests {
             ),
             (json!({"containers": [limited("a", "5Mi"), limited("b", "16Mi")]}), None),
         ];
-        for (spec, words) in cases {
+        for (spec, detail) in cases {
             let pod = pod(spec.clone());
             assert!(has_limits(&pod), "{spec}");
-            assert_eq!(broken(&pod, &disks).map(|broken| broken.message).as_deref(), words, "{spec}");
+            assert_eq!(
+                exceeded_limit(&pod, &disks).map(|exceeded_limit| exceeded_limit.message).as_deref(),
+                detail,
+                "{spec}"
+            );
         }
         assert!(!has_limits(&pod(
             json!({"containers": [{"name": "a"}], "volumes": [{"name": "v", "emptyDir": {}}]})

@@ -1,14 +1,14 @@
 //! What the kubelet does when its node runs out of something: it says so, frees what nobody needs, and ends pods one by
 //! one until there is enough again. It also ends pods that have more on the node's disks than they may.
 //!
-//! Thresholds are in `settings`, whether they are crossed in `judge`, who has to go in `rank`, what a pod may have in
+//! Thresholds are in `settings`, whether they are crossed in `evaluate`, who has to go in `rank`, what a pod may have in
 //! `limits`: all pure. The keeper here looks and acts. Containers that ended are not its business: each pod's worker
 //! removes those that nobody will ask for.
 
 mod admit;
-mod judge;
 mod limits;
 mod rank;
+mod thresholds;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -23,103 +23,103 @@ use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
-use self::judge::{Memory, Room, Seen, Shortage, judge};
-use self::limits::{broken, has_limits};
-use self::rank::{Candidate, Used, message, rank};
+use self::limits::{exceeded_limit, has_limits};
+use self::rank::{Candidate, PodUsage, message, rank};
+use self::thresholds::{MetThreshold, Observation, Observations, ThresholdHistory, evaluate};
 use crate::config::eviction::{Condition, Settings, Signal};
 use crate::events::EventRecorder;
-use crate::images::gc::ImageKeeper;
+use crate::images::gc::ImageGcManager;
 use crate::metrics::{Kind, Page};
 use crate::pod::{is_critical, uid};
 use crate::stats::{Disks, PodDisks, Stats, StatsError};
-use crate::worker_registry::{EVICTED, Eviction, Workers};
+use crate::worker_registry::{EVICTED, Eviction, WorkerRegistry};
 
 pub(crate) use self::admit::refusal;
 
 /// Between looks.
-const LOOK: Duration = Duration::from_secs(10);
+const MONITORING_INTERVAL: Duration = Duration::from_secs(10);
 /// What a pod gets to end when the node cannot wait.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const IMMEDIATE_GRACE: Duration = Duration::from_secs(1);
 /// How long an evicted pod is waited for before another one has to go, beyond its own time.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Conditions that hold, for whoever reports them or decides by them.
 pub(crate) type Conditions = BTreeSet<Condition>;
 
 /// Evictions so far, by what they were for.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Evictions(Arc<Mutex<BTreeMap<&'static str, u64>>>);
+pub(crate) struct EvictionCounts(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
-impl Evictions {
+impl EvictionCounts {
     fn count(&self, signal: &'static str) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(signal).or_default() += 1;
     }
 
     pub fn write(&self, page: &mut Page) {
         let help = "[ALPHA] Cumulative number of pod evictions by eviction signal";
-        let mut family = page.family("kubelet_evictions", Kind::Counter, help);
+        let family = page.family("kubelet_evictions", Kind::Counter, help);
         for (signal, count) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
-            family.add(&[("eviction_signal", signal)], count, None);
+            family.add(&[("eviction_signal", signal)], *count as f64, None);
         }
     }
 }
 
 /// Looks after the node.
-pub(crate) struct Keeper {
+pub(crate) struct EvictionManager {
     pub settings: Settings,
     pub stats: Arc<Stats>,
-    pub images: Arc<ImageKeeper>,
+    pub images: Arc<ImageGcManager>,
     pub events: EventRecorder,
     pub clock: Clock,
     pub pods: Informer<Pod>,
-    pub workers: Workers,
+    pub workers: WorkerRegistry,
     pub data_dir: PathBuf,
-    pub evictions: Evictions,
+    pub evictions: EvictionCounts,
     /// Bytes of memory that pods may use together.
     pub pods_memory: u64,
     pub conditions: watch::Sender<Conditions>,
 }
 
-impl Keeper {
+impl EvictionManager {
     /// Looks and acts until shutdown.
     pub async fn run(self) {
-        let mut memory = Memory::default();
+        let mut memory = ThresholdHistory::default();
         loop {
             let evicted = match self.look(&mut memory).await {
                 Ok(evicted) => evicted,
                 Err(error) => {
-                    tracing::warn!(%error, "it is not known what the node is short of");
+                    tracing::warn!(%error, "failed to evaluate eviction thresholds");
                     None
                 }
             };
             if let Some((pod, grace)) = evicted {
-                self.until_ended(&pod, grace).await;
+                self.wait_for_termination(&pod, grace).await;
             }
             // What an evicted pod had is free a moment after its end.
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(MONITORING_INTERVAL).await;
         }
     }
 
     /// One look and what follows from it: a pod that was evicted, and how much time it has.
-    async fn look(&self, memory: &mut Memory) -> Result<Option<(Arc<Pod>, Duration)>, StatsError> {
-        let seen = self.see().await?;
-        let verdict = judge(&self.settings, &seen, memory, self.clock.now());
+    async fn look(&self, memory: &mut ThresholdHistory) -> Result<Option<(Arc<Pod>, Duration)>, StatsError> {
+        let seen = self.observe().await?;
+        let verdict = evaluate(&self.settings, &seen, memory, self.clock.now());
         self.conditions.send_if_modified(|held| {
             let changed = *held != verdict.conditions;
             held.clone_from(&verdict.conditions);
             changed
         });
         if let Some(pod) = self.enforce_limits().await? {
-            return Ok(Some((pod, AT_ONCE)));
+            return Ok(Some((pod, IMMEDIATE_GRACE)));
         }
         match verdict.shortage {
-            Some(shortage) => self.relieve(&shortage, memory).await,
+            Some(shortage) => self.reclaim(&shortage, memory).await,
             None => Ok(None),
         }
     }
 
     /// How much there is of everything that can run short.
-    async fn see(&self) -> Result<Seen, StatsError> {
+    async fn observe(&self) -> Result<Observations, StatsError> {
         // Files that were looked at lately count as used in what is reported, here and upstream. No pod has to go for them:
         // the kernel takes them back when it needs the room.
         let memory = host::system::memory_use()?.total;
@@ -128,20 +128,20 @@ impl Keeper {
         let (used, most) = host::system::processes()?;
         let disk = host::system::disk(&self.data_dir)?;
         let images = self.images.disk().await.unwrap_or(disk);
-        let mut seen = Seen::from([
-            (Signal::MemoryAvailable, Room { available: free, whole: memory }),
+        let mut seen = Observations::from([
+            (Signal::MemoryAvailable, Observation { available: free, whole: memory }),
             (
                 Signal::AllocatableMemoryAvailable,
-                Room { available: self.pods_memory.saturating_sub(pods), whole: self.pods_memory },
+                Observation { available: self.pods_memory.saturating_sub(pods), whole: self.pods_memory },
             ),
             (Signal::NodeFsAvailable, bytes(&disk)),
             (Signal::NodeFsInodesFree, inodes(&disk)),
             (Signal::ImageFsAvailable, bytes(&images)),
             (Signal::ImageFsInodesFree, inodes(&images)),
-            (Signal::PidAvailable, Room { available: most.saturating_sub(used), whole: most }),
+            (Signal::PidAvailable, Observation { available: most.saturating_sub(used), whole: most }),
         ]);
         // Some file systems do not count inodes: they have no end of them.
-        seen.retain(|_, room| room.whole > 0);
+        seen.retain(|_, observation| observation.whole > 0);
         Ok(seen)
     }
 
@@ -157,12 +157,12 @@ impl Keeper {
         let mut first = None;
         for pod in self.pods().into_iter().filter(|pod| has_limits(pod)) {
             let disks = self.stats.pod_disks(&pod).await?;
-            let Some(found) = broken(&pod, &disks) else { continue };
+            let Some(found) = exceeded_limit(&pod, &disks) else { continue };
             let eviction = Eviction {
                 reason: EVICTED.to_owned(),
                 message: found.message,
-                grace: AT_ONCE,
-                for_the_node: false,
+                grace: IMMEDIATE_GRACE,
+                disruption_target: false,
             };
             if self.evict(&pod, eviction, found.signal) {
                 first.get_or_insert(pod);
@@ -172,10 +172,10 @@ impl Keeper {
     }
 
     /// Frees what nobody needs; if that is not enough, a pod has to go.
-    async fn relieve(
+    async fn reclaim(
         &self,
-        shortage: &Shortage,
-        memory: &Memory,
+        shortage: &MetThreshold,
+        memory: &ThresholdHistory,
     ) -> Result<Option<(Arc<Pod>, Duration)>, StatsError> {
         let signal = shortage.threshold.signal;
         let resource = signal.resource();
@@ -183,30 +183,30 @@ impl Keeper {
         self.events.node_event(EventType::Warning, "EvictionThresholdMet", note);
         if signal.condition() == Condition::DiskPressure && self.images.remove_unused().await {
             let now = self.clock.now();
-            if judge(&self.settings, &self.see().await?, &mut memory.clone(), now).shortage.is_none() {
+            if evaluate(&self.settings, &self.observe().await?, &mut memory.clone(), now).shortage.is_none() {
                 return Ok(None);
             }
         }
         let mut candidates = self.candidates(signal).await?;
         rank(resource, &mut candidates);
         let grace = match shortage.threshold.grace {
-            Some(_) => self.settings.max_pod_grace.max(AT_ONCE),
-            None => AT_ONCE,
+            Some(_) => self.settings.max_pod_grace.max(IMMEDIATE_GRACE),
+            None => IMMEDIATE_GRACE,
         };
         for candidate in &candidates {
             let message = message(shortage, candidate);
-            let eviction = Eviction { reason: EVICTED.to_owned(), message, grace, for_the_node: true };
+            let eviction = Eviction { reason: EVICTED.to_owned(), message, grace, disruption_target: true };
             if self.evict(&candidate.pod, eviction, signal.name()) {
                 return Ok(Some((candidate.pod.clone(), grace)));
             }
         }
-        tracing::warn!(resource, "the node is short of it, and no pod is left that could go");
+        tracing::warn!(resource, "an eviction threshold is met, but no pod can be evicted");
         Ok(None)
     }
 
     /// Pods with something running, and what they use.
     async fn candidates(&self, signal: Signal) -> Result<Vec<Candidate>, StatsError> {
-        let looks = self.stats.looks().await?;
+        let samples = self.stats.samples().await?;
         let disks = match signal.condition() {
             Condition::DiskPressure => Some(self.stats.disks().await?),
             _ => None,
@@ -214,10 +214,10 @@ impl Keeper {
         let apart = self.images.is_apart().await;
         let candidate = |pod: Arc<Pod>| {
             let seen = self.workers.observed(&pod)?.borrow().clone();
-            if !seen.has_life() {
+            if !seen.has_running_containers() {
                 return None;
             }
-            let look = looks.now.pods.iter().find(|look| look.uid == uid(&pod));
+            let look = samples.now.pods.iter().find(|look| look.uid == uid(&pod));
             let used = look.map(|look| {
                 let of_pod = disks.as_deref().and_then(|disks: &Disks| disks.pods.get(uid(&pod)));
                 let of_pod = of_pod.cloned().unwrap_or_default();
@@ -228,10 +228,10 @@ impl Keeper {
                         .map(|space| space.bytes)
                         .sum()
                 };
-                let container = |found: &crate::stats::ContainerLook| {
+                let container = |found: &crate::stats::ContainerSample| {
                     (found.name.clone(), found.usage.memory.working_set(), on_disk(&found.name))
                 };
-                Used {
+                PodUsage {
                     memory: look.usage.memory.working_set(),
                     disk: on_short_disk(&of_pod, signal, apart),
                     processes: look.usage.processes,
@@ -247,7 +247,7 @@ impl Keeper {
         let message = eviction.message.clone();
         let evicted = self.workers.evict(uid(pod), eviction);
         if evicted {
-            tracing::info!(pod = crate::pod::full_name(pod), message, "evicted");
+            tracing::info!(pod = crate::pod::full_name(pod), message, "evicted pod");
             self.events.pod_event(pod, EventType::Warning, EVICTED, message);
             self.evictions.count(signal);
         }
@@ -255,22 +255,25 @@ impl Keeper {
     }
 
     /// No other pod has to go while one is ending.
-    async fn until_ended(&self, pod: &Pod, grace: Duration) {
+    async fn wait_for_termination(&self, pod: &Pod, grace: Duration) {
         let Some(mut observed) = self.workers.observed(pod) else { return };
-        let ended = observed.wait_for(|seen| !seen.has_life());
-        if tokio::time::timeout(grace + PATIENCE, ended).await.is_err() {
-            tracing::warn!(pod = crate::pod::full_name(pod), "an evicted pod does not end");
+        let ended = observed.wait_for(|seen| !seen.has_running_containers());
+        if tokio::time::timeout(grace + TERMINATION_TIMEOUT, ended).await.is_err() {
+            tracing::warn!(
+                pod = crate::pod::full_name(pod),
+                "timed out waiting for an evicted pod to terminate"
+            );
         }
     }
 }
 
 /// What is reserved is never available: counted in, it would make a disk short that is nearly empty.
-fn bytes(disk: &Disk) -> Room {
-    Room { available: disk.available, whole: disk.total.saturating_sub(disk.reserved) }
+fn bytes(disk: &Disk) -> Observation {
+    Observation { available: disk.available, whole: disk.total.saturating_sub(disk.reserved) }
 }
 
-fn inodes(disk: &Disk) -> Room {
-    Room { available: disk.inodes_free, whole: disk.inodes }
+fn inodes(disk: &Disk) -> Observation {
+    Observation { available: disk.inodes_free, whole: disk.inodes }
 }
 
 /// What of a pod's is on the disk that is short. With images on a disk of their own, so are containers' changes to them.
@@ -293,8 +296,13 @@ mod tests {
     #[test]
     fn what_is_reserved_of_a_disk_makes_it_no_shorter() {
         let disk = Disk { total: 1000, reserved: 900, available: 11, ..Disk::default() };
-        let seen = Seen::from([(Signal::NodeFsAvailable, bytes(&disk))]);
-        let verdict = judge(&Settings::default(), &seen, &mut Memory::default(), jiff::Timestamp::UNIX_EPOCH);
+        let seen = Observations::from([(Signal::NodeFsAvailable, bytes(&disk))]);
+        let verdict = evaluate(
+            &Settings::default(),
+            &seen,
+            &mut ThresholdHistory::default(),
+            jiff::Timestamp::UNIX_EPOCH,
+        );
         assert_eq!(verdict.shortage, None, "11 of 100 are more than a tenth");
     }
 

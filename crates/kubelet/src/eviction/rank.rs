@@ -7,13 +7,13 @@ use api_machinery::quantity::{Notation, Quantity};
 use host::space::Space;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::judge::Shortage;
+use super::thresholds::MetThreshold;
 use crate::pod::{all_containers, name, namespace, spec};
 use crate::podspec::quantity;
 
 /// What a pod uses.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Used {
+pub(crate) struct PodUsage {
     pub memory: u64,
     /// On the disk that is short.
     pub disk: Space,
@@ -27,7 +27,7 @@ pub(crate) struct Used {
 pub(crate) struct Candidate {
     pub pod: Arc<Pod>,
     /// `None` when nobody knows; such a pod goes first.
-    pub used: Option<Used>,
+    pub used: Option<PodUsage>,
 }
 
 /// Puts first what goes first: who uses more than it asked for, who matters least, who is furthest above its request.
@@ -51,7 +51,7 @@ pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
 }
 
 /// Why this pod had to go.
-pub(crate) fn message(shortage: &Shortage, candidate: &Candidate) -> String {
+pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String {
     let resource = shortage.threshold.signal.resource();
     let mut text = format!("The node was low on resource: {resource}. ");
     let binary = !matches!(resource, "inodes" | "pids");
@@ -59,11 +59,11 @@ pub(crate) fn message(shortage: &Shortage, candidate: &Candidate) -> String {
         let notation = if binary { Notation::BinarySi } else { Notation::DecimalSi };
         Quantity::from_units(i64::try_from(amount).unwrap_or(i64::MAX), notation).to_string()
     };
-    let threshold = shortage.threshold.amount.of(shortage.room.whole);
+    let threshold = shortage.threshold.amount.of(shortage.observation.whole);
     text.push_str(&format!(
         "Threshold quantity: {}, available: {}. ",
         shown(threshold),
-        shown(shortage.room.available)
+        shown(shortage.observation.available)
     ));
     for (name, memory, disk) in candidate.used.iter().flat_map(|used| &used.containers) {
         let used = match resource {
@@ -94,7 +94,7 @@ fn request(container: &Container, resource: &str) -> Quantity {
 mod tests {
     use serde_json::json;
 
-    use super::super::judge::Room;
+    use super::super::thresholds::Observation;
     use super::*;
     use crate::config::eviction::{Amount, Signal, Threshold};
 
@@ -104,7 +104,7 @@ mod tests {
             "metadata": {"name": name, "namespace": "n"},
             "spec": {"priority": priority, "containers": [{"name": "c", "resources": {"requests": requests}}]},
         });
-        let used = Used {
+        let used = PodUsage {
             memory,
             disk: Space { bytes: memory, inodes: 1000_u64.saturating_sub(memory) },
             processes: memory,
@@ -145,8 +145,8 @@ mod tests {
             grace: None,
             reclaim: Amount::Units(0),
         };
-        let room = Room { available: 99 << 20, whole: 1 << 30 };
-        let text = message(&Shortage { threshold, room }, &candidate("p", 0, 1024, 3 << 20));
+        let observation = Observation { available: 99 << 20, whole: 1 << 30 };
+        let text = message(&MetThreshold { threshold, observation }, &candidate("p", 0, 1024, 3 << 20));
         assert_eq!(
             text,
             "The node was low on resource: memory. Threshold quantity: 100Mi, available: 99Mi. \

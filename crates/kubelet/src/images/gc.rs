@@ -19,7 +19,7 @@ use crate::events::EventRecorder;
 use crate::runtime::Runtime;
 
 /// Between looks.
-const LOOK: Duration = Duration::from_secs(300);
+const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// What is remembered of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ fn is_used(image: &Image, used: &BTreeSet<String>) -> bool {
 }
 
 /// Whether an image may ever go. One that came from no registry could not be had again, and every pod needs `pause`.
-fn may_go(settings: &ImageSettings, image: &Image) -> bool {
+fn is_removable(settings: &ImageSettings, image: &Image) -> bool {
     let is_pause = |tag: &String| {
         settings.sandbox.as_ref() == Some(tag)
             || tag.rsplit('/').next().is_some_and(|name| name.starts_with("pause:"))
@@ -66,7 +66,7 @@ fn choose(
 ) -> Vec<Image> {
     let mut idle: Vec<_> = images
         .iter()
-        .filter(|image| may_go(settings, image) && !is_used(image, used))
+        .filter(|image| is_removable(settings, image) && !is_used(image, used))
         .filter_map(|image| Some((records.get(&image.id)?, image)))
         .filter(|(record, _)| record.first_seen + settings.least_age <= now)
         .collect();
@@ -95,7 +95,7 @@ fn excess(settings: &ImageSettings, disk: &Disk) -> u64 {
 }
 
 /// Looks after images.
-pub(crate) struct ImageKeeper {
+pub(crate) struct ImageGcManager {
     settings: ImageSettings,
     runtime: Arc<dyn Runtime>,
     events: EventRecorder,
@@ -107,7 +107,7 @@ pub(crate) struct ImageKeeper {
     records: Mutex<Records>,
 }
 
-impl ImageKeeper {
+impl ImageGcManager {
     pub fn new(config: &Config, runtime: Arc<dyn Runtime>, events: EventRecorder, clock: Clock) -> Self {
         Self {
             settings: config.images.clone(),
@@ -124,9 +124,9 @@ impl ImageKeeper {
     pub async fn run(self: Arc<Self>) {
         loop {
             if let Err(error) = self.look().await {
-                tracing::debug!(%error, "images were not looked after");
+                tracing::debug!(%error, "image garbage collection failed");
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(GC_INTERVAL).await;
         }
     }
 
@@ -158,11 +158,16 @@ impl ImageKeeper {
         for image in choose(settings, &records, &images, &used, wanted, now) {
             match self.runtime.remove_image(&image.id).await {
                 Ok(()) => {
-                    tracing::info!(id = image.id, tags = ?image.repo_tags, size = image.size, "image removed");
+                    tracing::info!(
+                        id = image.id,
+                        tags = image.repo_tags.join(","),
+                        size = image.size,
+                        "removed unused image"
+                    );
                     records.remove(&image.id);
                     freed += image.size;
                 }
-                Err(error) => tracing::warn!(%error, id = image.id, "an image nobody uses was not removed"),
+                Err(error) => tracing::warn!(%error, id = image.id, "failed to remove an unused image"),
             }
         }
         Ok(freed)
@@ -174,7 +179,7 @@ impl ImageKeeper {
         match self.remove(&settings, u64::MAX).await {
             Ok(freed) => freed > 0,
             Err(error) => {
-                tracing::warn!(%error, "images that nobody uses were not removed");
+                tracing::warn!(%error, "failed to remove unused images");
                 false
             }
         }

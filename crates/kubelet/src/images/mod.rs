@@ -18,30 +18,30 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use self::pull_records::{Access, Pulled};
+use self::pull_records::{Access, PullRecords};
 use crate::config::Config;
-use crate::credentials::{Credentials, Providers, repository};
+use crate::credentials::{CredentialProviders, Credentials, repository};
 use crate::events::EventRecorder;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
-use crate::object_cache::Objects;
+use crate::object_cache::ObjectCache;
 use crate::pod::uid;
 use crate::runtime::{Progress, Runtime};
-use crate::tokens::Tokens;
+use crate::tokens::TokenManager;
 
 /// How long a pull takes before it is told how far it is; each time twice as long, as every telling is an event.
-const LONG: Duration = Duration::from_secs(10);
+const FIRST_PROGRESS_DELAY: Duration = Duration::from_secs(10);
 /// After this time without a try a failure does not count any more: twice the longest delay.
-const FORGOTTEN: SignedDuration = SignedDuration::from_mins(10);
+const BACKOFF_EXPIRY: SignedDuration = SignedDuration::from_mins(10);
 
 /// When an image was last tried in vain.
 #[derive(Debug, Clone, Default)]
-struct Failed {
+struct PullBackoff {
     backoff: Backoff,
     at: Option<Timestamp>,
     error: String,
 }
 
-impl Failed {
+impl PullBackoff {
     fn until(&self) -> Option<Timestamp> {
         self.backoff.until(self.at?)
     }
@@ -55,29 +55,29 @@ fn key(pod: &Pod, image: &str) -> Key {
 }
 
 /// What the pulls of this node know of each other.
-pub(crate) struct Images {
+pub(crate) struct ImageManager {
     context: Context,
     runtime: Arc<dyn Runtime>,
     events: EventRecorder,
-    objects: Arc<Objects>,
-    tokens: Arc<Tokens>,
-    providers: Providers,
+    objects: Arc<ObjectCache>,
+    tokens: Arc<TokenManager>,
+    providers: CredentialProviders,
     /// Places for pulls at the same time.
-    places: Semaphore,
-    pulled: Pulled,
-    failed: Mutex<BTreeMap<Key, Failed>>,
+    pull_slots: Semaphore,
+    pulled: PullRecords,
+    failed: Mutex<BTreeMap<Key, PullBackoff>>,
     busy: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
 }
 
 /// An image that a pod needs.
-pub(crate) struct Wanted<'a> {
+pub(crate) struct ImageRequest<'a> {
     pub name: &'a str,
     pub policy: Option<&'a str>,
     /// The container that it is for; none when it is a volume.
     pub container: Option<&'a str>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> ImageRequest<'a> {
     pub fn of(container: &'a Container) -> Self {
         Self {
             name: container.image.as_deref().unwrap_or_default(),
@@ -136,7 +136,7 @@ fn is_reference(name: &str) -> bool {
     digest_fits && tag_fits && host_fits && rest.len() <= 512 && path.split('/').all(part_fits)
 }
 
-impl Images {
+impl ImageManager {
     /// For a node with this configuration.
     ///
     /// # Errors
@@ -146,8 +146,8 @@ impl Images {
         config: &Config,
         runtime: Arc<dyn Runtime>,
         events: EventRecorder,
-        objects: Arc<Objects>,
-        tokens: Arc<Tokens>,
+        objects: Arc<ObjectCache>,
+        tokens: Arc<TokenManager>,
     ) -> std::io::Result<Self> {
         Ok(Self {
             context,
@@ -155,9 +155,9 @@ impl Images {
             events,
             objects,
             tokens,
-            providers: Providers::new(config.credential_providers.clone(), Arc::new(LinuxRunner)),
-            places: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
-            pulled: Pulled::open(config.paths().pulled_images())?,
+            providers: CredentialProviders::new(config.credential_providers.clone(), Arc::new(LinuxRunner)),
+            pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
+            pulled: PullRecords::open(config.paths().pulled_images())?,
             failed: Mutex::default(),
             busy: Mutex::default(),
         })
@@ -171,21 +171,21 @@ impl Images {
         busy.entry(image.to_owned()).or_default().clone()
     }
 
-    fn held_back(&self, key: &Key, now: Timestamp) -> Option<String> {
+    fn backoff_error(&self, key: &Key, now: Timestamp) -> Option<String> {
         let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         let failed = failed.get(key)?;
         (failed.until()? > now).then(|| failed.error.clone())
     }
 
     /// Until when an image is not asked for again for a pod.
-    pub fn held_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
+    pub fn backoff_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&key(pod, image))?.until()
     }
 
     fn failed(&self, key: Key, error: String, now: Timestamp) {
         let mut table = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         // Pods that went away do not ask again.
-        table.retain(|_, failed| failed.at.is_some_and(|at| now.duration_since(at) < FORGOTTEN));
+        table.retain(|_, failed| failed.at.is_some_and(|at| now.duration_since(at) < BACKOFF_EXPIRY));
         let entry = table.entry(key).or_default();
         entry.backoff = entry.backoff.next(now, now);
         entry.at = Some(now);
@@ -200,7 +200,7 @@ impl Images {
     pub async fn ensure(
         &self,
         pod: &Pod,
-        wanted: &Wanted<'_>,
+        wanted: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
     ) -> Result<Image, Waiting> {
         let name = wanted.name;
@@ -236,7 +236,7 @@ impl Images {
             _ => {}
         }
         let key = key(pod, name);
-        if let Some(error) = self.held_back(&key, self.context.clock.now()) {
+        if let Some(error) = self.backoff_error(&key, self.context.clock.now()) {
             event(EventType::Normal, "BackOff", format!("Back-off pulling image {name:?}"));
             event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
             let message = format!("Back-off pulling image {name:?}: ErrImagePull: {error}");
@@ -278,11 +278,11 @@ impl Images {
     async fn pull(
         &self,
         pod: &Pod,
-        wanted: &Wanted<'_>,
+        wanted: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
     ) -> Result<(Image, Duration), String> {
         let (name, pulled) = (with_tag(wanted.name), &self.pulled);
-        let _place = self.places.acquire().await.map_err(|error| error.to_string())?;
+        let _place = self.pull_slots.acquire().await.map_err(|error| error.to_string())?;
         let begun = Instant::now();
         let held = self.credentials(pod, &name).await;
         if held.iter().any(|held| held.holder.is_some()) {
@@ -293,7 +293,8 @@ impl Images {
         match self.try_each(pod, wanted, sandbox, held).await {
             Ok(with) => {
                 let found = self.runtime.image(&name).await.map_err(|error| error.to_string())?;
-                let found = found.ok_or_else(|| "the image was pulled and is not there".to_owned())?;
+                let found =
+                    found.ok_or_else(|| "the runtime does not list the image that it pulled".to_owned())?;
                 let took = begun.elapsed();
                 let present = self.runtime.images().await.map_err(|error| error.to_string())?;
                 let holder = with.and_then(|with| with.holder);
@@ -311,7 +312,7 @@ impl Images {
     async fn try_each(
         &self,
         pod: &Pod,
-        wanted: &Wanted<'_>,
+        wanted: &ImageRequest<'_>,
         sandbox: &PodSandboxConfig,
         held: Vec<Credentials>,
     ) -> Result<Option<Credentials>, String> {
@@ -348,16 +349,16 @@ impl Images {
         tell: impl Fn(Progress),
     ) -> Result<(), cri::Error> {
         let mut pulled = self.runtime.pull(request);
-        let mut pause = LONG;
+        let mut pause = FIRST_PROGRESS_DELAY;
         loop {
-            if let Ok(answer) = tokio::time::timeout(pause, &mut pulled).await {
-                return answer.map(drop);
+            if let Ok(response) = tokio::time::timeout(pause, &mut pulled).await {
+                return response.map(drop);
             }
             pause *= 2;
             match self.runtime.progress(&repository(name)).await {
                 Ok(progress) => progress.into_iter().for_each(&tell),
                 // The pull goes on all the same, and its own end is what counts.
-                Err(error) => tracing::debug!(%error, name, "how far a pull is cannot be told"),
+                Err(error) => tracing::debug!(%error, name, "failed to get image pull progress"),
             }
         }
     }

@@ -30,12 +30,12 @@ struct Records {
     pulled: BTreeMap<String, BTreeMap<String, Access>>,
 }
 
-pub(crate) struct Pulled {
+pub(crate) struct PullRecords {
     file: PathBuf,
     records: Mutex<Records>,
 }
 
-impl Pulled {
+impl PullRecords {
     /// Reads what earlier kubelets wrote.
     pub fn open(file: PathBuf) -> io::Result<Self> {
         let records = match std::fs::read(&file) {
@@ -122,8 +122,8 @@ mod tests {
 
     #[test]
     fn images_are_for_those_who_could_pull_them() {
-        let folder = tempfile::tempdir().expect("a directory");
-        let open = || Pulled::open(folder.path().join("pulled")).expect("sound");
+        let directory = tempfile::tempdir().expect("a directory");
+        let open = || PullRecords::open(directory.path().join("pulled")).expect("sound");
         let pulled = open();
         assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody, "it was here before");
         pulled.begin("r.example/a:1").expect("written");
@@ -147,7 +147,10 @@ mod tests {
         pulled.begin("r.example/c:1").expect("written");
         pulled.fail("r.example/c:1").expect("written");
         assert_eq!(open().access("r.example/c:1", "k"), Access::Everybody);
-        std::fs::write(folder.path().join("pulled"), "{").expect("written");
-        assert!(Pulled::open(folder.path().join("pulled")).is_err(), "nothing is given away in doubt");
+        std::fs::write(directory.path().join("pulled"), "{").expect("written");
+        assert!(
+            PullRecords::open(directory.path().join("pulled")).is_err(),
+            "nothing is given away in doubt"
+        );
     }
 }

@@ -6,20 +6,20 @@ use k8s_openapi::api::core::v1::Pod;
 use prost::Message as _;
 use sha2::{Digest, Sha256};
 
-use super::Images;
+use super::ImageManager;
 use crate::credentials::{Credentials, of_secret, repository};
-use crate::object_cache::Known;
+use crate::object_cache::Cached;
 use crate::pod::{namespace, spec};
 
-impl Images {
+impl ImageManager {
     /// Credentials for an image in the order in which they are tried: the pod's own come first.
     pub(super) async fn credentials(&self, pod: &Pod, image: &str) -> Vec<Credentials> {
         let repository = repository(image);
         let mut found = Vec::new();
         for reference in spec(pod).image_pull_secrets.iter().flatten() {
             match self.objects.secret(namespace(pod), &reference.name).await {
-                Known::Found(secret) => found.extend(of_secret(&secret, &repository)),
-                Known::Missing | Known::Unread => {
+                Cached::Found(secret) => found.extend(of_secret(&secret, &repository)),
+                Cached::Missing | Cached::Unread => {
                     let note = format!(
                         "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
                         reference.name

@@ -7,30 +7,30 @@ use component::{Api, Context};
 use host::cgroup::Groups;
 use host::mount::Mounts;
 
-use crate::allocation::Ledger;
+use crate::allocation::AllocationManager;
 use crate::cgroups::CgroupManager;
 use crate::config::Config;
-use crate::csi::Csi;
-use crate::devices::Devices;
+use crate::csi::CsiManager;
+use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
-use crate::eviction::Evictions;
-use crate::images::Images;
+use crate::eviction::EvictionCounts;
+use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
 use crate::node_info::NodeInfo;
-use crate::object_cache::Objects;
-use crate::pod_certificates::Certificates;
+use crate::object_cache::ObjectCache;
+use crate::pod_certificates::PodCertificateManager;
 use crate::pod_setup::PodSetup;
 use crate::pod_workers::WorkerDeps;
 use crate::podspec::PodGroups;
-use crate::probes::{Counts, ProbeManager};
+use crate::probes::{ProbeCounts, ProbeManager};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
 use crate::runtime_manager::{EnvResolver, RuntimeManager};
 use crate::status_manager::StatusManager;
-use crate::tokens::Tokens;
+use crate::tokens::TokenManager;
 use crate::volumes::{Projector, VolumeManager};
-use crate::worker_registry::{Signal, Workers};
+use crate::worker_registry::{Signal, WorkerRegistry};
 
 /// The parts that exist before the container runtime has responded.
 pub(crate) struct Kubelet {
@@ -38,14 +38,14 @@ pub(crate) struct Kubelet {
     pub(super) config: Config,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) events: EventRecorder,
-    pub(super) workers: Workers,
+    pub(super) workers: WorkerRegistry,
     pub(super) groups: PodGroups,
-    pub(super) probed: Counts,
-    pub(super) evictions: Evictions,
-    pub(super) devices: Arc<Devices>,
+    pub(super) probed: ProbeCounts,
+    pub(super) evictions: EvictionCounts,
+    pub(super) devices: Arc<DeviceManager>,
     pub(super) dra: Arc<DraManager>,
-    pub(super) csi: Arc<Csi>,
-    tokens: Arc<Tokens>,
+    pub(super) csi: Arc<CsiManager>,
+    tokens: Arc<TokenManager>,
     mounts: Arc<dyn Mounts>,
 }
 
@@ -55,16 +55,17 @@ impl Kubelet {
         config: Config,
         runtime: Arc<dyn Runtime>,
         mounts: Arc<dyn Mounts>,
-        workers: Workers,
+        workers: WorkerRegistry,
     ) -> Self {
-        let (events, tokens) = (EventRecorder::new(&context, &config.node_name), Arc::<Tokens>::default());
+        let (events, tokens) =
+            (EventRecorder::new(&context, &config.node_name), Arc::<TokenManager>::default());
         Self {
             groups: config.groups(),
-            probed: Counts::default(),
-            evictions: Evictions::default(),
-            devices: Devices::new(context.clone(), &config),
+            probed: ProbeCounts::default(),
+            evictions: EvictionCounts::default(),
+            devices: DeviceManager::new(context.clone(), &config),
             dra: DraManager::new(context.clone(), &config),
-            csi: Csi::new(context.clone(), &config, events.clone(), tokens.clone(), mounts.clone()),
+            csi: CsiManager::new(context.clone(), &config, events.clone(), tokens.clone(), mounts.clone()),
             context,
             config,
             runtime,
@@ -79,8 +80,8 @@ impl Kubelet {
     pub fn worker_deps(&self, node: NodeInfo, cgroups: Option<Groups>) -> std::io::Result<WorkerDeps> {
         let Self { context, config, runtime, events, tokens, .. } = self;
         let node = Arc::new(node);
-        let objects = Arc::new(Objects::new(context.clone(), self.workers.clone()));
-        let images = Arc::new(Images::new(
+        let objects = Arc::new(ObjectCache::new(context.clone(), self.workers.clone()));
+        let images = Arc::new(ImageManager::new(
             context.clone(),
             config,
             runtime.clone(),
@@ -94,7 +95,7 @@ impl Kubelet {
             node: node.clone(),
             objects: objects.clone(),
             tokens: tokens.clone(),
-            certificates: Certificates::default(),
+            certificates: PodCertificateManager::default(),
         });
         let volumes = Arc::new(VolumeManager {
             context: context.clone(),
@@ -110,12 +111,12 @@ impl Kubelet {
         let names = node.cluster.groups.clone();
         let cgroups = Arc::new(CgroupManager { cgroups, names, cpu_cfs_quota: config.cpu_cfs_quota });
         let workers = self.workers.clone();
-        let wake = move |uid: &str| workers.raise(uid, Signal::Room);
+        let wake = move |uid: &str| workers.raise(uid, Signal::Allocation);
         Ok(WorkerDeps {
             clock: context.clock.clone(),
             runtime: runtime.clone(),
             events: events.clone(),
-            allocations: Ledger::new(node.resources.cpu_millis, node.resources.memory, wake),
+            allocations: AllocationManager::new(node.resources.cpu_millis, node.resources.memory, wake),
             devices: self.devices.clone(),
             dra: self.dra.clone(),
             containers: self.runtime_manager(&node, &objects, &images, &volumes, &cgroups),
@@ -143,8 +144,8 @@ impl Kubelet {
     fn runtime_manager(
         &self,
         node: &Arc<NodeInfo>,
-        objects: &Arc<Objects>,
-        images: &Arc<Images>,
+        objects: &Arc<ObjectCache>,
+        images: &Arc<ImageManager>,
         volumes: &Arc<VolumeManager>,
         cgroups: &Arc<CgroupManager>,
     ) -> RuntimeManager {

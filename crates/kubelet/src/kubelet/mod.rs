@@ -21,19 +21,19 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::containerd::{Containerd, ContainerdError, manager};
 use crate::eviction::{self, Conditions};
-use crate::images::gc::ImageKeeper;
+use crate::images::gc::ImageGcManager;
 use crate::lifecycle::NodeFacts;
-use crate::node::{self, NodeKeeper};
+use crate::node::{self, NodeStatusManager};
 use crate::node_info::NodeInfo;
-use crate::paths::LISTER;
-use crate::pleg::{self, Health, Listener};
+use crate::paths::POD_RESOURCES_DIR;
+use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::plugin_watcher::PluginWatcher;
-use crate::pod_workers::{self, Pods};
+use crate::pod_workers::{self, SyncLoop};
 use crate::podspec::ClusterFacts;
-use crate::server::access::Access;
+use crate::server::access::Authorizer;
 use crate::server::{self, ServerError};
 use crate::stats::Stats;
-use crate::worker_registry::Workers;
+use crate::worker_registry::WorkerRegistry;
 use crate::{devices, local_path, log_rotation, network, node_shutdown, pod_resources};
 
 pub(crate) use self::managers::Kubelet;
@@ -45,7 +45,7 @@ const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A directory cannot be made, or the machine cannot be read.
-    #[error("{path}: {source}")]
+    #[error("failed to access {path}")]
     File {
         /// Which.
         path: PathBuf,
@@ -90,7 +90,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
         config,
         Arc::new(cri::Client::new(&socket)),
         Arc::new(LinuxMounts),
-        Workers::default(),
+        WorkerRegistry::default(),
     );
     shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
 }
@@ -101,7 +101,7 @@ type Bound =
 
 impl Kubelet {
     async fn run(self, containerd: Option<Containerd>, bound: Option<Bound>) -> Result<(), Error> {
-        let (health, healthy) = watch::channel(Health::Down("it did not answer yet".to_owned()));
+        let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
 
         let addresses = match self.config.node_ips.as_slice() {
             [] => vec![host::system::primary_address()],
@@ -124,7 +124,7 @@ impl Kubelet {
         if let Some(containerd) = containerd {
             let (done, wait) = watch::channel(false);
             imported = Some(wait);
-            let keeper = manager::Keeper {
+            let keeper = manager::ContainerdManager {
                 containerd,
                 paths: self.config.paths(),
                 pod_mtu: self.config.pod_mtu,
@@ -134,7 +134,7 @@ impl Kubelet {
             };
             self.spawn(keeper.run(self.context.shutdown.clone()));
         }
-        let listener = Listener { health, workers: self.workers.clone() };
+        let listener = PlegOutput { health, workers: self.workers.clone() };
         self.spawn(pleg::follow(self.context.clone(), self.runtime.clone(), listener));
         let hierarchy = Hierarchy::detect()
             .map_err(|source| Error::File { path: "/proc/self/mountinfo".into(), source })?;
@@ -153,7 +153,7 @@ impl Kubelet {
         let ending = self.follow_machine();
         self.start_plugins();
         let (beat, beats) = watch::channel(tokio::time::Instant::now());
-        let keeper = NodeKeeper {
+        let keeper = NodeStatusManager {
             context: self.context.clone(),
             config: self.config.clone(),
             addresses: addresses.clone(),
@@ -186,9 +186,17 @@ impl Kubelet {
         let deps = self
             .worker_deps(node, Some(cgroups))
             .map_err(|source| Error::File { path: self.config.paths().pulled_images(), source })?;
-        Pods::new(&self.context, &self.config, deps, informer, own, self.workers.clone(), (pressure, ending))
-            .run()
-            .await;
+        SyncLoop::new(
+            &self.context,
+            &self.config,
+            deps,
+            informer,
+            own,
+            self.workers.clone(),
+            (pressure, ending),
+        )
+        .run()
+        .await;
         Ok(())
     }
 
@@ -203,7 +211,7 @@ impl Kubelet {
         self.dra.start();
         self.devices.serve();
         let service = pod_resources::service(&self.devices, &self.dra, &self.workers);
-        devices::serve(&self.context, &self.config.data_dir.join(LISTER), service);
+        devices::serve(&self.context, &self.config.data_dir.join(POD_RESOURCES_DIR), service);
         let watcher = PluginWatcher {
             context: self.context.clone(),
             paths: self.config.paths(),
@@ -222,10 +230,10 @@ impl Kubelet {
     ) -> watch::Receiver<Conditions> {
         let (events, clock) = (self.events.clone(), self.context.clock.clone());
         let images =
-            Arc::new(ImageKeeper::new(&self.config, self.runtime.clone(), events.clone(), clock.clone()));
+            Arc::new(ImageGcManager::new(&self.config, self.runtime.clone(), events.clone(), clock.clone()));
         self.spawn(images.clone().run());
         let (conditions, pressure) = watch::channel(Conditions::default());
-        let manager = eviction::Keeper {
+        let manager = eviction::EvictionManager {
             settings: self.config.pressure.clone(),
             stats: stats.clone(),
             images,
@@ -272,18 +280,23 @@ impl Kubelet {
     }
 
     fn rotate_logs(&self) {
-        let keep = log_rotation::Keep {
-            longest: self.config.container_log_max_size,
+        let policy = log_rotation::RotationPolicy {
+            max_size: self.config.container_log_max_size,
             files: self.config.container_log_max_files,
         };
-        self.spawn(log_rotation::run(self.context.clone(), self.runtime.clone(), self.workers.clone(), keep));
+        self.spawn(log_rotation::run(
+            self.context.clone(),
+            self.runtime.clone(),
+            self.workers.clone(),
+            policy,
+        ));
     }
 
     /// Begins to end pods in order when the machine shuts down, if it is to wait for that; says whether it does.
     fn follow_machine(&self) -> watch::Receiver<bool> {
         let (ending, ends) = watch::channel(false);
         if !self.config.shutdown.is_empty() {
-            let keeper = node_shutdown::Keeper {
+            let keeper = node_shutdown::ShutdownManager {
                 settings: self.config.shutdown.clone(),
                 events: self.events.clone(),
                 workers: self.workers.clone(),
@@ -302,14 +315,14 @@ impl Kubelet {
         beats: watch::Receiver<tokio::time::Instant>,
     ) {
         let Some(((listener, acceptor), clients)) = bound else { return };
-        let source = server::Source {
+        let source = server::ServerState {
             context: self.context.clone(),
             pods: pods.clone(),
             workers: self.workers.clone(),
-            access: Arc::new(Access::new(self.context.client.clone(), &self.config.node_name, clients)),
+            access: Arc::new(Authorizer::new(self.context.client.clone(), &self.config.node_name, clients)),
             runtime: self.runtime.clone(),
             endpoints: self.config.endpoints,
-            streams: server::streams::places(),
+            streams: server::streams::limiter(),
             stats,
             beats,
             probed: self.probed.clone(),
@@ -322,17 +335,19 @@ impl Kubelet {
 
     /// Container ids begin with it, so nothing can be said of pods before it is known. The runtime says, too, who makes
     /// cgroups.
-    async fn runtime_name(&self, mut health: watch::Receiver<Health>) -> String {
+    async fn runtime_name(&self, mut health: watch::Receiver<RuntimeHealth>) -> String {
         let mut backoff = RETRY;
         loop {
-            if health.wait_for(|health| *health == Health::Up).await.is_ok() {
+            if health.wait_for(|health| *health == RuntimeHealth::Up).await.is_ok() {
                 let answers = futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver());
                 match answers {
                     Ok((version, driver)) => {
                         driver.into_iter().for_each(|driver| self.groups.follow_runtime(driver));
                         return version.runtime_name;
                     }
-                    Err(error) => tracing::debug!(%error, "the runtime went away again"),
+                    Err(error) => {
+                        tracing::debug!(%error, "failed to get the container runtime's version; retrying")
+                    }
                 }
             }
             backoff.wait().await;

@@ -6,7 +6,7 @@ use super::NodeFacts;
 use crate::pod::spec;
 
 /// Settings that every namespace has for itself, and that cost others nothing.
-const SAFE: [&str; 12] = [
+const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.ip_local_reserved_ports",
@@ -41,7 +41,7 @@ fn forbidden(pod: &Pod, node: &NodeFacts, sysctl: &Sysctl) -> Option<String> {
         None => *pattern == name,
     };
     let on_host = |shared: Option<bool>| shared.unwrap_or(false);
-    if !SAFE.contains(&name.as_str()) && !node.unsafe_sysctls.iter().any(allowed) {
+    if !SAFE_SYSCTLS.contains(&name.as_str()) && !node.unsafe_sysctls.iter().any(allowed) {
         Some(format!("{name:?} not allowlisted"))
     } else if name.starts_with("net.") && on_host(spec(pod).host_network) {
         Some(format!("{name:?} not allowed with host net enabled"))

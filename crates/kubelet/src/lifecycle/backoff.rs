@@ -6,9 +6,9 @@ use std::time::Duration;
 use jiff::{SignedDuration, Timestamp};
 
 /// The first delay.
-pub const CRASH_INITIAL: Duration = Duration::from_secs(10);
+pub const CRASH_BACKOFF_INITIAL: Duration = Duration::from_secs(10);
 /// The longest delay.
-pub const CRASH_LIMIT: Duration = Duration::from_secs(300);
+pub const CRASH_BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// A delay and when it was last raised.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -32,14 +32,14 @@ impl Backoff {
     #[must_use]
     pub fn next(&self, finished: Timestamp, now: Timestamp) -> Self {
         let delay = match self.0 {
-            Some((delay, raised)) if !expired(finished, raised) => (delay * 2).min(CRASH_LIMIT),
-            _ => CRASH_INITIAL,
+            Some((delay, raised)) if !expired(finished, raised) => (delay * 2).min(CRASH_BACKOFF_MAX),
+            _ => CRASH_BACKOFF_INITIAL,
         };
         Self(Some((delay, now)))
     }
 }
 
 fn expired(finished: Timestamp, raised: Timestamp) -> bool {
-    let limit = SignedDuration::try_from(CRASH_LIMIT * 2).expect("ten minutes fit");
+    let limit = SignedDuration::try_from(CRASH_BACKOFF_MAX * 2).expect("ten minutes fit");
     finished.duration_since(raised) > limit
 }

@@ -11,13 +11,13 @@ use super::restart::{Restart, replaces_failed, restarts};
 use super::status::{deadline, phase_of};
 use super::{Action, Backoff, Container, Decision, Inputs, Op, Probe, RuntimePod, Sandbox, State, living};
 use crate::pod::{
-    as_container, ephemeral_containers, grace_period, init_containers, is_deleted, is_host_network,
-    is_sidecar, is_terminal, lasting, spec,
+    as_container, clamped_seconds, ephemeral_containers, grace_period, init_containers, is_deleted,
+    is_host_network, is_sidecar, is_terminal, spec,
 };
 use crate::podspec::container_hash;
 
 /// A container gets at least this long to end, even when hooks used up the rest.
-const LEAST_GRACE: Duration = Duration::from_secs(2);
+const MIN_GRACE: Duration = Duration::from_secs(2);
 
 /// Decides. See the module's own words for what this depends on.
 #[must_use]
@@ -121,7 +121,7 @@ fn kill(
     decision: &mut Decision,
 ) {
     let op = Op::Kill(container.name.clone());
-    let limit = limit.max(inputs.now + LEAST_GRACE);
+    let limit = limit.max(inputs.now + MIN_GRACE);
     if let Some(earlier) = inputs.memory.in_flight.get(&op)
         && earlier.is_none_or(|earlier| earlier <= limit)
     {
@@ -396,7 +396,7 @@ fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container, decis
         Probe::Readiness => return,
     };
     let own = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
-    let limit = own.map_or(limit, |own| inputs.now + lasting(own));
+    let limit = own.map_or(limit, |own| inputs.now + clamped_seconds(own));
     let replace = replaces_failed(inputs.pod, container);
     let then = if replace { ", will be restarted" } else { "" };
     kill(inputs, found, limit, format!("Container {name} failed {word} probe{then}"), replace, decision);

@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 
 pub(crate) use admit::{REJECTED, SYSCTL_FORBIDDEN};
-pub use backoff::{Backoff, CRASH_INITIAL, CRASH_LIMIT};
+pub use backoff::{Backoff, CRASH_BACKOFF_INITIAL, CRASH_BACKOFF_MAX};
 pub use decide::decide;
 
 pub(crate) use status::go_duration;
@@ -116,7 +116,7 @@ impl RuntimePod {
 
     /// Whether a container runs.
     #[must_use]
-    pub fn has_life(&self) -> bool {
+    pub fn has_running_containers(&self) -> bool {
         self.containers.iter().any(|container| container.state == State::Running)
     }
 
@@ -155,7 +155,7 @@ impl Waiting {
 
 /// What probes say about one container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Probed {
+pub struct ProbeResults {
     /// The container that this is about; results of its predecessors do not count.
     pub id: String,
     /// Its startup probe succeeded, or it has none.
@@ -179,7 +179,7 @@ pub enum Probe {
 
 /// What a worker remembers about one container across decisions.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct ContainerMemory {
+pub struct ContainerRecord {
     /// Why the last attempt to start it failed.
     pub waiting: Option<Waiting>,
     /// Not before this time is it tried again after such a failure.
@@ -187,7 +187,7 @@ pub struct ContainerMemory {
     /// Delay between restarts of one that ends.
     pub crash: Backoff,
     /// What probes say.
-    pub probed: Option<Probed>,
+    pub probed: Option<ProbeResults>,
     /// What this container has since it was made.
     pub has: Option<(String, ResourceRequirements)>,
     /// This container was ended to have another one in its place, however it ended.
@@ -196,7 +196,7 @@ pub struct ContainerMemory {
 
 /// How far a wish for other resources has come.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Resizing {
+pub struct ResizeState {
     /// It was not granted: `Deferred` or `Infeasible`, and why.
     pub pending: Option<Waiting>,
     /// It was granted, and is being carried out.
@@ -230,9 +230,9 @@ pub enum Op {
 
 /// What a worker remembers about its pod across decisions.
 #[derive(Debug, Clone, Default)]
-pub struct Memory {
+pub struct WorkerState {
     /// By container name.
-    pub containers: BTreeMap<String, ContainerMemory>,
+    pub containers: BTreeMap<String, ContainerRecord>,
     /// What is under way; for kills also until when the container may live.
     pub in_flight: BTreeMap<Op, Option<Timestamp>>,
     /// What failed, and not before when it is tried again.
@@ -246,7 +246,7 @@ pub struct Memory {
     /// What the pod's group is limited to.
     pub limits: Option<Limits>,
     /// How far a wish for other resources has come.
-    pub resizing: Resizing,
+    pub resizing: ResizeState,
     /// When the pod began to end.
     pub ending_since: Option<Timestamp>,
     /// Volumes and cgroups were given back.
@@ -257,10 +257,10 @@ pub struct Memory {
     pub started_at: Option<Timestamp>,
 }
 
-impl Memory {
+impl WorkerState {
     /// What is remembered of a container.
     #[must_use]
-    pub fn container(&self, name: &str) -> ContainerMemory {
+    pub fn container(&self, name: &str) -> ContainerRecord {
         self.containers.get(name).cloned().unwrap_or_default()
     }
 
@@ -273,7 +273,7 @@ impl Memory {
 
     /// What probes say about exactly this container.
     #[must_use]
-    pub fn probed(&self, container: &Container) -> Option<&Probed> {
+    pub fn probed(&self, container: &Container) -> Option<&ProbeResults> {
         let probed = self.containers.get(&container.name)?.probed.as_ref()?;
         (probed.id == container.id).then_some(probed)
     }
@@ -289,7 +289,7 @@ pub struct Inputs<'a> {
     /// What the runtime has.
     pub runtime: &'a RuntimePod,
     /// What the worker remembers.
-    pub memory: &'a Memory,
+    pub memory: &'a WorkerState,
     /// What is the same for all pods of the node.
     pub node: &'a NodeFacts,
     /// The time.

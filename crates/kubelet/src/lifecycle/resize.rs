@@ -8,7 +8,7 @@ use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ResourceRequirements};
 use serde::Serialize;
 
-use super::{Action, Container, Decision, Inputs, Memory, Op, RuntimePod, State};
+use super::{Action, Container, Decision, Inputs, Op, RuntimePod, State, WorkerState};
 use crate::pod::{init_containers, is_sidecar, spec};
 use crate::podspec::{pod_limits, quantity};
 
@@ -29,7 +29,7 @@ pub fn asked(pod: &Pod) -> Grants {
 
 /// What an earlier kubelet granted: containers that are there were made with it, or got it since, as it said in their status.
 #[must_use]
-pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &Memory) -> Grants {
+pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &WorkerState) -> Grants {
     let mut grants = asked(pod);
     for (name, resources) in &mut grants {
         if let Some(has) = runtime.newest(name).and_then(|found| has(memory, found)) {
@@ -70,7 +70,7 @@ pub fn is_same(one: &Grants, other: &Grants) -> bool {
 }
 
 /// What this container has, as far as anybody knows.
-pub(super) fn has<'a>(memory: &'a Memory, found: &'a Container) -> Option<&'a ResourceRequirements> {
+pub(super) fn has<'a>(memory: &'a WorkerState, found: &'a Container) -> Option<&'a ResourceRequirements> {
     let since = memory.containers.get(&found.name).and_then(|memory| memory.has.as_ref());
     let since = since.filter(|(id, _)| *id == found.id).map(|(_, resources)| resources);
     since.or(found.resources.as_ref())
@@ -98,7 +98,7 @@ pub(super) enum Change {
 }
 
 /// What is to be done about a running container's resources, if anything.
-pub(super) fn change(memory: &Memory, container: &ContainerSpec, found: &Container) -> Option<Change> {
+pub(super) fn change(memory: &WorkerState, container: &ContainerSpec, found: &Container) -> Option<Change> {
     let now = compute(has(memory, found)?);
     let then = compute(container.resources.as_ref().unwrap_or(&ResourceRequirements::default()));
     let changed = ["cpu", "memory"].into_iter().zip(now.into_iter().zip(then));

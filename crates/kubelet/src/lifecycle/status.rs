@@ -14,18 +14,18 @@ use super::admit::{SYSCTL_FORBIDDEN, refusal};
 use super::decide::crash_backoff;
 use super::resize::has;
 use super::restart::{init_restarts, restarts};
-use super::{Container, Inputs, Op, Resizing, State};
+use super::{Container, Inputs, Op, ResizeState, State};
 use crate::pod::{
-    as_container, ephemeral_containers, full_name, init_containers, is_deleted, is_host_network, is_sidecar,
-    is_terminal, lasting, spec,
+    as_container, clamped_seconds, ephemeral_containers, full_name, init_containers, is_deleted,
+    is_host_network, is_sidecar, is_terminal, spec,
 };
 
 /// Bytes for the termination messages of all of a pod's containers.
-const MESSAGES_LIMIT: usize = 12 << 10;
+const MAX_MESSAGES_BYTES: usize = 12 << 10;
 
 /// When the pod's own deadline passes.
 pub(super) fn deadline(inputs: &Inputs<'_>) -> Option<Timestamp> {
-    Some(start_time(inputs) + lasting(spec(inputs.pod).active_deadline_seconds?))
+    Some(start_time(inputs) + clamped_seconds(spec(inputs.pod).active_deadline_seconds?))
 }
 
 fn start_time(inputs: &Inputs<'_>) -> Timestamp {
@@ -37,7 +37,10 @@ fn start_time(inputs: &Inputs<'_>) -> Timestamp {
 #[must_use]
 pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let old = inputs.pod.status.clone().unwrap_or_default();
-    if is_terminal(inputs.pod) && !inputs.runtime.has_life() && inputs.runtime.containers.is_empty() {
+    if is_terminal(inputs.pod)
+        && !inputs.runtime.has_running_containers()
+        && inputs.runtime.containers.is_empty()
+    {
         // Nothing is known that could improve on what was said when it ended.
         return PodStatus { observed_generation: inputs.pod.metadata.generation, ..old };
     }
@@ -161,8 +164,8 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
     } else {
         kind == Kind::Init && newest.state == State::Exited && newest.exit_code == 0
     };
-    let lasting = kind != Kind::Ephemeral;
-    let granted = container.resources.as_ref().filter(|_| lasting);
+    let clamped_seconds = kind != Kind::Ephemeral;
+    let granted = container.resources.as_ref().filter(|_| clamped_seconds);
     ContainerStatus {
         name: container.name.clone(),
         image: newest.image.clone(),
@@ -174,7 +177,7 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
         state: Some(state),
         last_state: Some(last_state),
         // Saying what containers have is what tells the API that they can be resized here.
-        resources: lasting.then(|| resources(inputs, container, newest)),
+        resources: clamped_seconds.then(|| resources(inputs, container, newest)),
         allocated_resources: granted.and_then(|resources| resources.requests.clone()),
         volume_mounts: volume_mounts(container, newest),
         stop_signal: crate::podspec::stop_signal::name(container).map(str::to_owned),
@@ -331,7 +334,7 @@ fn runtime_state(inputs: &Inputs<'_>, found: &Container) -> ContainerState {
             let containers =
                 crate::pod::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
             let message =
-                &found.message[..found.message.floor_char_boundary(MESSAGES_LIMIT / containers.max(1))];
+                &found.message[..found.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1))];
             let terminated = ContainerStateTerminated {
                 container_id: Some(prefixed(inputs, &found.id)),
                 exit_code: if lost { 137 } else { found.exit_code },
@@ -446,7 +449,7 @@ fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
 // ---- conditions ---------------------------------------------------------------------------------------------------
 
 /// The conditions that are the kubelet's; everybody else's are kept.
-const OWN: [&str; 7] = [
+const KUBELET_CONDITIONS: [&str; 7] = [
     "PodReadyToStartContainers",
     "Initialized",
     "Ready",
@@ -489,7 +492,9 @@ fn conditions(
     ];
     let verdicts = verdicts.into_iter().chain(resizing(&inputs.memory.resizing));
     let mut all: Vec<_> = verdicts.map(|verdict| condition(inputs, verdict, old)).collect();
-    all.extend(old.iter().filter(|condition| !OWN.contains(&condition.type_.as_str())).cloned());
+    all.extend(
+        old.iter().filter(|condition| !KUBELET_CONDITIONS.contains(&condition.type_.as_str())).cloned(),
+    );
     all
 }
 
@@ -510,7 +515,7 @@ fn condition(inputs: &Inputs<'_>, verdict: Verdict<'_>, old: &[PodCondition]) ->
 }
 
 /// Two conditions that are there only while they hold.
-fn resizing(resizing: &Resizing) -> impl Iterator<Item = Verdict<'_>> {
+fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
     let says =
         |kind, reason, message: &str| Verdict { kind, holds: true, reason, message: message.to_owned() };
     let pending = resizing.pending.as_ref();

@@ -13,12 +13,12 @@ fn at(seconds: i64) -> Timestamp {
 }
 
 /// `key=value` words of a line.
-fn word<'a>(words: &[&'a str], key: &str) -> Option<&'a str> {
-    words.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
+fn word<'a>(detail: &[&'a str], key: &str) -> Option<&'a str> {
+    detail.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
 }
 
-fn number(words: &[&str], key: &str) -> Option<i64> {
-    word(words, key).map(|text| text.parse().expect("a number"))
+fn number(detail: &[&str], key: &str) -> Option<i64> {
+    word(detail, key).map(|text| text.parse().expect("a number"))
 }
 
 /// Lines of `sandbox ID ready|dead [ip=] [n=]` and `NAME running|created|exited|unknown [code=] [ago=] [n=] [in=] [id=]
@@ -26,21 +26,21 @@ fn number(words: &[&str], key: &str) -> Option<i64> {
 fn runtime(text: &str) -> RuntimePod {
     let mut pod = RuntimePod::default();
     for line in text.split(';').map(str::trim).filter(|line| !line.is_empty()) {
-        let words: Vec<_> = line.split(' ').collect();
-        let n = u32::try_from(number(&words, "n").unwrap_or(0)).expect("small");
-        let ago = number(&words, "ago").unwrap_or(60);
-        if words[0] == "sandbox" {
+        let detail: Vec<_> = line.split(' ').collect();
+        let n = u32::try_from(number(&detail, "n").unwrap_or(0)).expect("small");
+        let ago = number(&detail, "ago").unwrap_or(60);
+        if detail[0] == "sandbox" {
             pod.sandboxes.push(Sandbox {
-                id: words[1].to_owned(),
-                ready: words[2] == "ready",
+                id: detail[1].to_owned(),
+                ready: detail[2] == "ready",
                 attempt: n,
                 created_at: at(-100),
-                host_users: !words.contains(&"userns"),
-                ips: word(&words, "ip").map(str::to_owned).into_iter().collect(),
+                host_users: !detail.contains(&"userns"),
+                ips: word(&detail, "ip").map(str::to_owned).into_iter().collect(),
             });
             continue;
         }
-        let state = match words[1] {
+        let state = match detail[1] {
             "running" => State::Running,
             "created" => State::Created,
             "exited" => State::Exited,
@@ -48,21 +48,21 @@ fn runtime(text: &str) -> RuntimePod {
         };
         let exited = state == State::Exited;
         pod.containers.push(Container {
-            id: word(&words, "id").map_or_else(|| format!("{}{n}", words[0]), str::to_owned),
-            name: words[0].to_owned(),
-            sandbox: word(&words, "in").unwrap_or("s0").to_owned(),
+            id: word(&detail, "id").map_or_else(|| format!("{}{n}", detail[0]), str::to_owned),
+            name: detail[0].to_owned(),
+            sandbox: word(&detail, "in").unwrap_or("s0").to_owned(),
             state,
             restart_count: n,
             created_at: at(-ago - 2),
             started_at: (state != State::Created).then(|| at(-ago - 1)),
             finished_at: exited.then(|| at(-ago)),
-            exit_code: i32::try_from(number(&words, "code").unwrap_or(0)).expect("small"),
+            exit_code: i32::try_from(number(&detail, "code").unwrap_or(0)).expect("small"),
             reason: String::new(),
             message: String::new(),
             image: "image".to_owned(),
             image_id: String::new(),
             hash: String::new(),
-            resources: word(&words, "cpu")
+            resources: word(&detail, "cpu")
                 .map(|cpu| serde_json::from_value(json!({"requests": {"cpu": cpu}})).expect("resources")),
             log_path: String::new(),
             recursive_read_only: Vec::new(),
@@ -73,8 +73,8 @@ fn runtime(text: &str) -> RuntimePod {
     pod
 }
 
-fn op(words: &[&str]) -> Op {
-    match words {
+fn op(detail: &[&str]) -> Op {
+    match detail {
         ["admit", ..] => Op::Admit,
         ["volumes", ..] => Op::Volumes,
         ["sandbox", ..] => Op::Sandbox,
@@ -82,19 +82,20 @@ fn op(words: &[&str]) -> Op {
         ["kill", name, ..] => Op::Kill((*name).to_owned()),
         ["delete", ..] => Op::Delete,
         ["resize", ..] => Op::Resize,
-        _ => panic!("no op: {words:?}"),
+        _ => panic!("no op: {detail:?}"),
     }
 }
 
 /// What is remembered, beside ready volumes: `unprepared`, `bare` (of devices), `torn`, `deleted`, `ending ago=`, `stopped ID`,
 /// `flight OP [until=]`, `again OP in=`, `crash NAME after=SECONDS`, `waiting NAME REASON [in=]`,
 /// `probed NAME [started] [ready] [failed]`, `replaced NAME`, `narrow` (the pod's group is limited to nothing).
-fn memory(text: &str, seen: &RuntimePod) -> Memory {
-    let mut memory = Memory { volumes_ready: true, started_at: Some(at(-100)), ..Memory::default() };
+fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
+    let mut memory =
+        WorkerState { volumes_ready: true, started_at: Some(at(-100)), ..WorkerState::default() };
     for line in text.split(';').map(str::trim).filter(|line| !line.is_empty()) {
-        let words: Vec<_> = line.split(' ').collect();
-        let rest = &words[1..];
-        match words[0] {
+        let detail: Vec<_> = line.split(' ').collect();
+        let rest = &detail[1..];
+        match detail[0] {
             "unprepared" => memory.volumes_ready = false,
             "bare" => memory.awaits_devices = true,
             "torn" => memory.torn_down = true,
@@ -126,7 +127,7 @@ fn memory(text: &str, seen: &RuntimePod) -> Memory {
                 let id = seen.newest(rest[0]).expect("it is there").id.clone();
                 let has = |what: &str| rest.contains(&what);
                 let failed = has("failed").then_some(Probe::Liveness);
-                let probed = Probed { id, started: has("started"), ready: has("ready"), failed };
+                let probed = ProbeResults { id, started: has("started"), ready: has("ready"), failed };
                 memory.containers.entry(rest[0].to_owned()).or_default().probed = Some(probed);
             }
             other => panic!("no memory of {other}"),
@@ -138,23 +139,23 @@ fn memory(text: &str, seen: &RuntimePod) -> Memory {
 /// A pod with `main` alone unless the spec says otherwise. `meta`: `deleted grace=`, `phase= [initialized]`, `gone`,
 /// `had=` (an ephemeral container that ended).
 fn pod(spec: &Value, meta: &str) -> Pod {
-    let words: Vec<_> = meta.split(' ').collect();
+    let detail: Vec<_> = meta.split(' ').collect();
     let mut whole = json!({"containers": [{"name": "main", "image": "image"}], "restartPolicy": "Always"});
     for (field, value) in spec.as_object().expect("a spec") {
         whole[field] = value.clone();
     }
     let mut pod = json!({"metadata": {"name": "p", "namespace": "d", "uid": "u"}, "spec": whole});
-    if words.contains(&"deleted") {
+    if detail.contains(&"deleted") {
         pod["metadata"]["deletionTimestamp"] = json!("1970-01-12T13:46:40Z");
-        pod["metadata"]["deletionGracePeriodSeconds"] = json!(number(&words, "grace").unwrap_or(30));
+        pod["metadata"]["deletionGracePeriodSeconds"] = json!(number(&detail, "grace").unwrap_or(30));
     }
-    if let Some(phase) = word(&words, "phase") {
+    if let Some(phase) = word(&detail, "phase") {
         pod["status"] = json!({"phase": phase});
     }
-    if words.contains(&"initialized") {
+    if detail.contains(&"initialized") {
         pod["status"]["conditions"] = json!([{"type": "Initialized", "status": "True"}]);
     }
-    if let Some(name) = word(&words, "had") {
+    if let Some(name) = word(&detail, "had") {
         let state = json!({"terminated": {"exitCode": 3, "reason": "Error"}});
         pod["status"]["ephemeralContainerStatuses"] = json!([{"name": name, "image": "i", "imageID": "", "ready": false,
             "restartCount": 0, "containerID": "fake://x", "state": state}]);
@@ -187,7 +188,7 @@ fn action(action: &Action) -> String {
 fn state(status: &ContainerStatus) -> String {
     let state = status.state.clone().unwrap_or_default();
     let text = |reason: Option<String>| reason.unwrap_or_default();
-    let words = if state.running.is_some() {
+    let detail = if state.running.is_some() {
         "running".to_owned()
     } else if let Some(waiting) = state.waiting {
         text(waiting.reason)
@@ -196,7 +197,7 @@ fn state(status: &ContainerStatus) -> String {
         format!("{}:{}", text(ended.reason), ended.exit_code)
     };
     let ready = if status.ready { "+" } else { "" };
-    format!("{} {words}{ready}", status.name)
+    format!("{} {detail}{ready}", status.name)
 }
 
 fn summary(status: &PodStatus) -> String {
@@ -484,7 +485,7 @@ fn back_off_doubles_and_is_forgotten() {
     assert_eq!(delays, [10, 20, 40, 80, 160, 300, 300]);
     let well = now + Duration::from_secs(601);
     assert_eq!(crash.until(well), None, "it ran for ten minutes");
-    assert_eq!(crash.next(well, well).delay(), CRASH_INITIAL);
+    assert_eq!(crash.next(well, well).delay(), CRASH_BACKOFF_INITIAL);
 }
 
 #[test]

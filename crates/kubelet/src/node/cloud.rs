@@ -9,16 +9,16 @@ use k8s_openapi::api::core::v1::{NodeAddress, NodeStatus, Taint};
 use crate::config::Config;
 
 /// Keeps pods away until the cloud has said what the node is.
-const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 /// The address that the kubelet was told to use, which the cloud must know too.
-const PROVIDED: &str = "alpha.kubernetes.io/provided-node-ip";
+const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 
 /// The taints that the node registers with.
 pub(super) fn taints(config: &Config) -> Vec<Taint> {
     let mut taints = config.taints.clone();
-    if config.external_cloud && !taints.iter().any(|taint| taint.key == UNINITIALIZED) {
+    if config.external_cloud && !taints.iter().any(|taint| taint.key == UNINITIALIZED_TAINT) {
         taints.push(Taint {
-            key: UNINITIALIZED.to_owned(),
+            key: UNINITIALIZED_TAINT.to_owned(),
             value: Some("true".to_owned()),
             effect: "NoSchedule".to_owned(),
             time_added: None,
@@ -30,7 +30,7 @@ pub(super) fn taints(config: &Config) -> Vec<Taint> {
 /// The annotations that the node registers with.
 pub(super) fn annotations(config: &Config) -> Option<BTreeMap<String, String>> {
     let address = config.node_ips.first().filter(|_| config.external_cloud)?;
-    Some([(PROVIDED.to_owned(), address.to_string())].into())
+    Some([(PROVIDED_IP_ANNOTATION.to_owned(), address.to_string())].into())
 }
 
 /// The addresses to write; `None` if they are the cloud's to say. Before it did, those that the kubelet was told, since
@@ -64,7 +64,7 @@ mod tests {
         let wanted = taints(&external());
         assert_eq!(
             (wanted[0].key.as_str(), wanted[0].value.as_deref(), wanted[0].effect.as_str()),
-            (UNINITIALIZED, Some("true"), "NoSchedule")
+            (UNINITIALIZED_TAINT, Some("true"), "NoSchedule")
         );
         let told = Config { taints: wanted.clone(), ..external() };
         assert_eq!(taints(&told), wanted, "once is enough");
@@ -86,7 +86,10 @@ mod tests {
         assert_eq!(addresses(&external(), &own, &said), None);
         let told = Config { node_ips: own.clone(), ..external() };
         assert_eq!(kinds(addresses(&told, &own, &none)), ["InternalIP", "Hostname"]);
-        assert_eq!(annotations(&told).expect("a hint").get(PROVIDED).map(String::as_str), Some("192.0.2.1"));
+        assert_eq!(
+            annotations(&told).expect("a hint").get(PROVIDED_IP_ANNOTATION).map(String::as_str),
+            Some("192.0.2.1")
+        );
         assert_eq!(annotations(&external()), None);
     }
 }

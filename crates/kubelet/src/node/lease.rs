@@ -15,9 +15,9 @@ use crate::api::REQUEST_TIMEOUT;
 
 const NAMESPACE: &str = "kube-node-lease";
 /// After this time without a renewal the node counts as gone.
-const LIFE: i32 = 40;
+const LEASE_SECONDS: i32 = 40;
 /// Between renewals.
-const EVERY: Duration = Duration::from_secs(10);
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Between attempts after a failed one: the first pause, doubled up to the last.
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
@@ -29,11 +29,11 @@ pub(super) async fn renew(context: Context, node: String, uid: String) {
         match tokio::time::timeout(REQUEST_TIMEOUT, once(&context, &node, &uid)).await {
             Ok(Ok(())) => {
                 backoff.reset();
-                tokio::time::sleep_until(begun + EVERY).await;
+                tokio::time::sleep_until(begun + RENEW_INTERVAL).await;
                 continue;
             }
-            Ok(Err(error)) => tracing::debug!(%error, "the node's lease was not renewed"),
-            Err(_) => tracing::debug!("no answer to the renewal of the node's lease"),
+            Ok(Err(error)) => tracing::warn!(%error, "failed to renew the node Lease; retrying"),
+            Err(_) => tracing::warn!("timed out renewing the node Lease; retrying"),
         }
         backoff.wait().await;
     }
@@ -43,7 +43,7 @@ async fn once(context: &Context, node: &str, uid: &str) -> kube::Result<()> {
     let api = Api::<Lease>::namespaced(context.client.clone(), NAMESPACE);
     let now = context.clock.now();
     let spec = json!({
-        "holderIdentity": node, "leaseDurationSeconds": LIFE, "renewTime": rfc3339_micro(now),
+        "holderIdentity": node, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": rfc3339_micro(now),
     });
     let patch = Patch::Merge(json!({"spec": spec}));
     match api.patch(node, &PatchParams::default(), &patch).await {
@@ -65,7 +65,7 @@ async fn once(context: &Context, node: &str, uid: &str) -> kube::Result<()> {
         },
         spec: Some(LeaseSpec {
             holder_identity: Some(node.to_owned()),
-            lease_duration_seconds: Some(LIFE),
+            lease_duration_seconds: Some(LEASE_SECONDS),
             renew_time: Some(MicroTime(now)),
             ..LeaseSpec::default()
         }),

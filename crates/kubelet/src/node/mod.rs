@@ -1,8 +1,8 @@
 //! This node's object in the API: registered at start, its status kept true, its Lease renewed. What the status says is
 //! a pure function (`status`); when it is written is decided here.
 
+mod allocatable;
 mod cloud;
-mod enforce;
 mod lease;
 mod status;
 
@@ -28,18 +28,18 @@ use crate::csi;
 use crate::devices::Amounts;
 use crate::events::EventRecorder;
 use crate::eviction::Conditions;
-use crate::pleg::Health;
+use crate::pleg::RuntimeHealth;
 use crate::runtime::Runtime;
 
-pub(crate) use enforce::enforce;
+pub(crate) use allocatable::enforce;
 pub(crate) use status::resources;
 
 /// Between looks at the machine, and the longest time that a change of it goes unreported.
-const LOOK: Duration = Duration::from_secs(10);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Between looks while the runtime is up and its network is not: its configuration may be read at any moment.
-const LOOK_SOON: Backoff = Backoff::from_millis(100, 1000);
+const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 /// An unchanged status is written again after this time.
-const REPORT: Duration = Duration::from_secs(300);
+const REPORT_INTERVAL: Duration = Duration::from_secs(300);
 /// Between attempts to register: the first pause, doubled up to the last.
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
@@ -64,12 +64,12 @@ pub(crate) struct Facts {
 }
 
 /// Keeps the node's object.
-pub(crate) struct NodeKeeper {
+pub(crate) struct NodeStatusManager {
     pub context: Context,
     pub config: Config,
     pub addresses: Vec<IpAddr>,
     pub runtime: std::sync::Arc<dyn Runtime>,
-    pub health: watch::Receiver<Health>,
+    pub health: watch::Receiver<RuntimeHealth>,
     pub events: EventRecorder,
     pub pressure: watch::Receiver<Conditions>,
     pub ending: watch::Receiver<bool>,
@@ -93,7 +93,7 @@ pub(crate) fn informer(context: &Context, name: &str) -> Informer<Node> {
     Informer::start(&context.tasks, context.shutdown.clone(), api, selection)
 }
 
-impl NodeKeeper {
+impl NodeStatusManager {
     /// Registers, then reports until shutdown.
     pub async fn run(mut self) {
         let mut images = Vec::new();
@@ -112,7 +112,7 @@ impl NodeKeeper {
         let mut known = node;
         let mut shown = self.shown();
         let mut reported: Option<tokio::time::Instant> = None;
-        let mut backoff = LOOK_SOON;
+        let mut backoff = FAST_UPDATE_BACKOFF;
         loop {
             let facts = self.facts(&mut images).await;
             if self.written.ready(&(), self.own.revision())
@@ -121,11 +121,11 @@ impl NodeKeeper {
                 known = (*view).clone();
             }
             let wanted = self.status(&known, &facts);
-            let due = reported.is_none_or(|at| at.elapsed() > REPORT);
+            let due = reported.is_none_or(|at| at.elapsed() > REPORT_INTERVAL);
             if due || status::differs(known.status.as_ref(), &wanted) {
                 match self.write(&known, &wanted).await {
                     Ok(node) => {
-                        self.tell(&known, &node);
+                        self.record_transitions(&known, &node);
                         self.written.note((), node.metadata.resource_version.as_deref());
                         known = node;
                         reported = Some(tokio::time::Instant::now());
@@ -133,11 +133,11 @@ impl NodeKeeper {
                     Err(kube::Error::Api(status)) if status.code == 404 => {
                         known = self.register(&mut images).await
                     }
-                    Err(error) => tracing::debug!(%error, "the node's status was not written"),
+                    Err(error) => tracing::warn!(%error, "failed to update the node status"),
                 }
             }
             let settled = status::is_ready(&wanted) || facts.runtime.is_err();
-            let pause = if settled && reported.is_some() { LOOK } else { backoff.next_delay() };
+            let pause = if settled && reported.is_some() { UPDATE_INTERVAL } else { backoff.next_delay() };
             tokio::select! {
                 changed = self.health.changed() => if changed.is_err() {
                     return;
@@ -176,7 +176,7 @@ impl NodeKeeper {
     /// lose their endpoints.
     async fn wait_for_runtime_if_ready(&mut self, node: &Node) {
         if node.status.as_ref().is_some_and(status::is_ready) {
-            let up = self.health.wait_for(|health| *health == Health::Up);
+            let up = self.health.wait_for(|health| *health == RuntimeHealth::Up);
             if tokio::time::timeout(RUNTIME_STARTUP_TIMEOUT, up).await.is_err() {
                 tracing::warn!("the container runtime has not responded since the kubelet started");
             }
@@ -191,29 +191,29 @@ impl NodeKeeper {
 
     async fn facts(&self, images: &mut Vec<Image>) -> Facts {
         self.beat.send_replace(tokio::time::Instant::now());
-        let runtime = self.ask_runtime(images).await;
-        let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "cannot read {what}");
+        let runtime = self.query_runtime(images).await;
+        let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "failed to read {what}");
         let machine = host::system::machine().unwrap_or_else(|error| {
-            log("the machine's facts", error);
+            log("machine information", error);
             Machine::default()
         });
         let disk = host::system::disk(&self.config.data_dir).unwrap_or_else(|error| {
-            log("the disk's size", error);
+            log("the size of the data directory's file system", error);
             Disk::default()
         });
         let (pressure, devices) = (self.pressure.borrow().clone(), self.devices.borrow().clone());
         let ending = *self.ending.borrow();
         let volumes = csi::in_use(&self.config.paths().pods_dir());
-        let volumes = volumes.map_err(|error| log("what pods have of drivers", error)).ok();
+        let volumes = volumes.map_err(|error| log("the CSI volumes in use", error)).ok();
         Facts { machine, disk, pressure, ending, devices, runtime, images: images.clone(), volumes }
     }
 
-    async fn ask_runtime(
+    async fn query_runtime(
         &self,
         images: &mut Vec<Image>,
     ) -> Result<(VersionResponse, StatusResponse), String> {
-        if let Health::Down(words) = &*self.health.borrow() {
-            return Err(words.clone());
+        if let RuntimeHealth::Down(detail) = &*self.health.borrow() {
+            return Err(detail.clone());
         }
         let text = |error: cri::Error| error.to_string();
         let version = self.runtime.version().await.map_err(text)?;
@@ -229,11 +229,11 @@ impl NodeKeeper {
             let facts = self.facts(images).await;
             match tokio::time::timeout(REQUEST_TIMEOUT, self.try_register(&facts)).await {
                 Ok(Ok(node)) => {
-                    tracing::info!(node = self.config.node_name, "registered");
+                    tracing::info!(node = self.config.node_name, "registered the node");
                     return node;
                 }
-                Ok(Err(error)) => tracing::info!(%error, "the node is not registered yet; trying again"),
-                Err(_) => tracing::info!("the API does not answer; registering again"),
+                Ok(Err(error)) => tracing::warn!(%error, "failed to register the node; retrying"),
+                Err(_) => tracing::warn!("timed out registering the node; retrying"),
             }
             backoff.wait().await;
         }
@@ -279,16 +279,16 @@ impl NodeKeeper {
         let parameters = PatchParams::default();
         let call = api.patch_status(&self.config.node_name, &parameters, &patch);
         match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => Err(kube::Error::Service(TIMED_OUT.into())),
         }
     }
 
     /// Events of what changed between two statuses.
-    fn tell(&self, before: &Node, now: &Node) {
+    fn record_transitions(&self, before: &Node, now: &Node) {
         let name = &self.config.node_name;
         let status = |node: &Node| node.status.clone().unwrap_or_default();
-        for reason in status::turns(&status(before), &status(now)) {
+        for reason in status::transitions(&status(before), &status(now)) {
             self.events.node_event(
                 EventType::Normal,
                 &reason,

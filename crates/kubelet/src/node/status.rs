@@ -22,9 +22,9 @@ use crate::config::eviction::{Condition, Signal};
 use crate::podspec::NodeResources;
 
 /// Images that a status lists; the largest ones.
-const IMAGES: usize = 50;
+const MAX_IMAGES: usize = 50;
 /// Names of one image that are listed.
-const IMAGE_NAMES: usize = 5;
+const MAX_IMAGE_NAMES: usize = 5;
 
 /// What pods may use of the machine: what is left when system and kubelet have theirs, and the node is not short yet.
 pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> NodeResources {
@@ -68,7 +68,7 @@ pub(super) fn node_status(
     old: &NodeStatus,
     now: Timestamp,
 ) -> NodeStatus {
-    let (mut capacity, mut allocatable) = room(config, facts);
+    let (mut capacity, mut allocatable) = capacity_and_allocatable(config, facts);
     // Extended resources that a client added to the capacity are allocatable.
     let advertised = old.capacity.iter().flatten().filter(|(name, _)| is_extended(name));
     allocatable.extend(advertised.map(|(name, amount)| (name.clone(), amount.clone())));
@@ -135,7 +135,7 @@ fn volumes(facts: &Facts, old: &NodeStatus) -> Option<Vec<String>> {
 
 type Amounts = BTreeMap<String, Quantity>;
 
-fn room(config: &Config, facts: &Facts) -> (Amounts, Amounts) {
+fn capacity_and_allocatable(config: &Config, facts: &Facts) -> (Amounts, Amounts) {
     let kibi = |bytes: u64| format!("{}Ki", bytes / 1024);
     let disk = facts.disk.total;
     let pods = config.max_pods.to_string();
@@ -178,9 +178,11 @@ fn node_info(config: &Config, facts: &Facts, old: &NodeStatus) -> NodeSystemInfo
 fn images(facts: &Facts) -> Vec<ContainerImage> {
     let mut images: Vec<_> = facts.images.iter().collect();
     images.sort_by(|a, b| (b.size, &a.id).cmp(&(a.size, &b.id)));
-    images.truncate(IMAGES);
+    images.truncate(MAX_IMAGES);
     let listed = images.into_iter().map(|image| ContainerImage {
-        names: Some(image.repo_digests.iter().chain(&image.repo_tags).take(IMAGE_NAMES).cloned().collect()),
+        names: Some(
+            image.repo_digests.iter().chain(&image.repo_tags).take(MAX_IMAGE_NAMES).cloned().collect(),
+        ),
         size_bytes: i64::try_from(image.size).ok(),
     });
     listed.collect()
@@ -227,7 +229,7 @@ fn ready(facts: &Facts) -> Verdict {
         return no("node is shutting down".to_owned());
     }
     match &facts.runtime {
-        Err(words) => no(format!("container runtime is down: {words}")),
+        Err(detail) => no(format!("container runtime is down: {detail}")),
         Ok((_, status)) => match trouble(&status.status.clone().unwrap_or_default()) {
             Some(message) => no(message),
             None => Verdict {
@@ -250,9 +252,9 @@ fn trouble(status: &RuntimeStatus) -> Option<String> {
             None => Some(format!("missing {kind} condition")),
         }
     };
-    let runtime = failed("RuntimeReady").map(|words| format!("container runtime not ready: {words}"));
+    let runtime = failed("RuntimeReady").map(|detail| format!("container runtime not ready: {detail}"));
     runtime.or_else(|| {
-        failed("NetworkReady").map(|words| format!("container runtime network not ready: {words}"))
+        failed("NetworkReady").map(|detail| format!("container runtime network not ready: {detail}"))
     })
 }
 
@@ -279,7 +281,7 @@ pub(super) fn is_ready(status: &NodeStatus) -> bool {
 }
 
 /// Reasons of the events that say which of the kubelet's conditions began or ended between two states of a node.
-pub(super) fn turns(before: &NodeStatus, after: &NodeStatus) -> Vec<String> {
+pub(super) fn transitions(before: &NodeStatus, after: &NodeStatus) -> Vec<String> {
     let holds = |status: &NodeStatus, kind: &str| {
         let mut conditions = status.conditions.iter().flatten();
         conditions.any(|condition| condition.type_ == kind && condition.status == "True")
@@ -479,8 +481,8 @@ mod tests {
             let mut broken = facts();
             damage(&mut broken);
             let bad = status(&broken, &good, 2);
-            let (found, _, words, since) = condition(&bad, kind);
-            assert_eq!((found.as_str(), words.as_str(), since), (value, message, 2), "{kind}");
+            let (found, _, detail, since) = condition(&bad, kind);
+            assert_eq!((found.as_str(), detail.as_str(), since), (value, message, 2), "{kind}");
             assert!(differs(Some(&good), &bad));
             let same = status(&broken, &bad, 3);
             assert_eq!(condition(&same, kind).3, 2, "nothing changed since");
@@ -495,10 +497,10 @@ mod tests {
         broken.pressure = [Condition::DiskPressure].into();
         broken.runtime = Err("gone".into());
         let bad = status(&broken, &good, 2);
-        assert_eq!(turns(&NodeStatus::default(), &good), ["NodeReady"]);
-        assert_eq!(turns(&good, &bad), ["NodeHasDiskPressure", "NodeNotReady"]);
-        assert_eq!(turns(&bad, &good), ["NodeHasNoDiskPressure", "NodeReady"]);
-        assert!(turns(&good, &good).is_empty());
+        assert_eq!(transitions(&NodeStatus::default(), &good), ["NodeReady"]);
+        assert_eq!(transitions(&good, &bad), ["NodeHasDiskPressure", "NodeNotReady"]);
+        assert_eq!(transitions(&bad, &good), ["NodeHasNoDiskPressure", "NodeReady"]);
+        assert!(transitions(&good, &good).is_empty());
     }
 
     #[test]

@@ -18,30 +18,30 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 
-use self::operations::Ops;
-use crate::allocation::Ledger;
-use crate::devices::{self, Devices};
+use self::operations::Operations;
+use crate::allocation::AllocationManager;
+use crate::devices::{self, DeviceManager};
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
-use crate::images::Images;
+use crate::images::ImageManager;
 use crate::lifecycle::resize::{Grants, is_under_way};
-use crate::lifecycle::{Inputs, Memory, RuntimePod, decide, pod_status};
+use crate::lifecycle::{Inputs, RuntimePod, WorkerState, decide, pod_status};
 use crate::node_info::NodeInfo;
-use crate::object_cache::Objects;
+use crate::object_cache::ObjectCache;
 use crate::pod::{full_name, is_mirror, uid};
 use crate::pod_setup::PodSetup;
-use crate::probes::{ProbeManager, Probing};
+use crate::probes::{PodProbers, ProbeManager};
 use crate::runtime::{Runtime, observe};
 use crate::runtime_manager::RuntimeManager;
 use crate::static_pods::with_mirror;
-use crate::status_manager::{Answer, Report, StatusManager};
+use crate::status_manager::{PodStatusWriter, StatusManager, WriteResult};
 use crate::volumes::Projector;
-use crate::worker_registry::{Eviction, Handle, Signal, Signals, View};
+use crate::worker_registry::{Eviction, PodUpdate, Signal, Signals, WorkerHandle};
 
-pub(crate) use self::sync_loop::{Pods, informer};
+pub(crate) use self::sync_loop::{SyncLoop, informer};
 
 /// How long after a failed look at the runtime it is looked at again, unless news come before.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const OBSERVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The managers that pod workers drive. Nothing outside this module reads it.
 pub(crate) struct WorkerDeps {
@@ -49,12 +49,12 @@ pub(crate) struct WorkerDeps {
     pub runtime: Arc<dyn Runtime>,
     pub events: EventRecorder,
     pub node: Arc<NodeInfo>,
-    pub objects: Arc<Objects>,
+    pub objects: Arc<ObjectCache>,
     pub projector: Arc<Projector>,
-    pub allocations: Ledger,
-    pub devices: Arc<Devices>,
+    pub allocations: AllocationManager,
+    pub devices: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
-    pub images: Arc<Images>,
+    pub images: Arc<ImageManager>,
     pub setup: PodSetup,
     pub containers: RuntimeManager,
     pub probes: Arc<ProbeManager>,
@@ -62,7 +62,7 @@ pub(crate) struct WorkerDeps {
 }
 
 /// Drives one pod from admission to deletion.
-struct Worker {
+struct PodWorker {
     deps: Arc<WorkerDeps>,
     /// The newest of what the API showed and what it answered to our own writes.
     pod: Arc<Pod>,
@@ -73,41 +73,42 @@ struct Worker {
     /// What the API showed last, for telling news from it.
     viewed: Arc<Pod>,
     gone: bool,
-    memory: Memory,
+    memory: WorkerState,
     runtime: Option<Arc<RuntimePod>>,
     /// The runtime may have changed since it was looked at.
     stale: bool,
-    look_at: Option<Timestamp>,
+    observe_at: Option<Timestamp>,
     refresh_at: Option<Timestamp>,
-    view: watch::Receiver<View>,
+    view: watch::Receiver<PodUpdate>,
     signals: Arc<Signals>,
     observed: watch::Sender<Arc<RuntimePod>>,
-    ops: Ops,
-    probing: Probing,
-    report: Report,
+    ops: Operations,
+    probing: PodProbers,
+    report: PodStatusWriter,
     /// Containers whose back-off was told.
     announced: BTreeSet<String>,
     eviction: watch::Receiver<Option<Eviction>>,
     /// Why the pod cannot begin.
     refused: Option<Eviction>,
     /// Raised when devices may be ill; only for pods that have some.
-    device_news: Option<watch::Receiver<()>>,
+    device_updates: Option<watch::Receiver<()>>,
 }
 
-impl Worker {
+impl PodWorker {
     /// A worker for the pod of a view, and the handle to steer it by.
-    fn new(deps: Arc<WorkerDeps>, view: View) -> (Self, Handle) {
+    fn new(deps: Arc<WorkerDeps>, view: PodUpdate) -> (Self, WorkerHandle) {
         let signals = Arc::<Signals>::default();
         let (view_sender, view_receiver) = watch::channel(view.clone());
         let (observed, observed_receiver) = watch::channel(Arc::default());
         let (evict, eviction) = watch::channel(None);
         let started_at = Some(deps.clock.now());
         let awaits_devices = !view.gone && devices::are_wanted(&view.pod);
-        let mut memory = Memory { started_at, deleted: view.gone, awaits_devices, ..Memory::default() };
+        let mut memory =
+            WorkerState { started_at, deleted: view.gone, awaits_devices, ..WorkerState::default() };
         resize::remember(&mut memory, view.pod.status.as_ref());
-        let probing = Probing::new(deps.probes.clone(), signals.clone());
+        let probing = PodProbers::new(deps.probes.clone(), signals.clone());
         deps.objects.follow(uid(&view.pod), &view.pod);
-        let device_news = awaits_devices.then(|| deps.devices.news());
+        let device_updates = awaits_devices.then(|| deps.devices.updates());
         let worker = Self {
             deps,
             pod: view.pod.clone(),
@@ -118,28 +119,28 @@ impl Worker {
             memory,
             runtime: None,
             stale: true,
-            look_at: None,
+            observe_at: None,
             refresh_at: None,
             view: view_receiver,
             signals: signals.clone(),
             observed,
-            ops: Ops::default(),
+            ops: Operations::default(),
             probing,
-            report: Report::default(),
+            report: PodStatusWriter::default(),
             announced: BTreeSet::new(),
             eviction,
             refused: None,
-            device_news,
+            device_updates,
         };
-        (worker, Handle { view: view_sender, signals, observed: observed_receiver, eviction: evict })
+        (worker, WorkerHandle { view: view_sender, signals, observed: observed_receiver, eviction: evict })
     }
 
     /// Works until nothing is left of the pod. Dropping the future touches no container.
     async fn run(mut self) {
         loop {
-            self.take_news();
+            self.drain_updates();
             if self.stale {
-                self.look().await;
+                self.observe_runtime().await;
             }
             let mut wake = None;
             if !self.stale {
@@ -148,30 +149,30 @@ impl Worker {
                     Step::Wait(time) => wake = time,
                 }
             }
-            let wake = wake.into_iter().chain(self.look_at).chain(self.report.retry_at()).min();
+            let wake = wake.into_iter().chain(self.observe_at).chain(self.report.retry_at()).min();
             if !self.wait(wake).await {
                 return;
             }
         }
-        self.clear_away();
+        self.clean_up();
     }
 
     fn now(&self) -> Timestamp {
         self.deps.clock.now()
     }
 
-    async fn look(&mut self) {
+    async fn observe_runtime(&mut self) {
         match observe(self.deps.runtime.as_ref(), uid(&self.pod)).await {
             Ok(seen) => {
                 let seen = Arc::new(seen);
                 self.observed.send_replace(seen.clone());
                 self.runtime = Some(seen);
                 self.stale = false;
-                self.look_at = None;
+                self.observe_at = None;
             }
             Err(error) => {
-                tracing::debug!(pod = full_name(&self.pod), %error, "the runtime was not seen");
-                self.look_at = Some(self.now() + LOOK_AGAIN);
+                tracing::debug!(pod = full_name(&self.pod), %error, "failed to get the pod's state from the container runtime");
+                self.observe_at = Some(self.now() + OBSERVE_RETRY_INTERVAL);
             }
         }
     }
@@ -207,11 +208,11 @@ impl Worker {
         let inputs = self.inputs(&pod, &runtime, &deps.node, now);
         let decision = decide(&inputs);
         let mut status = pod_status(&inputs);
-        if self.device_news.is_some() {
-            deps.devices.tell(uid(&pod), &mut status);
+        if self.device_updates.is_some() {
+            deps.devices.set_health_status(uid(&pod), &mut status);
         }
         deps.dra.delay_terminal_phase(&self.pod, &mut status);
-        self.announce(&status);
+        self.report_crash_loops(&status);
         if !self.gone && !self.memory.deleted {
             self.report.want(&deps.status, &self.pod, status, now);
         }
@@ -235,7 +236,7 @@ impl Worker {
     }
 
     /// Tells of a container that has to wait before it is started again, once each time.
-    fn announce(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
+    fn report_crash_loops(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
         let init = status.init_container_statuses.iter().flatten();
         let mut held = BTreeSet::new();
         for found in init.chain(status.container_statuses.iter().flatten()) {
@@ -271,9 +272,9 @@ impl Worker {
             },
             () = self.signals.raised() => {}
             done = self.ops.next() => self.complete(done),
-            answer = self.report.answered() => self.reported(answer),
-            () = raised(&mut self.device_news) => {}
-            () = alarm => if self.look_at.is_some_and(|time| time <= self.now()) {
+            response = self.report.completed() => self.reported(response),
+            () = raised(&mut self.device_updates) => {}
+            () = alarm => if self.observe_at.is_some_and(|time| time <= self.now()) {
                 self.stale = true;
             },
         }
@@ -281,11 +282,11 @@ impl Worker {
     }
 
     /// Takes in what happened since the last decision.
-    fn take_news(&mut self) {
+    fn drain_updates(&mut self) {
         let view = self.view.borrow_and_update().clone();
         if !Arc::ptr_eq(&view.pod, &self.viewed) {
             self.viewed = view.pod.clone();
-            self.see(view.pod);
+            self.update_pod(view.pod);
         }
         if view.gone && !self.gone {
             self.gone = true;
@@ -294,28 +295,28 @@ impl Worker {
         for signal in self.signals.take() {
             match signal {
                 Signal::Runtime => self.stale = true,
-                Signal::RuntimeBack => {
+                Signal::RuntimeRecovered => {
                     self.stale = true;
-                    self.try_again();
+                    self.reset_backoff();
                 }
-                Signal::Objects => {
+                Signal::ObjectChanged => {
                     self.refresh_at = Some(self.now());
-                    self.try_again();
+                    self.reset_backoff();
                 }
-                Signal::Probes | Signal::Room | Signal::Evicted => {}
+                Signal::Probes | Signal::Allocation | Signal::Evicted => {}
             }
         }
-        self.probing.heed(&mut self.memory, &self.pod);
+        self.probing.apply_results(&mut self.memory, &self.pod);
     }
 
     /// Takes a newer state of the pod's object.
-    fn see(&mut self, pod: Arc<Pod>) {
+    fn update_pod(&mut self, pod: Arc<Pod>) {
         if uid(&pod) != uid(&self.pod) || version(&pod) < version(&self.pod) {
             return;
         }
         let pod = if is_mirror(&pod) { Arc::new(with_mirror(&self.pod, &pod)) } else { pod };
         if pod.metadata.generation != self.pod.metadata.generation {
-            self.try_again();
+            self.reset_backoff();
         }
         let (old, new) = (&self.pod.metadata, &pod.metadata);
         if old.labels != new.labels || old.annotations != new.annotations {
@@ -327,8 +328,8 @@ impl Worker {
     }
 
     /// What failed may be tried again at once: what it failed for may be different now.
-    fn try_again(&mut self) {
-        self.ops.forgive();
+    fn reset_backoff(&mut self) {
+        self.ops.reset_failures();
         self.memory.retry_at.clear();
         for memory in self.memory.containers.values_mut() {
             // How often an image is asked for is the images' own business.
@@ -336,19 +337,19 @@ impl Worker {
         }
     }
 
-    fn reported(&mut self, answer: Answer) {
-        match answer {
-            Answer::Written(pod) => self.see(Arc::new(*pod)),
-            Answer::Failed(error) => {
-                tracing::warn!(pod = full_name(&self.pod), %error, "the pod's status was not written");
+    fn reported(&mut self, response: WriteResult) {
+        match response {
+            WriteResult::Written(pod) => self.update_pod(Arc::new(*pod)),
+            WriteResult::Failed(error) => {
+                tracing::warn!(pod = full_name(&self.pod), %error, "failed to update the pod status");
                 self.report.retry_after(self.now());
             }
-            Answer::Gone => {}
+            WriteResult::Gone => {}
         }
     }
 
     /// The last traces: directories, and what was followed for this pod only.
-    fn clear_away(&self) {
+    fn clean_up(&self) {
         let uid = uid(&self.pod);
         self.deps.objects.forget(uid);
         self.deps.projector.forget(uid);

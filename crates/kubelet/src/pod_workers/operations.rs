@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
-use super::Worker;
+use super::PodWorker;
 use crate::isolation::IsolationError;
 use crate::lifecycle::{Action, Backoff, Container, Op, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
@@ -20,12 +20,12 @@ use crate::runtime_manager::{Kill, Resize, Start, StartGuard};
 use crate::worker_registry::{Eviction, Signal};
 
 /// The first delay after something failed, doubled with each failure.
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_LAST: Duration = Duration::from_secs(60);
+const RETRY_INITIAL: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(60);
 /// How soon a container is tried again that could not be configured or made.
-const START_AGAIN: Duration = Duration::from_secs(10);
+const START_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a pull that just failed shows as such before it shows as held back.
-const PULL_FAILED: Duration = Duration::from_secs(3);
+const ERR_IMAGE_PULL_DURATION: Duration = Duration::from_secs(3);
 
 /// How something ended.
 pub(super) enum Outcome {
@@ -36,7 +36,7 @@ pub(super) enum Outcome {
     Volumes(Result<Option<Timestamp>, String>),
     Started(Backoff, Result<(), Waiting>),
     /// What containers have now, and the pod's group.
-    Resized(Result<(Has, Limits), String>),
+    Resized(Result<(ResizedContainers, Limits), String>),
     Stopped(Vec<String>, Result<(), String>),
     /// The pod's ResourceClaims could not be prepared, so no sandbox was created.
     ClaimsFailed(String),
@@ -44,13 +44,13 @@ pub(super) enum Outcome {
 }
 
 /// Resources by names and ids of containers.
-type Has = Vec<(String, String, ResourceRequirements)>;
+type ResizedContainers = Vec<(String, String, ResourceRequirements)>;
 
 pub(super) type Done = Result<(Id, Outcome), JoinError>;
 
 /// What is under way.
 #[derive(Default)]
-pub(super) struct Ops {
+pub(super) struct Operations {
     tasks: JoinSet<Outcome>,
     running: BTreeMap<Op, AbortHandle>,
     failures: BTreeMap<Op, u32>,
@@ -58,7 +58,7 @@ pub(super) struct Ops {
     start_guards: BTreeMap<Op, StartGuard>,
 }
 
-impl Ops {
+impl Operations {
     /// The next op to end; never, while there is none.
     pub async fn next(&mut self) -> Done {
         match self.tasks.join_next_with_id().await {
@@ -87,14 +87,14 @@ impl Ops {
     }
 
     /// What failed so far does not count any more.
-    pub fn forgive(&mut self) {
+    pub fn reset_failures(&mut self) {
         self.failures.clear();
     }
 
     fn failed(&mut self, op: &Op) -> Duration {
         let failures = self.failures.entry(op.clone()).or_default();
         *failures += 1;
-        retry::Backoff::new(RETRY_FIRST, RETRY_LAST).delay(*failures - 1)
+        retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(*failures - 1)
     }
 }
 
@@ -117,12 +117,12 @@ fn start_of(
     Start { previous: id_of(&name), name, sandbox, attempt, pod_ips, target, guard: StartGuard::default() }
 }
 
-impl Worker {
+impl PodWorker {
     /// Begins one action. False when nothing is left to be done, ever.
     pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) -> bool {
         let (deps, pod) = (self.deps.clone(), self.granted.clone());
-        tracing::debug!(pod = crate::pod::full_name(&pod), ?action, "begun");
-        let Some(op) = action.op() else { return self.at_once(&action) };
+        tracing::debug!(pod = crate::pod::full_name(&pod), ?action, "starting pod operation");
+        let Some(op) = action.op() else { return self.apply_immediately(&action) };
 
         let ips = deps.node.pod_ips(&pod, runtime);
         let mut limit = None;
@@ -178,7 +178,7 @@ impl Worker {
         true
     }
 
-    fn at_once(&mut self, action: &Action) -> bool {
+    fn apply_immediately(&mut self, action: &Action) -> bool {
         if let Action::Cancel(op) = action
             && self.ops.start_guards.get(op).is_none_or(StartGuard::cancel)
         {
@@ -245,7 +245,7 @@ impl Worker {
             }
         };
         let Some(op) = self.ops.ended(id) else { return };
-        tracing::debug!(pod = crate::pod::full_name(&self.pod), ?op, "ended");
+        tracing::debug!(pod = crate::pod::full_name(&self.pod), ?op, "pod operation finished");
         self.memory.in_flight.remove(&op);
         self.stale = true;
         let now = self.now();
@@ -324,7 +324,9 @@ impl Worker {
                 let note = format!("error killing pod: failed to \"KillContainer\" for {name:?}: {error}");
                 deps.events.pod_event(pod, EventType::Warning, "FailedKillPod", note);
             }
-            _ => tracing::warn!(?op, %error, pod = crate::pod::full_name(pod), "failed; trying again"),
+            _ => {
+                tracing::warn!(?op, %error, pod = crate::pod::full_name(pod), "pod operation failed; retrying")
+            }
         }
         self.later(op, now);
     }
@@ -351,11 +353,13 @@ impl Worker {
             }
             Err(waiting) => {
                 let again = match waiting.reason.as_str() {
-                    "ErrImagePull" => now + PULL_FAILED,
-                    "ImagePullBackOff" => {
-                        self.deps.images.held_until(&self.pod, &image).unwrap_or(now + START_AGAIN)
-                    }
-                    _ => now + START_AGAIN,
+                    "ErrImagePull" => now + ERR_IMAGE_PULL_DURATION,
+                    "ImagePullBackOff" => self
+                        .deps
+                        .images
+                        .backoff_until(&self.pod, &image)
+                        .unwrap_or(now + START_RETRY_INTERVAL),
+                    _ => now + START_RETRY_INTERVAL,
                 };
                 memory.retry_at = Some(again);
                 memory.waiting = Some(waiting);
@@ -365,13 +369,16 @@ impl Worker {
 }
 
 /// The reason of pods whose devices cannot be had.
-const UNEXPECTED: &str = "UnexpectedAdmissionError";
-impl Worker {
+const UNEXPECTED_ADMISSION_ERROR: &str = "UnexpectedAdmissionError";
+impl PodWorker {
     /// The pod has its devices, or never will: then it is over before it began.
     fn admitted(&mut self, result: Result<(), String>) {
         self.memory.awaits_devices = false;
-        let Err(words) = result else { return };
-        self.reject(UNEXPECTED, &format!("Allocate failed due to {words}, which is unexpected"));
+        let Err(detail) = result else { return };
+        self.reject(
+            UNEXPECTED_ADMISSION_ERROR,
+            &format!("Allocate failed due to {detail}, which is unexpected"),
+        );
     }
 
     /// Fails a pod that this node cannot run.

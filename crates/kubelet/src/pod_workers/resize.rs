@@ -7,10 +7,10 @@ use component::events::EventType;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use pod_rules::resources::{Resources, spec_requests};
 
-use super::Worker;
-use crate::allocation::{Answer, Wish};
+use super::PodWorker;
+use crate::allocation::{PendingResize, ResizeOutcome};
 use crate::lifecycle::resize::{Grants, as_granted, asked, event, granted_before, is_same};
-use crate::lifecycle::{Memory, Resizing, RuntimePod, Waiting};
+use crate::lifecycle::{ResizeState, RuntimePod, Waiting, WorkerState};
 use crate::pod::{spec, uid};
 
 /// What the node's ledger keeps of a pod.
@@ -19,7 +19,7 @@ pub(super) fn amount(pod: &Pod) -> Resources {
 }
 
 /// What containers have by their status, which an earlier kubelet wrote.
-pub(super) fn remember(memory: &mut Memory, status: Option<&PodStatus>) {
+pub(super) fn remember(memory: &mut WorkerState, status: Option<&PodStatus>) {
     let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
     for known in lists.into_iter().flatten().flatten().flatten() {
         let id = known.container_id.as_deref().and_then(|id| id.rsplit('/').next());
@@ -29,7 +29,7 @@ pub(super) fn remember(memory: &mut Memory, status: Option<&PodStatus>) {
     }
 }
 
-impl Worker {
+impl PodWorker {
     /// Sees to it that `self.granted` is the pod as it may be now.
     pub(super) fn grant(&mut self, runtime: &RuntimePod, ending: bool) {
         let wanted = asked(&self.pod);
@@ -37,16 +37,16 @@ impl Worker {
             Some(grants) => grants,
             None => {
                 let grants = granted_before(&self.pod, runtime, &self.memory);
-                self.deps.allocations.note(uid(&self.pod), amount(&as_granted(&self.pod, &grants)));
+                self.deps.allocations.record(uid(&self.pod), amount(&as_granted(&self.pod, &grants)));
                 grants
             }
         };
         if is_same(&grants, &wanted) {
             if self.memory.resizing.pending.take().is_some() {
-                self.deps.allocations.content(uid(&self.pod));
+                self.deps.allocations.cancel_resize(uid(&self.pod));
             }
         } else if !ending {
-            self.ask(&mut grants, &wanted);
+            self.request_resize(&mut grants, &wanted);
         }
         self.granted = match is_same(&grants, &wanted) {
             true => self.pod.clone(),
@@ -55,16 +55,16 @@ impl Worker {
         self.grants = Some(grants);
     }
 
-    fn ask(&mut self, grants: &mut Grants, wanted: &Grants) {
-        let wish = Wish {
+    fn request_resize(&mut self, grants: &mut Grants, wanted: &Grants) {
+        let wish = PendingResize {
             amount: amount(&self.pod),
             priority: spec(&self.pod).priority.unwrap_or(0),
             class: pod_rules::qos::class(&self.pod),
         };
-        let (reason, message) = match self.deps.allocations.ask(uid(&self.pod), wish) {
-            Answer::Granted => {
+        let (reason, message) = match self.deps.allocations.request_resize(uid(&self.pod), wish) {
+            ResizeOutcome::Granted => {
                 grants.clone_from(wanted);
-                self.memory.resizing = Resizing { begun: true, ..Resizing::default() };
+                self.memory.resizing = ResizeState { begun: true, ..ResizeState::default() };
                 // Downward API volumes show requests and limits.
                 self.refresh_at = Some(self.now());
                 // What failed before may do now.
@@ -72,9 +72,9 @@ impl Worker {
                 let note = event(&self.pod, "started", "");
                 return self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeStarted", note);
             }
-            Answer::TooEarly => return,
-            Answer::Deferred(message) => ("Deferred", message),
-            Answer::Infeasible(message) => ("Infeasible", message),
+            ResizeOutcome::TooEarly => return,
+            ResizeOutcome::Deferred(message) => ("Deferred", message),
+            ResizeOutcome::Infeasible(message) => ("Infeasible", message),
         };
         let pending = Waiting { reason: reason.to_owned(), message };
         if self.memory.resizing.pending.as_ref() != Some(&pending) {

@@ -15,7 +15,7 @@ use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::resize::amount;
-use super::{Worker, WorkerDeps};
+use super::{PodWorker, WorkerDeps};
 use crate::admission::{self, AdmissionQueue, Admitted, Recheck, Verdict};
 use crate::config::Config;
 use crate::eviction::{Conditions, refusal};
@@ -23,27 +23,27 @@ use crate::lifecycle::REJECTED;
 use crate::node_shutdown;
 use crate::pod::{grace_period, is_mirror, uid};
 use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
-use crate::static_pods::{self, Step, Wanted, Writes};
-use crate::worker_registry::{Eviction, View, Workers};
+use crate::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
+use crate::worker_registry::{Eviction, PodUpdate, WorkerRegistry};
 
-const GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
-const PRE_STOP: &str = "io.kubernetes.container.preStopHandler";
+const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
+const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
 /// Between attempts to tidy up.
 const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
 
 /// What the API said since it was last taken in.
 #[derive(Clone, Default)]
-struct Inbox(Arc<(Mutex<BTreeMap<String, View>>, Notify)>);
+struct Inbox(Arc<(Mutex<BTreeMap<String, PodUpdate>>, Notify)>);
 
 impl Inbox {
     fn put(&self, pod: &Arc<Pod>, gone: bool) {
-        let view = View { pod: pod.clone(), gone };
+        let view = PodUpdate { pod: pod.clone(), gone };
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner).insert(uid, view);
         self.0.1.notify_one();
     }
 
-    fn take(&self) -> BTreeMap<String, View> {
+    fn take(&self) -> BTreeMap<String, PodUpdate> {
         std::mem::take(&mut *self.0.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -65,33 +65,33 @@ pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
     Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
 }
 
-pub(crate) struct Pods {
+pub(crate) struct SyncLoop {
     deps: Arc<WorkerDeps>,
     shutdown: CancellationToken,
     /// The node's pressure conditions.
     pressure: watch::Receiver<Conditions>,
     /// Whether the machine is shutting down.
     ending: watch::Receiver<bool>,
-    manifests: watch::Receiver<Wanted>,
+    manifests: watch::Receiver<DesiredPods>,
     informer: Informer<Pod>,
-    workers: Workers,
+    workers: WorkerRegistry,
     inbox: Inbox,
     tasks: JoinSet<()>,
     running: BTreeMap<Id, String>,
     /// Static pods that have a worker.
-    statics: BTreeMap<ObjectKey, Arc<Pod>>,
-    mirrors: Writes,
+    static_by_name: BTreeMap<ObjectKey, Arc<Pod>>,
+    mirrors: MirrorPodWriter,
     admission: AdmissionQueue,
 }
 
-impl Pods {
+impl SyncLoop {
     pub fn new(
         context: &Context,
         config: &Config,
         deps: WorkerDeps,
         informer: Informer<Pod>,
         nodes: Informer<Node>,
-        workers: Workers,
+        workers: WorkerRegistry,
         (pressure, ending): (watch::Receiver<Conditions>, watch::Receiver<bool>),
     ) -> Self {
         let inbox = Inbox::default();
@@ -107,8 +107,8 @@ impl Pods {
             inbox,
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
-            statics: BTreeMap::new(),
-            mirrors: Writes::new(context.client.clone(), &config.node_name),
+            static_by_name: BTreeMap::new(),
+            mirrors: MirrorPodWriter::new(context.client.clone(), &config.node_name),
             admission: AdmissionQueue::new(
                 context.client.clone(),
                 &config.node_name,
@@ -123,7 +123,7 @@ impl Pods {
     pub async fn run(mut self) {
         let shutdown = self.shutdown.clone();
         let mut backoff = CLEANUP_RETRY;
-        let mut tidy = Some(tokio::time::Instant::now());
+        let mut clean_up_orphans = Some(tokio::time::Instant::now());
         let informer = self.informer.clone();
         let synced = informer.synced();
         tokio::pin!(synced);
@@ -141,7 +141,7 @@ impl Pods {
                 self.admit_queued(recheck.take());
             }
             let alarm = async {
-                match tidy.filter(|_| has_synced) {
+                match clean_up_orphans.filter(|_| has_synced) {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
@@ -162,8 +162,8 @@ impl Pods {
                     self.deps.allocations.open(known);
                 }
                 Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
-                () = alarm => tidy = self.tidy().await.err().map(|error| {
-                    tracing::debug!(%error, "not tidied up; trying again");
+                () = alarm => clean_up_orphans = self.clean_up_orphans().await.err().map(|error| {
+                    tracing::warn!(%error, "failed to clean up orphaned pods; retrying");
                     tokio::time::Instant::now() + backoff.next_delay()
                 }),
             }
@@ -171,23 +171,23 @@ impl Pods {
     }
 
     /// Brings static pods to their manifests, and what the API shows of them to the pods.
-    fn follow_manifests(&mut self, wanted: &Wanted, has_synced: bool) {
+    fn follow_manifests(&mut self, wanted: &DesiredPods, has_synced: bool) {
         let shown = has_synced.then(|| {
             let all = self.informer.list().into_iter().map(|pod| (ObjectKey::of(pod.as_ref()), pod));
-            all.filter(|(key, pod)| is_mirror(pod) || self.statics.contains_key(key)).collect()
+            all.filter(|(key, pod)| is_mirror(pod) || self.static_by_name.contains_key(key)).collect()
         });
-        for step in static_pods::plan(wanted, &self.statics, shown.as_ref()) {
+        for step in static_pods::plan(wanted, &self.static_by_name, shown.as_ref()) {
             match step {
                 Step::Start(pod) => {
                     let key = ObjectKey::of(pod.as_ref());
                     let shown = shown.as_ref().and_then(|shown| shown.get(&key)).cloned();
-                    self.statics.insert(key, pod.clone());
+                    self.static_by_name.insert(key, pod.clone());
                     // A static pod may be what serves the API, so it never waits for it. Those that are there when the
                     // kubelet starts may be running, and are not checked.
                     let node = self.admission.cached_node().filter(|_| has_synced);
                     let verdict = node.map_or(Verdict::Admit, |node| self.evaluate(&pod, &node));
                     self.conclude_admission(pod, verdict);
-                    shown.into_iter().for_each(|pod| self.take(View { pod, gone: false }));
+                    shown.into_iter().for_each(|pod| self.take(PodUpdate { pod, gone: false }));
                     // The next pass creates its mirror pod; on a quiet node nothing else would trigger one.
                     self.inbox.0.1.notify_one();
                 }
@@ -201,10 +201,10 @@ impl Pods {
         }
     }
 
-    fn take(&mut self, view: View) {
+    fn take(&mut self, view: PodUpdate) {
         if is_mirror(&view.pod) {
             // What becomes of a mirror ends no pod, and nobody starts one by making a mirror.
-            let own = self.statics.get(&ObjectKey::of(view.pod.as_ref()));
+            let own = self.static_by_name.get(&ObjectKey::of(view.pod.as_ref()));
             let is_own = own.is_some_and(|own| uid(own) == uid(&view.pod));
             if let Some(handle) = self.workers.lock().get(uid(&view.pod)).filter(|_| is_own && !view.gone) {
                 handle.view.send_if_modified(|known| {
@@ -280,7 +280,7 @@ impl Pods {
             Verdict::Preempt(victims) => victims.iter().for_each(|victim| self.preempt(victim)),
             Verdict::Reject { reason, message } => rejection = Some(Eviction::rejection(&reason, &message)),
         }
-        self.start(View { pod, gone: false }, rejection);
+        self.start(PodUpdate { pod, gone: false }, rejection);
     }
 
     fn preempt(&self, victim: &Pod) {
@@ -289,12 +289,12 @@ impl Pods {
         self.deps.events.pod_event(victim, EventType::Warning, &reason, &message);
         self.workers.evict(
             uid(victim),
-            Eviction { reason, message, grace: grace_period(victim), for_the_node: true },
+            Eviction { reason, message, grace: grace_period(victim), disruption_target: true },
         );
     }
 
     /// Starts a pod's worker. That of a rejected pod only reports the rejection.
-    fn start(&mut self, view: View, rejection: Option<Eviction>) {
+    fn start(&mut self, view: PodUpdate, rejection: Option<Eviction>) {
         let uid = uid(&view.pod).to_owned();
         let refusal = node_shutdown::refusal(*self.ending.borrow(), &view.pod)
             .or_else(|| refusal(&self.pressure.borrow(), &view.pod))
@@ -304,8 +304,8 @@ impl Pods {
             let note = message.strip_prefix(REJECTED).unwrap_or(message);
             self.deps.events.pod_event(&view.pod, EventType::Warning, reason, note);
         }
-        self.deps.allocations.note(&uid, amount(&view.pod));
-        let (worker, handle) = Worker::new(self.deps.clone(), view);
+        self.deps.allocations.record(&uid, amount(&view.pod));
+        let (worker, handle) = PodWorker::new(self.deps.clone(), view);
         handle.eviction.send_replace(refusal);
         self.workers.lock().insert(uid.clone(), handle);
         let task = self.tasks.spawn(worker.run());
@@ -321,19 +321,19 @@ impl Pods {
         let Some(handle) = self.workers.lock().remove(&uid) else { return };
         let view = handle.view.borrow().clone();
         let key = ObjectKey::of(view.pod.as_ref());
-        let own = self.statics.get(&key).filter(|own| crate::pod::uid(own) == uid).cloned();
+        let own = self.static_by_name.get(&key).filter(|own| crate::pod::uid(own) == uid).cloned();
         if let Err(error) = ended {
             // It ended by a bug of ours; the pod must not suffer for it.
-            tracing::error!(uid, %error, "a pod's worker failed; another one takes over");
+            tracing::error!(uid, %error, "pod worker crashed; restarting it");
             let pod = own.unwrap_or(view.pod);
-            self.start(View { pod, gone: view.gone }, handle.eviction.borrow().clone());
+            self.start(PodUpdate { pod, gone: view.gone }, handle.eviction.borrow().clone());
         } else if own.is_some() {
-            self.statics.remove(&key);
+            self.static_by_name.remove(&key);
         }
     }
 
     /// Ends what the API does not know, and removes what nobody needs. The API has told all that it knows by now.
-    async fn tidy(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    async fn clean_up_orphans(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let unreadable = self.informer.unreadable();
         // Of static pods the manifests say which there are, and they have workers.
         let pods = self.informer.list();
@@ -353,8 +353,8 @@ impl Pods {
         known.extend(orphans.keys().cloned());
         orphans.retain(|_, pod| !unreadable.contains(&ObjectKey::of(pod)));
         for (uid, pod) in orphans {
-            tracing::info!(uid, pod = ?pod.metadata.name, "ending a pod that the API does not know");
-            self.start(View { pod: Arc::new(pod), gone: true }, None);
+            tracing::info!(uid, pod = %ObjectKey::of(&pod), "terminating an orphaned pod that the API server does not have");
+            self.start(PodUpdate { pod: Arc::new(pod), gone: true }, None);
         }
         if let Some(pod) = unreadable.first() {
             // Its UID is unknown, so any pod directory may be its.
@@ -388,13 +388,13 @@ fn note_orphan<'a>(
 fn note_container(pod: &mut Pod, labels: &cri::messages::StringMap, annotations: &cri::messages::StringMap) {
     let Some(name) = labels.get(CONTAINER_NAME) else { return };
     let spec = pod.spec.get_or_insert_default();
-    if let Some(grace) = annotations.get(GRACE).and_then(|grace| grace.parse().ok()) {
+    if let Some(grace) = annotations.get(GRACE_PERIOD_ANNOTATION).and_then(|grace| grace.parse().ok()) {
         spec.termination_grace_period_seconds = Some(grace);
     }
     if spec.containers.iter().any(|known| known.name == *name) {
         return;
     }
-    let hook = annotations.get(PRE_STOP).and_then(|text| serde_json::from_str(text).ok());
+    let hook = annotations.get(PRE_STOP_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
     let lifecycle = Some(k8s_openapi::api::core::v1::Lifecycle {
         pre_stop: hook,
         stop_signal: annotations.get(crate::podspec::stop_signal::ANNOTATION).cloned(),

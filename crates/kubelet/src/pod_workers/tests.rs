@@ -18,10 +18,10 @@ use crate::eviction::Conditions;
 use crate::fake_api::FakeApi;
 use crate::kubelet::Kubelet;
 use crate::lifecycle::NodeFacts;
-use crate::pleg::{self, Health, Listener};
+use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::podspec::{ClusterFacts, NodeResources, PodGroups};
 use crate::runtime::fake::{FakeRuntime, Script};
-use crate::worker_registry::{EVICTED, Workers};
+use crate::worker_registry::{EVICTED, WorkerRegistry};
 
 mod admission;
 mod evictions;
@@ -63,7 +63,7 @@ struct Node {
     api: FakeApi,
     runtime: Arc<FakeRuntime>,
     context: Context,
-    workers: Workers,
+    workers: WorkerRegistry,
     pressure: watch::Sender<Conditions>,
     ending: watch::Sender<bool>,
     begun: tokio::time::Instant,
@@ -90,7 +90,7 @@ impl Node {
         let runtime = Arc::new(FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
         let data = tempfile::tempdir().expect("a temporary directory");
         let (workers, pressure, ending) =
-            (Workers::default(), watch::Sender::default(), watch::Sender::default());
+            (WorkerRegistry::default(), watch::Sender::default(), watch::Sender::default());
         let begun = tokio::time::Instant::now();
         Self {
             api,
@@ -110,8 +110,10 @@ impl Node {
         for directory in [config.paths().pods_dir(), config.paths().logs_dir()] {
             std::fs::create_dir_all(directory).expect("a directory");
         }
-        let listener =
-            Listener { health: watch::Sender::new(Health::Down(String::new())), workers: workers.clone() };
+        let listener = PlegOutput {
+            health: watch::Sender::new(RuntimeHealth::Down(String::new())),
+            workers: workers.clone(),
+        };
         let follow = pleg::follow(context.clone(), self.runtime.clone(), listener);
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(follow));
         let kubelet = Kubelet::new(
@@ -139,7 +141,7 @@ impl Node {
         let deps = kubelet.worker_deps(node, None).expect("there are no pull records yet");
         let nodes = crate::node::informer(context, "node-1");
         let state = (self.pressure.subscribe(), self.ending.subscribe());
-        let pods = Pods::new(context, config, deps, informer(context, "node-1"), nodes, workers, state);
+        let pods = SyncLoop::new(context, config, deps, informer(context, "node-1"), nodes, workers, state);
         context.tasks.spawn(pods.run());
     }
 

@@ -40,8 +40,8 @@ pub fn container_config(
 ) -> ContainerConfig {
     let lookup =
         |name: &str| parts.env.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone());
-    let expanded = |words: &Option<Vec<String>>| -> Vec<String> {
-        words.iter().flatten().map(|word| expand(word, lookup)).collect()
+    let expanded = |detail: &Option<Vec<String>>| -> Vec<String> {
+        detail.iter().flatten().map(|word| expand(word, lookup)).collect()
     };
     let mut context = security_context(pod, container);
     let local = context.seccomp.as_mut().filter(|profile| !profile.localhost_ref.is_empty());

@@ -23,9 +23,9 @@ impl Resolver {
     pub fn parse(text: &str) -> Self {
         let mut resolver = Self::default();
         for line in text.lines() {
-            let mut words = line.split_ascii_whitespace();
-            let kind = words.next().unwrap_or_default();
-            let rest = words.map(str::to_owned);
+            let mut detail = line.split_ascii_whitespace();
+            let kind = detail.next().unwrap_or_default();
+            let rest = detail.map(str::to_owned);
             match kind {
                 "nameserver" => resolver.servers.extend(rest.take(1)),
                 // The last search line counts, as in the C library.

@@ -29,7 +29,10 @@ impl PodGroups {
     pub(crate) fn follow_runtime(&self, said: Driver) {
         let driver = *self.said.get_or_init(|| said);
         if driver != self.told {
-            tracing::info!(?driver, "the runtime says who makes cgroups, and not our configuration");
+            tracing::info!(
+                ?driver,
+                "using the container runtime's cgroup driver instead of the configured one"
+            );
         }
     }
 

@@ -78,10 +78,10 @@ pub fn container_hash(container: &Container) -> String {
 
 /// The name of the folder for a pod's logs, from which collectors of logs learn whose they are. Upstream cannot run a pod whose
 /// names are too long for a file system; its folder has the end of its name missing here.
-pub(crate) fn log_folder(pod: &Pod) -> String {
-    const LONGEST: usize = 255;
+pub(crate) fn log_directory_name(pod: &Pod) -> String {
+    const MAX_FILE_NAME: usize = 255;
     let (namespace, uid) = (namespace(pod), uid(pod));
-    let room = LONGEST.saturating_sub(namespace.len() + uid.len() + 2);
+    let room = MAX_FILE_NAME.saturating_sub(namespace.len() + uid.len() + 2);
     let name = name(pod);
     format!("{namespace}_{}_{uid}", name.get(..room).unwrap_or(name))
 }

@@ -10,11 +10,11 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 use crate::pod::{all_containers, spec};
 
-const PERIOD: u64 = 100_000;
-const LEAST_QUOTA: i64 = 1000;
-const LEAST_SHARES: i64 = 2;
+const CFS_PERIOD: u64 = 100_000;
+const MIN_CFS_QUOTA: i64 = 1000;
+const MIN_CPU_SHARES: i64 = 2;
 /// From this priority on a pod is the node's own (`system-cluster-critical`).
-const CRITICAL: i32 = 2_000_000_000;
+const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// What the node has, for scores and `resourceFieldRef` without limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub fn pod_limits(pod: &Pod) -> Limits {
     Limits {
         cpu_shares: u64::try_from(shares(cpu.saturating_add(overhead("cpu", Quantity::millis)))).ok(),
         cpu_quota: most("cpu", Quantity::millis).map(quota),
-        cpu_period: PERIOD,
+        cpu_period: CFS_PERIOD,
         memory: most("memory", Quantity::units),
     }
 }
@@ -135,7 +135,7 @@ pub fn container_resources(
         unified.insert("memory.oom.group".to_owned(), "1".to_owned());
     }
     LinuxContainerResources {
-        cpu_period: i64::try_from(PERIOD).expect("a small constant"),
+        cpu_period: i64::try_from(CFS_PERIOD).expect("a small constant"),
         cpu_quota: if cpu > 0 && !node.cpu_quota_disabled { quota(cpu) } else { 0 },
         cpu_shares: shares(requested),
         memory_limit_in_bytes: limit("memory").map_or(0, Quantity::units),
@@ -147,16 +147,16 @@ pub fn container_resources(
 }
 
 fn shares(millis: i64) -> i64 {
-    (millis * 1024 / 1000).clamp(LEAST_SHARES, 262_144)
+    (millis * 1024 / 1000).clamp(MIN_CPU_SHARES, 262_144)
 }
 
 fn quota(millis: i64) -> i64 {
-    (millis * 100).max(LEAST_QUOTA)
+    (millis * 100).max(MIN_CFS_QUOTA)
 }
 
 /// The less of the machine's memory a burstable container asked for, the sooner it goes.
 fn oom_score(pod: &Pod, container: &Container, node: &NodeResources) -> i64 {
-    if spec(pod).priority.unwrap_or(0) >= CRITICAL {
+    if spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY {
         return -997;
     }
     match qos_class(pod) {

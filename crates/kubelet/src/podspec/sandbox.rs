@@ -11,7 +11,7 @@ use super::{ClusterFacts, Resolver, sandbox_dns};
 use crate::pod::{all_containers, ephemeral_containers, name, namespace, spec, uid};
 
 /// Host names are cut to this length.
-const HOSTNAME_LIMIT: usize = 63;
+const MAX_HOSTNAME: usize = 63;
 
 /// The pod's host name.
 #[must_use]
@@ -20,7 +20,7 @@ pub fn hostname(pod: &Pod) -> String {
     let asked =
         found.hostname_override.as_deref().or(found.hostname.as_deref()).filter(|name| !name.is_empty());
     let text = asked.unwrap_or_else(|| name(pod));
-    let cut: String = text.chars().take(HOSTNAME_LIMIT).collect();
+    let cut: String = text.chars().take(MAX_HOSTNAME).collect();
     cut.trim_end_matches(['-', '.']).to_owned()
 }
 

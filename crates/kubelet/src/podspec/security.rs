@@ -12,7 +12,7 @@ use super::ConfigError;
 use crate::pod::spec;
 
 /// Paths that the default `procMount` hides.
-const MASKED: [&str; 12] = [
+const MASKED_PATHS: [&str; 12] = [
     "/proc/acpi",
     "/proc/asound",
     "/proc/interrupts",
@@ -28,7 +28,7 @@ const MASKED: [&str; 12] = [
 ];
 
 /// Paths that the default `procMount` makes read-only.
-const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+const READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 const APP_ARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
@@ -82,7 +82,7 @@ pub fn runs_as_root(
     if !own.run_as_non_root.or(context.run_as_non_root).unwrap_or(false) {
         return Ok(());
     }
-    let refuse = |words: String| Err(ConfigError::new(words));
+    let refuse = |detail: String| Err(ConfigError::new(detail));
     let place = format!("(pod: {:?}, container: {})", super::name(pod), container.name);
     match (own.run_as_user.or(context.run_as_user), image_uid) {
         (Some(0), _) => refuse(format!("container's runAsUser breaks non-root policy {place}")),
@@ -117,8 +117,8 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
         supplemental_groups: supplemental_groups(pod),
         supplemental_groups_policy: policy.into(),
         no_new_privs: own.allow_privilege_escalation == Some(false),
-        masked_paths: if whole_proc { Vec::new() } else { paths(&MASKED) },
-        readonly_paths: if whole_proc { Vec::new() } else { paths(&READ_ONLY) },
+        masked_paths: if whole_proc { Vec::new() } else { paths(&MASKED_PATHS) },
+        readonly_paths: if whole_proc { Vec::new() } else { paths(&READ_ONLY_PATHS) },
         seccomp: Some(seccomp(own.seccomp_profile.as_ref().or(context.seccomp_profile.as_ref()))),
         apparmor: app_armor_profile(pod, container),
         selinux_options: selinux_options(pod, Some(container)),

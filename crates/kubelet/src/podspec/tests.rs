@@ -480,10 +480,13 @@ fn hosts_files_name_the_pod() {
 #[test]
 fn a_folder_for_logs_has_room_for_any_name() {
     let mut pod = pod(&json!({}));
-    assert_eq!(log_folder(&pod), "d_p_u");
+    assert_eq!(log_directory_name(&pod), "d_p_u");
     pod.metadata.namespace = Some("n".repeat(63));
     pod.metadata.name = Some("p".repeat(253));
-    let folder = log_folder(&pod);
-    assert_eq!(folder.len(), 255);
-    assert!(folder.starts_with("nnn") && folder.contains("_ppp") && folder.ends_with("p_u"), "{folder}");
+    let directory = log_directory_name(&pod);
+    assert_eq!(directory.len(), 255);
+    assert!(
+        directory.starts_with("nnn") && directory.contains("_ppp") && directory.ends_with("p_u"),
+        "{directory}"
+    );
 }

@@ -13,11 +13,11 @@ use super::{Outcome, join, words};
 
 const METHOD: &str = "/grpc.health.v1.Health/Check";
 /// The answer has a few bytes.
-const ANSWER_LIMIT: usize = 4 << 10;
+const MAX_RESPONSE_BYTES: usize = 4 << 10;
 /// gRPC's code for a method that a server does not have.
 const UNIMPLEMENTED: &str = "12";
 /// A service's state, by its number on the wire.
-const STATES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
+const SERVING_STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
 /// Asks once whether a service is well; an empty name asks about the server as a whole.
 pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) -> Outcome {
@@ -52,7 +52,7 @@ async fn ask(stream: TcpStream, address: &str, service: &str) -> Result<&'static
     let answer = async {
         let response = sender.send_request(request).await.map_err(|error| failed(&error))?;
         let (parts, body) = response.into_parts();
-        let body = Limited::new(body, ANSWER_LIMIT).collect().await.map_err(|error| failed(&error))?;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| failed(&error))?;
         // A server that refuses at once says so in the headers.
         let trailers = body.trailers().cloned().unwrap_or_default();
         let said = |name: &str| {
@@ -60,7 +60,7 @@ async fn ask(stream: TcpStream, address: &str, service: &str) -> Result<&'static
             value.and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned()
         };
         match said("grpc-status").as_str() {
-            "0" => state(&body.to_bytes()).ok_or_else(|| failed(&"an answer that is none")),
+            "0" => state(&body.to_bytes()).ok_or_else(|| failed(&"malformed response")),
             UNIMPLEMENTED => Err(format!(
                 "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
                 said("grpc-message")
@@ -100,8 +100,8 @@ fn request(service: &str) -> Bytes {
 /// From `HealthCheckResponse { status }`, in which the first state is not written.
 fn state(frame: &[u8]) -> Option<&'static str> {
     match frame.get(5..)? {
-        [] => Some(STATES[0]),
-        [0x08, number, ..] => STATES.get(usize::from(*number)).copied(),
+        [] => Some(SERVING_STATUSES[0]),
+        [0x08, number, ..] => SERVING_STATUSES.get(usize::from(*number)).copied(),
         _ => None,
     }
 }

@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use super::{Outcome, join, words};
 
 /// A response's body is read up to here, for the event.
-const BODY_LIMIT: usize = 10 << 10;
+const MAX_BODY_BYTES: usize = 10 << 10;
 /// Requests for one probe, including those for redirects.
 const MAX_REQUESTS: usize = 10;
 
@@ -212,7 +212,7 @@ async fn exchange(
         let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         // A container that is cut off while answering may not log that kindly; too long a body is cut off.
         let (mut frames, mut body) = (response.into_body(), Vec::new());
-        while body.len() < BODY_LIMIT {
+        while body.len() < MAX_BODY_BYTES {
             match frames.frame().await {
                 Some(Ok(frame)) => body.extend(frame.data_ref().into_iter().flatten()),
                 Some(Err(error)) => {
@@ -222,7 +222,7 @@ async fn exchange(
                 None => break,
             }
         }
-        body.truncate(BODY_LIMIT);
+        body.truncate(MAX_BODY_BYTES);
         Ok(Response { status, location, body })
     };
     tokio::pin!(answer);

@@ -10,9 +10,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, Probe as ProbeSpec};
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::{Counts, Outcome, Prober, Subject, Target, Verdict};
+use super::{Outcome, ProbeCounts, ProbeLabels, Prober, Target, Verdict};
 use crate::events::EventRecorder;
-use crate::lifecycle::{Container, Memory, Probe, Probed, RuntimePod, State};
+use crate::lifecycle::{Container, Probe, ProbeResults, RuntimePod, State, WorkerState};
 use crate::pod::{is_sidecar, spec};
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, Signals};
@@ -22,38 +22,38 @@ type Key = (String, Probe, String);
 
 /// What a prober has to tell; an untold older message is replaced.
 #[derive(Default)]
-struct News {
+struct ProbeUpdate {
     verdict: Option<Verdict>,
     outcome: Option<Outcome>,
 }
 
-type Board = Arc<Mutex<BTreeMap<Key, News>>>;
+type PendingUpdates = Arc<Mutex<BTreeMap<Key, ProbeUpdate>>>;
 
 /// Runs probes, and counts their results.
 pub(crate) struct ProbeManager {
     pub runtime: Arc<dyn Runtime>,
     pub events: EventRecorder,
     pub entropy: Entropy,
-    pub counts: Counts,
+    pub counts: ProbeCounts,
 }
 
 /// The probers of one pod.
-pub(crate) struct Probing {
+pub(crate) struct PodProbers {
     manager: Arc<ProbeManager>,
     signals: Arc<Signals>,
-    board: Board,
+    pending: PendingUpdates,
     tasks: JoinSet<()>,
     running: BTreeMap<Key, AbortHandle>,
     /// The first pass finds the containers that ran before this kubelet. Only their probes are spread out.
     is_first_pass: bool,
 }
 
-impl Probing {
+impl PodProbers {
     pub fn new(manager: Arc<ProbeManager>, signals: Arc<Signals>) -> Self {
         Self {
             manager,
             signals,
-            board: Board::default(),
+            pending: PendingUpdates::default(),
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
             is_first_pass: true,
@@ -63,7 +63,7 @@ impl Probing {
     /// Starts and stops probers as containers come and go.
     pub fn adjust(
         &mut self,
-        memory: &mut Memory,
+        memory: &mut WorkerState,
         pod: &Pod,
         runtime: &RuntimePod,
         pod_ips: &[String],
@@ -94,7 +94,7 @@ impl Probing {
         let ip = pod_ips.first().map_or("", String::as_str);
         for (key, probed) in wanted {
             if !self.running.contains_key(&key) {
-                let subject = Subject::new(pod, &probed.0.name, word(key.1));
+                let subject = ProbeLabels::new(pod, &probed.0.name, probe_type(key.1));
                 self.start(key, probed, ip, subject, now);
             }
         }
@@ -106,7 +106,7 @@ impl Probing {
         key: Key,
         (container, probe, found): (ContainerSpec, ProbeSpec, Container),
         ip: &str,
-        subject: Subject,
+        subject: ProbeLabels,
         now: Timestamp,
     ) {
         let since = found.started_at.unwrap_or(now);
@@ -119,13 +119,13 @@ impl Probing {
             jitter: if self.is_first_pass { self.manager.entropy.unit_f64() } else { 0.0 },
             counts: (self.manager.counts.clone(), subject),
         };
-        let (board, signals, own) = (self.board.clone(), self.signals.clone(), key.clone());
+        let (pending, signals, own) = (self.pending.clone(), self.signals.clone(), key.clone());
         let runtime = self.manager.runtime.clone();
         let tell = move |_, verdict: Option<Verdict>, outcome: Option<Outcome>| {
-            let mut board = board.lock().unwrap_or_else(PoisonError::into_inner);
-            let news = board.entry(own.clone()).or_default();
-            news.verdict = verdict.or(news.verdict);
-            news.outcome = outcome.or(news.outcome.take());
+            let mut pending = pending.lock().unwrap_or_else(PoisonError::into_inner);
+            let update = pending.entry(own.clone()).or_default();
+            update.verdict = verdict.or(update.verdict);
+            update.outcome = outcome.or(update.outcome.take());
             signals.raise(Signal::Probes);
         };
         let handle = self.tasks.spawn(async move { prober.run(runtime.as_ref(), tell).await });
@@ -138,9 +138,9 @@ impl Probing {
     }
 
     /// Takes in what probers found.
-    pub fn heed(&mut self, memory: &mut Memory, pod: &Pod) {
-        let news = std::mem::take(&mut *self.board.lock().unwrap_or_else(PoisonError::into_inner));
-        for ((name, kind, id), news) in news {
+    pub fn apply_results(&mut self, memory: &mut WorkerState, pod: &Pod) {
+        let update = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        for ((name, kind, id), update) in update {
             let Some(probed) = memory.containers.get_mut(&name).and_then(|memory| memory.probed.as_mut())
             else {
                 continue;
@@ -148,7 +148,7 @@ impl Probing {
             if probed.id != id {
                 continue;
             }
-            let event = match news.outcome {
+            let event = match update.outcome {
                 Some(Outcome::Failure(message)) => Some(("Unhealthy", format!("failed: {message}"))),
                 Some(Outcome::Warning(message)) => Some(("ProbeWarning", format!("warning: {message}"))),
                 Some(Outcome::Unknown(error)) => {
@@ -157,10 +157,10 @@ impl Probing {
                 Some(Outcome::Success) | None => None,
             };
             if let Some((reason, note)) = event {
-                let note = format!("{} probe {note}", word(kind));
+                let note = format!("{} probe {note}", probe_type(kind));
                 self.manager.events.container_event(pod, &name, EventType::Warning, reason, note);
             }
-            match (kind, news.verdict) {
+            match (kind, update.verdict) {
                 (_, None) | (Probe::Liveness, Some(Verdict::Good)) => {}
                 (Probe::Startup, Some(Verdict::Good)) => probed.started = true,
                 (Probe::Readiness, Some(verdict)) => probed.ready = verdict == Verdict::Good,
@@ -170,7 +170,7 @@ impl Probing {
     }
 }
 
-fn word(kind: Probe) -> &'static str {
+fn probe_type(kind: Probe) -> &'static str {
     match kind {
         Probe::Liveness => "Liveness",
         Probe::Readiness => "Readiness",
@@ -181,11 +181,11 @@ fn word(kind: Probe) -> &'static str {
 /// What is known of a container's probes. Of one that ran before this kubelet did, the API remembers the rest, so that a
 /// restart of the kubelet takes no pod out of its services.
 fn remember<'a>(
-    memory: &'a mut Memory,
+    memory: &'a mut WorkerState,
     pod: &Pod,
     container: &ContainerSpec,
     found: &Container,
-) -> &'a Probed {
+) -> &'a ProbeResults {
     let memory = memory.containers.entry(container.name.clone()).or_default();
     if memory.probed.as_ref().is_none_or(|probed| probed.id != found.id) {
         let status = pod.status.as_ref();
@@ -194,7 +194,7 @@ fn remember<'a>(
         let mut all = regular.into_iter().chain(init).flatten();
         let same = |id: &str| id.rsplit('/').next() == Some(found.id.as_str());
         let known = all.find(|known| known.container_id.as_deref().is_some_and(same));
-        memory.probed = Some(Probed {
+        memory.probed = Some(ProbeResults {
             id: found.id.clone(),
             started: container.startup_probe.is_none()
                 || known.is_some_and(|known| known.started == Some(true)),

@@ -1,10 +1,10 @@
 //! Probes of containers: how one is carried out. When, and what its outcome means, is in `run`.
 
-mod count;
 mod grpc;
 mod http;
 mod manager;
-mod run;
+mod metrics;
+mod prober;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use k8s_openapi::api::core::v1::{Container, Probe as ProbeSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::net::TcpStream;
 
-pub(crate) use count::{Counts, Subject};
 pub(crate) use http::{HttpTarget, http, reach};
-pub(crate) use manager::{ProbeManager, Probing};
-pub(crate) use run::{Prober, Verdict};
+pub(crate) use manager::{PodProbers, ProbeManager};
+pub(crate) use metrics::{ProbeCounts, ProbeLabels};
+pub(crate) use prober::{Prober, Verdict};
 
 use crate::runtime::Runtime;
 

@@ -15,9 +15,9 @@ use futures::stream::FuturesUnordered;
 use retry::Backoff;
 
 /// How long containerd has for the end of a command. Nothing tells when an output ends, so each further look is twice as late.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CHECK_INITIAL: Duration = Duration::from_secs(1);
 /// The longest pause between two looks.
-const LONGEST: Duration = Duration::from_secs(30);
+const CHECK_MAX: Duration = Duration::from_secs(30);
 
 /// Follows the commands in a container for as long as this is polled, or until the runtime has nothing more to tell.
 pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(), Error> {
@@ -43,7 +43,7 @@ pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(),
 /// Removes a command that has ended, once its outputs have.
 async fn remove(client: &cri::Client, exit: TaskExit) -> Result<(), Error> {
     let request = ProcessRequest { container_id: exit.container_id, exec_id: exit.id };
-    let mut backoff = Backoff::new(PATIENCE, LONGEST);
+    let mut backoff = Backoff::new(CHECK_INITIAL, CHECK_MAX);
     loop {
         backoff.wait().await;
         let process = client.process(request.clone()).await?.process.unwrap_or_default();

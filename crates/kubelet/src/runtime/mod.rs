@@ -34,9 +34,9 @@ pub(crate) const CONTAINER_NAME: &str = "io.kubernetes.container.name";
 const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
 const HASH: &str = "io.kubernetes.container.hash";
 /// A runtime that does not know a stream says so within this time.
-const REFUSAL: Duration = Duration::from_millis(200);
+const UNIMPLEMENTED_TIMEOUT: Duration = Duration::from_millis(200);
 /// Changes that wait to be looked at; beyond them the runtime waits.
-const WAITING: usize = 64;
+const EVENT_BUFFER: usize = 64;
 
 /// Something that may have changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -235,8 +235,8 @@ impl Runtime for cri::Client {
     }
 
     async fn memory_in_use(&self, id: &str) -> Result<u64, Error> {
-        let answer = self.container_stats(ContainerStatsRequest { container_id: id.to_owned() }).await?;
-        let memory = answer.stats.and_then(|stats| stats.memory).unwrap_or_default();
+        let response = self.container_stats(ContainerStatsRequest { container_id: id.to_owned() }).await?;
+        let memory = response.stats.and_then(|stats| stats.memory).unwrap_or_default();
         Ok(memory.working_set_bytes.map_or(0, |bytes| bytes.value))
     }
 
@@ -316,7 +316,7 @@ impl Runtime for cri::Client {
         tasks: &TaskTracker,
         stop: CancellationToken,
     ) -> Result<mpsc::Receiver<Changed>, Error> {
-        let (sender, receiver) = mpsc::channel(WAITING);
+        let (sender, receiver) = mpsc::channel(EVENT_BUFFER);
         let client = self.clone();
         match opened(async move { client.get_container_events().await }.boxed()).await {
             Ok(stream) => forward(tasks, stop, stream, sender, |_| Some(Changed::Other)),
@@ -347,8 +347,8 @@ type Opening<T> = BoxFuture<'static, Result<cri::Streaming<T>, Error>>;
 /// A stream that was not refused. Runtimes answer with their first event, for which nobody may wait: on a quiet node it
 /// can be hours away.
 async fn opened<T: Send + 'static>(mut stream: Opening<T>) -> Result<Opening<T>, Error> {
-    match tokio::time::timeout(REFUSAL, &mut stream).await {
-        Ok(answer) => answer.map(|stream| std::future::ready(Ok(stream)).boxed()),
+    match tokio::time::timeout(UNIMPLEMENTED_TIMEOUT, &mut stream).await {
+        Ok(response) => response.map(|stream| std::future::ready(Ok(stream)).boxed()),
         Err(_) => Ok(stream),
     }
 }
@@ -390,8 +390,8 @@ pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Err
     }
     for listed in runtime.containers(Some(uid)).await? {
         match runtime.container(&listed.id, false).await {
-            Ok(answer) => {
-                let status = answer.status.unwrap_or_default();
+            Ok(response) => {
+                let status = response.status.unwrap_or_default();
                 let message = termination_message::read(&status);
                 pod.containers.push(container(&status, &listed.pod_sandbox_id, message));
             }

@@ -6,9 +6,9 @@ use cri::messages::{ContentInfo, Ingest, ListIngestsRequest};
 use serde::Deserialize;
 
 /// What containerd notes at things that it fetched: the repository, under this and the registry's name.
-const SOURCE: &str = "containerd.io/distribution.source.";
+const SOURCE_LABEL_PREFIX: &str = "containerd.io/distribution.source.";
 /// The label of an image's manifest that others do not have: it names the image's configuration.
-const CONFIG: &str = "containerd.io/gc.ref.content.config";
+const CONFIG_LABEL: &str = "containerd.io/gc.ref.content.config";
 
 /// Bytes of an image's layers, as they are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,13 +75,13 @@ pub(crate) async fn of(client: &cri::Client, repository: &str) -> Result<Option<
     if ingests.is_empty() {
         return Ok(None);
     }
-    let source = format!("{SOURCE}{}", host(registry));
+    let source = format!("{SOURCE_LABEL_PREFIX}{}", host(registry));
     let found = client.list_content(vec![format!("labels.\"{source}\"")]).await?;
     let is_from_there = |info: &ContentInfo| {
         info.labels.get(&source).is_some_and(|paths| paths.split(',').any(|known| known == path))
     };
     for info in found {
-        if !info.labels.contains_key(CONFIG) || !is_from_there(&info) {
+        if !info.labels.contains_key(CONFIG_LABEL) || !is_from_there(&info) {
             continue;
         }
         let manifest = client.read_content(info.digest).await?;

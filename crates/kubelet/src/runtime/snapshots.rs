@@ -10,9 +10,9 @@ use cri::messages::{
 };
 
 /// What the name of the directory with images begins with in containerd; the snapshotter's name follows.
-const PLACE: &str = "io.containerd.snapshotter.v1.";
+const SNAPSHOTTER_PREFIX: &str = "io.containerd.snapshotter.v1.";
 /// Marks what the garbage collection must leave alone.
-const ROOT: &str = "containerd.io/gc.root";
+const GC_ROOT_LABEL: &str = "containerd.io/gc.root";
 
 /// The directories of an image, the first one hiding the others. `None` when the runtime is not containerd.
 pub(crate) async fn view(
@@ -22,17 +22,17 @@ pub(crate) async fn view(
 ) -> Result<Option<Vec<PathBuf>>, Error> {
     let Some(snapshotter) = snapshotter(client).await? else { return Ok(None) };
     let known = SnapshotMountsRequest { snapshotter: snapshotter.clone(), key: key.to_owned() };
-    let answer = match client.snapshot_mounts(known).await {
+    let response = match client.snapshot_mounts(known).await {
         Err(error) if error.is_not_found() => {
             let parent = chain(client, image).await?;
-            let labels = [(ROOT.to_owned(), "kubelet".to_owned())].into();
+            let labels = [(GC_ROOT_LABEL.to_owned(), "kubelet".to_owned())].into();
             client
                 .view_snapshot(ViewSnapshotRequest { snapshotter, key: key.to_owned(), parent, labels })
                 .await?
         }
         other => other?,
     };
-    layers(&answer.mounts).map(Some)
+    layers(&response.mounts).map(Some)
 }
 
 /// Removes a view, if there is one.
@@ -45,22 +45,23 @@ async fn snapshotter(client: &cri::Client) -> Result<Option<String>, Error> {
     let told = client.image_fs_info(ImageFsInfoRequest {}).await?;
     let place = told.image_filesystems.into_iter().next().and_then(|found| found.fs_id);
     let place = PathBuf::from(place.unwrap_or_default().mountpoint);
-    let name = place.file_name().and_then(|name| name.to_str()?.strip_prefix(PLACE));
+    let name = place.file_name().and_then(|name| name.to_str()?.strip_prefix(SNAPSHOTTER_PREFIX));
     Ok(name.map(str::to_owned))
 }
 
 /// The name of the snapshot that has all of an image's layers.
 async fn chain(client: &cri::Client, image: &str) -> Result<String, Error> {
     let spec = ImageSpec { image: image.to_owned(), ..ImageSpec::default() };
-    let answer = client.image_status(ImageStatusRequest { image: Some(spec), verbose: true }).await?;
-    let info = answer.info.get("info").and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
+    let response = client.image_status(ImageStatusRequest { image: Some(spec), verbose: true }).await?;
+    let info =
+        response.info.get("info").and_then(|text| serde_json::from_str::<serde_json::Value>(text).ok());
     let chain = info.and_then(|info| Some(info.get("chainID")?.as_str()?.to_owned()));
-    chain.ok_or_else(|| Error::NotFound(format!("layers of the image {image}")))
+    chain.ok_or_else(|| Error::NotFound(format!("layers of image {image}")))
 }
 
 fn layers(mounts: &[SnapshotMount]) -> Result<Vec<PathBuf>, Error> {
     let [mount] = mounts else {
-        return Err(Error::Unimplemented(format!("an image of {} mounts", mounts.len())));
+        return Err(Error::Unimplemented(format!("an image snapshot with {} mounts", mounts.len())));
     };
     let lower = mount.options.iter().find_map(|option| option.strip_prefix("lowerdir="));
     match (mount.r#type.as_str(), lower) {

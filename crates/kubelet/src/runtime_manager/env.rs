@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Service};
 
 use super::Start;
 use crate::node_info::NodeInfo;
-use crate::object_cache::{FIRST_READ, Known, Mentioned, Objects, mentioned};
+use crate::object_cache::{CACHE_SYNC_TIMEOUT, Cached, ObjectCache, ObjectRef, mentioned};
 use crate::paths::Paths;
 use crate::pod::{is_mirror, namespace, uid};
 use crate::podspec::{ConfigError, EnvSources, environment};
@@ -17,7 +17,7 @@ use crate::volumes;
 
 /// Reads the sources of environment variables.
 pub(crate) struct EnvResolver {
-    pub objects: Arc<Objects>,
+    pub objects: Arc<ObjectCache>,
     pub services: Informer<Service>,
     pub node: Arc<NodeInfo>,
     pub paths: Paths,
@@ -61,20 +61,21 @@ impl EnvResolver {
         let mut secrets: BTreeMap<String, Arc<Secret>> = BTreeMap::new();
         for found in of_environment(pod, container) {
             match &found {
-                Mentioned::ConfigMap(name) => match self.objects.config_map(place, name).await {
-                    Known::Found(object) => drop(config_maps.insert(name.clone(), object)),
-                    Known::Missing => {}
-                    Known::Unread => return Err(EnvError::Unread(format!("configmap {name:?}"))),
+                ObjectRef::ConfigMap(name) => match self.objects.config_map(place, name).await {
+                    Cached::Found(object) => drop(config_maps.insert(name.clone(), object)),
+                    Cached::Missing => {}
+                    Cached::Unread => return Err(EnvError::Unread(format!("configmap {name:?}"))),
                 },
-                Mentioned::Secret(name) => match self.objects.secret(place, name).await {
-                    Known::Found(object) => drop(secrets.insert(name.clone(), object)),
-                    Known::Missing => {}
-                    Known::Unread => return Err(EnvError::Unread(format!("secret {name:?}"))),
+                ObjectRef::Secret(name) => match self.objects.secret(place, name).await {
+                    Cached::Found(object) => drop(secrets.insert(name.clone(), object)),
+                    Cached::Missing => {}
+                    Cached::Unread => return Err(EnvError::Unread(format!("secret {name:?}"))),
                 },
             }
         }
         // A static pod does without: it may be what serves the API.
-        if !is_mirror(pod) && tokio::time::timeout(FIRST_READ, self.services.synced()).await.is_err() {
+        if !is_mirror(pod) && tokio::time::timeout(CACHE_SYNC_TIMEOUT, self.services.synced()).await.is_err()
+        {
             return Err(EnvError::Unread("services".to_owned()));
         }
         let services: Vec<Arc<Service>> = self.services.list();
@@ -93,8 +94,8 @@ impl EnvResolver {
 
     /// The environment of a container that is or was, from the runtime's own records.
     async fn previous_env(&self, id: &str) -> Option<Vec<(String, String)>> {
-        let answer = self.runtime.container(id, true).await.ok()?;
-        let info: serde_json::Value = serde_json::from_str(answer.info.get("info")?).ok()?;
+        let response = self.runtime.container(id, true).await.ok()?;
+        let info: serde_json::Value = serde_json::from_str(response.info.get("info")?).ok()?;
         let envs = info.get("config")?.get("envs")?.as_array()?;
         let pair = |entry: &serde_json::Value| {
             let key = entry.get("key")?.as_str()?.to_owned();
@@ -105,7 +106,7 @@ impl EnvResolver {
 }
 
 /// What one container's environment mentions: the whole pod's mentions, were it the pod's only container.
-fn of_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<Mentioned> {
+fn of_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<ObjectRef> {
     let alone =
         k8s_openapi::api::core::v1::PodSpec { containers: vec![container.clone()], ..Default::default() };
     mentioned(&Pod { metadata: pod.metadata.clone(), spec: Some(alone), status: None })

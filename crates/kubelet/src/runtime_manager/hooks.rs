@@ -21,12 +21,12 @@ pub(crate) async fn run(
         let cmd = exec.command.clone().unwrap_or_default();
         let timeout = i64::try_from(limit.as_secs().max(1)).unwrap_or(i64::MAX);
         let request = ExecSyncRequest { container_id: container_id.to_owned(), cmd: cmd.clone(), timeout };
-        let answer = runtime.exec(request).await.map_err(|error| error.to_string())?;
-        if answer.exit_code == 0 {
+        let response = runtime.exec(request).await.map_err(|error| error.to_string())?;
+        if response.exit_code == 0 {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&answer.stderr).into_owned();
-        return Err(format!("command '{}' exited with {}: {said}", cmd.join(" "), answer.exit_code));
+        let said = String::from_utf8_lossy(&response.stderr).into_owned();
+        return Err(format!("command '{}' exited with {}: {said}", cmd.join(" "), response.exit_code));
     }
     if let Some(get) = &hook.http_get {
         let port = port_number(container, &get.port)?;

@@ -12,7 +12,7 @@ use crate::podspec::stop_signal::{self, StopSignal};
 use crate::runtime::Runtime;
 
 /// Seconds that a container gets after its hook used up its time.
-const LEAST_SECONDS: i64 = 2;
+const MIN_STOP_SECONDS: i64 = 2;
 /// What a container's end is told.
 pub(crate) struct Kill {
     pub name: String,
@@ -36,7 +36,7 @@ impl RuntimeManager {
         let left = grace.saturating_sub(begun.elapsed());
         // The runtime counts whole seconds: what is left of one is one.
         let whole = i64::try_from(left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
-        let seconds = whole.max(LEAST_SECONDS.min(i64::try_from(grace.as_secs()).unwrap_or(i64::MAX)));
+        let seconds = whole.max(MIN_STOP_SECONDS.min(i64::try_from(grace.as_secs()).unwrap_or(i64::MAX)));
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));
         stop(self.runtime.as_ref(), id, signal, seconds).await.map_err(|error| error.to_string())
     }
@@ -50,13 +50,13 @@ impl RuntimeManager {
         let run = hooks::run(self.runtime.as_ref(), &container, &kill.id, pod_ip, hook, kill.grace);
         match tokio::time::timeout(kill.grace, run).await {
             Ok(Ok(())) => {}
-            Ok(Err(words)) => {
-                tracing::info!(container = kill.name, words, "the hook before the end failed");
+            Ok(Err(detail)) => {
+                tracing::warn!(container = kill.name, detail, "preStop hook failed");
                 let note = "PreStopHook failed";
                 self.events.container_event(pod, &kill.name, EventType::Warning, "FailedPreStopHook", note);
             }
             Err(_) => {
-                tracing::info!(container = kill.name, "the hook before the end took all of the grace period")
+                tracing::warn!(container = kill.name, "preStop hook did not complete within the grace period")
             }
         }
     }

@@ -18,10 +18,10 @@ use cri::messages::{PodSandboxConfig, RunPodSandboxRequest};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cgroups::CgroupManager;
-use crate::devices::Devices;
+use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
-use crate::images::Images;
+use crate::images::ImageManager;
 use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
 use crate::lifecycle::Container as Found;
 use crate::log_rotation;
@@ -50,9 +50,9 @@ pub(crate) struct RuntimeManager {
     pub classes: Arc<RuntimeClassManager>,
     pub isolation: IsolationResolver,
     pub env: EnvResolver,
-    pub images: Arc<Images>,
+    pub images: Arc<ImageManager>,
     pub volumes: Arc<VolumeManager>,
-    pub devices: Arc<Devices>,
+    pub devices: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
     pub network_gate: Option<Arc<dyn NetworkGate>>,
     /// The resolver configuration that pods inherit.

@@ -8,7 +8,7 @@ use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::{Kill, RuntimeManager, StartGuard, hooks};
-use crate::images::Wanted;
+use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::log_links;
 use crate::pod::find_container;
@@ -54,7 +54,7 @@ impl RuntimeManager {
         let log_dir = self.paths.log_dir(pod);
         let mut sandbox = self.sandbox_config(pod, 0);
         let by_runtime = self.volumes.provide_images(pod, container, &sandbox).await?;
-        let image = self.images.ensure(pod, &Wanted::of(container), &sandbox).await?;
+        let image = self.images.ensure(pod, &ImageRequest::of(container), &sandbox).await?;
         let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
         let isolation = self.isolation.resolve(pod, Some(container)).await;
         let isolation = isolation.map_err(|error| config_error(ConfigError(error.to_string())))?;
@@ -62,8 +62,8 @@ impl RuntimeManager {
         stop_signal::validate(container).map_err(config_error)?;
         check_user(pod, container, &image).map_err(config_error)?;
         let env = self.env.container_env(pod, container, start).await.map_err(config_error)?;
-        let equipment = self.devices.equipment(pod, &container.name).await.map_err(config_error)?;
-        let env = equipment.environment(env);
+        let run_options = self.devices.run_options(pod, &container.name).await.map_err(config_error)?;
+        let env = run_options.environment(env);
         let parts = MountParts {
             env: &env,
             pod_ips: &start.pod_ips,
@@ -84,7 +84,7 @@ impl RuntimeManager {
         let (image_ref, restart_count) = (image.id.clone(), start.attempt);
         let parts = ContainerParts { env: &env, mounts, image_ref, restart_count, target };
         let mut config = container_config(pod, container, parts, &self.node.cluster, &self.node.resources);
-        equipment.add_to(&mut config);
+        run_options.add_to(&mut config);
         self.add_claimed_devices(pod, container, &mut config).await.map_err(config_error)?;
         isolation.apply_to_container(&mut config);
         default_user(&mut config, &image);
@@ -123,7 +123,7 @@ impl RuntimeManager {
         if let Some(links) = self.paths.links_dir()
             && let Err(error) = log_links::link(&links, pod, &container.name, &id, log)
         {
-            tracing::warn!(%error, log = %log.display(), "collectors of logs will not find this one");
+            tracing::warn!(%error, log = %log.display(), "failed to create the container log link");
         }
         self.run_post_start_hook(pod, container, &id, start).await
     }
@@ -157,7 +157,7 @@ impl RuntimeManager {
         let pod_ip = start.pod_ips.first().map(String::as_str).unwrap_or_default();
         let result =
             hooks::run(self.runtime.as_ref(), container, id, pod_ip, hook, Duration::from_secs(600)).await;
-        let Err(words) = result else { return Ok(()) };
+        let Err(detail) = result else { return Ok(()) };
         // Its words may hold secrets; they are in the container's status.
         let note = "PostStartHook failed";
         self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
@@ -169,7 +169,7 @@ impl RuntimeManager {
             again: false,
         };
         self.kill(pod, &end, pod_ip).await.map_err(|error| Waiting::new("PostStartHookError", error))?;
-        Err(Waiting::new("PostStartHookError", words))
+        Err(Waiting::new("PostStartHookError", detail))
     }
 
     /// Tells the user if the signal of a new container depends on the runtime, and the runtime does not confirm it.

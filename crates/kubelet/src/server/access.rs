@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use component::reviews::{self, Wanted};
+use component::reviews::{self, StreamTarget};
 use http::{HeaderMap, Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
@@ -16,50 +16,50 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 /// How long answers hold: whose a token is, that somebody may, that he may not.
-const KNOWN: Duration = Duration::from_secs(120);
-const ALLOWED: Duration = Duration::from_secs(300);
-const REFUSED: Duration = Duration::from_secs(30);
+const AUTHENTICATED_TTL: Duration = Duration::from_secs(120);
+const ALLOWED_TTL: Duration = Duration::from_secs(300);
+const DENIED_TTL: Duration = Duration::from_secs(30);
 /// The most answers of each kind that are remembered.
-const REMEMBERED: usize = 1024;
+const MAX_CACHE_ENTRIES: usize = 1024;
 /// How long the API server may take.
-const REVIEW: Duration = Duration::from_secs(10);
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
-type Refusal = (StatusCode, String);
+type ErrorResponse = (StatusCode, String);
 
 /// Decides who may ask.
-pub(crate) struct Access {
+pub(crate) struct Authorizer {
     client: kube::Client,
     node: String,
     /// Names of clients that may ask anything.
     trusted: Vec<String>,
-    owners: Remembered<Option<UserInfo>>,
-    verdicts: Remembered<bool>,
+    owners: TtlCache<Option<UserInfo>>,
+    verdicts: TtlCache<bool>,
 }
 
 /// Answers that hold until a time.
-struct Remembered<T>(Mutex<BTreeMap<String, (Instant, T)>>);
+struct TtlCache<T>(Mutex<BTreeMap<String, (Instant, T)>>);
 
-impl<T: Clone> Remembered<T> {
+impl<T: Clone> TtlCache<T> {
     fn get(&self, key: &str) -> Option<T> {
         let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(key).filter(|(until, _)| *until > Instant::now()).map(|(_, answer)| answer.clone())
+        known.get(key).filter(|(until, _)| *until > Instant::now()).map(|(_, response)| response.clone())
     }
 
-    fn put(&self, key: String, answer: T, holds: Duration) {
+    fn put(&self, key: String, response: T, holds: Duration) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.len() >= REMEMBERED {
+        if known.len() >= MAX_CACHE_ENTRIES {
             known.retain(|_, (until, _)| *until > Instant::now());
         }
-        if known.len() >= REMEMBERED {
+        if known.len() >= MAX_CACHE_ENTRIES {
             known.clear();
         }
-        known.insert(key, (Instant::now() + holds, answer));
+        known.insert(key, (Instant::now() + holds, response));
     }
 }
 
-impl Access {
+impl Authorizer {
     pub fn new(client: kube::Client, node: &str, trusted: Vec<String>) -> Self {
-        let (owners, verdicts) = (Remembered(Mutex::default()), Remembered(Mutex::default()));
+        let (owners, verdicts) = (TtlCache(Mutex::default()), TtlCache(Mutex::default()));
         Self { client, node: node.to_owned(), trusted, owners, verdicts }
     }
 
@@ -70,7 +70,7 @@ impl Access {
         headers: &HeaderMap,
         method: &Method,
         path: &[&str],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), ErrorResponse> {
         let user = match certified {
             Some(user) => user.clone(),
             None => self.owner(headers).await?,
@@ -82,23 +82,23 @@ impl Access {
         let (verb, subresources) = (verb(method), subresources(path));
         for subresource in subresources {
             if self.may(&user, verb, subresource).await.map_err(|error| {
-                tracing::warn!(%error, "the API server could not be asked who may ask this kubelet");
-                let words = format!(
+                tracing::warn!(%error, "SubjectAccessReview failed");
+                let detail = format!(
                     "Authorization error (user={name}, verb={verb}, resource=nodes, subresource={subresource})"
                 );
-                (StatusCode::INTERNAL_SERVER_ERROR, words)
+                (StatusCode::INTERNAL_SERVER_ERROR, detail)
             })? {
                 return Ok(());
             }
         }
-        let words = format!(
+        let detail = format!(
             "Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{}])",
             subresources.join(" ")
         );
-        Err((StatusCode::FORBIDDEN, words))
+        Err((StatusCode::FORBIDDEN, detail))
     }
 
-    async fn owner(&self, headers: &HeaderMap) -> Result<UserInfo, Refusal> {
+    async fn owner(&self, headers: &HeaderMap) -> Result<UserInfo, ErrorResponse> {
         let nobody = || (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned());
         let header = headers.get(http::header::AUTHORIZATION).and_then(|header| header.to_str().ok());
         let (scheme, token) = header.and_then(|header| header.split_once(' ')).ok_or_else(nobody)?;
@@ -109,16 +109,16 @@ impl Access {
         if let Some(known) = self.owners.get(&key) {
             return known.ok_or_else(nobody);
         }
-        let asked = tokio::time::timeout(REVIEW, reviews::whose(&self.client, token.trim())).await;
+        let asked = tokio::time::timeout(REVIEW_TIMEOUT, reviews::whose(&self.client, token.trim())).await;
         let found = match asked {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the API server could not be asked whose a token is");
+                tracing::warn!(%error, "TokenReview failed");
                 return Err(nobody());
             }
             Err(_) => return Err(nobody()),
         };
-        self.owners.put(key, found.clone(), if found.is_some() { KNOWN } else { REFUSED });
+        self.owners.put(key, found.clone(), if found.is_some() { AUTHENTICATED_TTL } else { DENIED_TTL });
         found.ok_or_else(nobody)
     }
 
@@ -128,7 +128,7 @@ impl Access {
         if let Some(known) = self.verdicts.get(&key) {
             return Ok(known);
         }
-        let wanted = Wanted::Resource(Box::new(ResourceAttributes {
+        let wanted = StreamTarget::Resource(Box::new(ResourceAttributes {
             verb: Some(verb.to_owned()),
             version: Some("v1".to_owned()),
             resource: Some("nodes".to_owned()),
@@ -136,9 +136,10 @@ impl Access {
             name: Some(self.node.clone()),
             ..ResourceAttributes::default()
         }));
-        let asked = tokio::time::timeout(REVIEW, reviews::may(&self.client, user, wanted)).await;
-        let allowed = asked.map_err(|_| "no answer".to_owned())?.map_err(|error| error.to_string())?;
-        self.verdicts.put(key, allowed, if allowed { ALLOWED } else { REFUSED });
+        let asked = tokio::time::timeout(REVIEW_TIMEOUT, reviews::may(&self.client, user, wanted)).await;
+        let allowed =
+            asked.map_err(|_| crate::api::TIMED_OUT.to_owned())?.map_err(|error| error.to_string())?;
+        self.verdicts.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
         Ok(allowed)
     }
 }
@@ -191,14 +192,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn answers_hold_for_a_while_and_are_not_many() {
-        let known = Remembered(Mutex::default());
+        let known = TtlCache(Mutex::default());
         known.put("a".to_owned(), true, Duration::from_secs(1));
         assert_eq!(known.get("a"), Some(true));
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!(known.get("a"), None);
-        for number in 0..3 * REMEMBERED {
-            known.put(number.to_string(), true, ALLOWED);
+        for number in 0..3 * MAX_CACHE_ENTRIES {
+            known.put(number.to_string(), true, ALLOWED_TTL);
         }
-        assert!(known.0.lock().expect("no panic").len() <= REMEMBERED);
+        assert!(known.0.lock().expect("no panic").len() <= MAX_CACHE_ENTRIES);
     }
 }

@@ -2,24 +2,24 @@
 
 use host::system::Disk;
 
-use super::Source;
+use super::ServerState;
 use crate::lifecycle::State;
 use crate::metrics::{Kind, Page, seconds};
 use crate::pod::spec;
 use crate::stats::{Disks, StatsError, is_external};
 
 /// The page.
-pub(super) async fn page(source: &Source) -> Result<String, StatsError> {
+pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
     let mut page = Page::default();
     page.family(
         "kubernetes_build_info",
         Kind::Gauge,
         "[BETA] A metric with a constant '1' value labeled by version.",
     )
-    .add(&[("git_version", &source.version)], 1, None);
+    .add(&[("git_version", &source.version)], 1.0, None);
     page.family("kubelet_node_name", Kind::Gauge, "[ALPHA] The node's name. The count is always 1.").add(
         &[("node", source.stats.node())],
-        1,
+        1.0,
         None,
     );
     running(source, &mut page);
@@ -33,7 +33,7 @@ pub(super) async fn page(source: &Source) -> Result<String, StatsError> {
     .add(&[], seconds(process.cpu), None);
     page.family("process_resident_memory_bytes", Kind::Gauge, "Resident memory size in bytes.").add(
         &[],
-        process.resident,
+        process.resident as f64,
         None,
     );
     let mut pods = source.pods.list().into_iter();
@@ -47,12 +47,12 @@ pub(super) async fn page(source: &Source) -> Result<String, StatsError> {
     Ok(page.text())
 }
 
-fn running(source: &Source, page: &mut Page) {
+fn running(source: &ServerState, page: &mut Page) {
     let seen = source.workers.all_observed();
     let pods = seen.iter().filter(|pod| pod.active().is_some()).count();
     page.family("kubelet_running_pods", Kind::Gauge, "[BETA] Number of pods that have a running pod sandbox")
-        .add(&[], pods, None);
-    let mut family = page.family(
+        .add(&[], pods as f64, None);
+    let family = page.family(
         "kubelet_running_containers",
         Kind::Gauge,
         "[BETA] Number of containers currently running",
@@ -66,7 +66,7 @@ fn running(source: &Source, page: &mut Page) {
         let containers = seen.iter().flat_map(|pod| &pod.containers);
         let count = containers.filter(|container| container.state == state).count();
         if count > 0 {
-            family.add(&[("container_state", word)], count, None);
+            family.add(&[("container_state", word)], count as f64, None);
         }
     }
 }
@@ -86,10 +86,10 @@ const VOLUMES: [Series; 5] = [
 ];
 
 /// What volumes with a claim hold.
-fn volumes(source: &Source, disks: &Disks, page: &mut Page) {
+fn volumes(source: &ServerState, disks: &Disks, page: &mut Page) {
     let pods = source.pods.list();
     for (name, help, value) in VOLUMES {
-        let mut family = page.family(name, Kind::Gauge, help);
+        let family = page.family(name, Kind::Gauge, help);
         // Pods can share a PVC, and a series may appear only once.
         let mut reported = std::collections::BTreeSet::new();
         for pod in &pods {
@@ -99,7 +99,7 @@ fn volumes(source: &Source, disks: &Disks, page: &mut Page) {
                 let labels =
                     [("namespace", crate::pod::namespace(pod)), ("persistentvolumeclaim", claim.as_str())];
                 if reported.insert(labels) {
-                    family.add(&labels, value(&volume.disk, volume.used.bytes), None);
+                    family.add(&labels, value(&volume.disk, volume.used.bytes) as f64, None);
                 }
             }
         }

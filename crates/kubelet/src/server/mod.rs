@@ -34,29 +34,29 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use transport::accept::ConnectionLimit;
 
-use self::access::Access;
+use self::access::Authorizer;
 use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
-use crate::eviction::Evictions;
-use crate::log_reader::{self, Options, Subject};
+use crate::eviction::EvictionCounts;
+use crate::log_reader::{self, LogOptions, LogSource};
 use crate::pod::find_container;
-use crate::probes::Counts;
+use crate::probes::ProbeCounts;
 use crate::runtime::Runtime;
 use crate::stats::Stats;
-use crate::worker_registry::Workers;
+use crate::worker_registry::WorkerRegistry;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Connections at a time; more wait.
-const CONNECTIONS: usize = 256;
+const MAX_CONNECTIONS: usize = 256;
 /// How long a client may take to introduce itself.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why there is no server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
     /// The address cannot be listened at.
-    #[error("cannot listen at {address}: {source}")]
+    #[error("failed to listen on {address}")]
     Listen {
         /// Where.
         address: SocketAddr,
@@ -64,25 +64,25 @@ pub enum ServerError {
         source: io::Error,
     },
     /// The certificates or the key cannot be used.
-    #[error("the kubelet's certificates: {0}")]
+    #[error("invalid kubelet TLS configuration: {0}")]
     Tls(String),
 }
 
 /// What requests are answered from.
 #[derive(Clone)]
-pub(crate) struct Source {
+pub(crate) struct ServerState {
     pub context: Context,
     pub pods: Informer<Pod>,
-    pub workers: Workers,
-    pub access: Arc<Access>,
+    pub workers: WorkerRegistry,
+    pub access: Arc<Authorizer>,
     pub endpoints: EnabledEndpoints,
     pub runtime: Arc<dyn Runtime>,
     pub streams: Arc<Semaphore>,
     pub stats: Arc<Stats>,
     /// When the kubelet last looked at its machine.
     pub beats: watch::Receiver<tokio::time::Instant>,
-    pub probed: Counts,
-    pub evictions: Evictions,
+    pub probed: ProbeCounts,
+    pub evictions: EvictionCounts,
     pub version: String,
     /// What the kubelet was told, as `/configz` shows it.
     pub config: Arc<serde_json::Value>,
@@ -134,8 +134,8 @@ fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
 }
 
 /// Serves until shutdown.
-pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: Source) {
-    let limit = ConnectionLimit::new(CONNECTIONS);
+pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: ServerState) {
+    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, _, permit) = limit.accept(&listener).await;
         let serving = connection(stream, acceptor.get(), source.clone());
@@ -146,11 +146,11 @@ pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor
     }
 }
 
-async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: Source) {
-    let stream = match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
+async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: ServerState) {
+    let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return tracing::debug!(%error, "a client could not be understood"),
-        Err(_) => return tracing::debug!("a client did not introduce itself in time"),
+        Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
+        Err(_) => return tracing::debug!("TLS handshake timed out"),
     };
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let client = certificate.map(|certificate| Arc::new(component::clients::holder(certificate)));
@@ -159,19 +159,19 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, source: Source) {
         async move { Ok::<_, std::convert::Infallible>(answer(&source, client.as_deref(), request).await) }
     });
     let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
     builder.http2().timer(TokioTimer::new());
     if let Err(error) = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "a connection broke");
+        tracing::debug!(%error, "connection closed with an error");
     }
 }
 
-fn text(status: StatusCode, words: impl Into<String>) -> Response<Body> {
-    let mut words = words.into();
+fn text(status: StatusCode, detail: impl Into<String>) -> Response<Body> {
+    let mut detail = detail.into();
     if status != StatusCode::OK {
-        words.push('\n');
+        detail.push('\n');
     }
-    let body = Full::new(Bytes::from(words)).map_err(|never| match never {}).boxed_unsync();
+    let body = Full::new(Bytes::from(detail)).map_err(|never| match never {}).boxed_unsync();
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let plain = http::HeaderValue::from_static("text/plain; charset=utf-8");
@@ -180,19 +180,23 @@ fn text(status: StatusCode, words: impl Into<String>) -> Response<Body> {
 }
 
 /// Answers one request of whoever has this certificate.
-async fn answer(source: &Source, client: Option<&UserInfo>, request: Request<Incoming>) -> Response<Body> {
+async fn answer(
+    source: &ServerState,
+    client: Option<&UserInfo>,
+    request: Request<Incoming>,
+) -> Response<Body> {
     let path = request.uri().path().trim_matches('/');
     let path: Vec<_> = path.split('/').map(log_reader::percent_decode).collect();
     let path: Vec<_> = path.iter().map(String::as_str).collect();
-    if let Err((status, words)) =
+    if let Err((status, detail)) =
         source.access.check(client, request.headers(), request.method(), &path).await
     {
-        return text(status, words);
+        return text(status, detail);
     }
     if let Some(message) = source.endpoints.disabled_message(&path) {
         return text(StatusCode::METHOD_NOT_ALLOWED, message);
     }
-    if let Some(wanted) = streams::Wanted::of(&path) {
+    if let Some(wanted) = streams::StreamTarget::of(&path) {
         return streams::serve(source, wanted, request).await;
     }
     let query = request.uri().query().unwrap_or_default();
@@ -201,20 +205,20 @@ async fn answer(source: &Source, client: Option<&UserInfo>, request: Request<Inc
         return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed");
     }
     let answer = pages::answer(source, &page, query).await;
-    answer.unwrap_or_else(|(status, words)| text(status, words))
+    answer.unwrap_or_else(|(status, detail)| text(status, detail))
 }
 
-type Refusal = (StatusCode, String);
+type ErrorResponse = (StatusCode, String);
 
 fn log(
-    source: &Source,
+    source: &ServerState,
     namespace: &str,
     pod: &str,
     container: &str,
     query: &str,
-) -> Result<Response<Body>, Refusal> {
-    let bad = |words: String| (StatusCode::BAD_REQUEST, words);
-    let options = Options::parse(query, source.context.clock.now()).map_err(bad)?;
+) -> Result<Response<Body>, ErrorResponse> {
+    let bad = |detail: String| (StatusCode::BAD_REQUEST, detail);
+    let options = LogOptions::parse(query, source.context.clock.now()).map_err(bad)?;
     let found = source.pods.get(&ObjectKey::new(namespace, pod));
     let found = found.ok_or_else(|| (StatusCode::NOT_FOUND, format!("pod {pod:?} does not exist")))?;
     if find_container(&found, container).is_none() {
@@ -226,10 +230,10 @@ fn log(
     source.context.tasks.spawn(async move {
         let sending = log_reader::send(&path, &options, subject, &sender);
         if let Some(Err(error)) = shutdown.run_until_cancelled(sending).await {
-            let words = format!("failed to read the log: {error}");
+            let detail = format!("failed to read the log: {error}");
             // The client sees an answer that breaks off, and not one that looks whole.
-            if sender.send(Err(io::Error::other(words))).await.is_err() {
-                tracing::debug!(%error, "a log could not be read, and nobody waits for it");
+            if sender.send(Err(io::Error::other(detail))).await.is_err() {
+                tracing::debug!(%error, "failed to read a container log after the client disconnected");
             }
         }
     });
@@ -244,20 +248,20 @@ fn log(
 
 /// The file to read, and whose it is.
 fn subject(
-    source: &Source,
+    source: &ServerState,
     pod: &Pod,
     container: &str,
     previous: bool,
-) -> Result<(PathBuf, Subject), String> {
+) -> Result<(PathBuf, LogSource), String> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let waiting = || {
         let reason = waiting_reason(pod, container).unwrap_or_else(|| "ContainerCreating".to_owned());
-        let words = match reason.as_str() {
+        let detail = match reason.as_str() {
             "ErrImagePull" => "image can't be pulled",
             "ImagePullBackOff" => "trying and failing to pull image",
             other => other,
         };
-        format!("container {container:?} in pod {name:?} is waiting to start: {words}")
+        format!("container {container:?} in pod {name:?} is waiting to start: {detail}")
     };
     let observed = source.workers.observed(pod).ok_or_else(waiting)?;
     let seen = observed.borrow().clone();
@@ -276,7 +280,7 @@ fn subject(
     if found.log_path.is_empty() {
         return Err(format!("failed to get log path for container {container:?} in pod {name:?}"));
     }
-    Ok((PathBuf::from(&found.log_path), Subject { id: found.id.clone(), observed }))
+    Ok((PathBuf::from(&found.log_path), LogSource { id: found.id.clone(), observed }))
 }
 
 fn status<'a>(pod: &'a Pod, container: &str) -> Option<&'a ContainerStatus> {

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
-use super::{Body, Refusal, Source, kubelet_metrics, text};
+use super::{Body, ErrorResponse, ServerState, kubelet_metrics, text};
 use crate::metrics::Page as Metrics;
 use crate::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::stats::StatsError;
@@ -24,9 +24,9 @@ use crate::stats::summary::summary;
 /// Logs of the node itself.
 const NODE_LOGS: &str = "/var/log";
 /// A kubelet that has not looked at its machine for so long hangs.
-const SILENCE: Duration = Duration::from_secs(300);
+const SYNC_LOOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// What `/healthz` is made of.
-const PARTS: [&str; 3] = ["ping", "log", "syncloop"];
+const HEALTH_CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
 /// Something that can be asked for.
 pub(super) enum Page<'a> {
@@ -56,7 +56,7 @@ impl<'a> Page<'a> {
         };
         Some(match path {
             ["healthz"] => Page::Health(None),
-            ["healthz", part] if PARTS.contains(part) => Page::Health(Some(part)),
+            ["healthz", part] if HEALTH_CHECKS.contains(part) => Page::Health(Some(part)),
             ["pods"] => Page::Pods,
             ["runningpods"] => Page::Running,
             ["stats", "summary"] => Page::Summary,
@@ -72,7 +72,11 @@ impl<'a> Page<'a> {
 }
 
 /// Answers.
-pub(super) async fn answer(source: &Source, page: &Page<'_>, query: &str) -> Result<Response<Body>, Refusal> {
+pub(super) async fn answer(
+    source: &ServerState,
+    page: &Page<'_>,
+    query: &str,
+) -> Result<Response<Body>, ErrorResponse> {
     let asks = |wanted: &str| query.split('&').any(|pair| pair == wanted);
     match page {
         Page::Log([namespace, pod, container]) => super::log(source, namespace, pod, container, query),
@@ -85,13 +89,13 @@ pub(super) async fn answer(source: &Source, page: &Page<'_>, query: &str) -> Res
         Page::Summary => stats(source, asks("only_cpu_and_memory=true")).await,
         Page::Own => Ok(prometheus(kubelet_metrics::page(source).await.map_err(broken)?)),
         Page::Resource => {
-            let looks = source.stats.looks().await.map_err(broken)?;
-            Ok(prometheus(resource(&looks.now)))
+            let samples = source.stats.samples().await.map_err(broken)?;
+            Ok(prometheus(resource(&samples.now)))
         }
         Page::Cadvisor => {
-            let looks = source.stats.looks().await.map_err(broken)?;
+            let samples = source.stats.samples().await.map_err(broken)?;
             let cpus = host::system::machine().map_err(|error| broken(error.into()))?.cpus;
-            Ok(prometheus(cadvisor(&looks.now, cpus)))
+            Ok(prometheus(cadvisor(&samples.now, cpus)))
         }
         Page::Probes => {
             let mut page = Metrics::default();
@@ -103,14 +107,15 @@ pub(super) async fn answer(source: &Source, page: &Page<'_>, query: &str) -> Res
     }
 }
 
-fn broken(error: StatsError) -> Refusal {
+fn broken(error: StatsError) -> ErrorResponse {
     (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
 /// That somebody answers is all that can be said of most parts.
 fn health(part: Option<&str>, verbose: bool, silence: Duration) -> Response<Body> {
-    let wanted: Vec<_> = PARTS.into_iter().filter(|name| part.is_none_or(|part| part == *name)).collect();
-    let is_well = |name: &str| name != "syncloop" || silence < SILENCE;
+    let wanted: Vec<_> =
+        HEALTH_CHECKS.into_iter().filter(|name| part.is_none_or(|part| part == *name)).collect();
+    let is_well = |name: &str| name != "syncloop" || silence < SYNC_LOOP_TIMEOUT;
     let well = wanted.iter().all(|name| is_well(name));
     if well && !verbose {
         return text(StatusCode::OK, "ok");
@@ -131,7 +136,7 @@ fn pod_list(items: impl serde::Serialize) -> Value {
 }
 
 /// Pods with containers that run, as the runtime has them: the API may know them by now or no longer.
-async fn running(source: &Source) -> Result<Response<Body>, Refusal> {
+async fn running(source: &ServerState) -> Result<Response<Body>, ErrorResponse> {
     let containers = source.runtime.containers(None).await;
     let containers = containers.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let mut pods = std::collections::BTreeMap::<String, Value>::new();
@@ -153,30 +158,30 @@ async fn running(source: &Source) -> Result<Response<Body>, Refusal> {
 }
 
 /// What node and pods use; processors and memory only, when no more is asked for.
-async fn stats(source: &Source, short: bool) -> Result<Response<Body>, Refusal> {
+async fn stats(source: &ServerState, short: bool) -> Result<Response<Body>, ErrorResponse> {
     let disks = if short { None } else { Some(source.stats.disks().await.map_err(broken)?) };
-    let looks = source.stats.looks().await.map_err(broken)?;
-    json(&summary(source.stats.node(), &looks, disks.as_deref()))
+    let samples = source.stats.samples().await.map_err(broken)?;
+    json(&summary(source.stats.node(), &samples, disks.as_deref()))
 }
 
-fn json(value: &impl serde::Serialize) -> Result<Response<Body>, Refusal> {
-    let words = serde_json::to_string(value);
-    let words = words.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
-    Ok(typed("application/json", words))
+fn json(value: &impl serde::Serialize) -> Result<Response<Body>, ErrorResponse> {
+    let detail = serde_json::to_string(value);
+    let detail = detail.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+    Ok(typed("application/json", detail))
 }
 
-fn prometheus(words: String) -> Response<Body> {
-    typed("text/plain; version=0.0.4; charset=utf-8", words)
+fn prometheus(detail: String) -> Response<Body> {
+    typed("text/plain; version=0.0.4; charset=utf-8", detail)
 }
 
-fn typed(kind: &'static str, words: String) -> Response<Body> {
-    let mut response = text(StatusCode::OK, words);
+fn typed(kind: &'static str, detail: String) -> Response<Body> {
+    let mut response = text(StatusCode::OK, detail);
     response.headers_mut().insert(http::header::CONTENT_TYPE, HeaderValue::from_static(kind));
     response
 }
 
 /// A file of the node's logs, or what is in a folder of them. Nothing leads out of `root`.
-async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, Refusal> {
+async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, ErrorResponse> {
     let refuse = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
             (StatusCode::NOT_FOUND, "404 page not found".to_owned())
@@ -210,7 +215,7 @@ mod tests {
                 let body = response.into_body().collect().await.expect("readable").to_bytes();
                 (200, String::from_utf8(body.to_vec()).expect("text"))
             }
-            Err((status, words)) => (status.as_u16(), words),
+            Err((status, detail)) => (status.as_u16(), detail),
         }
     }
 
@@ -224,8 +229,8 @@ mod tests {
         };
         assert_eq!(ask(None, false, 0).await, (200, "ok".to_owned()));
         assert_eq!(ask(Some("ping"), false, 9).await, (200, "ok".to_owned()));
-        let (code, words) = ask(None, false, 9).await;
-        assert!(code == 500 && words.contains("[+]ping ok\n[+]log ok\n[-]syncloop failed"), "{words}");
+        let (code, detail) = ask(None, false, 9).await;
+        assert!(code == 500 && detail.contains("[+]ping ok\n[+]log ok\n[-]syncloop failed"), "{detail}");
         assert_eq!(ask(Some("syncloop"), true, 1).await.1, "[+]syncloop ok\nhealthz check passed\n");
     }
 

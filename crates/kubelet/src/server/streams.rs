@@ -24,29 +24,29 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use transport::relay::relay;
 
-use super::{Body, Source, text};
+use super::{Body, ServerState, text};
 use crate::lifecycle::State;
 use crate::log_reader::form;
 use crate::pod::{find_container, full_name, uid};
 use crate::runtime::{Runtime, StreamRequest};
 
 /// Streams at a time; more are refused.
-const STREAMS: usize = 1024;
+const MAX_STREAMS: usize = 1024;
 /// How long the runtime may take to begin.
-const BEGIN: Duration = Duration::from_secs(30);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much of a runtime's explanation is passed on.
-const EXPLANATION: usize = 10 << 10;
+const MAX_ERROR_BYTES: usize = 10 << 10;
 
-type Refusal = (StatusCode, String);
+type ErrorResponse = (StatusCode, String);
 
 /// Places for streams.
-pub(crate) fn places() -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(STREAMS))
+pub(crate) fn limiter() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(MAX_STREAMS))
 }
 
 /// What is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum What {
+enum StreamKind {
     Exec,
     Attach,
     PortForward,
@@ -54,22 +54,22 @@ enum What {
 
 /// Whose stream is asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Wanted<'a> {
-    what: What,
+pub(super) struct StreamTarget<'a> {
+    what: StreamKind,
     namespace: &'a str,
     pod: &'a str,
     uid: Option<&'a str>,
     container: &'a str,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> StreamTarget<'a> {
     /// From the parts of a path.
-    pub fn of(path: &[&'a str]) -> Option<Wanted<'a>> {
+    pub fn of(path: &[&'a str]) -> Option<StreamTarget<'a>> {
         let (kind, rest) = path.split_first()?;
         let (what, of_container) = match *kind {
-            "exec" => (What::Exec, true),
-            "attach" => (What::Attach, true),
-            "portForward" => (What::PortForward, false),
+            "exec" => (StreamKind::Exec, true),
+            "attach" => (StreamKind::Attach, true),
+            "portForward" => (StreamKind::PortForward, false),
             _ => return None,
         };
         let (owner, container) = match rest.split_last() {
@@ -81,7 +81,7 @@ impl<'a> Wanted<'a> {
             [namespace, pod, uid] => (namespace, pod, Some(uid)),
             _ => return None,
         };
-        Some(Wanted { what, namespace, pod, uid, container })
+        Some(StreamTarget { what, namespace, pod, uid, container })
     }
 }
 
@@ -97,7 +97,7 @@ struct Options {
 }
 
 impl Options {
-    fn parse(query: &str) -> Result<Options, Refusal> {
+    fn parse(query: &str) -> Result<Options, ErrorResponse> {
         let mut options = Options::default();
         for (key, value) in form(query) {
             let set = value == "1" || value == "true";
@@ -122,7 +122,7 @@ impl Options {
     }
 
     /// A terminal has one output.
-    fn with_tty(mut self, tty: bool) -> Result<Options, Refusal> {
+    fn with_tty(mut self, tty: bool) -> Result<Options, ErrorResponse> {
         self.tty = tty;
         self.stderr &= !tty;
         if self.stdin || self.stdout || self.stderr {
@@ -134,8 +134,8 @@ impl Options {
 
 /// Answers a request for a stream.
 pub(super) async fn serve(
-    source: &Source,
-    wanted: Wanted<'_>,
+    source: &ServerState,
+    wanted: StreamTarget<'_>,
     mut request: Request<Incoming>,
 ) -> Response<Body> {
     if !matches!(*request.method(), Method::GET | Method::POST) {
@@ -144,8 +144,8 @@ pub(super) async fn serve(
     let client = request.extensions_mut().remove::<OnUpgrade>();
     match begin(source, wanted, request, client).await {
         Ok(response) => response,
-        Err((status, words)) => {
-            let mut response = text(status, words);
+        Err((status, detail)) => {
+            let mut response = text(status, detail);
             // What may have been sent behind the request was not meant to be read as the next one.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             response
@@ -154,12 +154,12 @@ pub(super) async fn serve(
 }
 
 async fn begin(
-    source: &Source,
-    wanted: Wanted<'_>,
+    source: &ServerState,
+    wanted: StreamTarget<'_>,
     request: Request<Incoming>,
     client: Option<OnUpgrade>,
-) -> Result<Response<Body>, Refusal> {
-    let failed = |words: String| (StatusCode::INTERNAL_SERVER_ERROR, words);
+) -> Result<Response<Body>, ErrorResponse> {
+    let failed = |detail: String| (StatusCode::INTERNAL_SERVER_ERROR, detail);
     let asked = stream_request(source, wanted, request.uri().query().unwrap_or_default())?;
     let client = client.filter(|_| request.headers().contains_key(UPGRADE));
     let client = client.ok_or((StatusCode::BAD_REQUEST, "Upgrade request required".to_owned()))?;
@@ -170,9 +170,12 @@ async fn begin(
         _ => None,
     };
     let url = source.runtime.open_stream(asked).await.map_err(|error| failed(error.to_string()))?;
-    let url: Uri = url.parse().map_err(|error| failed(format!("the runtime's address {url:?}: {error}")))?;
-    let beginning = tokio::time::timeout(BEGIN, dial(&url, request)).await;
-    let dialled = beginning.map_err(|_| failed("the runtime did not begin the stream in time".to_owned()))?;
+    let url: Uri = url.parse().map_err(|error| {
+        failed(format!("invalid streaming URL {url:?} from the container runtime: {error}"))
+    })?;
+    let beginning = tokio::time::timeout(DIAL_TIMEOUT, dial(&url, request)).await;
+    let dialled = beginning
+        .map_err(|_| failed("timed out connecting to the container runtime's streaming server".to_owned()))?;
     let (response, runtime) = dialled.map_err(|error| failed(format!("error dialing backend: {error}")))?;
     if let Some(runtime) = runtime {
         let releasing = release(source.runtime.clone(), written_to);
@@ -190,16 +193,20 @@ async fn begin(
 }
 
 /// What the runtime is to serve.
-fn stream_request(source: &Source, wanted: Wanted<'_>, query: &str) -> Result<StreamRequest, Refusal> {
+fn stream_request(
+    source: &ServerState,
+    wanted: StreamTarget<'_>,
+    query: &str,
+) -> Result<StreamRequest, ErrorResponse> {
     let none = || (StatusCode::NOT_FOUND, "pod does not exist".to_owned());
-    let failed = |words: String| (StatusCode::INTERNAL_SERVER_ERROR, words);
+    let failed = |detail: String| (StatusCode::INTERNAL_SERVER_ERROR, detail);
     let found = source.pods.get(&ObjectKey::new(wanted.namespace, wanted.pod)).ok_or_else(none)?;
     if wanted.uid.is_some_and(|wanted| wanted != uid(&found)) {
         return Err(none());
     }
     let options = Options::parse(query)?;
     let seen = source.workers.observed(&found).map(|seen| seen.borrow().clone());
-    if wanted.what == What::PortForward {
+    if wanted.what == StreamKind::PortForward {
         let sandbox = seen.as_ref().and_then(|seen| seen.active()).map(|sandbox| sandbox.id.clone());
         let missing = || failed(format!("failed to find sandboxID for pod {}", full_name(&found)));
         let pod_sandbox_id = sandbox.ok_or_else(missing)?;
@@ -209,7 +216,7 @@ fn stream_request(source: &Source, wanted: Wanted<'_>, query: &str) -> Result<St
     let running = running.filter(|container| container.state == State::Running);
     let missing = || failed(format!("container not found ({:?})", wanted.container));
     let container_id = running.ok_or_else(missing)?.id.clone();
-    if wanted.what == What::Attach {
+    if wanted.what == StreamKind::Attach {
         // The process has a terminal or not, whatever the client thinks.
         let tty = has_tty(&found, wanted.container);
         let Options { stdin, stdout, stderr, tty, .. } = options.with_tty(tty)?;
@@ -230,7 +237,7 @@ async fn dial(
     request: Request<Incoming>,
 ) -> Result<(Response<Body>, Option<Upgraded>), Box<dyn std::error::Error + Send + Sync>> {
     let authority = url.authority().filter(|_| url.scheme_str() == Some("http"));
-    let authority = authority.ok_or_else(|| format!("{url} is no http address"))?;
+    let authority = authority.ok_or_else(|| format!("streaming URL {url} is not an http URL"))?;
     let port = authority.port_u16().unwrap_or(80);
     let host = authority.host().trim_start_matches('[').trim_end_matches(']');
     let stream = TcpStream::connect((host, port)).await?;
@@ -253,7 +260,7 @@ async fn dial(
         return Ok((agreed(answer.headers().clone()), Some(upgraded)));
     }
     let (parts, body) = answer.into_parts();
-    let mut reading = pin!(Limited::new(body, EXPLANATION).collect());
+    let mut reading = pin!(Limited::new(body, MAX_ERROR_BYTES).collect());
     let body = tokio::select! {
         body = reading.as_mut() => body?,
         ended = connection.as_mut() => { ended?; reading.await? }
@@ -287,11 +294,11 @@ fn agreed(headers: HeaderMap) -> Response<Body> {
     response
 }
 
-fn refused(status: StatusCode, headers: &HeaderMap, words: Bytes) -> Response<Body> {
+fn refused(status: StatusCode, headers: &HeaderMap, detail: Bytes) -> Response<Body> {
     // Never a redirect, and never what looks like success.
     let status = if status.as_u16() < 400 { StatusCode::BAD_GATEWAY } else { status };
     let mut response = text(status, "");
-    *response.body_mut() = Full::new(words).map_err(|never| match never {}).boxed_unsync();
+    *response.body_mut() = Full::new(detail).map_err(|never| match never {}).boxed_unsync();
     if let Some(media) = headers.get(CONTENT_TYPE) {
         response.headers_mut().insert(CONTENT_TYPE, media.clone());
     }
@@ -305,7 +312,7 @@ async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
         && let Err(error) = runtime.release_commands(&container).await
         && !error.is_unimplemented()
     {
-        tracing::warn!(%error, container, "the end of a command may not be told");
+        tracing::warn!(%error, container, "failed to watch exec processes; the client may not receive the exit status");
     }
     std::future::pending().await
 }
@@ -314,10 +321,12 @@ async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
 async fn carry(client: OnUpgrade, runtime: Upgraded, place: OwnedSemaphorePermit) {
     let client = match client.await {
         Ok(client) => TokioIo::new(client),
-        Err(error) => return tracing::debug!(%error, "a client went away before its stream began"),
+        Err(error) => {
+            return tracing::debug!(%error, "the client disconnected before the stream was upgraded");
+        }
     };
     if let Err(error) = relay(client, TokioIo::new(runtime)).await {
-        tracing::debug!(%error, "a stream has ended");
+        tracing::debug!(%error, "stream closed with an error");
     }
     drop(place);
 }
@@ -328,20 +337,20 @@ mod tests {
 
     #[test]
     fn paths_with_and_without_uid() {
-        type Found<'a> = Option<(What, Option<&'a str>, &'a str)>;
+        type Found<'a> = Option<(StreamKind, Option<&'a str>, &'a str)>;
         let table: [(&[&str], Found<'_>); 9] = [
-            (&["exec", "ns", "p", "c"], Some((What::Exec, None, "c"))),
-            (&["exec", "ns", "p", "u", "c"], Some((What::Exec, Some("u"), "c"))),
-            (&["attach", "ns", "p", "c"], Some((What::Attach, None, "c"))),
-            (&["portForward", "ns", "p"], Some((What::PortForward, None, ""))),
-            (&["portForward", "ns", "p", "u"], Some((What::PortForward, Some("u"), ""))),
+            (&["exec", "ns", "p", "c"], Some((StreamKind::Exec, None, "c"))),
+            (&["exec", "ns", "p", "u", "c"], Some((StreamKind::Exec, Some("u"), "c"))),
+            (&["attach", "ns", "p", "c"], Some((StreamKind::Attach, None, "c"))),
+            (&["portForward", "ns", "p"], Some((StreamKind::PortForward, None, ""))),
+            (&["portForward", "ns", "p", "u"], Some((StreamKind::PortForward, Some("u"), ""))),
             (&["exec", "ns", "p"], None),
             (&["exec", "ns", "p", "u", "c", "x"], None),
             (&["portForward", "ns"], None),
             (&["run", "ns", "p", "c"], None),
         ];
         for (path, wanted) in table {
-            let found = Wanted::of(path).map(|found| (found.what, found.uid, found.container));
+            let found = StreamTarget::of(path).map(|found| (found.what, found.uid, found.container));
             assert_eq!(found, wanted, "{path:?}");
         }
     }

@@ -15,27 +15,27 @@ use sha2::{Digest, Sha256};
 
 use crate::config::Config;
 use crate::object_cache::{has_trust_bundles, mentioned};
-use crate::pod::{MIRROR, spec, uid};
+use crate::pod::{MIRROR_ANNOTATION, spec, uid};
 
-const HASH: &str = "kubernetes.io/config.hash";
-const SEEN: &str = "kubernetes.io/config.seen";
-const SOURCE: &str = "kubernetes.io/config.source";
+const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
+const SEEN_ANNOTATION: &str = "kubernetes.io/config.seen";
+const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
 /// The largest manifest that is read.
-const LONGEST: u64 = 1 << 20;
+const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
 /// Pods by name.
-pub(crate) type Wanted = BTreeMap<ObjectKey, Pod>;
+pub(crate) type DesiredPods = BTreeMap<ObjectKey, Pod>;
 
 /// Reads the folder. A file that cannot be understood leaves the pod that it was before as it is: half a file, or a slip in
 /// an editor, ends nothing.
 pub(crate) fn read(
-    folder: &Path,
+    directory: &Path,
     config: &Config,
     now: Timestamp,
     before: &BTreeMap<String, Pod>,
 ) -> std::io::Result<BTreeMap<String, Pod>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
         // A link counts as what it leads to.
@@ -44,13 +44,15 @@ pub(crate) fn read(
             continue;
         }
         let read = match about.len() {
-            0..=LONGEST => std::fs::read(entry.path()).map_err(|error| error.to_string()),
-            length => Err(format!("{length} bytes are too many")),
+            0..=MAX_MANIFEST_BYTES => std::fs::read(entry.path()).map_err(|error| error.to_string()),
+            length => {
+                Err(format!("the manifest is too large: {length} bytes, the limit is {MAX_MANIFEST_BYTES}"))
+            }
         };
         match read.and_then(|bytes| parse(&bytes, config, now)) {
             Ok(pod) => drop(found.insert(name, pod)),
             Err(error) => {
-                tracing::warn!(file = %entry.path().display(), error, "not the manifest of a pod");
+                tracing::warn!(file = %entry.path().display(), error, "invalid static pod manifest");
                 found.extend(before.get(&name).cloned().map(|pod| (name, pod)));
             }
         }
@@ -59,14 +61,14 @@ pub(crate) fn read(
 }
 
 /// By the names of pods; of two files with the same pod the first counts.
-pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> Wanted {
-    let mut wanted = Wanted::new();
+pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> DesiredPods {
+    let mut wanted = DesiredPods::new();
     for (file, pod) in files {
         let key = ObjectKey::of(pod);
         match wanted.entry(key) {
             Entry::Vacant(place) => drop(place.insert(pod.clone())),
             Entry::Occupied(place) => {
-                tracing::warn!(file, pod = %place.key(), "another manifest has this pod already");
+                tracing::warn!(file, pod = %place.key(), "skipping a manifest that duplicates another static pod");
             }
         }
     }
@@ -86,7 +88,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
         tracing::warn!(pod = value["metadata"]["name"].as_str(), finding, "static pod manifest is ambiguous");
     }
     if value["kind"] != "Pod" || value["apiVersion"] != "v1" {
-        return Err("it has no pod of version v1".to_owned());
+        return Err("the manifest is not a v1 Pod".to_owned());
     }
     let written: Pod = serde_json::from_value(value).map_err(|error| error.to_string())?;
     let mut value = serde_json::json!(written);
@@ -102,9 +104,12 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
     pod.metadata.uid = None;
     pod.status = None;
     let annotations = pod.metadata.annotations.get_or_insert_default();
-    for (key, value) in
-        [(HASH, hash.clone()), (MIRROR, hash), (SEEN, now.to_string()), (SOURCE, "file".to_owned())]
-    {
+    for (key, value) in [
+        (HASH_ANNOTATION, hash.clone()),
+        (MIRROR_ANNOTATION, hash),
+        (SEEN_ANNOTATION, now.to_string()),
+        (SOURCE_ANNOTATION, "file".to_owned()),
+    ] {
         annotations.insert(key.to_owned(), value);
     }
     fill(&mut pod, node);
@@ -131,7 +136,7 @@ fn check(pod: &Pod) -> Result<(), String> {
     wrong.extend(all().flat_map(|container| names::is_dns1123_label(&container.name)));
     let image = |container: &Container| container.image.as_deref().unwrap_or_default().is_empty();
     if spec(pod).containers.is_empty() || all().any(image) {
-        wrong.push("it needs containers, and each of them an image".to_owned());
+        wrong.push("spec.containers is required, and each container needs an image".to_owned());
     }
     let account = spec(pod).service_account_name.as_deref().or(spec(pod).service_account.as_deref());
     let mentions = !mentioned(pod).is_empty() || has_trust_bundles(pod);
@@ -195,10 +200,10 @@ mod tests {
             ),
             ("spec: {", "spec: [", "yaml"),
         ];
-        for (from, to, words) in refused {
+        for (from, to, detail) in refused {
             let text = WEB.replace(from, to);
             let error = parse(text.as_bytes(), &config("n1"), Timestamp::UNIX_EPOCH).expect_err(to);
-            assert!(error.contains(words), "{to}: {error}");
+            assert!(error.contains(detail), "{to}: {error}");
         }
     }
 

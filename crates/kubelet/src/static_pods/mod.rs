@@ -26,18 +26,18 @@ use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, delete_pod};
 use crate::config::Config;
 use crate::pod::{is_mirror, namespace, uid};
 
-pub(crate) use manifest::Wanted;
+pub(crate) use manifest::DesiredPods;
 
 /// After a failed write of a mirror, doubled each time.
-const RETRY: Backoff = Backoff::from_millis(1_000, 60_000);
+const WRITE_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 /// Our view may be a little older than our last write: until then the same is not written again.
-const SETTLE: Duration = Duration::from_millis(300);
+const REWRITE_DELAY: Duration = Duration::from_millis(300);
 /// Between attempts to watch the folder.
-const WATCH_RETRY: Backoff = Backoff::from_millis(500, 10_000);
+const WATCH_BACKOFF: Backoff = Backoff::from_millis(500, 10_000);
 
 /// Reads the folder now, and whenever it changes until the receiver is gone.
-pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<Wanted> {
-    let Some(folder) = config.static_pod_path.clone() else { return watch::channel(Wanted::new()).1 };
+pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<DesiredPods> {
+    let Some(folder) = config.static_pod_path.clone() else { return watch::channel(DesiredPods::new()).1 };
     let files = read(&context.clock, config, &folder, &BTreeMap::new()).unwrap_or_default();
     let (sender, receiver) = watch::channel(manifest::by_name(&files));
     let reading = keep_reading(context.clock.clone(), config.clone(), folder, files, sender);
@@ -52,7 +52,10 @@ fn read(
     before: &BTreeMap<String, Pod>,
 ) -> Option<BTreeMap<String, Pod>> {
     let read = manifest::read(folder, config, clock.now(), before);
-    read.map_err(|error| tracing::warn!(folder = %folder.display(), %error, "manifests were not read")).ok()
+    read.map_err(
+        |error| tracing::warn!(folder = %folder.display(), %error, "failed to read the static pod directory"),
+    )
+    .ok()
 }
 
 async fn keep_reading(
@@ -60,14 +63,14 @@ async fn keep_reading(
     config: Config,
     path: PathBuf,
     mut files: BTreeMap<String, Pod>,
-    sender: watch::Sender<Wanted>,
+    sender: watch::Sender<DesiredPods>,
 ) {
-    let mut backoff = WATCH_RETRY;
+    let mut backoff = WATCH_BACKOFF;
     while !sender.is_closed() {
         let mut folder = match Folder::watch(&path) {
             Ok(folder) => folder,
             Err(error) => {
-                tracing::warn!(folder = %path.display(), %error, "the folder of manifests is not watched");
+                tracing::warn!(folder = %path.display(), %error, "failed to watch the static pod directory; retrying");
                 backoff.wait().await;
                 continue;
             }
@@ -86,7 +89,7 @@ async fn keep_reading(
                 });
             }
             if let Err(error) = folder.changed().await {
-                tracing::warn!(folder = %path.display(), %error, "the folder of manifests is watched anew");
+                tracing::warn!(folder = %path.display(), %error, "lost the watch on the static pod directory; retrying");
                 backoff.wait().await;
                 break;
             }
@@ -122,12 +125,12 @@ type Pods = BTreeMap<ObjectKey, Arc<Pod>>;
 
 /// Brings pods to the manifests, and mirrors to the pods. A pod whose manifest changed is another pod, which begins when the
 /// former has ended. `shown` is what the API has under these names, and all mirrors; `None` while that is not known.
-pub(crate) fn plan(wanted: &Wanted, running: &Pods, shown: Option<&Pods>) -> Vec<Step> {
+pub(crate) fn plan(wanted: &DesiredPods, running: &Pods, shown: Option<&Pods>) -> Vec<Step> {
     let is_wanted =
         |key: &ObjectKey, pod: &Pod| wanted.get(key).is_some_and(|wanted| uid(wanted) == uid(pod));
     let mut steps = Vec::new();
     for (key, pod) in running.iter().filter(|(key, pod)| !is_wanted(key, pod)) {
-        tracing::debug!(pod = %key, "its manifest is gone, or another one");
+        tracing::debug!(pod = %key, "static pod manifest was removed or changed");
         steps.push(Step::End(pod.clone()));
     }
     steps.extend(
@@ -156,7 +159,7 @@ pub(crate) fn plan(wanted: &Wanted, running: &Pods, shown: Option<&Pods>) -> Vec
 }
 
 /// Writes of mirrors that are under way, one for each name.
-pub(crate) struct Writes {
+pub(crate) struct MirrorPodWriter {
     client: Client,
     node_name: String,
     tasks: JoinSet<(ObjectKey, Result<(), String>)>,
@@ -165,7 +168,7 @@ pub(crate) struct Writes {
     held: BTreeMap<ObjectKey, (u32, Instant)>,
 }
 
-impl Writes {
+impl MirrorPodWriter {
     pub fn new(client: Client, node_name: &str) -> Self {
         let node_name = node_name.to_owned();
         Self { client, node_name, tasks: JoinSet::new(), busy: BTreeSet::new(), held: BTreeMap::new() }
@@ -188,8 +191,8 @@ impl Writes {
                     Step::Start(_) | Step::End(_) => Ok(()),
                 }
             };
-            let answer = tokio::time::timeout(REQUEST_TIMEOUT, writing).await;
-            (key, answer.unwrap_or_else(|_| Err(TIMED_OUT.to_owned())))
+            let response = tokio::time::timeout(REQUEST_TIMEOUT, writing).await;
+            (key, response.unwrap_or_else(|_| Err(TIMED_OUT.to_owned())))
         });
     }
 
@@ -206,9 +209,9 @@ impl Writes {
         };
         tokio::select! {
             Some(done) = self.tasks.join_next(), if !self.tasks.is_empty() => match done {
-                Ok((key, answer)) => self.ended(key, answer),
+                Ok((key, response)) => self.ended(key, response),
                 Err(error) => {
-                    tracing::error!(%error, "a mirror pod was not written");
+                    tracing::error!(%error, "mirror pod task crashed");
                     self.busy.clear();
                 }
             },
@@ -216,14 +219,14 @@ impl Writes {
         }
     }
 
-    fn ended(&mut self, key: ObjectKey, answer: Result<(), String>) {
+    fn ended(&mut self, key: ObjectKey, response: Result<(), String>) {
         self.busy.remove(&key);
-        match answer {
-            Ok(()) => drop(self.held.insert(key, (0, Instant::now() + SETTLE))),
+        match response {
+            Ok(()) => drop(self.held.insert(key, (0, Instant::now() + REWRITE_DELAY))),
             Err(error) => {
                 tracing::warn!(pod = %key, error, "failed to write the mirror pod; retrying");
                 let times = self.held.get(&key).map_or(0, |(times, _)| *times);
-                let delay = RETRY.delay(times);
+                let delay = WRITE_BACKOFF.delay(times);
                 self.held.insert(key, (times + 1, Instant::now() + delay));
             }
         }

@@ -38,7 +38,7 @@ fn pods_follow_manifests_and_mirrors_follow_pods() {
         ("the name is taken", "a=1", "a=1", Some("a=other"), ""),
     ];
     for (what, wanted, running, shown, expected) in table {
-        let wanted: Wanted = pods(wanted).into_iter().map(|(key, pod)| (key, (*pod).clone())).collect();
+        let wanted: DesiredPods = pods(wanted).into_iter().map(|(key, pod)| (key, (*pod).clone())).collect();
         let steps = plan(&wanted, &pods(running), shown.map(pods).as_ref());
         let text = |word: &str, pod: &Pod| format!("{word} {}={}", name(pod), uid(pod));
         let steps: Vec<_> = steps

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{Stats, StatsError};
 use crate::pod::{spec, uid};
-use crate::podspec::log_folder;
+use crate::podspec::log_directory_name;
 use crate::volumes::volume_path;
 
 /// What is on disks.
@@ -106,7 +106,7 @@ impl Stats {
                 found.container_filesystems.first().and_then(filesystem),
             ),
             Err(error) => {
-                tracing::debug!(%error, "the runtime does not say where images are");
+                tracing::debug!(%error, "failed to get the image file system from the container runtime");
                 (None, None)
             }
         }
@@ -134,7 +134,7 @@ pub(crate) async fn layers(
     uid: Option<&str>,
 ) -> BTreeMap<String, Layers> {
     let stats = runtime.container_stats(uid).await.unwrap_or_else(|error| {
-        tracing::debug!(%error, "the runtime does not say what containers have on disk");
+        tracing::debug!(%error, "failed to get container disk usage from the container runtime");
         Vec::new()
     });
     let mut found: BTreeMap<String, Layers> = BTreeMap::new();
@@ -159,7 +159,7 @@ pub(crate) fn of_pod(pods_dir: &Path, logs_dir: &Path, pod: &Pod, layers: Layers
             found.own = found.own + read_or_log(&entry, of_path).unwrap_or_default();
         }
     }
-    for entry in read_or_log(&logs_dir.join(log_folder(pod)), entries).unwrap_or_default() {
+    for entry in read_or_log(&logs_dir.join(log_directory_name(pod)), entries).unwrap_or_default() {
         let container = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
         found.logs.extend(read_or_log(&entry, of_path).map(|used| (container, used)));
     }
@@ -225,7 +225,7 @@ mod tests {
         std::fs::create_dir_all(volumes.join("good")).unwrap();
         std::fs::write(volumes.join("good/file"), vec![1; 100_000]).unwrap();
         std::os::unix::fs::symlink("broken", volumes.join("broken")).unwrap();
-        std::fs::write(root.path().join(log_folder(&pod)), "not a directory").unwrap();
+        std::fs::write(root.path().join(log_directory_name(&pod)), "not a directory").unwrap();
         let disks = of_pod(root.path(), root.path(), &pod, Layers::new());
         assert_eq!(disks.volumes.len(), 1);
         assert!(disks.ephemeral().bytes >= 100_000, "{disks:?}");

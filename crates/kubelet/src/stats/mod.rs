@@ -6,7 +6,7 @@
 
 mod disks;
 mod external;
-mod look;
+mod sample;
 
 pub(crate) mod prometheus;
 pub(crate) mod summary;
@@ -29,36 +29,36 @@ use crate::config::Config;
 use crate::pod::uid;
 use crate::podspec::PodGroups;
 use crate::runtime::Runtime;
-use crate::worker_registry::Workers;
+use crate::worker_registry::WorkerRegistry;
 
 #[cfg(test)]
 pub(crate) use disks::VolumeUse;
 pub(crate) use disks::{Disks, Filesystem, PodDisks, is_external};
-pub(crate) use look::{ContainerLook, Look, PodLook};
+pub(crate) use sample::{ContainerSample, PodSample, Sample};
 
 /// A look this young is shown again: several who ask at once cause one.
-const YOUNG: Duration = Duration::from_secs(1);
+const SAMPLE_TTL: Duration = Duration::from_secs(1);
 /// From a look this old nothing is said about the present rate any more.
-const OLD: Duration = Duration::from_secs(90);
+const MAX_RATE_WINDOW: Duration = Duration::from_secs(90);
 /// Between the two looks for somebody who asks after a long time. Quotas are dealt out ten times as often.
-const APART: Duration = Duration::from_secs(1);
+const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// What is on disks is counted anew after this time: counting costs more than all else together.
-const COUNTED: Duration = Duration::from_secs(15);
+const DISK_USAGE_TTL: Duration = Duration::from_secs(15);
 
 /// Why nothing can be said.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StatsError {
-    #[error("cannot read what the node uses: {0}")]
+    #[error("failed to read node statistics: {0}")]
     System(#[from] std::io::Error),
-    #[error("the look was given up: {0}")]
+    #[error("the statistics task failed: {0}")]
     Task(#[from] tokio::task::JoinError),
 }
 
 /// Two looks, the rates of which lie between them.
 #[derive(Clone)]
-pub(crate) struct Looks {
-    pub before: Arc<Look>,
-    pub now: Arc<Look>,
+pub(crate) struct SamplePair {
+    pub before: Arc<Sample>,
+    pub now: Arc<Sample>,
 }
 
 /// Looks when asked.
@@ -73,11 +73,11 @@ pub(crate) struct Stats {
     pods_dir: PathBuf,
     logs_dir: PathBuf,
     pods: Informer<Pod>,
-    workers: Workers,
+    workers: WorkerRegistry,
     runtime: Arc<dyn Runtime>,
 
     external: ExternalVolumes,
-    looks: Mutex<Option<Looks>>,
+    samples: Mutex<Option<SamplePair>>,
     disks: Mutex<Option<(tokio::time::Instant, Arc<Disks>)>>,
 }
 
@@ -87,7 +87,7 @@ impl Stats {
         config: &Config,
         (hierarchy, groups): (Hierarchy, PodGroups),
         pods: Informer<Pod>,
-        workers: Workers,
+        workers: WorkerRegistry,
         runtime: Arc<dyn Runtime>,
     ) -> Self {
         Self {
@@ -104,7 +104,7 @@ impl Stats {
             runtime,
 
             external: ExternalVolumes::default(),
-            looks: Mutex::default(),
+            samples: Mutex::default(),
             disks: Mutex::default(),
         }
     }
@@ -128,20 +128,20 @@ impl Stats {
     }
 
     /// What is used now, and what was a while ago.
-    pub async fn looks(&self) -> Result<Looks, StatsError> {
-        let mut looks = self.looks.lock().await;
-        let last = looks.as_ref().map(|looks| (looks.now.taken.elapsed(), looks.clone()));
+    pub async fn samples(&self) -> Result<SamplePair, StatsError> {
+        let mut samples = self.samples.lock().await;
+        let last = samples.as_ref().map(|samples| (samples.now.taken.elapsed(), samples.clone()));
         let before = match last {
-            Some((age, looks)) if age < YOUNG => return Ok(looks),
-            Some((age, looks)) if age < OLD => looks.now,
+            Some((age, samples)) if age < SAMPLE_TTL => return Ok(samples),
+            Some((age, samples)) if age < MAX_RATE_WINDOW => samples.now,
             _ => {
-                let first = Arc::new(self.look().await?);
-                tokio::time::sleep(APART).await;
+                let first = Arc::new(self.sample().await?);
+                tokio::time::sleep(MIN_RATE_WINDOW).await;
                 first
             }
         };
-        let found = Looks { before, now: Arc::new(self.look().await?) };
-        *looks = Some(found.clone());
+        let found = SamplePair { before, now: Arc::new(self.sample().await?) };
+        *samples = Some(found.clone());
         Ok(found)
     }
 
@@ -149,7 +149,7 @@ impl Stats {
     pub async fn disks(&self) -> Result<Arc<Disks>, StatsError> {
         let mut disks = self.disks.lock().await;
         if let Some((at, known)) = disks.as_ref()
-            && at.elapsed() < COUNTED
+            && at.elapsed() < DISK_USAGE_TTL
         {
             return Ok(known.clone());
         }

@@ -3,16 +3,16 @@
 use host::cgroup::Usage;
 use host::network::Passed;
 
-use super::{Look, PodLook};
+use super::{PodSample, Sample};
 use crate::metrics::{Kind, Page, seconds};
 
 /// `/metrics/resource`: processors and memory of the node, of pods and of containers, and nothing else.
-pub(crate) fn resource(look: &Look) -> String {
+pub(crate) fn resource(sample: &Sample) -> String {
     let mut page = Page::default();
-    let at = Some(look.at);
+    let at = Some(sample.at);
     let containers =
-        || look.pods.iter().flat_map(|pod| pod.containers.iter().map(move |container| (pod, container)));
-    let mut family = page.family(
+        || sample.pods.iter().flat_map(|pod| pod.containers.iter().map(move |container| (pod, container)));
+    let family = page.family(
         "container_cpu_usage_seconds_total",
         Kind::Counter,
         "[STABLE] Cumulative cpu time consumed by the container in core-seconds",
@@ -20,15 +20,15 @@ pub(crate) fn resource(look: &Look) -> String {
     for (pod, found) in containers() {
         family.add(&of_container(pod, &found.name), seconds(found.usage.cpu.total), at);
     }
-    let mut family = page.family(
+    let family = page.family(
         "container_memory_working_set_bytes",
         Kind::Gauge,
         "[STABLE] Current working set of the container in bytes",
     );
     for (pod, found) in containers() {
-        family.add(&of_container(pod, &found.name), found.usage.memory.working_set(), at);
+        family.add(&of_container(pod, &found.name), found.usage.memory.working_set() as f64, at);
     }
-    let mut family = page.family(
+    let family = page.family(
         "container_start_time_seconds",
         Kind::Gauge,
         "[STABLE] Start time of the container since unix epoch in seconds",
@@ -44,43 +44,43 @@ pub(crate) fn resource(look: &Look) -> String {
         Kind::Counter,
         "[STABLE] Cumulative cpu time consumed by the node in core-seconds",
     )
-    .add(&[], seconds(look.machine.cpu.total), at);
+    .add(&[], seconds(sample.machine.cpu.total), at);
     page.family(
         "node_memory_working_set_bytes",
         Kind::Gauge,
         "[STABLE] Current working set of the node in bytes",
     )
-    .add(&[], look.memory.working_set(), at);
-    let mut family = page.family(
+    .add(&[], sample.memory.working_set() as f64, at);
+    let family = page.family(
         "pod_cpu_usage_seconds_total",
         Kind::Counter,
         "[STABLE] Cumulative cpu time consumed by the pod in core-seconds",
     );
-    for pod in &look.pods {
+    for pod in &sample.pods {
         family.add(&of_pod(pod), seconds(pod.usage.cpu.total), at);
     }
-    let mut family = page.family(
+    let family = page.family(
         "pod_memory_working_set_bytes",
         Kind::Gauge,
         "[STABLE] Current working set of the pod in bytes",
     );
-    for pod in &look.pods {
-        family.add(&of_pod(pod), pod.usage.memory.working_set(), at);
+    for pod in &sample.pods {
+        family.add(&of_pod(pod), pod.usage.memory.working_set() as f64, at);
     }
     page.family(
         "resource_scrape_error",
         Kind::Gauge,
         "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise",
     )
-    .add(&[], 0, None);
+    .add(&[], 0.0, None);
     page.text()
 }
 
-fn of_container<'a>(pod: &'a PodLook, container: &'a str) -> [(&'a str, &'a str); 3] {
+fn of_container<'a>(pod: &'a PodSample, container: &'a str) -> [(&'a str, &'a str); 3] {
     [("container", container), ("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
-fn of_pod(pod: &PodLook) -> [(&str, &str); 2] {
+fn of_pod(pod: &PodSample) -> [(&str, &str); 2] {
     [("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
@@ -110,7 +110,7 @@ impl Group<'_> {
     }
 }
 
-fn groups<'a>(look: &'a Look, machine: &'a Usage) -> Vec<Group<'a>> {
+fn groups<'a>(sample: &'a Sample, machine: &'a Usage) -> Vec<Group<'a>> {
     let whole = |id: &str, usage| Group {
         container: "",
         id: id.to_owned(),
@@ -121,7 +121,7 @@ fn groups<'a>(look: &'a Look, machine: &'a Usage) -> Vec<Group<'a>> {
         usage,
     };
     let mut found = vec![whole("/", machine)];
-    for pod in &look.pods {
+    for pod in &sample.pods {
         let (namespace, name) = (pod.namespace.as_str(), pod.name.as_str());
         found.push(Group { namespace, pod: name, ..whole(&pod.group, &pod.usage) });
         found.extend(pod.containers.iter().map(|container| Group {
@@ -202,38 +202,38 @@ const SERIES: [Series; 15] = [
 ];
 
 /// `/metrics/cadvisor`
-pub(crate) fn cadvisor(look: &Look, cpus: usize) -> String {
+pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
     let mut page = Page::default();
-    let at = Some(look.at);
-    let mut machine = look.machine;
-    machine.memory.usage = look.memory.total.saturating_sub(look.memory.free);
-    machine.memory.inactive_file = look.memory.inactive_file;
-    machine.memory.anonymous = look.memory.anonymous;
-    let groups = groups(look, &machine);
+    let at = Some(sample.at);
+    let mut machine = sample.machine;
+    machine.memory.usage = sample.memory.total.saturating_sub(sample.memory.free);
+    machine.memory.inactive_file = sample.memory.inactive_file;
+    machine.memory.anonymous = sample.memory.anonymous;
+    let groups = groups(sample, &machine);
     for (name, kind, help, value) in SERIES {
-        let mut family = page.family(name, kind, help);
+        let family = page.family(name, kind, help);
         let more: &[_] = if name == "container_cpu_usage_seconds_total" { &[("cpu", "total")] } else { &[] };
         for group in &groups {
             family.add(&group.labels(more), value(group.usage), at);
         }
     }
-    let mut family = page.family(
+    let family = page.family(
         "container_start_time_seconds",
         Kind::Gauge,
         "Start time of the container since unix epoch in seconds.",
     );
-    for pod in &look.pods {
+    for pod in &sample.pods {
         for container in &pod.containers {
             let Some(started) = container.started else { continue };
             let labels = of_container(pod, &container.name);
-            family.add(&labels, started.as_second(), at);
+            family.add(&labels, started.as_second() as f64, at);
         }
     }
-    network(&mut page, look);
-    page.family("machine_cpu_cores", Kind::Gauge, "Number of logical CPU cores.").add(&[], cpus, at);
+    network(&mut page, sample);
+    page.family("machine_cpu_cores", Kind::Gauge, "Number of logical CPU cores.").add(&[], cpus as f64, at);
     page.family("machine_memory_bytes", Kind::Gauge, "Amount of memory installed on the machine.").add(
         &[],
-        look.memory.total,
+        sample.memory.total as f64,
         at,
     );
     page.text()
@@ -269,12 +269,12 @@ const COUNTERS: [Counter; 4] = [
 ];
 
 /// Traffic of pods, link by link.
-fn network(page: &mut Page, look: &Look) {
+fn network(page: &mut Page, sample: &Sample) {
     for (receive, transmit, help, value) in COUNTERS {
         for (name, received) in [(receive, true), (transmit, false)] {
             let way = if received { "received" } else { "transmitted" };
-            let mut family = page.family(name, Kind::Counter, &format!("{help} {way}"));
-            for pod in &look.pods {
+            let family = page.family(name, Kind::Counter, &format!("{help} {way}"));
+            for pod in &sample.pods {
                 for link in pod.network.iter().filter(|link| link.link != "lo") {
                     let labels = [
                         ("id", pod.group.as_str()),
@@ -283,7 +283,7 @@ fn network(page: &mut Page, look: &Look) {
                         ("pod", pod.name.as_str()),
                     ];
                     let passed = if received { &link.received } else { &link.sent };
-                    family.add(&labels, value(passed), Some(look.at));
+                    family.add(&labels, value(passed) as f64, Some(sample.at));
                 }
             }
         }

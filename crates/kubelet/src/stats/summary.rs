@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 
-use super::{ContainerLook, Disks, Filesystem, Look, Looks, PodDisks, PodLook};
+use super::{ContainerSample, Disks, Filesystem, PodDisks, PodSample, Sample, SamplePair};
 
 /// Links that are the node's own business.
 const INNER: [&str; 6] = ["lo", "veth", "docker", "nerdctl", "cni", "skiff"];
@@ -176,8 +176,8 @@ struct FsStats {
 }
 
 /// The summary; without `disks`, processors and memory only.
-pub(crate) fn summary(node: &str, looks: &Looks, disks: Option<&Disks>) -> Summary {
-    let Looks { before, now } = looks;
+pub(crate) fn summary(node: &str, samples: &SamplePair, disks: Option<&Disks>) -> Summary {
+    let SamplePair { before, now } = samples;
     let elapsed = now.taken.duration_since(before.taken);
     let pods = now.pods.iter().map(|pod| {
         let earlier = before.pods.iter().find(|earlier| earlier.uid == pod.uid);
@@ -189,8 +189,8 @@ pub(crate) fn summary(node: &str, looks: &Looks, disks: Option<&Disks>) -> Summa
 
 /// The time between two looks.
 struct Span<'a> {
-    before: &'a Look,
-    now: &'a Look,
+    before: &'a Sample,
+    now: &'a Sample,
     elapsed: Duration,
 }
 
@@ -278,8 +278,8 @@ fn of_machine(memory: &MemoryUse, time: Time) -> MemoryStats {
 
 fn pod_stats(
     span: &Span<'_>,
-    pod: &PodLook,
-    earlier: Option<&PodLook>,
+    pod: &PodSample,
+    earlier: Option<&PodSample>,
     known: Option<(&Disks, &PodDisks)>,
     network_too: bool,
 ) -> PodStats {
@@ -314,8 +314,8 @@ fn pod_stats(
 
 fn container_stats(
     span: &Span<'_>,
-    container: &ContainerLook,
-    earlier: Option<&ContainerLook>,
+    container: &ContainerSample,
+    earlier: Option<&ContainerSample>,
     known: Option<(&Disks, &PodDisks)>,
 ) -> ContainerStats {
     let rootfs = known.and_then(|(disks, own)| {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::prometheus::{cadvisor, resource};
 use super::summary::summary;
-use super::{ContainerLook, Disks, Filesystem, Look, Looks, PodDisks, PodLook, VolumeUse};
+use super::{ContainerSample, Disks, Filesystem, PodDisks, PodSample, Sample, SamplePair, VolumeUse};
 
 fn time(second: i64) -> Timestamp {
     Timestamp::from_second(second).expect("a time")
@@ -37,8 +37,8 @@ fn traffic(link: &str, bytes: u64) -> Traffic {
 }
 
 /// A node with one pod, at this second, with containers by id, start and CPU time.
-fn look(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u64)]) -> Look {
-    let container = |&(id, started, cpu): &(&str, i64, u64)| ContainerLook {
+fn sample(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u64)]) -> Sample {
+    let container = |&(id, started, cpu): &(&str, i64, u64)| ContainerSample {
         name: format!("name-{id}"),
         id: id.to_owned(),
         group: format!("/kubepods/podu/{id}"),
@@ -46,7 +46,7 @@ fn look(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u64)
         started: Some(time(started)),
         usage: usage(cpu),
     };
-    let pod = PodLook {
+    let pod = PodSample {
         name: "pod".to_owned(),
         namespace: "space".to_owned(),
         uid: "u".to_owned(),
@@ -58,7 +58,7 @@ fn look(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u64)
     };
     let memory =
         MemoryUse { total: 4000, free: 1000, inactive_file: 500, anonymous: 2000, ..MemoryUse::default() };
-    Look {
+    Sample {
         at: time(second),
         taken: start + Duration::from_secs(u64::try_from(second).expect("a time")),
         began: time(1),
@@ -71,12 +71,12 @@ fn look(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u64)
     }
 }
 
-fn looks() -> Looks {
+fn samples() -> SamplePair {
     let start = tokio::time::Instant::now();
-    let before = look(start, 100, &[("a", 20, 5_000_000_000)]);
+    let before = sample(start, 100, &[("a", 20, 5_000_000_000)]);
     // "a" had half a processor; "b" began two seconds ago and has had a quarter; nothing is known of "c".
-    let now = look(start, 110, &[("a", 20, 10_000_000_000), ("b", 108, 500_000_000), ("c", 30, 7)]);
-    Looks { before: Arc::new(before), now: Arc::new(now) }
+    let now = sample(start, 110, &[("a", 20, 10_000_000_000), ("b", 108, 500_000_000), ("c", 30, 7)]);
+    SamplePair { before: Arc::new(before), now: Arc::new(now) }
 }
 
 fn disks() -> Disks {
@@ -111,7 +111,7 @@ fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
 
 #[test]
 fn rates_lie_between_two_looks_or_since_the_start() {
-    let found = serde_json::to_value(summary("n", &looks(), None)).expect("JSON");
+    let found = serde_json::to_value(summary("n", &samples(), None)).expect("JSON");
     let rates: Vec<_> = at(&found, "/pods/0/containers")
         .as_array()
         .expect("a list")
@@ -125,7 +125,7 @@ fn rates_lie_between_two_looks_or_since_the_start() {
 
 #[test]
 fn the_summary_has_upstreams_shape() {
-    let found = serde_json::to_value(summary("n", &looks(), Some(&disks()))).expect("JSON");
+    let found = serde_json::to_value(summary("n", &samples(), Some(&disks()))).expect("JSON");
     let expected = [
         ("/node/nodeName", json!("n")),
         ("/node/startTime", json!("1970-01-01T00:00:01Z")),
@@ -162,8 +162,8 @@ fn the_summary_has_upstreams_shape() {
 
 #[test]
 fn series_are_named_and_labelled_as_dashboards_know_them() {
-    let looks = looks();
-    let resource = resource(&looks.now);
+    let samples = samples();
+    let resource = resource(&samples.now);
     for line in [
         "container_cpu_usage_seconds_total{container=\"name-a\",namespace=\"space\",pod=\"pod\"} 10 110000",
         "container_memory_working_set_bytes{container=\"name-b\",namespace=\"space\",pod=\"pod\"} 800 110000",
@@ -175,7 +175,7 @@ fn series_are_named_and_labelled_as_dashboards_know_them() {
     ] {
         assert!(resource.lines().any(|found| found == line), "{line}\n{resource}");
     }
-    let cadvisor = cadvisor(&looks.now, 2);
+    let cadvisor = cadvisor(&samples.now, 2);
     for line in [
         "container_cpu_usage_seconds_total{container=\"name-a\",id=\"/kubepods/podu/a\",image=\"image:1\",\
          name=\"a\",namespace=\"space\",pod=\"pod\",cpu=\"total\"} 10 110000",

@@ -7,13 +7,13 @@ use std::path::Path;
 use cri::messages::{Image, ImageSpec, PodSandboxConfig};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 
-use super::{VolumeManager, volume_place};
-use crate::images::Wanted;
+use super::{VolumeManager, volume_dir};
+use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::pod::{spec, uid};
 
 /// Images that the runtime is to mount itself, by the volume's name.
-pub(crate) type ByRuntime = BTreeMap<String, ImageSpec>;
+pub(crate) type RuntimeImageMounts = BTreeMap<String, ImageSpec>;
 
 impl VolumeManager {
     /// Sees to it that the images are there that a container has as volumes.
@@ -22,8 +22,8 @@ impl VolumeManager {
         pod: &Pod,
         container: &Container,
         sandbox: &PodSandboxConfig,
-    ) -> Result<ByRuntime, Waiting> {
-        let mut by_runtime = ByRuntime::new();
+    ) -> Result<RuntimeImageMounts, Waiting> {
+        let mut by_runtime = RuntimeImageMounts::new();
         for volume in spec(pod).volumes.iter().flatten() {
             let mut mounts = container.volume_mounts.iter().flatten();
             let Some(source) =
@@ -31,14 +31,14 @@ impl VolumeManager {
             else {
                 continue;
             };
-            let place = volume_place(&self.paths.pod_dir(uid(pod)), volume);
+            let place = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
             let lock = self.images.lock(&place.to_string_lossy());
             let _one_at_a_time = lock.lock().await;
             if self.mounts.under(&place).map_err(failed)?.contains(&place) {
                 continue;
             }
             let name = source.reference.as_deref().unwrap_or_default();
-            let wanted = Wanted { name, policy: source.pull_policy.as_deref(), container: None };
+            let wanted = ImageRequest { name, policy: source.pull_policy.as_deref(), container: None };
             let image = self.images.ensure(pod, &wanted, sandbox).await?;
             if !self.mount_image(pod, volume, &image, &place).await? {
                 let image = ImageSpec { image: image.id, ..ImageSpec::default() };

@@ -1,12 +1,12 @@
 //! Volumes of pods: made before containers start, refreshed while they run, given back at the end. What is not in the
 //! list of kinds below is refused in words; nothing is attached or provisioned here, and drivers mount what is theirs.
 
-mod anchors;
-mod claims;
 mod empty_dir;
 mod env_files;
 mod images;
 mod mounts;
+mod pvc;
+mod trust_bundles;
 
 mod payload;
 mod projected;
@@ -20,20 +20,20 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use self::empty_dir::Medium;
-use crate::csi::{self, Csi};
+use crate::csi::{self, CsiManager};
 use crate::events::EventRecorder;
-use crate::images::Images;
+use crate::images::ImageManager;
 use crate::node_info::NodeInfo;
 use crate::paths::{Paths, resolve_host_path};
 use crate::pod::{spec, uid};
 use crate::runtime::Runtime;
 use crate::volume_ownership;
 
-pub(crate) use claims::claim_name;
 pub(crate) use env_files::env_files;
-pub(crate) use images::ByRuntime;
+pub(crate) use images::RuntimeImageMounts;
 pub(crate) use mounts::{MountParts, termination_file};
 pub(crate) use projected::Projector;
+pub(crate) use pvc::claim_name;
 
 /// Why a volume is not there.
 #[derive(Debug, thiserror::Error)]
@@ -56,8 +56,8 @@ pub(crate) struct VolumeManager {
     pub events: EventRecorder,
     pub runtime: Arc<dyn Runtime>,
     pub mounts: Arc<dyn Mounts>,
-    pub images: Arc<Images>,
-    pub csi: Arc<Csi>,
+    pub images: Arc<ImageManager>,
+    pub csi: Arc<CsiManager>,
     pub projector: Arc<Projector>,
 }
 
@@ -66,15 +66,15 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if let Some(path) = &volume.host_path {
         return resolve_host_path(pod_dir, Path::new(&path.path));
     }
-    let place = volume_place(pod_dir, volume);
+    let place = volume_dir(pod_dir, volume);
     if volume.csi.is_some() {
         return place.join("mount");
     }
-    if claims::is_claimed(volume) { std::fs::read_link(&place).unwrap_or(place) } else { place }
+    if pvc::is_claimed(volume) { std::fs::read_link(&place).unwrap_or(place) } else { place }
 }
 
 /// What a volume has of the pod's own directory.
-fn volume_place(pod_dir: &Path, volume: &Volume) -> PathBuf {
+fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
     let kind = if volume.config_map.is_some() {
         "configmap"
     } else if volume.secret.is_some() {
@@ -87,7 +87,7 @@ fn volume_place(pod_dir: &Path, volume: &Volume) -> PathBuf {
         "image"
     } else if volume.csi.is_some() {
         "csi"
-    } else if claims::is_claimed(volume) {
+    } else if pvc::is_claimed(volume) {
         "claim"
     } else {
         "empty-dir"
@@ -101,8 +101,8 @@ impl VolumeManager {
         let mut refresh: Option<Timestamp> = None;
         let mut first_error = None;
         for volume in spec(pod).volumes.iter().flatten() {
-            let prepared = if claims::is_claimed(volume) {
-                let place = volume_place(&self.paths.pod_dir(uid(pod)), volume);
+            let prepared = if pvc::is_claimed(volume) {
+                let place = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
                 self.prepare_claim(pod, volume, &place).await.map(|()| None)
             } else {
                 let prepared = self.prepare_one(pod, pod_ips, volume).await;
@@ -162,7 +162,7 @@ impl VolumeManager {
     /// Gives back what the pod's volumes hold. Containers must have ended.
     pub async fn teardown(&self, uid: &str) -> Result<(), String> {
         let directory = self.paths.pod_dir(uid);
-        self.csi.give_back(uid).await?;
+        self.csi.unpublish_all(uid).await?;
         host::mount::unmount_under(self.mounts.as_ref(), &directory).map_err(|error| error.to_string())?;
         self.release_images(uid).await?;
         for part in ["volumes", "volume-subpaths"] {

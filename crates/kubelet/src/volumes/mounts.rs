@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use cri::messages::{Mount, MountPropagation};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeMount};
 
-use super::{ByRuntime, VolumeManager, claims, volume_path};
+use super::{RuntimeImageMounts, VolumeManager, pvc, volume_path};
 use crate::isolation::PodIsolation;
 use crate::pod::{spec, uid};
 use crate::podspec::{ConfigError, expand, hosts_file};
@@ -19,7 +19,7 @@ pub(crate) struct MountParts<'a> {
     pub pod_ips: &'a [String],
     /// How many containers there were before this one.
     pub attempt: u32,
-    pub images: &'a ByRuntime,
+    pub images: &'a RuntimeImageMounts,
     pub isolation: &'a PodIsolation,
 }
 
@@ -120,7 +120,7 @@ impl VolumeManager {
             || volume.downward_api.is_some()
             || volume.projected.is_some()
             || volume.image.is_some();
-        let read_only_source = claims::is_read_only(volume)
+        let read_only_source = pvc::is_read_only(volume)
             || volume.csi.as_ref().is_some_and(|source| source.read_only == Some(true));
         // An overlay mount cannot be idmapped.
         let id_mappings =
@@ -140,7 +140,7 @@ impl VolumeManager {
 
     /// Whether the runtime may give a volume the pod's SELinux label. The host's own directories keep theirs.
     fn may_relabel(&self, volume: &Volume, path: &Path) -> Result<bool, ConfigError> {
-        if volume.csi.is_none() && !claims::is_claimed(volume) {
+        if volume.csi.is_none() && !pvc::is_claimed(volume) {
             return Ok(volume.host_path.is_none() && volume.image.is_none());
         }
         if !path.starts_with(self.paths.pods_dir()) {
@@ -149,7 +149,7 @@ impl VolumeManager {
         let table = host::mount::table().map_err(|error| ConfigError::new(error.to_string()))?;
         let mount = table.into_iter().rfind(|mount| mount.at == path);
         let has = |option: &str| mount.iter().flat_map(|mount| &mount.options).any(|found| found == option);
-        Ok(has("seclabel") && has("rw") && !claims::is_read_only(volume))
+        Ok(has("seclabel") && has("rw") && !pvc::is_read_only(volume))
     }
 }
 

@@ -13,9 +13,9 @@ pub(crate) type Files = BTreeMap<String, Projected>;
 
 /// How the files of one source are written.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Style<'a> {
+pub(crate) struct SourceOptions<'a> {
     pub items: Option<&'a [KeyToPath]>,
-    pub access: Access,
+    pub access: FileAccess,
     pub optional: bool,
     /// For messages: `configmap references non-existent config key`.
     pub what: &'static str,
@@ -23,12 +23,12 @@ pub(crate) struct Style<'a> {
 
 /// A file's mode and owner, before `fsGroup` applies.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Access {
+pub(crate) struct FileAccess {
     mode: i32,
     user: Option<i64>,
 }
 
-impl Access {
+impl FileAccess {
     pub const DEFAULT: Self = Self { mode: 0o644, user: None };
 
     /// Overrides what is set.
@@ -43,7 +43,7 @@ impl Access {
     }
 }
 
-fn projected(bytes: Vec<u8>, Access { mode, user }: Access) -> Result<Projected, ConfigError> {
+fn projected(bytes: Vec<u8>, FileAccess { mode, user }: FileAccess) -> Result<Projected, ConfigError> {
     let valid = |user: i64| {
         let id = i32::try_from(user).and_then(u32::try_from);
         id.map_err(|_| ConfigError::new(format!("user {user} must be between 0 and {}", i32::MAX)))
@@ -55,7 +55,7 @@ fn projected(bytes: Vec<u8>, Access { mode, user }: Access) -> Result<Projected,
     })
 }
 
-fn pick(data: &BTreeMap<String, Vec<u8>>, style: &Style<'_>) -> Result<Files, ConfigError> {
+fn pick(data: &BTreeMap<String, Vec<u8>>, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
     let Some(items) = style.items.filter(|items| !items.is_empty()) else {
         let all = data.iter().map(|(key, bytes)| Ok((key.clone(), projected(bytes.clone(), style.access)?)));
         return all.collect();
@@ -78,11 +78,11 @@ fn pick(data: &BTreeMap<String, Vec<u8>>, style: &Style<'_>) -> Result<Files, Co
     Ok(files)
 }
 
-fn key_word(style: &Style<'_>) -> &'static str {
+fn key_word(style: &SourceOptions<'_>) -> &'static str {
     if style.what == "configmap" { "config" } else { "secret" }
 }
 
-pub(crate) fn config_map(map: &ConfigMap, style: &Style<'_>) -> Result<Files, ConfigError> {
+pub(crate) fn config_map(map: &ConfigMap, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
     let mut data = BTreeMap::new();
     for (key, text) in map.data.iter().flatten() {
         data.insert(key.clone(), text.clone().into_bytes());
@@ -93,7 +93,7 @@ pub(crate) fn config_map(map: &ConfigMap, style: &Style<'_>) -> Result<Files, Co
     pick(&data, style)
 }
 
-pub(crate) fn secret(secret: &Secret, style: &Style<'_>) -> Result<Files, ConfigError> {
+pub(crate) fn secret(secret: &Secret, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
     let data = secret.data.iter().flatten().map(|(key, bytes)| (key.clone(), bytes.0.clone())).collect();
     pick(&data, style)
 }
@@ -101,7 +101,7 @@ pub(crate) fn secret(secret: &Secret, style: &Style<'_>) -> Result<Files, Config
 pub(crate) fn downward(
     source: &Downward<'_>,
     items: &[DownwardAPIVolumeFile],
-    access: Access,
+    access: FileAccess,
 ) -> Result<Files, ConfigError> {
     let mut files = Files::new();
     for item in items {
@@ -118,6 +118,6 @@ pub(crate) fn downward(
 }
 
 /// A token or trust anchors.
-pub(crate) fn guarded(path: &str, text: String, access: Access) -> Result<Files, ConfigError> {
+pub(crate) fn credential_file(path: &str, text: String, access: FileAccess) -> Result<Files, ConfigError> {
     Ok(Files::from([(path.to_owned(), projected(text.into_bytes(), access)?)]))
 }

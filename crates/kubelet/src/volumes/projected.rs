@@ -8,26 +8,26 @@ use k8s_openapi::api::core::v1::{
     Pod, PodCertificateProjection, ProjectedVolumeSource, Volume, VolumeProjection,
 };
 
-use super::anchors;
-use super::payload::{self, Access, Files, Style};
+use super::payload::{self, FileAccess, Files, SourceOptions};
+use super::trust_bundles;
 use crate::node_info::NodeInfo;
-use crate::object_cache::{Known, Objects};
+use crate::object_cache::{Cached, ObjectCache};
 use crate::pod::namespace;
-use crate::pod_certificates::Certificates;
+use crate::pod_certificates::PodCertificateManager;
 use crate::podspec::{ConfigError, Downward};
-use crate::tokens::{Tokens, Wanted};
+use crate::tokens::{TokenManager, TokenSpec};
 
 /// Reads the sources of projected files.
 pub(crate) struct Projector {
     pub context: Context,
     pub node_name: String,
     pub node: Arc<NodeInfo>,
-    pub objects: Arc<Objects>,
-    pub tokens: Arc<Tokens>,
-    pub certificates: Certificates,
+    pub objects: Arc<ObjectCache>,
+    pub tokens: Arc<TokenManager>,
+    pub certificates: PodCertificateManager,
 }
 
-type Gathered = Option<(Files, Option<Timestamp>)>;
+type ProjectedFiles = Option<(Files, Option<Timestamp>)>;
 
 impl Projector {
     /// Drops the tokens and certificates of a pod that is gone.
@@ -42,21 +42,21 @@ impl Projector {
         pod: &Pod,
         pod_ips: &[String],
         volume: &Volume,
-    ) -> Result<Gathered, ConfigError> {
+    ) -> Result<ProjectedFiles, ConfigError> {
         let source = Source { projector: self, pod, pod_ips };
         if let Some(found) = &volume.config_map {
-            let style = Style {
+            let style = SourceOptions {
                 items: found.items.as_deref(),
-                access: Access::DEFAULT.with(found.default_mode, found.default_user),
+                access: FileAccess::DEFAULT.with(found.default_mode, found.default_user),
                 optional: found.optional.unwrap_or(false),
                 what: "configmap",
             };
             return Ok(Some((source.config_map(&found.name, &style).await?, None)));
         }
         if let Some(found) = &volume.secret {
-            let style = Style {
+            let style = SourceOptions {
                 items: found.items.as_deref(),
-                access: Access::DEFAULT.with(found.default_mode, found.default_user),
+                access: FileAccess::DEFAULT.with(found.default_mode, found.default_user),
                 optional: found.optional.unwrap_or(false),
                 what: "secret",
             };
@@ -64,7 +64,7 @@ impl Projector {
             return Ok(Some((source.secret(name, &style).await?, None)));
         }
         if let Some(found) = &volume.downward_api {
-            let access = Access::DEFAULT.with(found.default_mode, found.default_user);
+            let access = FileAccess::DEFAULT.with(found.default_mode, found.default_user);
             let items = found.items.as_deref().unwrap_or_default();
             return Ok(Some((payload::downward(&source.downward(), items, access)?, None)));
         }
@@ -87,23 +87,23 @@ impl Source<'_> {
         self.projector.node.downward(self.pod, self.pod_ips)
     }
 
-    async fn config_map(&self, name: &str, style: &Style<'_>) -> Result<Files, ConfigError> {
+    async fn config_map(&self, name: &str, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
         match self.projector.objects.config_map(namespace(self.pod), name).await {
-            Known::Found(map) => payload::config_map(&map, style),
-            Known::Missing if style.optional => Ok(Files::new()),
-            Known::Missing => Err(ConfigError::new(format!("configmap {name:?} not found"))),
-            Known::Unread => {
+            Cached::Found(map) => payload::config_map(&map, style),
+            Cached::Missing if style.optional => Ok(Files::new()),
+            Cached::Missing => Err(ConfigError::new(format!("configmap {name:?} not found"))),
+            Cached::Unread => {
                 Err(ConfigError::new(format!("failed to sync configmap cache: {name} was not read yet")))
             }
         }
     }
 
-    async fn secret(&self, name: &str, style: &Style<'_>) -> Result<Files, ConfigError> {
+    async fn secret(&self, name: &str, style: &SourceOptions<'_>) -> Result<Files, ConfigError> {
         match self.projector.objects.secret(namespace(self.pod), name).await {
-            Known::Found(secret) => payload::secret(&secret, style),
-            Known::Missing if style.optional => Ok(Files::new()),
-            Known::Missing => Err(ConfigError::new(format!("secret {name:?} not found"))),
-            Known::Unread => {
+            Cached::Found(secret) => payload::secret(&secret, style),
+            Cached::Missing if style.optional => Ok(Files::new()),
+            Cached::Missing => Err(ConfigError::new(format!("secret {name:?} not found"))),
+            Cached::Unread => {
                 Err(ConfigError::new(format!("failed to sync secret cache: {name} was not read yet")))
             }
         }
@@ -113,7 +113,7 @@ impl Source<'_> {
         &self,
         volume: &ProjectedVolumeSource,
     ) -> Result<(Files, Option<Timestamp>), ConfigError> {
-        let access = Access::DEFAULT.with(volume.default_mode, volume.default_user);
+        let access = FileAccess::DEFAULT.with(volume.default_mode, volume.default_user);
         let mut files = Files::new();
         let mut refresh: Option<Timestamp> = None;
         for source in volume.sources.iter().flatten() {
@@ -127,7 +127,7 @@ impl Source<'_> {
     async fn certificate(
         &self,
         wanted: &PodCertificateProjection,
-        access: Access,
+        access: FileAccess,
     ) -> Result<(Files, Option<Timestamp>), ConfigError> {
         let Projector { certificates, context, node_name, .. } = self.projector;
         let issued = certificates.get(context, node_name, self.pod, wanted).await;
@@ -141,7 +141,7 @@ impl Source<'_> {
         ];
         let files = wanted.into_iter().filter_map(|(path, text)| {
             let path = path.as_deref().filter(|path| !path.is_empty())?;
-            Some(payload::guarded(path, text, access))
+            Some(payload::credential_file(path, text, access))
         });
         let files = files.collect::<Result<Vec<_>, _>>()?;
         Ok((files.into_iter().flatten().collect(), Some(issued.renew_at)))
@@ -150,16 +150,16 @@ impl Source<'_> {
     async fn projection(
         &self,
         source: &VolumeProjection,
-        access: Access,
+        access: FileAccess,
     ) -> Result<(Files, Option<Timestamp>), ConfigError> {
         if let Some(found) = &source.config_map {
             let optional = found.optional.unwrap_or(false);
-            let style = Style { items: found.items.as_deref(), access, optional, what: "configmap" };
+            let style = SourceOptions { items: found.items.as_deref(), access, optional, what: "configmap" };
             return Ok((self.config_map(&found.name, &style).await?, None));
         }
         if let Some(found) = &source.secret {
             let optional = found.optional.unwrap_or(false);
-            let style = Style { items: found.items.as_deref(), access, optional, what: "secret" };
+            let style = SourceOptions { items: found.items.as_deref(), access, optional, what: "secret" };
             return Ok((self.secret(&found.name, &style).await?, None));
         }
         if let Some(found) = &source.downward_api {
@@ -168,11 +168,15 @@ impl Source<'_> {
         }
         if let Some(found) = &source.service_account_token {
             let audience = found.audience.as_deref().unwrap_or_default();
-            let wanted = Wanted { audience, life: found.expiration_seconds, ..Wanted::default() };
+            let wanted = TokenSpec { audience, lifetime: found.expiration_seconds, ..TokenSpec::default() };
             let token = self.projector.tokens.get(&self.projector.context, self.pod, wanted).await;
             let token = token.map_err(ConfigError::new)?;
             return Ok((
-                payload::guarded(&found.path, token.text, access.of_credential(self.pod, found.user))?,
+                payload::credential_file(
+                    &found.path,
+                    token.text,
+                    access.of_credential(self.pod, found.user),
+                )?,
                 Some(token.renew_at),
             ));
         }
@@ -180,15 +184,15 @@ impl Source<'_> {
             let bundles = self.projector.objects.trust_bundles(found).await;
             let bundles =
                 bundles.ok_or_else(|| ConfigError::new("ClusterTrustBundle informer has not yet synced"))?;
-            let anchors = anchors::anchors(found, &bundles)?;
+            let anchors = trust_bundles::anchors(found, &bundles)?;
             return Ok((
-                payload::guarded(&found.path, anchors, access.of_credential(self.pod, found.user))?,
+                payload::credential_file(&found.path, anchors, access.of_credential(self.pod, found.user))?,
                 None,
             ));
         }
         match &source.pod_certificate {
             Some(found) => self.certificate(found, access).await,
-            None => Err(ConfigError::new("this kind of projection is not supported")),
+            None => Err(ConfigError::new("this projected volume source is not supported")),
         }
     }
 }

@@ -18,14 +18,14 @@ pub(crate) struct Eviction {
     /// The most time; a pod that wants less gets less.
     pub grace: Duration,
     /// The node ended it to save itself, which whoever owns the pod may want to tell from a fault of the pod's.
-    pub for_the_node: bool,
+    pub disruption_target: bool,
 }
 
 impl Eviction {
     /// For a pod that the node does not admit.
     pub fn rejection(reason: &str, message: &str) -> Self {
         let message = format!("{REJECTED}{message}");
-        Self { reason: reason.to_owned(), message, grace: Duration::from_secs(1), for_the_node: false }
+        Self { reason: reason.to_owned(), message, grace: Duration::from_secs(1), disruption_target: false }
     }
 
     /// The pod as it is from now on: failed, for this reason. Everything else follows from that.
@@ -42,7 +42,7 @@ impl Eviction {
         status.phase = Some("Failed".to_owned());
         status.reason = Some(self.reason.clone());
         status.message = Some(self.message.clone());
-        if self.for_the_node {
+        if self.disruption_target {
             const KIND: &str = "DisruptionTarget";
             let conditions = status.conditions.get_or_insert_default();
             conditions.retain(|condition| condition.type_ != KIND);

@@ -20,15 +20,15 @@ pub(crate) use self::signals::{Signal, Signals};
 
 /// A pod as the API last showed it.
 #[derive(Debug, Clone)]
-pub(crate) struct View {
+pub(crate) struct PodUpdate {
     pub pod: Arc<Pod>,
     /// The object is gone.
     pub gone: bool,
 }
 
 /// What others hold of a worker.
-pub(crate) struct Handle {
-    pub view: watch::Sender<View>,
+pub(crate) struct WorkerHandle {
+    pub view: watch::Sender<PodUpdate>,
     pub signals: Arc<Signals>,
     /// What the worker last saw in the runtime.
     pub observed: watch::Receiver<Arc<RuntimePod>>,
@@ -38,10 +38,10 @@ pub(crate) struct Handle {
 
 /// The workers by uid, for everybody who has something to tell them or to ask.
 #[derive(Clone, Default)]
-pub(crate) struct Workers(Arc<Mutex<BTreeMap<String, Handle>>>);
+pub(crate) struct WorkerRegistry(Arc<Mutex<BTreeMap<String, WorkerHandle>>>);
 
-impl Workers {
-    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Handle>> {
+impl WorkerRegistry {
+    pub fn lock(&self) -> MutexGuard<'_, BTreeMap<String, WorkerHandle>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -10,19 +10,25 @@ pub(crate) enum Signal {
     /// Something of the pod's changed in the runtime.
     Runtime = 1,
     /// The runtime answers again.
-    RuntimeBack = 2,
+    RuntimeRecovered = 2,
     /// Something that the pod mentions changed.
-    Objects = 4,
+    ObjectChanged = 4,
     /// A probe has news.
     Probes = 8,
     /// The pod may ask for other resources, or got those that it asked for.
-    Room = 16,
+    Allocation = 16,
     /// The node wants it gone.
     Evicted = 32,
 }
 
-const ALL: [Signal; 6] =
-    [Signal::Runtime, Signal::RuntimeBack, Signal::Objects, Signal::Probes, Signal::Room, Signal::Evicted];
+const ALL: [Signal; 6] = [
+    Signal::Runtime,
+    Signal::RuntimeRecovered,
+    Signal::ObjectChanged,
+    Signal::Probes,
+    Signal::Allocation,
+    Signal::Evicted,
+];
 
 #[derive(Debug, Default)]
 pub(crate) struct Signals {

@@ -4,7 +4,12 @@ use super::*;
 
 fn eviction(seconds: u64) -> Eviction {
     let message = "The node was low on resource: memory. ".to_owned();
-    Eviction { reason: EVICTED.to_owned(), message, grace: Duration::from_secs(seconds), for_the_node: true }
+    Eviction {
+        reason: EVICTED.to_owned(),
+        message,
+        grace: Duration::from_secs(seconds),
+        disruption_target: true,
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,8 +6,8 @@ use host::logind::Inhibitor;
 use tokio::sync::mpsc;
 
 use super::*;
-use crate::config::shutdown::{Settings, Told};
-use crate::node_shutdown::Keeper;
+use crate::config::shutdown::{Fields, Settings};
+use crate::node_shutdown::ShutdownManager;
 
 /// A machine that does what the test says, and writes down since when it need not wait.
 struct Machine {
@@ -35,8 +35,9 @@ impl Inhibitor for Machine {
 fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
     let (say, says) = mpsc::unbounded_channel();
     let (held, is_held) = watch::channel(false);
-    let told = Told { grace: Duration::from_secs(30), critical: Duration::from_secs(10), ..Told::default() };
-    let keeper = Keeper {
+    let told =
+        Fields { grace: Duration::from_secs(30), critical: Duration::from_secs(10), ..Fields::default() };
+    let keeper = ShutdownManager {
         settings: Settings::new(&told).expect("sound"),
         events: EventRecorder::new(&node.context, "node-1"),
         workers: node.workers.clone(),

@@ -53,9 +53,9 @@ async fn a_pod_waits_for_trust_anchors_that_it_must_have() {
     let path = node.pod(json!({}), json!({"volumes": [{"name": "ca", "projected": {"sources": sources}}]}));
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(node.runtime.calls("start").is_empty());
-    let words = "MountVolume.SetUp failed for volume \"ca\" : while getting ClusterTrustBundle: \
+    let detail = "MountVolume.SetUp failed for volume \"ca\" : while getting ClusterTrustBundle: \
                  clustertrustbundle.certificates.k8s.io \"missing\" not found";
-    assert_eq!(node.events("FailedMount"), [words]);
+    assert_eq!(node.events("FailedMount"), [detail]);
     node.api.put("clustertrustbundles/missing", json!({"spec": {"trustBundle": ""}}));
     node.status(&path, "ready", is_ready).await;
 }
@@ -135,8 +135,8 @@ async fn a_runtime_that_mounts_images_is_told_which() {
     node.status(&path, "ready", is_ready).await;
     let mounted = node.runtime.calls("mount");
     assert!(mounted[0].ends_with("mount image:1 \"weights\" at /model"), "{mounted:?}");
-    let words = "Container image \"image:1\" already present on machine and can be accessed by the pod";
-    assert_eq!(node.events("Pulled"), [words, words], "for the volume, and for the container");
+    let detail = "Container image \"image:1\" already present on machine and can be accessed by the pod";
+    assert_eq!(node.events("Pulled"), [detail, detail], "for the volume, and for the container");
     node.api.delete_pod(&path, 1);
     node.gone(&path).await;
 }

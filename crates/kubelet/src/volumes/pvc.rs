@@ -65,7 +65,7 @@ impl VolumeManager {
         let is_block = found.spec.as_ref().is_some_and(|spec| spec.volume_mode.as_deref() == Some("Block"));
         let there = match csi::of_volume(&found, is_read_only(volume)) {
             // A CSI driver that is asked for a file system would format the device.
-            _ if is_block => Err("volumes of the mode Block are not supported".to_owned()),
+            _ if is_block => Err("volumeMode Block is not supported".to_owned()),
             Some(wanted) => self.csi.publish(pod, &wanted).await,
             None => self.local_directory(pod, &found, is_read_only(volume)).await,
         };
@@ -132,7 +132,7 @@ impl VolumeManager {
             let path = PathBuf::from(source.path);
             if !path.is_dir() {
                 return Err(format!(
-                    "path {:?} does not exist or is no directory",
+                    "path {:?} does not exist or is not a directory",
                     path.display().to_string()
                 ));
             }
@@ -141,7 +141,7 @@ impl VolumeManager {
             }
             return Ok(path);
         }
-        Err("this kind of PersistentVolume is not supported; hostPath, local and csi are".to_owned())
+        Err("this PersistentVolume type is not supported; use hostPath, local or csi".to_owned())
     }
 
     /// Only CSI drivers apply mount options. Those that restrict access fail closed.
@@ -161,9 +161,9 @@ impl VolumeManager {
     }
 }
 
-fn link(folder: &Path, place: &Path) -> Result<(), String> {
+fn link(directory: &Path, place: &Path) -> Result<(), String> {
     let parent = place.parent().unwrap_or(place);
     host::files::make_dir(parent, 0o755)
-        .and_then(|()| std::os::unix::fs::symlink(folder, place))
+        .and_then(|()| std::os::unix::fs::symlink(directory, place))
         .map_err(|error| error.to_string())
 }

@@ -16,7 +16,7 @@ use crate::podspec::PodGroups;
 
 /// What was used at one moment.
 #[derive(Debug, Clone)]
-pub(crate) struct Look {
+pub(crate) struct Sample {
     pub at: Timestamp,
     pub taken: tokio::time::Instant,
     /// When the machine began.
@@ -29,12 +29,12 @@ pub(crate) struct Look {
     pub processes: (u64, u64),
     /// All pods together.
     pub all_pods: Usage,
-    pub pods: Vec<PodLook>,
+    pub pods: Vec<PodSample>,
 }
 
 /// What a pod used.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct PodLook {
+pub(crate) struct PodSample {
     pub name: String,
     pub namespace: String,
     pub uid: String,
@@ -44,12 +44,12 @@ pub(crate) struct PodLook {
     pub usage: Usage,
     /// Nothing for pods on the node's own network.
     pub network: Vec<Traffic>,
-    pub containers: Vec<ContainerLook>,
+    pub containers: Vec<ContainerSample>,
 }
 
 /// What a container used.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ContainerLook {
+pub(crate) struct ContainerSample {
     pub name: String,
     pub id: String,
     /// Its cgroup.
@@ -67,16 +67,16 @@ struct Subject {
 }
 
 impl Stats {
-    pub(super) async fn look(&self) -> Result<Look, StatsError> {
+    pub(super) async fn sample(&self) -> Result<Sample, StatsError> {
         let at = self.context.clock.now();
         let subjects = self.subjects();
         let (hierarchy, groups) = (self.hierarchy.clone(), self.groups.clone());
-        let work = move || look(&hierarchy, &groups, subjects, at);
-        let (mut look, lost) = tokio::task::spawn_blocking(work).await??;
+        let work = move || sample(&hierarchy, &groups, subjects, at);
+        let (mut sample, lost) = tokio::task::spawn_blocking(work).await??;
         if lost {
-            self.ask_runtime(&mut look).await;
+            self.fill_from_runtime(&mut sample).await;
         }
-        Ok(look)
+        Ok(sample)
     }
 
     /// Pods with a sandbox that runs.
@@ -90,12 +90,14 @@ impl Stats {
     }
 
     /// Runtimes may name containers' groups as they like: what was not found is theirs to say.
-    async fn ask_runtime(&self, look: &mut Look) {
+    async fn fill_from_runtime(&self, sample: &mut Sample) {
         let stats = match self.runtime.container_stats(None).await {
             Ok(stats) => stats,
-            Err(error) => return tracing::debug!(%error, "the runtime does not say what containers use"),
+            Err(error) => {
+                return tracing::debug!(%error, "failed to get container statistics from the container runtime");
+            }
         };
-        for container in look.pods.iter_mut().flat_map(|pod| &mut pod.containers) {
+        for container in sample.pods.iter_mut().flat_map(|pod| &mut pod.containers) {
             let of = |stats: &&cri::messages::ContainerStats| {
                 stats.attributes.as_ref().is_some_and(|attributes| attributes.id == container.id)
             };
@@ -126,12 +128,12 @@ fn from_runtime(stats: &cri::messages::ContainerStats) -> Usage {
 }
 
 /// Reads the kernel's files. Says, too, whether a container's group was not where it belongs.
-fn look(
+fn sample(
     hierarchy: &Hierarchy,
     groups: &PodGroups,
     subjects: Vec<Subject>,
     at: Timestamp,
-) -> io::Result<(Look, bool)> {
+) -> io::Result<(Sample, bool)> {
     let mut lost = false;
     let mut pods = Vec::with_capacity(subjects.len());
     for subject in subjects {
@@ -143,7 +145,7 @@ fn look(
         }
     }
     let began = Timestamp::from_second(host::system::began()?).map_err(io::Error::other)?;
-    let look = Look {
+    let sample = Sample {
         at,
         taken: tokio::time::Instant::now(),
         began,
@@ -154,7 +156,7 @@ fn look(
         all_pods: hierarchy.usage(&groups.all())?.unwrap_or_default(),
         pods,
     };
-    Ok((look, lost))
+    Ok((sample, lost))
 }
 
 /// `None` for a pod that terminated meanwhile.
@@ -163,9 +165,9 @@ fn pod_usage(
     groups: &PodGroups,
     subject: &Subject,
     lost: &mut bool,
-) -> io::Result<Option<PodLook>> {
+) -> io::Result<Option<PodSample>> {
     let Some(usage) = hierarchy.usage(&subject.group)? else { return Ok(None) };
-    Ok(Some(PodLook {
+    Ok(Some(PodSample {
         name: name(&subject.pod).to_owned(),
         namespace: namespace(&subject.pod).to_owned(),
         uid: uid(&subject.pod).to_owned(),
@@ -182,13 +184,13 @@ fn containers(
     groups: &PodGroups,
     subject: &Subject,
     lost: &mut bool,
-) -> io::Result<Vec<ContainerLook>> {
+) -> io::Result<Vec<ContainerSample>> {
     let mut found = Vec::new();
     for container in subject.seen.containers.iter().filter(|container| container.state == State::Running) {
         let group = groups.driver().container(&subject.group, &container.id);
         let usage = hierarchy.usage(&group)?;
         *lost |= usage.is_none();
-        found.push(ContainerLook {
+        found.push(ContainerSample {
             name: container.name.clone(),
             id: container.id.clone(),
             group,

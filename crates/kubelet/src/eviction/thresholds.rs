@@ -8,20 +8,20 @@ use crate::config::eviction::{Condition, Settings, Signal, Threshold};
 
 /// How much there is of something.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Room {
+pub(crate) struct Observation {
     pub available: u64,
     pub whole: u64,
 }
 
 /// What was seen. What could not be seen is not there, and nothing is concluded from it.
-pub(crate) type Seen = BTreeMap<Signal, Room>;
+pub(crate) type Observations = BTreeMap<Signal, Observation>;
 
 /// A threshold, among those of its signal: hard or soft.
 type Key = (Signal, bool);
 
 /// What is remembered from one judgement to the next.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Memory {
+pub(crate) struct ThresholdHistory {
     /// Since when there is less than a threshold.
     since: BTreeMap<Key, Timestamp>,
     /// Thresholds that pods have to go for: until there is more than that again.
@@ -32,9 +32,9 @@ pub(crate) struct Memory {
 
 /// Something that there must be more of, at once.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Shortage {
+pub(crate) struct MetThreshold {
     pub threshold: Threshold,
-    pub room: Room,
+    pub observation: Observation,
 }
 
 /// What follows.
@@ -43,18 +43,23 @@ pub(crate) struct Verdict {
     /// What the node says of itself.
     pub conditions: BTreeSet<Condition>,
     /// The most urgent shortage.
-    pub shortage: Option<Shortage>,
+    pub shortage: Option<MetThreshold>,
 }
 
 /// Judges what was seen at `now`.
-pub(crate) fn judge(settings: &Settings, seen: &Seen, memory: &mut Memory, now: Timestamp) -> Verdict {
+pub(crate) fn evaluate(
+    settings: &Settings,
+    seen: &Observations,
+    memory: &mut ThresholdHistory,
+    now: Timestamp,
+) -> Verdict {
     let mut short = BTreeMap::new();
     for threshold in &settings.thresholds {
-        let Some(room) = seen.get(&threshold.signal) else { continue };
+        let Some(observation) = seen.get(&threshold.signal) else { continue };
         let key = (threshold.signal, threshold.grace.is_some());
-        let more = if memory.acting.contains(&key) { threshold.reclaim.of(room.whole) } else { 0 };
-        if room.available < threshold.amount.of(room.whole).saturating_add(more) {
-            short.insert(key, Shortage { threshold: *threshold, room: *room });
+        let more = if memory.acting.contains(&key) { threshold.reclaim.of(observation.whole) } else { 0 };
+        if observation.available < threshold.amount.of(observation.whole).saturating_add(more) {
+            short.insert(key, MetThreshold { threshold: *threshold, observation: *observation });
         }
     }
     memory.since.retain(|key, _| short.contains_key(key));
@@ -63,7 +68,7 @@ pub(crate) fn judge(settings: &Settings, seen: &Seen, memory: &mut Memory, now: 
         memory.last.insert(shortage.threshold.signal.condition(), now);
     }
     memory.last.retain(|_, last| *last == now || *last + settings.transition > now);
-    let is_due = |key: &Key, shortage: &Shortage| {
+    let is_due = |key: &Key, shortage: &MetThreshold| {
         shortage
             .threshold
             .grace
@@ -101,12 +106,13 @@ mod tests {
     type Step<'a> = (i64, &'a [(Signal, u64)], &'a [Condition], Option<Signal>);
 
     fn play(settings: &Settings, steps: &[Step<'_>]) {
-        let mut memory = Memory::default();
+        let mut memory = ThresholdHistory::default();
         for (second, seen, conditions, shortage) in steps {
-            let room = |&(signal, available): &(Signal, u64)| (signal, Room { available, whole: 1000 });
-            let seen = seen.iter().map(room).collect();
+            let observation =
+                |&(signal, available): &(Signal, u64)| (signal, Observation { available, whole: 1000 });
+            let seen = seen.iter().map(observation).collect();
             let now = Timestamp::from_second(*second).expect("a time");
-            let verdict = judge(settings, &seen, &mut memory, now);
+            let verdict = evaluate(settings, &seen, &mut memory, now);
             let found: Vec<_> = verdict.conditions.into_iter().collect();
             assert_eq!(found, *conditions, "at {second}");
             assert_eq!(verdict.shortage.map(|found| found.threshold.signal), *shortage, "at {second}");

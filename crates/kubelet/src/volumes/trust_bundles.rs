@@ -43,8 +43,8 @@ fn choose<'a>(
         return Ok(all.filter(|bundle| bundle.metadata.name == wanted.name).collect());
     }
     if wanted.signer_name.is_none() {
-        let words = "ClusterTrustBundle projection requires either name or signerName to be set";
-        return Err(ConfigError::new(words));
+        let detail = "ClusterTrustBundle projection requires either name or signerName to be set";
+        return Err(ConfigError::new(detail));
     }
     let selector = pod_rules::labels::compile(wanted.label_selector.as_ref())
         .map_err(|error| ConfigError::new(format!("while parsing label selector: {error}")))?;
@@ -109,7 +109,7 @@ mod tests {
             let wanted: ClusterTrustBundleProjection = serde_json::from_value(wanted).expect("a projection");
             match (anchors(&wanted, &bundles), expected) {
                 (Ok(found), Ok(expected)) => assert_eq!(found, expected, "{wanted:?}"),
-                (Err(error), Err(words)) => assert!(error.0.starts_with(words), "{}", error.0),
+                (Err(error), Err(detail)) => assert!(error.0.starts_with(detail), "{}", error.0),
                 (found, expected) => panic!("{wanted:?}: {found:?} and not {expected:?}"),
             }
         }

@@ -11,7 +11,7 @@ use crate::pod::{name, namespace, uid};
 
 /// Whose probe, and which.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Subject {
+pub(crate) struct ProbeLabels {
     uid: String,
     container: String,
     namespace: String,
@@ -19,7 +19,7 @@ pub(crate) struct Subject {
     kind: &'static str,
 }
 
-impl Subject {
+impl ProbeLabels {
     pub fn new(pod: &Pod, container: &str, kind: &'static str) -> Self {
         Self {
             uid: uid(pod).to_owned(),
@@ -35,10 +35,10 @@ const RESULTS: [&str; 3] = ["successful", "failed", "unknown"];
 
 /// Outcomes by probe, for as long as the pod is here.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Counts(Arc<Mutex<BTreeMap<Subject, [u64; 3]>>>);
+pub(crate) struct ProbeCounts(Arc<Mutex<BTreeMap<ProbeLabels, [u64; 3]>>>);
 
-impl Counts {
-    pub fn add(&self, subject: &Subject, outcome: &Outcome) {
+impl ProbeCounts {
+    pub fn add(&self, subject: &ProbeLabels, outcome: &Outcome) {
         let at = match outcome {
             Outcome::Success | Outcome::Warning(_) => 0,
             Outcome::Failure(_) => 1,
@@ -54,7 +54,7 @@ impl Counts {
     }
 
     pub fn write(&self, page: &mut Page) {
-        let mut family = page.family(
+        let family = page.family(
             "prober_probe_total",
             Kind::Counter,
             "[BETA] Cumulative number of a liveness, readiness or startup probe for a container by result.",
@@ -69,7 +69,7 @@ impl Counts {
                     ("probe_type", subject.kind),
                     ("result", result),
                 ];
-                family.add(&labels, count, None);
+                family.add(&labels, *count as f64, None);
             }
         }
     }
@@ -83,7 +83,7 @@ mod tests {
     fn outcomes_are_counted_while_their_pod_is_here() {
         let metadata = serde_json::from_value(serde_json::json!({"name": "p", "namespace": "n", "uid": "u"}));
         let pod = Pod { metadata: metadata.expect("metadata"), ..Pod::default() };
-        let (counts, subject) = (Counts::default(), Subject::new(&pod, "c", "Liveness"));
+        let (counts, subject) = (ProbeCounts::default(), ProbeLabels::new(&pod, "c", "Liveness"));
         counts.add(&subject, &Outcome::Success);
         counts.add(&subject, &Outcome::Success);
         counts.add(&subject, &Outcome::Failure("words".to_owned()));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, Probe as ProbeSpec};
 use tokio::time::{Instant, sleep_until};
 
-use super::{Counts, Outcome, Subject, Target, probe};
+use super::{Outcome, ProbeCounts, ProbeLabels, Target, probe};
 use crate::lifecycle::Probe;
 use crate::runtime::Runtime;
 
@@ -21,13 +21,13 @@ pub(crate) enum Verdict {
 
 /// Counts outcomes in a row.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Judge {
+pub(crate) struct ThresholdCounter {
     needed: (u32, u32),
     last: Option<Verdict>,
     run: u32,
 }
 
-impl Judge {
+impl ThresholdCounter {
     /// With a probe's thresholds.
     pub fn new(spec: &ProbeSpec) -> Self {
         let least_one = |value: Option<i32>, usual| u32::try_from(value.unwrap_or(usual)).unwrap_or(1).max(1);
@@ -60,7 +60,7 @@ pub(crate) struct Prober {
     /// From 0 to 1: probes of many containers that start together spread out.
     pub jitter: f64,
     /// Where outcomes are counted, and as whose.
-    pub counts: (Counts, Subject),
+    pub counts: (ProbeCounts, ProbeLabels),
 }
 
 impl Prober {
@@ -75,7 +75,7 @@ impl Prober {
         };
         let period = seconds(self.spec.period_seconds, 10).max(Duration::from_secs(1));
         let delay = seconds(self.spec.initial_delay_seconds, 0).saturating_sub(self.age);
-        let mut judge = Judge::new(&self.spec);
+        let mut counter = ThresholdCounter::new(&self.spec);
         let mut told = None;
         // A container that just started is asked at once; one that ran before us is spread over the period.
         let spread = if self.age > period { period.mul_f64(self.jitter) } else { Duration::ZERO };
@@ -86,8 +86,8 @@ impl Prober {
             let outcome = probe(runtime, &self.container, &self.spec, &self.target).await;
             self.counts.0.add(&self.counts.1, &outcome);
             let verdict = match outcome {
-                Outcome::Success | Outcome::Warning(_) => judge.take(true),
-                Outcome::Failure(_) => judge.take(false),
+                Outcome::Success | Outcome::Warning(_) => counter.take(true),
+                Outcome::Failure(_) => counter.take(false),
                 Outcome::Unknown(_) => None,
             };
             let outcome = Some(outcome).filter(|outcome| *outcome != Outcome::Success);
@@ -118,9 +118,9 @@ mod tests {
     fn verdicts_need_enough_outcomes_in_a_row() {
         let spec =
             ProbeSpec { success_threshold: Some(2), failure_threshold: Some(3), ..ProbeSpec::default() };
-        let mut judge = Judge::new(&spec);
+        let mut counter = ThresholdCounter::new(&spec);
         let script = [true, true, false, false, true, false, false, false, false, true, true];
-        let verdicts: Vec<_> = script.into_iter().map(|outcome| judge.take(outcome)).collect();
+        let verdicts: Vec<_> = script.into_iter().map(|outcome| counter.take(outcome)).collect();
         use Verdict::{Bad, Good};
         let none = None;
         let expected =

@@ -11,14 +11,14 @@ pub(super) type Ids = BTreeSet<String>;
 
 /// What a container was given of one resource.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Given {
+pub(super) struct Allocation {
     pub ids: Ids,
     /// What it takes to use them.
     pub with: ContainerAllocateResponse,
 }
 
 /// What a pod was given, by container and resource.
-pub(super) type Holdings = BTreeMap<String, BTreeMap<String, Given>>;
+pub(super) type PodAllocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 
 /// How much there is of a resource.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Resource {
 
 /// What a container asks for.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wish<'a> {
+pub(super) struct DeviceRequest<'a> {
     pub uid: &'a str,
     pub container: &'a str,
     pub resource: &'a str,
@@ -69,12 +69,12 @@ pub(super) struct Offer {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Book {
+pub(super) struct DeviceAllocations {
     resources: BTreeMap<String, Resource>,
-    pods: BTreeMap<String, Holdings>,
+    pods: BTreeMap<String, PodAllocations>,
 }
 
-impl Book {
+impl DeviceAllocations {
     /// A resource that a plugin offers, or did before the kubelet was started.
     pub fn add(&mut self, resource: &str) {
         self.resources.entry(resource.to_owned()).or_default();
@@ -131,8 +131,8 @@ impl Book {
     }
 
     /// What a wish can be granted from, or why it cannot be.
-    pub fn offer(&self, wish: &Wish<'_>) -> Result<Offer, String> {
-        let Wish { resource: name, count, left, .. } = *wish;
+    pub fn offer(&self, device_request: &DeviceRequest<'_>) -> Result<Offer, String> {
+        let DeviceRequest { resource: name, count, left, .. } = *device_request;
         let Some(resource) = self.resources.get(name) else {
             return Err(format!("cannot allocate unregistered device {name}"));
         };
@@ -155,32 +155,37 @@ impl Book {
     }
 
     /// Grants a wish: devices that the pod has, then those that the plugin would rather give, then any.
-    pub fn take(&mut self, wish: &Wish<'_>, preferred: &[String]) -> Result<Ids, String> {
-        let Offer { kept, free } = self.offer(wish)?;
+    pub fn take(&mut self, device_request: &DeviceRequest<'_>, preferred: &[String]) -> Result<Ids, String> {
+        let Offer { kept, free } = self.offer(device_request)?;
         let preferred = preferred.iter().filter(|id| free.contains(*id));
         let mut ids = kept;
         for id in preferred.chain(&free) {
-            if ids.len() == wish.count {
+            if ids.len() == device_request.count {
                 break;
             }
             ids.insert(id.clone());
         }
-        let given = Given { ids: ids.clone(), with: ContainerAllocateResponse::default() };
-        let container = self.pods.entry(wish.uid.to_owned()).or_default().entry(wish.container.to_owned());
-        container.or_default().insert(wish.resource.to_owned(), given);
+        let given = Allocation { ids: ids.clone(), with: ContainerAllocateResponse::default() };
+        let container = self
+            .pods
+            .entry(device_request.uid.to_owned())
+            .or_default()
+            .entry(device_request.container.to_owned());
+        container.or_default().insert(device_request.resource.to_owned(), given);
         Ok(ids)
     }
 
     /// Notes what it takes to use what was granted.
-    pub fn equip(&mut self, wish: &Wish<'_>, with: ContainerAllocateResponse) {
-        let container = self.pods.get_mut(wish.uid).and_then(|pod| pod.get_mut(wish.container));
-        if let Some(given) = container.and_then(|container| container.get_mut(wish.resource)) {
+    pub fn equip(&mut self, device_request: &DeviceRequest<'_>, with: ContainerAllocateResponse) {
+        let container =
+            self.pods.get_mut(device_request.uid).and_then(|pod| pod.get_mut(device_request.container));
+        if let Some(given) = container.and_then(|container| container.get_mut(device_request.resource)) {
             given.with = with;
         }
     }
 
     /// What a pod has; `None` when it was not admitted yet.
-    pub fn holdings(&self, uid: &str) -> Option<&Holdings> {
+    pub fn holdings(&self, uid: &str) -> Option<&PodAllocations> {
         self.pods.get(uid)
     }
 
@@ -190,7 +195,7 @@ impl Book {
     }
 
     /// Notes what a pod has.
-    pub fn hold(&mut self, uid: String, holdings: Holdings) {
+    pub fn hold(&mut self, uid: String, holdings: PodAllocations) {
         self.pods.insert(uid, holdings);
     }
 
@@ -266,19 +271,19 @@ mod tests {
         text.split_whitespace().map(device).collect()
     }
 
-    fn book(text: &str) -> Book {
-        let mut book = Book::default();
-        let plugin = book.succeed(GPU);
-        book.list(GPU, plugin, devices(text));
-        book
+    fn allocations(text: &str) -> DeviceAllocations {
+        let mut allocations = DeviceAllocations::default();
+        let plugin = allocations.succeed(GPU);
+        allocations.list(GPU, plugin, devices(text));
+        allocations
     }
 
-    fn wish<'a>(uid: &'a str, count: usize, left: &'a Ids) -> Wish<'a> {
-        Wish { uid, container: "c", resource: GPU, count, left }
+    fn device_request<'a>(uid: &'a str, count: usize, left: &'a Ids) -> DeviceRequest<'a> {
+        DeviceRequest { uid, container: "c", resource: GPU, count, left }
     }
 
-    fn figures(book: &Book) -> (usize, usize) {
-        let amount = book.amounts()[GPU];
+    fn figures(allocations: &DeviceAllocations) -> (usize, usize) {
+        let amount = allocations.amounts()[GPU];
         (amount.capacity, amount.allocatable)
     }
 
@@ -297,12 +302,12 @@ mod tests {
             ("a b c d", "d", 3, "", Err("Requested: 2, Available: 0")),
         ];
         for (held, left, count, preferred, expected) in cases {
-            let mut book = book("a b c d e!");
-            let given = Given { ids: ids(held), ..Given::default() };
-            book.hold("other".to_owned(), [("c".to_owned(), [(GPU.to_owned(), given)].into())].into());
+            let mut allocations = allocations("a b c d e!");
+            let given = Allocation { ids: ids(held), ..Allocation::default() };
+            allocations.hold("other".to_owned(), [("c".to_owned(), [(GPU.to_owned(), given)].into())].into());
             let left = ids(left);
             let preferred: Vec<_> = preferred.split_whitespace().map(str::to_owned).collect();
-            let found = book.take(&wish("u", count, &left), &preferred);
+            let found = allocations.take(&device_request("u", count, &left), &preferred);
             let expected = expected
                 .map(ids)
                 .map_err(|figures| format!("requested number of devices unavailable for {GPU}. {figures}"));
@@ -312,47 +317,51 @@ mod tests {
 
     #[test]
     fn nobody_has_a_device_twice_and_what_is_released_is_free() {
-        let (mut book, none) = (book("a b"), Ids::new());
-        assert_eq!(book.take(&wish("u", 1, &none), &[]), Ok(ids("a")));
-        assert_eq!(book.take(&wish("v", 1, &none), &["a".to_owned()]), Ok(ids("b")));
-        assert!(book.take(&wish("w", 1, &none), &[]).is_err());
-        assert_eq!(figures(&book), (2, 2), "what is used counts all the same");
-        let health = |book: &Book| {
-            let told =
-                book.health_of("v", "c").into_iter().flat_map(|told| told.resources.unwrap_or_default());
+        let (mut allocations, none) = (allocations("a b"), Ids::new());
+        assert_eq!(allocations.take(&device_request("u", 1, &none), &[]), Ok(ids("a")));
+        assert_eq!(allocations.take(&device_request("v", 1, &none), &["a".to_owned()]), Ok(ids("b")));
+        assert!(allocations.take(&device_request("w", 1, &none), &[]).is_err());
+        assert_eq!(figures(&allocations), (2, 2), "what is used counts all the same");
+        let health = |allocations: &DeviceAllocations| {
+            let told = allocations
+                .health_of("v", "c")
+                .into_iter()
+                .flat_map(|told| told.resources.unwrap_or_default());
             let told = told.map(|one| format!("{} {}", one.resource_id, one.health.unwrap_or_default()));
             told.collect::<Vec<_>>()
         };
-        assert_eq!(health(&book), ["b Healthy"]);
-        book.list(GPU, 1, devices("a b!"));
-        assert_eq!(health(&book), ["b Unhealthy"]);
-        book.lose(GPU, 1);
-        assert_eq!(health(&book), ["b Unknown"]);
-        book.list(GPU, 1, devices("a b"));
-        book.release("u");
-        assert_eq!(book.take(&wish("w", 1, &none), &[]), Ok(ids("a")));
-        assert_eq!(book.devices_of("w", "c"), [told(GPU, "a", None)]);
-        assert!(book.devices_of("w", "other").is_empty() && book.devices_of("u", "c").is_empty());
+        assert_eq!(health(&allocations), ["b Healthy"]);
+        allocations.list(GPU, 1, devices("a b!"));
+        assert_eq!(health(&allocations), ["b Unhealthy"]);
+        allocations.lose(GPU, 1);
+        assert_eq!(health(&allocations), ["b Unknown"]);
+        allocations.list(GPU, 1, devices("a b"));
+        allocations.release("u");
+        assert_eq!(allocations.take(&device_request("w", 1, &none), &[]), Ok(ids("a")));
+        assert_eq!(allocations.devices_of("w", "c"), [told(GPU, "a", None)]);
+        assert!(
+            allocations.devices_of("w", "other").is_empty() && allocations.devices_of("u", "c").is_empty()
+        );
     }
 
     #[test]
     fn figures_follow_health_and_plugins() {
-        let (mut book, none) = (book("a b! c"), Ids::new());
-        assert_eq!((figures(&book), book.usable().len()), ((3, 2), 2));
-        book.lose(GPU, 1);
-        assert_eq!(figures(&book), (3, 0), "it may come back");
+        let (mut allocations, none) = (allocations("a b! c"), Ids::new());
+        assert_eq!((figures(&allocations), allocations.usable().len()), ((3, 2), 2));
+        allocations.lose(GPU, 1);
+        assert_eq!(figures(&allocations), (3, 0), "it may come back");
         let refused = format!("no healthy devices present; cannot allocate unhealthy devices {GPU}");
-        assert_eq!(book.take(&wish("u", 1, &none), &[]), Err(refused));
-        assert_eq!(book.succeed(GPU), 2);
-        book.forget(GPU, 1);
-        assert_eq!(figures(&book), (3, 0), "there is another one already");
-        book.list(GPU, 2, devices("a"));
-        book.list(GPU, 1, devices("x y z"));
-        book.lose(GPU, 1);
-        book.forget(GPU, 2);
-        assert_eq!(figures(&book), (1, 1), "what is there is not forgotten");
-        book.lose(GPU, 2);
-        book.forget(GPU, 2);
-        assert_eq!(figures(&book), (0, 0), "the node goes on saying that there is none");
+        assert_eq!(allocations.take(&device_request("u", 1, &none), &[]), Err(refused));
+        assert_eq!(allocations.succeed(GPU), 2);
+        allocations.forget(GPU, 1);
+        assert_eq!(figures(&allocations), (3, 0), "there is another one already");
+        allocations.list(GPU, 2, devices("a"));
+        allocations.list(GPU, 1, devices("x y z"));
+        allocations.lose(GPU, 1);
+        allocations.forget(GPU, 2);
+        assert_eq!(figures(&allocations), (1, 1), "what is there is not forgotten");
+        allocations.lose(GPU, 2);
+        allocations.forget(GPU, 2);
+        assert_eq!(figures(&allocations), (0, 0), "the node goes on saying that there is none");
     }
 }

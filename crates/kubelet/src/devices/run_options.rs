@@ -8,16 +8,16 @@ use super::messages::ContainerAllocateResponse;
 
 /// What all containers of a pod were given, for a later kubelet. Of a container's annotations, unlike of a sandbox's, none
 /// come from the pod's owner.
-pub(super) const DEVICES: &str = "skiff.dev/devices";
+pub(super) const DEVICES_ANNOTATION: &str = "skiff.dev/devices";
 
 /// Additions to a container's configuration.
 #[derive(Debug, Default)]
-pub(crate) struct Equipment {
+pub(crate) struct DeviceRunOptions {
     with: ContainerAllocateResponse,
     record: Option<String>,
 }
 
-impl Equipment {
+impl DeviceRunOptions {
     /// Puts together what several plugins want. Where two want the same thing, the first has it.
     pub fn new<'a>(
         parts: impl Iterator<Item = &'a ContainerAllocateResponse>,
@@ -70,7 +70,7 @@ impl Equipment {
         config.cdi_devices.extend(cdi_devices.into_iter().map(|device| CdiDevice { name: device.name }));
         add(&mut config.annotations, &annotations);
         if let Some(record) = self.record {
-            config.annotations.insert(DEVICES.to_owned(), record);
+            config.annotations.insert(DEVICES_ANNOTATION.to_owned(), record);
         }
     }
 }
@@ -109,16 +109,16 @@ mod tests {
                 "cdi_devices": [{"name": "example.com/gpu=1"}, {"name": "example.com/gpu=2"}],
             })),
         ];
-        let equipment = Equipment::new(parts.iter(), Some("{}".to_owned()));
+        let run_options = DeviceRunOptions::new(parts.iter(), Some("{}".to_owned()));
         let pairs = |text: &str| -> Vec<(String, String)> {
             let pair = |word: &str| word.split_once('=').map(|(a, b)| (a.to_owned(), b.to_owned()));
             text.split(' ').filter_map(pair).collect()
         };
-        assert_eq!(equipment.environment(pairs("B=own D=own")), pairs("A=1 C=2 B=own D=own"));
+        assert_eq!(run_options.environment(pairs("B=own D=own")), pairs("A=1 C=2 B=own D=own"));
         let own = Mount { container_path: "/own".to_owned(), ..Mount::default() };
         let mut config = ContainerConfig { mounts: vec![own], ..ContainerConfig::default() };
         config.annotations.insert("known".to_owned(), "own".to_owned());
-        equipment.add_to(&mut config);
+        run_options.add_to(&mut config);
         let mounts: Vec<_> = config.mounts.iter().map(|mount| mount.host_path.as_str()).collect();
         assert_eq!(mounts, ["/a", ""]);
         assert!(config.mounts[0].readonly);

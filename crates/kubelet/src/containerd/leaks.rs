@@ -23,11 +23,11 @@ const PAUSE: Duration = Duration::from_secs(30);
 
 impl Containerd {
     /// Looks for lost shims now and then, and never ends.
-    pub async fn look_for_lost_shims(&self) {
+    pub async fn clean_up_leaks(&self) {
         loop {
             if let Err(error) = self.end_lost_shims().await {
                 // containerd is being started again, most likely.
-                debug!(%error, "lost shims were not looked for");
+                debug!(%error, "failed to check for leaked containerd shims");
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -40,7 +40,7 @@ impl Containerd {
     pub async fn end_lost_shims(&self) -> Result<Vec<String>, ContainerdError> {
         let socket = &self.layout.socket;
         let client = cri::Client::new(socket);
-        let fail = |source| ContainerdError::File { path: "/proc".into(), source };
+        let fail = |cause| ContainerdError::File { path: "/proc".into(), cause };
         let mut lost = Vec::new();
         // A container is known before its shim starts, and until its shim was told to end.
         for shim in process::all().map_err(fail)? {
@@ -48,7 +48,7 @@ impl Containerd {
             match client.get_container(GetContainerRequest { id: id.clone() }).await {
                 Ok(_) => {}
                 Err(error) if error.is_not_found() => {
-                    warn!(container = id, pid = shim.pid, "ending a shim that containerd has lost");
+                    warn!(container = id, pid = shim.pid, "killing a leaked containerd shim");
                     // What it runs would go on without it, and hold its cgroup.
                     let left = children(shim);
                     shim.kill().map_err(fail)?;
@@ -93,10 +93,10 @@ impl Networks {
     }
 
     /// Gives back what no sandbox has. A sandbox that is there has a process in its namespace.
-    pub(super) async fn give_back(self, client: &cri::Client) -> Result<(), ContainerdError> {
+    pub(super) async fn unpublish_all(self, client: &cri::Client) -> Result<(), ContainerdError> {
         let fail = |path: &Path| {
             let path = path.to_owned();
-            move |source| ContainerdError::File { path, source }
+            move |cause| ContainerdError::File { path, cause }
         };
         let mut used = Vec::new();
         for process in process::all().map_err(fail(Path::new("/proc")))? {
@@ -105,7 +105,7 @@ impl Networks {
         for path in &self.namespaces {
             let Ok(found) = std::fs::metadata(path) else { continue };
             if !used.contains(&found.ino()) {
-                warn!(path = %path.display(), "removing a network namespace that containerd has lost");
+                warn!(path = %path.display(), "removing a leaked network namespace");
                 host::mount::unmount_under(&LinuxMounts, path).map_err(fail(path))?;
                 std::fs::remove_file(path).map_err(fail(path))?;
             }
@@ -117,7 +117,7 @@ impl Networks {
             let unchanged = || std::fs::read_to_string(&path).is_ok_and(|now| now == said);
             match known {
                 Err(error) if error.is_not_found() && unchanged() => {
-                    warn!(path = %path.display(), "giving back an address that containerd has lost");
+                    warn!(path = %path.display(), "releasing a leaked pod IP address");
                     std::fs::remove_file(&path).map_err(fail(&path))?;
                 }
                 Err(error) if !error.is_not_found() => return Err(error.into()),
@@ -129,8 +129,8 @@ impl Networks {
 }
 
 /// What is in a folder, if there is one.
-fn files(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match std::fs::read_dir(folder) {
+fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| entry.map(|entry| entry.path())).collect(),
     }
@@ -157,8 +157,8 @@ mod tests {
     #[test]
     fn only_the_own_shims_that_stay_are_looked_at() {
         let of = |line: &str| {
-            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            container_of(&words, Path::new("/run/our.sock"))
+            let detail: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            container_of(&detail, Path::new("/run/our.sock"))
         };
         let ours = "/usr/bin/containerd-shim-runc-v2 -namespace k8s.io -id abc -address /run/our.sock";
         assert_eq!(of(ours).as_deref(), Some("abc"));

@@ -1,5 +1,5 @@
-//! What the node's pods were granted of its CPU and memory, and who waits for more. A pod that is made larger asks here first;
-//! one that cannot have it now gets it when others leave. Whether a new pod fits is decided in `admission`.
+//! The allocation manager: the CPU and memory allocated to each pod, and pending in-place resizes. A resize that does
+//! not fit is deferred until other pods release resources. New pods are checked in `admission`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use pod_rules::qos::QosClass;
 use pod_rules::resources::Resources;
 
-/// What a pod wants in place of what it has, and how its wish stands among others.
+/// The requests that a pod is resizing to, and what ranks it among other pending resizes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PendingResize {
     pub amount: Resources,
@@ -16,14 +16,14 @@ pub(crate) struct PendingResize {
     pub class: QosClass,
 }
 
-/// The answer to a wish.
+/// The result of a resize request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ResizeOutcome {
-    /// The pod has it from now on.
+    /// The new requests are allocated.
     Granted,
-    /// Not while others have what they have; it is kept in mind.
+    /// It does not fit beside the other pods, and stays pending.
     Deferred(String),
-    /// The node is too small.
+    /// It exceeds the node's allocatable resources.
     Infeasible(String),
     /// Not all pods of the node are known yet.
     TooEarly,
@@ -35,7 +35,7 @@ struct Allocations {
     memory: i64,
     open: bool,
     granted: BTreeMap<String, Resources>,
-    /// In the order in which they came.
+    /// In order of arrival.
     waiting: Vec<(String, PendingResize)>,
 }
 
@@ -60,14 +60,14 @@ impl Allocations {
         }
     }
 
-    /// Why an empty node would not do.
+    /// Why the requests would not fit on an empty node.
     fn infeasible(&self, amount: &Resources) -> Option<String> {
         let all = [("memory", amount.memory, self.memory), ("cpu", amount.milli_cpu, self.milli_cpu)];
         let (name, asked, there) = all.into_iter().find(|(_, asked, there)| asked > there)?;
         Some(format!("Node didn't have enough capacity: {name}, requested: {asked}, capacity: {there}"))
     }
 
-    /// Why the rest of the node does not do. What a pod has already it may keep.
+    /// Why the requests do not fit beside the other pods. A pod may always keep its current allocation.
     fn insufficient(&self, uid: &str, amount: &Resources) -> Option<String> {
         let mut others = Resources::default();
         for (_, granted) in self.granted.iter().filter(|(other, _)| *other != uid) {
@@ -87,7 +87,7 @@ impl Allocations {
         ))
     }
 
-    /// Grants what fits now, the most important first; gives back whose wishes these were.
+    /// Grants the pending resizes that fit, highest priority first. Returns their pods' UIDs.
     fn grant_pending(&mut self) -> Vec<String> {
         let mut waiting = std::mem::take(&mut self.waiting);
         waiting.sort_by_key(|(_, resize)| (Reverse(resize.priority), resize.class));
@@ -104,14 +104,14 @@ impl Allocations {
     }
 }
 
-/// The book of one node, and how pods are told of what it grants later.
+/// Tracks allocations, and wakes a pod's worker when its deferred resize is granted.
 pub(crate) struct AllocationManager {
     state: Mutex<Allocations>,
     wake: Box<dyn Fn(&str) + Send + Sync>,
 }
 
 impl AllocationManager {
-    /// For a node with this much for its pods.
+    /// For a node with these allocatable resources.
     pub fn new(milli_cpu: i64, memory: i64, wake: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self {
             state: Mutex::new(Allocations { milli_cpu, memory, ..Allocations::default() }),
@@ -123,13 +123,13 @@ impl AllocationManager {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All pods of the node have been written down.
+    /// Starts granting resizes, once all pods of the node are recorded.
     pub fn open(&self, uids: impl IntoIterator<Item = String>) {
         self.lock().open = true;
         uids.into_iter().for_each(|uid| (self.wake)(&uid));
     }
 
-    /// Writes down what a pod has.
+    /// Records a pod's allocation.
     pub fn record(&self, uid: &str, amount: Resources) {
         let before = self.lock().granted.insert(uid.to_owned(), amount.clone());
         if before.is_some_and(|before| before != amount) {
@@ -137,12 +137,12 @@ impl AllocationManager {
         }
     }
 
-    /// What a pod holds; `None` once it has released it.
+    /// A pod's allocation; `None` once it is released.
     pub fn granted(&self, uid: &str) -> Option<Resources> {
         self.lock().granted.get(uid).cloned()
     }
 
-    /// Asks for more, or for less.
+    /// Requests a larger or smaller allocation.
     pub fn request_resize(&self, uid: &str, resize: PendingResize) -> ResizeOutcome {
         let response = self.lock().request_resize(uid, resize);
         if response == ResizeOutcome::Granted {
@@ -151,12 +151,12 @@ impl AllocationManager {
         response
     }
 
-    /// The pod wants nothing but what it has.
+    /// Drops the pod's pending resize.
     pub fn cancel_resize(&self, uid: &str) {
         self.lock().waiting.retain(|(other, _)| other != uid);
     }
 
-    /// The pod needs nothing any more.
+    /// Releases the pod's allocation.
     pub fn release(&self, uid: &str) {
         self.cancel_resize(uid);
         if self.lock().granted.remove(uid).is_some() {

@@ -1,5 +1,5 @@
-//! Packs a few files into an OCI image archive in memory: how the pause image comes to be without a registry.
-//! It builds single-layer images only; reading, pulling and unpacking images is the runtime's.
+//! Builds single-layer OCI image archives in memory, so that the pause image needs no registry. Reading, pulling and
+//! unpacking images is left to the runtime.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -120,7 +120,7 @@ fn append_directory(archive: &mut tar::Builder<Vec<u8>>, path: &str, mode: u32) 
     archive.append_data(&mut header, format!("{path}/"), io::empty())
 }
 
-/// No times and no owners: they would make equal images differ.
+/// No timestamps or owners, so that the archive is reproducible.
 fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     let mut header = tar::Header::new_gnu();
     header.set_entry_type(kind);

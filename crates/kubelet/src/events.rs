@@ -59,7 +59,7 @@ impl EventRecorder {
     }
 }
 
-/// What an event about the pod is about. Those of static pods carry the identity that clients look for on seeing the mirror.
+/// The involved object. For a static pod it has the pod's own UID, which clients take from the mirror pod's annotation.
 fn subject(pod: &Pod) -> ObjectReference {
     ObjectReference { uid: Some(uid(pod).to_owned()), ..reference(pod) }
 }

@@ -1,7 +1,7 @@
-//! Folders of this node that are volumes: says in the node's annotations where they are, and removes those whose volumes
-//! nobody claims any more. (They are made when a pod first mounts them; see `volumes::claims`.)
+//! The node side of the local-path provisioner: publishes the storage directory in a node annotation, and removes the
+//! directories of deleted volumes. They are created on first mount, in `volumes::pvc`.
 //!
-//! Deliberately absent: deciding which volume is where, and when one ends; the provisioner does (`pod_rules::local_path`).
+//! The provisioner (`pod_rules::local_path`) decides where a volume is and when it is deleted.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,10 +16,10 @@ use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 
-/// The pause after something could not be written or removed.
+/// Backoff after a failed update or removal.
 const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 
-/// Why a wish was not carried out.
+/// A failure to reconcile.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error("failed to update the Node's annotations: {0}")]
@@ -28,7 +28,7 @@ enum Error {
     Directory(#[from] io::Error),
 }
 
-/// Keeps the bargain until shutdown. `own` follows this node's object.
+/// Runs until shutdown. `own` watches this Node.
 pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, folder: PathBuf) {
     let (news, mut changed) = watch::channel(());
     own.on_change(move |_: Change<'_, Node>| news.send_replace(()));

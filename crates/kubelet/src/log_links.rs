@@ -1,7 +1,5 @@
-//! What programs that collect logs find: the logs of pods where upstream has them, and a link for each container's.
-//!
-//! The links are of the time before there were folders of pods, and the usual way to this day: their names alone say whose a
-//! log is.
+//! The symlinks in `/var/log/containers`, one per container log. Log collectors read pod, namespace and container from
+//! their names.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,19 +8,19 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::{name, namespace};
 
-/// Where the logs of pods are on every node of every distribution.
+/// Upstream's default `podLogsDir`.
 pub const POD_LOGS: &str = "/var/log/pods";
-/// The longest name of a file.
+/// The limit of a file name.
 const MAX_FILE_NAME: usize = 255;
 const SUFFIX: &str = ".log";
 
-/// The folder of the links that belong to this folder of logs.
+/// The directory of links for a pod log directory.
 #[must_use]
 pub fn links_beside(pod_logs: &Path) -> PathBuf {
     pod_logs.with_file_name("containers")
 }
 
-/// Makes the link of a container's log.
+/// Creates the link to a container's log.
 pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: &Path) -> io::Result<()> {
     let stem = format!("{}_{}_{container}-{id}", name(pod), namespace(pod));
     let stem = stem.get(..MAX_FILE_NAME - SUFFIX.len()).unwrap_or(&stem);
@@ -33,10 +31,10 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
     }
 }
 
-/// Removes the links that lead nowhere any more.
+/// Removes dangling links.
 ///
 /// # Errors
-/// The folder cannot be read, or a link not be removed.
+/// The directory cannot be read, or a link cannot be removed.
 pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
     let links = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),

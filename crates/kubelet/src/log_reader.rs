@@ -1,5 +1,5 @@
-//! Container logs: the format that runtimes write (`TIME STREAM TAG TEXT`), which part of a file is asked for, and
-//! sending it, to its end or for as long as the container runs. Whose log may be read is decided elsewhere.
+//! Reads CRI container logs (`TIME STREAM TAG TEXT`): filters them by the request's options, and follows them while the
+//! container runs. Authorization is in `server`.
 
 use std::collections::VecDeque;
 use std::io::{self, SeekFrom};
@@ -14,10 +14,10 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::{mpsc, watch};
 
 use crate::lifecycle::{RuntimePod, State};
-/// Bytes read at once; a line that is longer is sent in parts.
+/// Bytes read at once; a longer line is sent in parts.
 const READ_SIZE: usize = 64 << 10;
 
-/// Which stream is asked for.
+/// The requested stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Stream {
     #[default]
@@ -26,7 +26,7 @@ pub(crate) enum Stream {
     Stderr,
 }
 
-/// What part of a log is asked for, and how.
+/// The options of a log request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LogOptions {
     pub follow: bool,
@@ -39,10 +39,10 @@ pub(crate) struct LogOptions {
 }
 
 impl LogOptions {
-    /// From a query, in upstream's names.
+    /// Parses a query string with upstream's parameter names.
     ///
     /// # Errors
-    /// A value is no number, or out of range; in words.
+    /// A value is malformed or out of range.
     pub fn parse(query: &str, now: Timestamp) -> Result<Self, String> {
         let mut options = Self::default();
         for (key, value) in form(query) {
@@ -112,7 +112,7 @@ pub(crate) fn percent_decode(text: &str) -> String {
 struct Line<'a> {
     time: &'a [u8],
     stderr: bool,
-    /// The program wrote more on this line.
+    /// The line continues in the next record.
     partial: bool,
     text: &'a [u8],
 }
@@ -129,7 +129,7 @@ fn parse(line: &[u8]) -> Option<Line<'_>> {
     Some(Line { time, stderr, partial: tag.split(|byte| *byte == b':').next() == Some(b"P"), text })
 }
 
-/// The text of a log without what the runtime adds. What is no line of a log (the first, cut one) is left out.
+/// The text of a log without the runtime's prefixes. Malformed lines, such as a truncated first one, are omitted.
 pub(crate) fn plain(text: &str) -> String {
     let mut filter = Filter::new(&LogOptions::default());
     let mut out = Vec::new();
@@ -139,7 +139,7 @@ pub(crate) fn plain(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Turns lines of the file into what is asked for.
+/// Applies the options to the records of a log.
 struct Filter {
     timestamps: bool,
     since: Option<Timestamp>,
@@ -227,7 +227,7 @@ async fn tail_offset(file: &mut File, count: u64) -> io::Result<u64> {
     Ok(0)
 }
 
-/// Whose log it is, for knowing when there will be no more of it.
+/// The container that writes a log, for detecting when it has exited.
 pub(crate) struct LogSource {
     pub id: String,
     pub observed: watch::Receiver<Arc<RuntimePod>>,
@@ -242,7 +242,7 @@ impl LogSource {
     }
 }
 
-/// Sends the log of a file; ends when all was sent, or nobody listens.
+/// Sends a log, until its end or until the receiver is dropped.
 ///
 /// # Errors
 /// The file cannot be read.
@@ -260,7 +260,7 @@ pub(crate) async fn send(
     }
     let mut reader = Reader { file, rest: VecDeque::new(), filter: Filter::new(options) };
     loop {
-        // Asked before reading: what is written up to the end is read then.
+        // Checked before reading, so that everything written before the exit is sent.
         let runs = subject.runs();
         if !reader.drain(out).await? {
             return Ok(());
@@ -285,7 +285,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Whether another file has the name by now.
+/// Whether the log was rotated.
 async fn replaced(path: &Path, file: &File) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     match tokio::fs::metadata(path).await {
@@ -303,7 +303,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Sends what there is. False when no more is wanted.
+    /// Sends the available data. Returns false if no more is wanted.
     async fn drain(&mut self, out: &mpsc::Sender<Result<Bytes, io::Error>>) -> io::Result<bool> {
         let mut block = vec![0; READ_SIZE];
         loop {
@@ -330,7 +330,7 @@ impl Reader {
             self.filter.take(&bytes[begin..begin + length], text);
             begin += length + 1;
         }
-        // A line without end is no log's.
+        // An unterminated line this long is not a log record.
         if bytes.len() - begin > 2 * READ_SIZE {
             begin = bytes.len();
         }

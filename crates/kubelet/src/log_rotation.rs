@@ -1,5 +1,5 @@
-//! Keeps containers from filling the disk with their logs: a log that grew too long is moved aside, and of those only the
-//! newest are kept. What a container wrote is never read or changed here.
+//! Container log rotation: renames a log that exceeds its size limit, and keeps only the newest files. Contents are
+//! never read or changed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,19 +11,19 @@ use component::Context;
 use crate::runtime::Runtime;
 use crate::worker_registry::WorkerRegistry;
 
-/// Between looks at the sizes; upstream's interval.
+/// How often sizes are checked; upstream's interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How much is kept of one log.
+/// The limits of one container's log.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RotationPolicy {
-    /// A log that is longer is moved aside.
+    /// The size in bytes above which it is rotated.
     pub max_size: u64,
-    /// Files of one log, the present one included.
+    /// The number of files, including the current one.
     pub files: usize,
 }
 
-/// Looks after all logs until it is dropped.
+/// Rotates all logs until it is dropped.
 pub(crate) async fn run(
     context: Context,
     runtime: Arc<dyn Runtime>,
@@ -59,7 +59,7 @@ async fn rotate(
     match std::fs::metadata(path) {
         Ok(found) if found.len() > policy.max_size => {}
         Ok(_) => return Ok(()),
-        // It ended, and its pod with it.
+        // The pod was deleted meanwhile.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error.into()),
     }
@@ -68,7 +68,7 @@ async fn rotate(
     let aside = PathBuf::from(aside);
     std::fs::rename(path, &aside)?;
     if let Err(error) = runtime.reopen_log(id).await {
-        // It still writes to the old file, which must go on to have the log's name.
+        // The runtime still writes to the old file, which must get its name back.
         std::fs::rename(&aside, path)?;
         return Err(error.into());
     }
@@ -77,7 +77,7 @@ async fn rotate(
     Ok(old.iter().take(surplus).try_for_each(std::fs::remove_file)?)
 }
 
-/// Earlier parts of a log, the oldest first.
+/// The rotated files of a log, oldest first.
 fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     let Some((directory, name)) = path.parent().zip(path.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
@@ -92,7 +92,7 @@ fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(old)
 }
 
-/// Removes the log of a container that is gone, in all its parts.
+/// Removes a log and its rotated files.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     let gone_is_fine = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -1,6 +1,5 @@
-//! The pod network of one node as CNI configuration: a bridge, addresses from the node's range, host ports. The range is
-//! what the node's own object says. Masquerading is the service proxy's, which knows all ranges of the cluster; the way
-//! to other nodes is the pod network's.
+//! The CNI configuration of Skiff's own containerd: a bridge, IP addresses from the Node's pod CIDR, and host ports.
+//! kube-proxy masquerades, because it knows all cluster CIDRs; `pod-network` routes to other nodes.
 
 use std::io;
 use std::path::Path;
@@ -12,10 +11,10 @@ use tokio::sync::watch;
 
 /// The pods' bridge.
 pub const BRIDGE: &str = "skiff-pods";
-/// The file, first in the order of names.
+/// The file name, which sorts first.
 const FILE: &str = "10-skiff.conflist";
 
-/// Keeps `range` what the node's own object says, as soon as it says something. A range is never taken back.
+/// Keeps `range` equal to the Node's `spec.podCIDR`. It is never unset.
 pub(crate) fn follow(own: &Informer<Node>, range: watch::Sender<Option<String>>) {
     own.on_change(move |change: Change<'_, Node>| {
         let spec = change.new.and_then(|node| node.spec.as_ref());
@@ -30,8 +29,7 @@ pub(crate) fn follow(own: &Informer<Node>, range: watch::Sender<Option<String>>)
     });
 }
 
-/// The configuration for the range. `addresses` is where the address plugin remembers what it gave out; packets have at
-/// most `mtu` bytes, or as many as the system thinks right.
+/// The CNI configuration. `addresses` is the IPAM data directory; without `mtu` the kernel's default applies.
 #[must_use]
 pub fn config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
     let mut config = json!({
@@ -61,7 +59,7 @@ pub fn config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
     format!("{config:#}\n")
 }
 
-/// Writes the configuration into the runtime's directory, unless it is there.
+/// Writes the configuration into the runtime's directory, unless it is unchanged.
 ///
 /// # Errors
 /// The file cannot be written.

@@ -1,5 +1,5 @@
-//! When the machine shuts down, pods end before it does: in groups, the least important first, each with its time. How much
-//! time that is, and who is in which group, is in `settings`. When the machine shuts down is logind's to say.
+//! Graceful node shutdown: when logind announces a shutdown, terminates pods in groups, lowest priority first. The
+//! groups and their grace periods are in `config::shutdown`.
 
 use std::io;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::worker_registry::{Eviction, WorkerRegistry};
 
 const TERMINATED_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 const REJECTED_MESSAGE: &str = "Pod was rejected as the node is shutting down.";
-/// Between attempts to reach logind: the first pause, doubled up to the last.
+/// Backoff for connecting to logind.
 const LOGIND_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 
-/// Why a pod that has not begun may not begin here, if so.
+/// The rejection of a pod that has not started yet, during a shutdown.
 pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
     let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
     (ending && !began).then(|| Eviction {
@@ -33,17 +33,17 @@ pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
     })
 }
 
-/// Ends pods when the machine shuts down.
+/// Terminates pods when the machine shuts down.
 pub(crate) struct ShutdownManager {
     pub settings: Settings,
     pub events: EventRecorder,
     pub workers: WorkerRegistry,
-    /// Whether the machine is shutting down, for whoever reports that or decides by it.
+    /// Whether the machine is shutting down.
     pub ending: watch::Sender<bool>,
 }
 
 impl ShutdownManager {
-    /// Follows the machine's logind until the kubelet ends.
+    /// Watches logind until it is dropped.
     pub async fn run(self) {
         let mut backoff = LOGIND_BACKOFF;
         loop {
@@ -52,13 +52,13 @@ impl ShutdownManager {
                 Err(error) => error,
             };
             tracing::warn!(%error, "graceful node shutdown is unavailable: failed to watch logind; retrying");
-            // Nobody would say that the shutdown was given up.
+            // Without logind, a cancellation of the shutdown would never be seen.
             self.ending.send_replace(false);
             backoff.wait().await;
         }
     }
 
-    /// Follows until nothing can be heard any more, and says why.
+    /// Handles shutdown events until the connection fails, and returns that error.
     pub async fn follow(&self, machine: &mut dyn Inhibitor) -> io::Error {
         match self.try_follow(machine).await {
             Ok(never) => match never {},
@@ -84,7 +84,7 @@ impl ShutdownManager {
             }
             tokio::select! {
                 () = self.terminate_pods() => machine.release(),
-                // Given up: who has not been told to end may stay.
+                // The shutdown was cancelled: the remaining groups keep running.
                 next = machine.next() => news = Some(next?),
             }
         }

@@ -1,5 +1,5 @@
-//! Config maps, secrets and trust bundles, each one followed for as long as a pod on this node mentions it, and no others: a
-//! node is not allowed to see more.
+//! Caches ConfigMaps, Secrets and ClusterTrustBundles. Each is watched only while a pod on this node references it: the
+//! Node authorizer allows no more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,24 +17,24 @@ use tokio_util::sync::CancellationToken;
 use crate::pod::{all_containers, ephemeral_containers, namespace, spec};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
-/// How long a container's start waits for config maps, secrets and services to be read for the first time.
+/// How long a container's start waits for the first read of ConfigMaps, Secrets and Services.
 pub(crate) const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A config map or secret.
+/// The name of a ConfigMap or Secret.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ObjectRef {
     ConfigMap(String),
     Secret(String),
 }
 
-/// What is known of an object.
+/// The result of a cache lookup.
 #[derive(Debug, Clone)]
 pub(crate) enum Cached<K> {
     /// As last read.
     Found(Arc<K>),
     /// It does not exist.
     Missing,
-    /// Nothing could be read so far.
+    /// The watch has not synced, or the object cannot be decoded.
     Unread,
 }
 
@@ -44,7 +44,7 @@ struct SharedWatch<K> {
     pods: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// What is followed: objects of a namespace, or of none, that a field selector picks.
+/// The namespace, if any, and field selector of a watch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct WatchKey {
     namespace: String,
@@ -56,7 +56,7 @@ impl WatchKey {
         Self { namespace: namespace.to_owned(), fields: format!("metadata.name={name}") }
     }
 
-    /// All that a projection may mean. Labels are left to whoever reads.
+    /// All bundles that a projection may select. The reader applies its label selector.
     fn bundles(projection: &ClusterTrustBundleProjection) -> Self {
         match (&projection.name, &projection.signer_name) {
             (None, Some(signer)) => {
@@ -88,7 +88,7 @@ impl ObjectCache {
         }
     }
 
-    /// Follows what the pod mentions, and no longer what only it mentioned before.
+    /// Watches the objects that the pod references, and stops the watches that no pod needs any more.
     pub fn follow(&self, uid: &str, pod: &Pod) {
         let place = namespace(pod);
         let mentioned = mentioned(pod);
@@ -102,22 +102,22 @@ impl ObjectCache {
         self.adjust(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
     }
 
-    /// The pod is gone.
+    /// Drops the pod's references.
     pub fn forget(&self, uid: &str) {
         self.follow(uid, &Pod::default());
     }
 
-    /// A config map that the pod mentions.
+    /// A ConfigMap that a pod references.
     pub async fn config_map(&self, namespace: &str, name: &str) -> Cached<ConfigMap> {
         read_one(&self.config_maps, namespace, name).await
     }
 
-    /// A secret that the pod mentions.
+    /// A Secret that a pod references.
     pub async fn secret(&self, namespace: &str, name: &str) -> Cached<Secret> {
         read_one(&self.secrets, namespace, name).await
     }
 
-    /// The trust bundles among which those are that a pod's projection means; `None` before they were read.
+    /// The candidate bundles of a projection; `None` until they were read.
     pub async fn trust_bundles(
         &self,
         projection: &ClusterTrustBundleProjection,
@@ -177,7 +177,7 @@ where
     Api::namespaced(client, namespace)
 }
 
-/// The view of what is followed, once there is one.
+/// The informer of a watch, once it has synced.
 async fn read<K: Object>(table: &Table<K>, picked: &WatchKey) -> Option<Informer<K>> {
     let informer = {
         let table = table.lock().unwrap_or_else(PoisonError::into_inner);
@@ -197,19 +197,19 @@ async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str) -> C
     }
 }
 
-/// Whether the pod's volumes are made of trust bundles, too.
+/// Whether the pod has a ClusterTrustBundle projection.
 pub(crate) fn has_trust_bundles(pod: &Pod) -> bool {
     !trust_bundles(pod).is_empty()
 }
 
-/// Trust bundles that the pod's volumes are made of.
+/// The watches for the pod's ClusterTrustBundle projections.
 fn trust_bundles(pod: &Pod) -> BTreeSet<WatchKey> {
     let volumes = spec(pod).volumes.iter().flatten();
     let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();
     sources.filter_map(|source| source.cluster_trust_bundle.as_ref()).map(WatchKey::bundles).collect()
 }
 
-/// Everything that a pod mentions by name.
+/// The ConfigMaps and Secrets that a pod references.
 pub(crate) fn mentioned(pod: &Pod) -> BTreeSet<ObjectRef> {
     let map = |name: &String| ObjectRef::ConfigMap(name.clone());
     let secret = |name: &String| ObjectRef::Secret(name.clone());

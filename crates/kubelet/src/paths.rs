@@ -32,22 +32,22 @@ impl Paths {
         self.pod_logs_dir.clone().unwrap_or_else(|| self.own_logs_dir())
     }
 
-    /// Where logs are without `pod_logs_dir`, and where those of pods may still be that began without it.
+    /// The log directory without `pod_logs_dir`. Pods that started before that was set still have their logs here.
     pub fn own_logs_dir(&self) -> PathBuf {
         self.agent_dir().join("pod-logs")
     }
 
-    /// Where logs have links, if they do.
+    /// The directory of container log links, if there is one.
     pub fn links_dir(&self) -> Option<PathBuf> {
         self.pod_logs_dir.as_deref().map(log_links::links_beside)
     }
 
-    /// Folders that are volumes: what is in them outlives pods.
+    /// The directories of local-path volumes, which outlive pods.
     pub fn storage_dir(&self) -> PathBuf {
         self.configured_data_dir.join("storage")
     }
 
-    /// The file that says who may use which image.
+    /// The image pull records.
     pub fn pulled_images(&self) -> PathBuf {
         self.agent_dir().join("pulled-images.json")
     }
@@ -66,7 +66,7 @@ impl Paths {
         self.logs_dir().join(log_directory_name(pod))
     }
 
-    /// Removes the links of logs that are gone.
+    /// Removes dangling container log links.
     pub fn remove_dead_links(&self) {
         if let Some(links) = self.links_dir()
             && let Err(error) = log_links::remove_dead_links(&links)
@@ -76,21 +76,21 @@ impl Paths {
     }
 }
 
-/// The node's own folder of a data directory.
+/// The kubelet's part of a data directory.
 pub(crate) fn agent_dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("agent")
 }
 
-/// Where upstream's kubelets have their files unless told otherwise, and drivers look for them.
+/// Upstream's default `--root-dir`, which the manifests of drivers and plugins assume.
 pub(crate) const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
-/// Folders that drivers know there; ours are in the agent's own.
+/// The directories below it that CSI and DRA drivers use. Ours are in the agent directory.
 pub(crate) const PLUGIN_DIRS: [&str; 3] = ["plugins", PLUGIN_REGISTRY_DIR, "pods"];
-/// The one with the sockets of those who register.
+/// The directory of registration sockets.
 pub(crate) const PLUGIN_REGISTRY_DIR: &str = "plugins_registry";
-/// Where something is that a manifest of a driver names by upstream's path; `None` for what is no driver's.
+/// Maps a driver's path below upstream's root to ours; `None` for other paths.
 pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBuf> {
     let below = path.strip_prefix(UPSTREAM_ROOT).ok()?;
-    // Some have all of it. Where it is our data directory as well, the folders are to be found in it.
+    // Some drivers mount the whole root. If that is also our data directory, it has symlinks to these directories.
     let whole = below.as_os_str().is_empty() && !is_upstream_root(data_dir);
     let known = PLUGIN_DIRS.iter().any(|folder| below.starts_with(folder));
     (whole || known).then(|| agent_dir_in(data_dir).join(below))
@@ -101,12 +101,11 @@ pub(crate) fn is_upstream_root(data_dir: &Path) -> bool {
     host::paths::resolve(Path::new(UPSTREAM_ROOT)).is_ok_and(|root| root == data_dir)
 }
 
-/// Where plugins have their sockets, and the kubelet one for them.
+/// The directory of device plugin sockets and their registration socket.
 pub(crate) const DEVICE_PLUGINS_DIR: &str = "device-plugins";
-/// Where the kubelet tells who has what.
+/// The directory of the PodResources socket.
 pub(crate) const POD_RESOURCES_DIR: &str = "pod-resources";
-/// A path on the node as a pod's owner means it. Manifests of plugins name the directories of upstream's kubelet; wherever
-/// ours are, that is where they lead.
+/// Resolves a hostPath. Plugin directories below upstream's root are mapped to ours.
 pub(crate) fn resolve_host_path(pod_dir: &Path, path: &Path) -> PathBuf {
     let Some(data_dir) = pod_dir.ancestors().nth(3) else { return path.to_owned() };
     let below = path.strip_prefix(UPSTREAM_ROOT).ok();

@@ -1,5 +1,5 @@
-//! Follows the runtime: which pods something happened to, and whether it answers at all. The runtime's own event stream
-//! wakes this; a full list says what changed. Without such a stream the list is taken every second.
+//! The pod lifecycle event generator (PLEG): wakes the workers of pods whose containers changed, and tracks the
+//! runtime's health. Runtime events trigger a relist; without an event stream it relists every second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,35 +13,36 @@ use tokio::time::Instant;
 use crate::runtime::{Changed, POD_UID, Runtime};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
-/// Between lists, when there are no events.
+/// The relist interval without an event stream.
 const RELIST_INTERVAL: Duration = Duration::from_secs(1);
-/// Between lists beside events, as a net under them.
+/// The relist interval with an event stream, in case an event is lost.
 const EVENTED_RELIST_INTERVAL: Duration = Duration::from_secs(60);
-/// Between attempts to reach a runtime that does not answer.
+/// Backoff for reaching a runtime that is down.
 const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(50, 2000);
-/// Between subscriptions to an event stream that keeps ending, as CRI-O's does by default. Relisting continues meanwhile.
+/// Backoff for resubscribing to an event stream that keeps closing, as CRI-O's does by default. Relisting continues
+/// meanwhile.
 const RESUBSCRIBE_BACKOFF: Backoff = Backoff::from_millis(1000, 60_000);
-/// An end is looked for in the lists first after this, then half as often each time.
+/// Backoff for relisting until the lists show an exit that an event reported.
 const EXIT_RELIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), EXIT_TIMEOUT);
-/// An end that the lists do not show after this time is no news any more.
+/// How long such an exit is waited for.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the runtime answers.
+/// Whether the runtime responds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RuntimeHealth {
-    /// Nothing was heard of it yet, or it went away; in words.
+    /// It has not responded yet, or stopped responding, with the error.
     Down(String),
-    /// It answers.
+    /// It responds.
     Up,
 }
 
-/// What is told to whom.
+/// Where the PLEG reports to.
 pub(crate) struct PlegOutput {
     pub health: watch::Sender<RuntimeHealth>,
     pub workers: WorkerRegistry,
 }
 
-/// Follows the runtime until shutdown.
+/// Runs the PLEG until it is dropped.
 pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, output: PlegOutput) {
     let mut backoff = RECONNECT_BACKOFF;
     let mut known = BTreeMap::new();
@@ -64,10 +65,10 @@ pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, output: 
     }
 }
 
-/// A container or sandbox: whose it is, and its state.
+/// The pod UID and state of each container and sandbox, by ID.
 type States = BTreeMap<String, (String, i32)>;
 
-/// Follows while the connection lives; the reason why it does not is returned.
+/// Relists until a call to the runtime fails, and returns that error.
 async fn connected(
     context: &Context,
     runtime: &dyn Runtime,
@@ -123,7 +124,7 @@ async fn receive(events: &mut Option<mpsc::Receiver<Changed>>) -> Option<Changed
     }
 }
 
-/// Ends that were told of and that the lists do not show yet.
+/// Exits that events reported and that the lists do not show yet.
 #[derive(Default)]
 struct PendingExits {
     ids: BTreeMap<String, Instant>,
@@ -148,8 +149,8 @@ impl PendingExits {
     }
 }
 
-/// Sandboxes' states are negative here, so that the two kinds do not mix: -2 is one that is not ready. What ends at once
-/// may be listed as created, and as running after that, when its end was already told.
+/// Sandbox states are negative here to tell them from container states: -2 is NotReady. A short-lived container may be
+/// listed as created and then as running after its exit event.
 fn is_over(state: i32) -> bool {
     state == cri::messages::ContainerState::ContainerExited as i32 || state == -2
 }

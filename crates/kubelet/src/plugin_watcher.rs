@@ -21,7 +21,7 @@ use crate::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, is_upstream_root, re
 /// Backoff for watching the directory and for registering a plugin.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 
-/// A socket, and which one of those that had its path.
+/// A socket's path and inode.
 type Socket = (PathBuf, u64);
 
 /// A plugin that has registered.
@@ -41,7 +41,7 @@ pub(crate) struct PluginWatcher {
 }
 
 impl PluginWatcher {
-    /// Follows the folder of sockets.
+    /// Runs until it is dropped.
     pub async fn run(self: Arc<Self>) {
         let registry = self.paths.agent_dir().join(PLUGIN_REGISTRY_DIR);
         let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();
@@ -81,7 +81,7 @@ impl PluginWatcher {
         }
     }
 
-    /// One plugin, from its socket's appearance until that is gone.
+    /// Keeps one plugin registered until its socket disappears.
     async fn serve(self: Arc<Self>, socket: PathBuf, stop: CancellationToken) {
         let plugin = Connection::new(&socket);
         let handshake = async {
@@ -103,7 +103,7 @@ impl PluginWatcher {
         let Some(registered) = stop.run_until_cancelled(handshake).await else { return };
         stop.cancelled().await;
         let Registered::Csi(name, number) = registered else { return };
-        // A kubelet that ends leaves drivers as they are.
+        // A kubelet shutdown leaves drivers registered.
         let shutdown = &self.context.shutdown;
         if !shutdown.is_cancelled() {
             shutdown.run_until_cancelled(registration::deregister(&self.csi, &name, number)).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 
-/// What a pod without a grace period gets.
+/// The default `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 
 pub(crate) fn spec(pod: &Pod) -> &PodSpec {
@@ -17,7 +17,7 @@ pub(crate) fn init_containers(pod: &Pod) -> &[Container] {
     spec(pod).init_containers.as_deref().unwrap_or_default()
 }
 
-/// An init container that goes on running beside the others.
+/// Whether an init container is a sidecar.
 pub(crate) fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
@@ -32,7 +32,7 @@ pub(crate) fn ephemeral_containers(pod: &Pod) -> &[EphemeralContainer] {
     spec(pod).ephemeral_containers.as_deref().unwrap_or_default()
 }
 
-/// An ephemeral container in the terms of the others. What only it has, the container that it looks into, is left out.
+/// An ephemeral container as a regular one, without its `targetContainerName`.
 pub(crate) fn as_container(found: &EphemeralContainer) -> Container {
     let found = found.clone();
     Container {
@@ -72,19 +72,19 @@ pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Con
     found.or_else(|| ephemeral.find(|found| found.name == name).map(|found| Cow::Owned(as_container(found))))
 }
 
-/// The annotation of static pods and their mirrors: the identity of the former.
+/// The annotation that holds the static pod's UID, on both the static pod and its mirror pod.
 pub(crate) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 fn mirrored(pod: &Pod) -> Option<&String> {
     pod.metadata.annotations.as_ref()?.get(MIRROR_ANNOTATION)
 }
 
-/// Whether the pod is a static one, or what the API shows of such a pod.
+/// Whether this is a static pod or a mirror pod.
 pub(crate) fn is_mirror(pod: &Pod) -> bool {
     mirrored(pod).is_some()
 }
 
-/// The pod's identity on this node: the API's uid, but of static pods one of their own, which the API cannot change.
+/// The pod's UID on this node. A static pod has its own, which is independent of its mirror pod's.
 pub(crate) fn uid(pod: &Pod) -> &str {
     mirrored(pod).or(pod.metadata.uid.as_ref()).map_or("", String::as_str)
 }
@@ -96,26 +96,25 @@ pub(crate) fn full_name(pod: &Pod) -> String {
     format!("{name}_{namespace}({})", uid(pod))
 }
 
-/// How long the pod may take to end. Deleting it can shorten that.
+/// The pod's termination grace period. A deletion can shorten it.
 pub(crate) fn grace_period(pod: &Pod) -> Duration {
     let asked = pod.metadata.deletion_timestamp.as_ref().and(pod.metadata.deletion_grace_period_seconds);
     let seconds = asked.or(spec(pod).termination_grace_period_seconds).unwrap_or(DEFAULT_GRACE_SECONDS);
-    // Upstream's least: zero would be no chance at all.
+    // Upstream's minimum is one second.
     clamped_seconds(seconds.max(1))
 }
 
-/// So many seconds, of which the API takes any number. More than a machine lives are as good as that, and can be added to any
-/// time.
+/// The API accepts any number of seconds. Clamping to 68 years keeps time arithmetic from overflowing.
 pub(crate) fn clamped_seconds(seconds: i64) -> Duration {
     Duration::from_secs(seconds.clamp(0, i32::MAX.into()).unsigned_abs())
 }
 
-/// Whether the pod is to be ended and its object removed.
+/// Whether the pod has a deletion timestamp.
 pub(crate) fn is_deleted(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Whether the API already calls the pod finished; it never lives again then.
+/// Whether the pod's reported phase is terminal, which is final.
 pub(crate) fn is_terminal(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
@@ -134,11 +133,11 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers)
 }
 
-/// Annotations by which a static pod and its shadow in the API are known.
+/// The annotations that mark static pods and mirror pods.
 const STATIC_POD_ANNOTATIONS: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];
-/// From this priority on a pod is the cluster's own (`system-cluster-critical`).
+/// The priority of `system-cluster-critical`.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
-/// Whether a pod stays, whatever it uses.
+/// Whether the pod is static or has a critical priority, and so is never evicted.
 pub(crate) fn is_critical(pod: &Pod) -> bool {
     let mut marks = pod.metadata.annotations.iter().flatten();
     spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY

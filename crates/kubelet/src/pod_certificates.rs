@@ -1,7 +1,7 @@
-//! Certificates for pods: the node makes a key, asks a signer by a PodCertificateRequest, and shows both to the pod. They are
-//! kept in memory alone and renewed when the signer said; one that could not be renewed is used until it ends.
+//! Pod certificates: the kubelet generates a key and requests a certificate with a PodCertificateRequest. Both are kept
+//! only in memory and renewed when the signer specifies. If renewal fails, the certificate is used until it expires.
 //!
-//! Deliberately absent: RSA keys, which nothing in this program can make, and the curve P-521.
+//! Not supported: RSA keys, which Skiff cannot generate, and P-521.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -21,7 +21,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, SignatureAlgorithm};
 use crate::api::REQUEST_TIMEOUT;
 use crate::pod::{name, namespace, spec, uid};
 
-/// After a renewal that failed.
+/// The delay after a failed renewal.
 const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A key and its certificates, in PEM.
@@ -33,7 +33,7 @@ pub(crate) struct IssuedCertificate {
     expires: Timestamp,
 }
 
-/// What was asked for and is not there yet.
+/// A request that is not issued yet.
 #[derive(Debug, Clone)]
 struct PendingRequest {
     name: String,
@@ -46,7 +46,7 @@ struct Entry {
     asked: Option<PendingRequest>,
 }
 
-/// A pod and what it wants.
+/// A pod and its projection.
 type Key = (String, String);
 
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl PodCertificateManager {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A certificate that is fresh enough, asked for if needed.
+    /// A certificate that is not due for renewal, requested if needed.
     pub async fn get(
         &self,
         context: &Context,
@@ -97,13 +97,13 @@ impl PodCertificateManager {
         }
     }
 
-    /// The pod is gone.
+    /// Drops the pod's certificates.
     pub fn forget(&self, uid: &str) {
         self.lock().retain(|(pod, _), _| pod != uid);
     }
 }
 
-/// For whom a certificate is.
+/// The pod and projection that a certificate is for.
 struct Requester<'a> {
     context: &'a Context,
     node: &'a str,
@@ -116,7 +116,7 @@ impl Requester<'_> {
         Api::namespaced(self.context.client.clone(), namespace(self.pod))
     }
 
-    /// The request that was made before, if it is still there, or another one.
+    /// The earlier request if it still exists, or else a new one.
     async fn asked(
         &self,
         before: Option<PendingRequest>,
@@ -140,7 +140,7 @@ impl Requester<'_> {
         let account = accounts.get(account).await.map_err(text)?.metadata;
         let node = Api::<Node>::all(context.client.clone()).get(node).await.map_err(text)?.metadata;
         let mut params = CertificateParams::new(Vec::new()).map_err(text)?;
-        // Who the pod is, the request says; signers believe nothing else.
+        // Signers take the pod's identity from the request's spec only.
         params.distinguished_name = DistinguishedName::new();
         let proof = params.serialize_request(key).map_err(text)?;
         let owner = OwnerReference {
@@ -172,7 +172,7 @@ impl Requester<'_> {
         })
     }
 
-    /// What the signer says, for which it has some time.
+    /// Waits a limited time for the signer's decision.
     async fn answer(
         &self,
         asked: PendingRequest,
@@ -191,7 +191,7 @@ impl Requester<'_> {
         }
         let status = request.status.unwrap_or_default();
         let blocks = pem::parse_many(status.certificate_chain.unwrap_or_default()).map_err(text)?;
-        // Without what may stand between the certificates.
+        // Drop any text between the certificates.
         let blocks: Vec<_> =
             blocks.into_iter().map(|block| Pem::new("CERTIFICATE", block.into_contents())).collect();
         let chain = pem::encode_many_config(&blocks, EncodeConfig::new().set_line_ending(LineEnding::LF));
@@ -208,7 +208,7 @@ impl Requester<'_> {
         if decision(&request).is_some() {
             return Ok(request);
         }
-        // Nodes may follow their own ones only.
+        // A node may watch only its own requests.
         let parameters = WatchParams::default().fields(&format!("spec.nodeName={}", self.node));
         let from = request.metadata.resource_version.clone().unwrap_or_default();
         let mut events = self.api().watch(&parameters, &from).await.map_err(text)?;
@@ -224,7 +224,7 @@ impl Requester<'_> {
     }
 }
 
-/// The condition by which a signer answered.
+/// The condition with the signer's decision.
 fn decision(request: &PodCertificateRequest) -> Option<&Condition> {
     let conditions = request.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| {

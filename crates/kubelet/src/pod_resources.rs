@@ -1,5 +1,5 @@
-//! Who has which devices, for whoever asks at the kubelet's socket: exporters of metrics, networks, schedulers of their own.
-//! Processors and memory are not given to containers one by one here, so nothing is said of them.
+//! The PodResources API: the devices of each container, for monitoring agents and network plugins. CPUs and memory are
+//! not pinned to containers, so none are reported.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::dra::DraManager;
 use crate::pod::{is_sidecar, name, namespace, spec, uid};
 use crate::worker_registry::WorkerRegistry;
 
-/// What clients call.
+/// The PodResourcesLister service.
 pub(crate) fn service(
     devices: &Arc<DeviceManager>,
     dra: &Arc<DraManager>,
@@ -44,7 +44,7 @@ pub(crate) fn service(
 }
 
 fn of_pod(devices: &DeviceManager, dra: &DraManager, pod: &Pod) -> PodResources {
-    // Init containers had their time, sidecars apart.
+    // Init containers are omitted, except for sidecars.
     let lasting = spec(pod).init_containers.iter().flatten().filter(|container| is_sidecar(container));
     let resources = |container: &Container| ContainerResources {
         name: container.name.clone(),

@@ -19,8 +19,8 @@ pub(crate) struct RuntimeClassManager {
 }
 
 impl RuntimeClassManager {
-    /// The runtime's own name for what the pod's class stands for. A class never changes its handler, so that one that was read
-    /// once holds while the API is away.
+    /// The runtime handler of the pod's RuntimeClass. Handlers are immutable, so the cache stays valid while the API
+    /// server is down.
     pub async fn handler(&self, pod: &Pod) -> Result<String, String> {
         let Some(class) = spec(pod).runtime_class_name.as_deref().filter(|class| !class.is_empty()) else {
             return Ok(String::new());

@@ -1,5 +1,5 @@
-//! Writing a pod's status: only what changed, only while the object is the one that we mean, one write at a time, and
-//! again when one failed. Conditions of others are left alone.
+//! The status manager: patches the changed fields of a pod's status, guarded by its UID, one write at a time and with
+//! retries. Conditions of other writers are preserved.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -19,11 +19,11 @@ use crate::events::EventRecorder;
 use crate::lifecycle::{REJECTED, SYSCTL_FORBIDDEN};
 use crate::pod::{name, namespace, uid};
 
-/// After a failed write.
+/// The delay after the first failed write; it doubles with each further one.
 const RETRY_INITIAL: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// What the API said to a write.
+/// The result of a status write.
 pub(crate) enum WriteResult {
     Written(Box<Pod>),
     /// There is no such pod any more.
@@ -44,7 +44,7 @@ pub(crate) struct StatusManager {
 #[derive(Default)]
 pub(crate) struct PodStatusWriter {
     wanted: Option<PodStatus>,
-    /// What was written last, and the version of the object since.
+    /// The last written status, and the resulting resourceVersion.
     written: Option<(PodStatus, Option<String>)>,
     sending: Option<(PodStatus, PendingWrite)>,
     retry_at: Option<Timestamp>,
@@ -52,7 +52,7 @@ pub(crate) struct PodStatusWriter {
 }
 
 impl PodStatusWriter {
-    /// Sees to it that the API shows this status.
+    /// Sets the desired status, and starts a write if one is needed and allowed.
     pub fn want(&mut self, manager: &StatusManager, pod: &Arc<Pod>, status: PodStatus, now: Timestamp) {
         self.wanted = Some(status);
         if self.sending.is_some() || self.retry_at.is_some_and(|time| time > now) {
@@ -68,9 +68,9 @@ impl PodStatusWriter {
     /// The patch that would bring the API up to date, if it is not.
     pub fn pending(&self, pod: &Pod) -> Option<Value> {
         let wanted = self.wanted.as_ref()?;
-        // The API does not have it: the mirror of a static pod is yet to be made.
+        // A static pod has no UID until its mirror pod exists.
         pod.metadata.uid.as_ref()?;
-        // What the server keeps in another form would otherwise be written for ever.
+        // A value that the server normalizes would otherwise be written forever.
         let same_as_written = self
             .written
             .as_ref()
@@ -90,7 +90,7 @@ impl PodStatusWriter {
         self.retry_at = Some(now + delay);
     }
 
-    /// The answer to the write that is under way; never, while there is none.
+    /// Waits for the write in progress; forever if there is none.
     pub async fn completed(&mut self) -> WriteResult {
         let Some((_, sending)) = &mut self.sending else { return std::future::pending().await };
         let response = sending.await;
@@ -114,7 +114,7 @@ impl StatusManager {
                 self.record_failure_event(pod, &response);
                 WriteResult::Written(Box::new(response))
             }
-            // Another pod may have the name by now: its uid is not ours to change.
+            // A UID conflict means that another pod has the name by now.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409 | 422) => {
                 if status.code == 404 || status.message.contains("uid") {
                     WriteResult::Gone
@@ -127,7 +127,7 @@ impl StatusManager {
         }
     }
 
-    /// That a pod's time is over, or that it was refused, is an event too, the first time that its status says so.
+    /// Records an event when the status first reports an exceeded deadline or a forbidden sysctl.
     fn record_failure_event(&self, before: &Pod, after: &Pod) {
         let says = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.clone());
         let Some(reason) = says(after).filter(|reason| says(before).as_ref() != Some(reason)) else { return };
@@ -178,7 +178,8 @@ fn difference(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
     (!changes.is_empty()).then(|| json!({"metadata": {"uid": pod.metadata.uid}, "status": changes}))
 }
 
-/// Items that are new or different, and the removal of those that are gone. Of an item the API keeps what is not said.
+/// The patch of a merged list: new and changed items, and deletions. Removed fields must be null, or the API keeps
+/// them.
 fn items(old: Option<&Value>, new: &Value, key: &str) -> Value {
     let list = |value: Option<&Value>| value.and_then(Value::as_array).cloned().unwrap_or_default();
     let (old, new) = (list(old), list(Some(new)));

@@ -1,5 +1,5 @@
-//! Service account tokens for pods: asked for through the API, kept in memory, renewed when four fifths of their life
-//! are over. A token that could not be renewed is used until it ends.
+//! The token manager: requests service account tokens for pods, caches them in memory and renews them after 80% of
+//! their lifetime. If renewal fails, a token is used until it expires.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -15,17 +15,17 @@ use kube::api::PostParams;
 use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
 use crate::pod::{name, namespace, spec, uid};
 
-/// The life of a token for which none is asked.
+/// The default lifetime of a token.
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
-/// What a token is asked for.
+/// The parameters of a TokenRequest.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TokenSpec<'a> {
     /// Empty for the API server.
     pub audience: &'a str,
     /// In seconds.
     pub lifetime: Option<i64>,
-    /// The uid that the account must have; empty for whichever has its name.
+    /// The required UID of the service account; empty for any.
     pub account: &'a str,
 }
 
@@ -38,7 +38,7 @@ struct Key {
     lifetime: i64,
 }
 
-/// A token and when to ask for the next one.
+/// A token, and when to renew it.
 #[derive(Debug, Clone)]
 pub(crate) struct Token {
     pub text: String,
@@ -52,7 +52,7 @@ pub(crate) struct TokenManager {
 }
 
 impl TokenManager {
-    /// A token that is fresh enough, asked for if needed.
+    /// A token that is not due for renewal, requested if needed.
     pub async fn get(&self, context: &Context, pod: &Pod, wanted: TokenSpec<'_>) -> Result<Token, String> {
         let account = spec(pod).service_account_name.as_deref().unwrap_or("default");
         let key = Key {
@@ -83,7 +83,7 @@ impl TokenManager {
         }
     }
 
-    /// The pod is gone.
+    /// Drops the pod's tokens.
     pub fn forget(&self, uid: &str) {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, _| key.pod != uid);
     }

@@ -1,4 +1,4 @@
-//! Who owns a volume's files: `fsGroup`, `fsGroupChangePolicy` and `runAsUser`.
+//! Ownership of volume files: `fsGroup`, `fsGroupChangePolicy` and `runAsUser`.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! When a node counts as short of something, as a configuration says it.
+//! Eviction signals and thresholds, parsed from KubeletConfiguration.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,37 +6,37 @@ use std::time::Duration;
 
 use api_machinery::quantity::{Notation, Quantity};
 
-/// What is watched.
+/// An eviction signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
-    /// Memory of the machine.
+    /// `memory.available`
     MemoryAvailable,
-    /// Memory that pods may use together.
+    /// `allocatableMemory.available`: the memory that all pods may use together.
     AllocatableMemoryAvailable,
-    /// Bytes on the disk of the kubelet's files.
+    /// `nodefs.available`: bytes on the file system of the data directory.
     NodeFsAvailable,
-    /// Inodes there.
+    /// `nodefs.inodesFree`
     NodeFsInodesFree,
-    /// Bytes on the disk of images.
+    /// `imagefs.available`: bytes on the file system of images.
     ImageFsAvailable,
-    /// Inodes there.
+    /// `imagefs.inodesFree`
     ImageFsInodesFree,
-    /// Bytes on the disk of containers' own files. It is always one of the other two disks, and their thresholds count.
+    /// `containerfs.available`. This is always nodefs or imagefs, whose thresholds apply.
     ContainerFsAvailable,
-    /// Inodes there.
+    /// `containerfs.inodesFree`
     ContainerFsInodesFree,
-    /// Process ids.
+    /// `pid.available`
     PidAvailable,
 }
 
-/// What a node can be short of, as its conditions say it.
+/// A node pressure condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
-    /// Disks.
+    /// Low on disk space or inodes.
     DiskPressure,
-    /// Memory.
+    /// Low on memory.
     MemoryPressure,
-    /// Process ids.
+    /// Low on process IDs.
     PidPressure,
 }
 
@@ -53,7 +53,7 @@ impl Condition {
 }
 
 impl Signal {
-    /// All that a configuration can name.
+    /// Every signal.
     pub const ALL: [Signal; 9] = [
         Self::MemoryAvailable,
         Self::AllocatableMemoryAvailable,
@@ -82,7 +82,7 @@ impl Signal {
         }
     }
 
-    /// What the node says while it is short of this.
+    /// The node condition that this signal raises.
     #[must_use]
     pub fn condition(self) -> Condition {
         match self {
@@ -106,17 +106,17 @@ impl Signal {
     }
 }
 
-/// So much, or so much of all that there is.
+/// An absolute quantity or a percentage of capacity.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Amount {
-    /// Bytes, inodes or process ids.
+    /// Bytes, inodes or process IDs.
     Units(u64),
     /// From 0 to 1.
     Share(f64),
 }
 
 impl Amount {
-    /// Reads `100Mi` or `10%`.
+    /// Parses `100Mi` or `10%`.
     fn parse(text: &str) -> Result<Amount, String> {
         if let Some(percent) = text.strip_suffix('%') {
             let percent: f64 = percent.parse().map_err(|_| format!("{text:?} is not a percentage"))?;
@@ -129,7 +129,7 @@ impl Amount {
         u64::try_from(quantity.units()).map(Amount::Units).map_err(|_| format!("must be positive: {text}"))
     }
 
-    /// How much that is of a whole.
+    /// The absolute value for this capacity.
     #[must_use]
     pub fn of(self, whole: u64) -> u64 {
         match self {
@@ -139,7 +139,7 @@ impl Amount {
     }
 }
 
-/// As configurations have it.
+/// The form used in KubeletConfiguration.
 impl fmt::Display for Amount {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -152,20 +152,20 @@ impl fmt::Display for Amount {
     }
 }
 
-/// Below this the node is short of something.
+/// An eviction threshold: met when less than `amount` is available.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Threshold {
-    /// Of what.
+    /// The signal that is compared.
     pub signal: Signal,
-    /// How much.
+    /// The minimum that must be available.
     pub amount: Amount,
-    /// How long it may be less before pods have to go; `None` when not for a moment.
+    /// How long a soft threshold must be met before pods are evicted; `None` for a hard one.
     pub grace: Option<Duration>,
-    /// How much more there must be again before it is enough.
+    /// `evictionMinimumReclaim`: how far above `amount` the signal must recover.
     pub reclaim: Amount,
 }
 
-/// What a configuration says, as it is written: amounts by signal.
+/// The unparsed eviction fields of KubeletConfiguration, by signal name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fields {
     /// `evictionHard`
@@ -176,28 +176,28 @@ pub struct Fields {
     pub soft_grace: BTreeMap<String, Duration>,
     /// `evictionMinimumReclaim`
     pub minimum_reclaim: BTreeMap<String, String>,
-    /// `mergeDefaultEvictionSettings`: what `hard` does not mention is as without it, instead of nothing.
+    /// `mergeDefaultEvictionSettings`: signals missing from `hard` keep their default thresholds.
     pub merge_defaults: bool,
 }
 
-/// What is wrong with a configuration.
+/// An invalid configuration field.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {words}")]
 pub struct Invalid {
     /// The field of upstream's KubeletConfiguration.
     pub field: &'static str,
-    /// Why.
+    /// Why it is invalid.
     pub words: String,
 }
 
-/// When pods have to go, and how.
+/// The validated eviction settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Settings {
     /// Thresholds, the most urgent first.
     pub thresholds: Vec<Threshold>,
-    /// How long a condition is still reported after it was last true.
+    /// `evictionPressureTransitionPeriod`: how long a condition is still reported after it was last true.
     pub transition: Duration,
-    /// The most time that a pod gets to end at a soft threshold.
+    /// `evictionMaxPodGracePeriod`: the longest grace period of a soft eviction.
     pub max_pod_grace: Duration,
 }
 
@@ -218,10 +218,10 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// From a configuration.
+    /// Parses and validates the fields.
     ///
     /// # Errors
-    /// Says which field is wrong, and why.
+    /// Names the invalid field and the reason.
     pub fn new(told: &Fields) -> Result<Settings, Invalid> {
         let reclaim = amounts("evictionMinimumReclaim", &told.minimum_reclaim)?;
         let mut hard = amounts("evictionHard", told.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
@@ -240,7 +240,7 @@ impl Settings {
             let reclaim = reclaim.get(&signal).copied().unwrap_or(Amount::Units(0));
             thresholds.push(Threshold { signal, amount, grace, reclaim });
         };
-        // What holds for the machine's memory holds for the part of it that is the pods', too.
+        // A threshold on the node's memory also applies to the pods' allocatable memory.
         if let Some(amount) = hard.get(&Signal::MemoryAvailable).copied() {
             hard.entry(Signal::AllocatableMemoryAvailable).or_insert(amount);
         }
@@ -257,7 +257,7 @@ impl Settings {
             })?;
             add(signal, amount, Some(*grace));
         }
-        // Nothing of it, or all, is no threshold.
+        // 0% and 100% disable a threshold.
         thresholds.retain(|threshold| {
             !matches!(threshold.amount, Amount::Units(0))
                 && threshold.amount != Amount::Share(0.0)
@@ -267,14 +267,14 @@ impl Settings {
         Ok(Settings { thresholds, transition: Duration::from_secs(300), max_pod_grace: Duration::ZERO })
     }
 
-    /// Thresholds as configurations have them: the hard ones, or the soft ones.
+    /// The hard or the soft thresholds in the form of KubeletConfiguration.
     #[must_use]
     pub fn told(&self, soft: bool) -> BTreeMap<&'static str, String> {
         let wanted = self.thresholds.iter().filter(|threshold| threshold.grace.is_some() == soft);
         wanted.map(|threshold| (threshold.signal.name(), threshold.amount.to_string())).collect()
     }
 
-    /// What pods cannot have since the node would count as short before.
+    /// The part of `whole` that eviction thresholds take from the node's allocatable resources.
     #[must_use]
     pub fn kept_back(&self, signal: Signal, whole: u64) -> u64 {
         let mut hard = self.thresholds.iter().filter(|threshold| threshold.grace.is_none());

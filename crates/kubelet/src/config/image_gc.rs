@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-/// When images go.
+/// When images are garbage collected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageSettings {
-    /// `imageGCHighThresholdPercent`: from here on, in percent of the disk, images are removed.
+    /// `imageGCHighThresholdPercent`: the disk usage at which collection starts.
     pub high: u8,
-    /// `imageGCLowThresholdPercent`: until no more than this is used.
+    /// `imageGCLowThresholdPercent`: the disk usage at which it stops.
     pub low: u8,
-    /// `imageMinimumGCAge`: for so long an image stays in any case.
+    /// `imageMinimumGCAge`: younger images are kept.
     pub least_age: Duration,
-    /// `imageMaximumGCAge`: one that was not used for so long goes in any case; zero for never.
+    /// `imageMaximumGCAge`: an image unused for this long is always removed; zero disables that.
     pub most_age: Duration,
-    /// `--pod-infra-container-image`: the image of sandboxes, which stays; one named `pause` does in any case.
+    /// `--pod-infra-container-image`: the sandbox image, which is never removed. Nor is any image named `pause`.
     pub sandbox: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What the kubelet is told when it starts.
+//! The kubelet's configuration.
 
 mod endpoints;
 pub mod eviction;
@@ -22,16 +22,16 @@ use crate::podspec::PodGroups;
 
 pub use self::endpoints::EnabledEndpoints;
 
-/// Certificates of the kubelet's server.
+/// TLS settings of the kubelet's server.
 #[derive(Clone)]
 pub struct ServerTls {
-    /// Its certificate, which may come and be replaced while the server runs.
+    /// The serving certificate, which may be issued or rotated while the server runs.
     pub identity: Arc<Identity>,
-    /// Who signs the certificates of its clients, PEM.
+    /// The client CA bundle, PEM.
     pub client_ca: Vec<u8>,
     /// The file that `client_ca` is reloaded from when it changes.
     pub client_ca_file: Option<PathBuf>,
-    /// Names (CN) of clients that may ask anything. Everybody else is refused.
+    /// Common names of the clients that are authorized for everything without a SubjectAccessReview.
     pub clients: Vec<String>,
 }
 
@@ -41,14 +41,14 @@ impl std::fmt::Debug for ServerTls {
     }
 }
 
-/// What the system and the kubelet keep from pods.
+/// Resources reserved for the system and the kubelet, and so not allocatable.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reserved {
-    /// Thousandths of processors.
+    /// Millicores.
     pub cpu_millis: u64,
     /// Bytes of memory.
     pub memory: u64,
-    /// Bytes on the disk of the kubelet's files.
+    /// Bytes on the file system of the data directory.
     pub ephemeral_storage: u64,
 }
 
@@ -59,35 +59,35 @@ pub struct Config {
     pub node_name: String,
     /// The node's addresses; when empty, the one of the default route.
     pub node_ips: Vec<IpAddr>,
-    /// Where everything is kept. Its symlinks are resolved once, when the kubelet starts.
+    /// The data directory. Its symlinks are resolved once, when the kubelet starts.
     pub data_dir: PathBuf,
     /// The data directory with its symlinks unresolved. PersistentVolumes, containerd and CSI drivers record this name, so
     /// it stays valid when the directory moves to another disk.
     pub(crate) configured_data_dir: PathBuf,
-    /// `podLogsDir`: where the logs of pods are for those who collect them, with links beside it. Without it they are below
-    /// the data directory.
+    /// `podLogsDir`: the directory of pod logs; the container log links are beside it. By default logs are below the
+    /// data directory.
     pub pod_logs_dir: Option<PathBuf>,
-    /// The folder of manifests of static pods.
+    /// `staticPodPath`: the directory of static pod manifests.
     pub static_pod_path: Option<PathBuf>,
-    /// Kernel settings that pods may have although they may harm others; a `*` at the end stands for anything.
+    /// `allowedUnsafeSysctls`; a trailing `*` matches any suffix.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// A container's log that is longer, in bytes, is moved aside.
+    /// `containerLogMaxSize`: the size in bytes above which a log is rotated.
     pub container_log_max_size: u64,
-    /// How many files of one log are kept, the present one included.
+    /// `containerLogMaxFiles`: the number of files per container log, including the current one.
     pub container_log_max_files: usize,
-    /// The socket of a runtime that somebody else runs. Without it the kubelet runs its own containerd.
+    /// The socket of an external container runtime. Without it the kubelet runs its own containerd.
     pub runtime_endpoint: Option<PathBuf>,
-    /// The containerd to run.
+    /// The containerd executable.
     pub containerd: PathBuf,
-    /// Where CNI plugins are.
+    /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
-    /// The domain of services.
+    /// `clusterDomain`
     pub cluster_domain: String,
     /// The cluster's DNS servers.
     pub cluster_dns: Vec<IpAddr>,
-    /// The cgroup below which the pods' own, `kubepods`, is made.
+    /// `cgroupRoot`: the parent of the `kubepods` cgroup.
     pub cgroup_root: String,
-    /// Who makes those, unless the runtime says.
+    /// `cgroupDriver`, unless the runtime reports one.
     pub cgroup_driver: Driver,
     /// Where the kubelet's server listens, and its certificates. Without it there is no server.
     pub server: Option<(SocketAddr, ServerTls)>,
@@ -97,43 +97,42 @@ pub struct Config {
     pub cpu_cfs_quota: bool,
     /// `resolvConf`: the resolver configuration that pods inherit; empty for none.
     pub resolv_conf: PathBuf,
-    /// Labels that the node registers with, beside the usual ones.
+    /// Labels that the node registers with, in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
     /// Taints that the node registers with.
     pub taints: Vec<Taint>,
-    /// The most pods.
+    /// `maxPods`
     pub max_pods: u32,
     /// The version that the node reports.
     pub version: String,
-    /// The range of the node's pods, when it is not for a controller to say.
+    /// `podCIDR`; by default the Node's `spec.podCIDR`.
     pub pod_cidr: Option<String>,
-    /// The most bytes of a pod's packet; by default what the system thinks right.
+    /// The MTU of pod interfaces; by default the kernel's.
     pub pod_mtu: Option<u32>,
     /// Gives a static pod the API server's defaults. The kubelet does not know them itself.
     pub default_pod: fn(&mut serde_json::Value),
     /// What containers wait for once their sandbox has an address.
     pub network_gate: Option<Arc<dyn crate::network_gate::NetworkGate>>,
-    /// A cloud controller manager says what the node is. Until then the node has a taint that keeps pods away, and its
-    /// addresses are the cloud's to say.
+    /// A cloud controller manager initializes the node and sets its addresses. Until then the node is tainted.
     pub external_cloud: bool,
-    /// What the cloud calls the machine, when it is not for the cloud to find out.
+    /// `providerID`; by default the cloud controller manager finds it.
     pub provider_id: Option<String>,
-    /// When the node is short of something.
+    /// Eviction thresholds.
     pub pressure: Settings,
-    /// When images go.
+    /// Image garbage collection.
     pub images: ImageSettings,
-    /// What is not for pods.
+    /// `systemReserved` plus `kubeReserved`.
     pub reserved: Reserved,
-    /// What pods get when the machine shuts down.
+    /// Graceful node shutdown.
     pub shutdown: shutdown::Settings,
     /// How many images may be pulled at the same time.
     pub parallel_pulls: usize,
-    /// Programs that know credentials for registries.
+    /// Image credential provider plugins.
     pub credential_providers: Vec<Provider>,
 }
 
 impl Config {
-    /// The usual configuration of a node.
+    /// The default configuration.
     pub fn new(node_name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
         let data_dir = data_dir.into();
         Self {
@@ -191,7 +190,7 @@ impl Config {
         }
     }
 
-    /// The pods' cgroups, as far as the configuration says.
+    /// The names of pod cgroups under the configured cgroup driver.
     pub(crate) fn groups(&self) -> PodGroups {
         PodGroups::new(&self.cgroup_root, self.cgroup_driver)
     }

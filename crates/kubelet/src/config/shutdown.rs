@@ -1,4 +1,4 @@
-//! How much time pods have when the machine shuts down, by their priority. Pure.
+//! Grace periods by pod priority for graceful node shutdown. Pure.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,40 +8,40 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::config::eviction::Invalid;
 use crate::pod::spec;
 
-/// From here on pods are the system's own.
+/// The lowest priority of critical pods.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// What pods have from one priority on.
+/// The grace period of pods at or above a priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Period {
-    /// The least priority.
+    /// The lowest priority that it covers.
     pub priority: i32,
-    /// Their time, which is waited for if there are any.
+    /// The grace period. It is skipped if it covers no pod.
     pub time: Duration,
 }
 
-/// As a configuration says it.
+/// The shutdown fields of KubeletConfiguration.
 #[derive(Clone, Debug, Default)]
 pub struct Fields {
     /// `shutdownGracePeriod`: for all pods together.
     pub grace: Duration,
-    /// `shutdownGracePeriodCriticalPods`: the part of it that is for the system's own.
+    /// `shutdownGracePeriodCriticalPods`: the part of it that is reserved for critical pods.
     pub critical: Duration,
     /// `shutdownGracePeriodByPodPriority`: instead of the two above.
     pub by_priority: Vec<Period>,
 }
 
-/// The periods, the least priority first. Without any, the machine does not wait.
+/// The periods, lowest priority first. Without any, shutdown is not delayed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings(Vec<Period>);
 
 pub use Fields as Told; // COMPAT
 
 impl Settings {
-    /// From a configuration.
+    /// Validates the fields.
     ///
     /// # Errors
-    /// Says which field is wrong, and why.
+    /// Names the invalid field and the reason.
     pub fn new(told: &Fields) -> Result<Self, Invalid> {
         const GRACE: &str = "shutdownGracePeriod";
         const CRITICAL_PODS: &str = "shutdownGracePeriodCriticalPods";
@@ -74,13 +74,13 @@ impl Settings {
         Ok(Self(vec![others, Period { priority: CRITICAL_PRIORITY, time: told.critical }]))
     }
 
-    /// Whether the machine waits for nobody.
+    /// Whether graceful node shutdown is disabled.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The periods as configurations have them.
+    /// The periods in the form of `shutdownGracePeriodByPodPriority`.
     pub(crate) fn told(&self) -> serde_json::Value {
         let period = |period: &Period| {
             serde_json::json!({
@@ -90,18 +90,18 @@ impl Settings {
         self.0.iter().map(period).collect()
     }
 
-    /// The longest time that a shutdown has to wait.
+    /// The longest delay of a shutdown.
     pub(crate) fn total(&self) -> Duration {
         self.0.iter().map(|period| period.time).sum()
     }
 
-    /// Pods that end together, in the order in which they do, and their time.
+    /// Groups pods by period, in the order in which the groups terminate.
     pub(crate) fn groups(&self, pods: Vec<Arc<Pod>>) -> Vec<(Duration, Vec<Arc<Pod>>)> {
         let mut groups: Vec<_> = self.0.iter().map(|period| (period.time, Vec::new())).collect();
         for pod in pods {
             let priority = spec(&pod).priority.unwrap_or(0);
             let above = self.0.partition_point(|period| period.priority <= priority);
-            // Who is below all of them is with the lowest.
+            // A pod below every period joins the lowest.
             if let Some((_, group)) = groups.get_mut(above.saturating_sub(1)) {
                 group.push(pod);
             }

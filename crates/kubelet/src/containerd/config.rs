@@ -1,24 +1,24 @@
-//! The configuration that our containerd runs with, as text. Pure: what the machine can do is passed in.
+//! The directory layout and `config.toml` of Skiff's containerd. Pure: host capabilities are passed in.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
 
-/// Unix socket paths end here, the terminating zero included; containerd appends `.ttrpc` to ours.
+/// The limit of a Unix socket path, less the terminating zero and the `.ttrpc` that containerd appends.
 const MAX_SOCKET_PATH: usize = 108 - ".ttrpc".len() - 1;
 
-/// What tells the runtime to ask systemd for cgroups.
+/// The setting that selects the systemd cgroup driver.
 const SYSTEMD: &str = "SystemdCgroup = true";
 
-/// Where our containerd keeps what.
+/// The files of Skiff's containerd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
-    /// Everything below is here.
+    /// The directory that holds its root, state and configuration.
     pub directory: PathBuf,
-    /// The socket that it listens at.
+    /// Its gRPC socket.
     pub socket: PathBuf,
-    /// CNI configuration that the node's network writes.
+    /// The directory of CNI configuration.
     pub cni_config: PathBuf,
 }
 
@@ -44,50 +44,50 @@ impl Layout {
         self.directory.join("config.toml")
     }
 
-    /// Who makes the cgroups of its containers, as its configuration has it.
+    /// The cgroup driver in its configuration file.
     #[must_use]
     pub fn cgroup_driver(&self) -> Driver {
         let text = std::fs::read_to_string(self.config()).unwrap_or_default();
         if text.contains(SYSTEMD) { Driver::Systemd } else { Driver::Cgroupfs }
     }
 
-    /// Where sandboxes have their network namespaces: below the state of containerd's plugin.
+    /// The directory of sandbox network namespaces, below the state of the CRI plugin.
     #[must_use]
     pub fn network_namespaces(&self) -> PathBuf {
         self.directory.join("state/io.containerd.grpc.v1.cri/netns")
     }
 
-    /// Where the address plugin remembers what it gave out.
+    /// The data directory of the `host-local` IPAM plugin.
     #[must_use]
     pub fn addresses(&self) -> PathBuf {
         self.cni_config.with_file_name("addresses").join("skiff")
     }
 
-    /// Which process it is.
+    /// The file that identifies its process.
     #[must_use]
     pub fn identity(&self) -> PathBuf {
         self.directory.join("containerd.pid")
     }
 
-    /// What it writes.
+    /// Its log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.directory.join("containerd.log")
     }
 }
 
-/// What the machine can do, as far as containerd must know.
+/// The host capabilities that affect containerd's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Facts {
-    /// Without the capability, containers whose score is below ours would not start.
+    /// Without `CAP_SYS_RESOURCE`, containers whose OOM score is below ours would not start.
     pub may_lower_oom_score: bool,
     /// `overlayfs`, or `native` where overlay cannot be stacked.
     pub snapshotter: &'static str,
-    /// Where CNI plugins are.
+    /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
-    /// The image of sandboxes.
+    /// The sandbox image.
     pub sandbox_image: String,
-    /// Who makes containers' cgroups.
+    /// The cgroup driver.
     pub cgroup_driver: Driver,
     /// SELinux is enabled and has a policy for containers.
     pub selinux: bool,
@@ -112,7 +112,7 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
     line("stream_server_address = \"127.0.0.1\"".into());
     line("stream_server_port = \"0\"".into());
     line("disable_tcp_service = true".into());
-    // By default they are among others' in /run/netns, and nobody could tell which of them are ours.
+    // In the default /run/netns they could not be told from the namespaces of other programs.
     line("netns_mounts_under_state_dir = true".into());
     // containerd 1.7 needs this for CDI devices. It is the default from 2.0 on, and 1.6 ignores it.
     line("enable_cdi = true".into());
@@ -137,7 +137,7 @@ pub fn render(layout: &Layout, facts: &Facts) -> String {
     text
 }
 
-/// Snapshotters that need devices or file systems of their own, and services that nobody here calls.
+/// Snapshotters that need their own devices or file systems, and services that Skiff does not call.
 const DISABLED_PLUGINS: [&str; 5] = [
     "io.containerd.snapshotter.v1.aufs",
     "io.containerd.snapshotter.v1.btrfs",

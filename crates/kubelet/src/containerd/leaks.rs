@@ -1,6 +1,6 @@
-//! What containerd has lost. When whoever asked for a sandbox or containerd itself ends at the wrong moment, containerd forgets
-//! what it had begun: the sandbox's shim, a process that outlives it and would run until the machine ends (containerd issues 6860
-//! and 12344), its network namespace, and the address in that.
+//! Cleans up what containerd leaks. If the kubelet or containerd exits during RunPodSandbox, containerd forgets the
+//! sandbox's shim, which would run until reboot (containerd issues 6860 and 12344), its network namespace and its IP
+//! address.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,38 +18,38 @@ use super::{Containerd, ContainerdError, Layout};
 
 /// The CRI's namespace in containerd.
 const NAMESPACE: &str = "k8s.io";
-/// Between looks.
+/// The interval between checks.
 const PAUSE: Duration = Duration::from_secs(30);
 
 impl Containerd {
-    /// Looks for lost shims now and then, and never ends.
+    /// Checks for leaked shims periodically, until it is dropped.
     pub async fn clean_up_leaks(&self) {
         loop {
             if let Err(error) = self.end_lost_shims().await {
-                // containerd is being started again, most likely.
+                // containerd is most likely restarting.
                 debug!(%error, "failed to check for leaked containerd shims");
             }
             tokio::time::sleep(PAUSE).await;
         }
     }
 
-    /// Ends the shims of containers that containerd does not know; says which.
+    /// Kills the shims of containers that containerd does not know, and returns their IDs.
     ///
     /// # Errors
-    /// The processes cannot be listed, or containerd does not answer.
+    /// Processes cannot be listed, or containerd does not respond.
     pub async fn end_lost_shims(&self) -> Result<Vec<String>, ContainerdError> {
         let socket = &self.layout.socket;
         let client = cri::Client::new(socket);
         let fail = |cause| ContainerdError::File { path: "/proc".into(), cause };
         let mut lost = Vec::new();
-        // A container is known before its shim starts, and until its shim was told to end.
+        // containerd knows a container from before its shim starts until the shim is told to exit.
         for shim in process::all().map_err(fail)? {
             let Some(id) = container_of(&shim.arguments(), socket) else { continue };
             match client.get_container(GetContainerRequest { id: id.clone() }).await {
                 Ok(_) => {}
                 Err(error) if error.is_not_found() => {
                     warn!(container = id, pid = shim.pid, "killing a leaked containerd shim");
-                    // What it runs would go on without it, and hold its cgroup.
+                    // Its containers would outlive it and keep their cgroup busy.
                     let left = children(shim);
                     shim.kill().map_err(fail)?;
                     left.iter().try_for_each(Identity::kill).map_err(fail)?;
@@ -62,7 +62,7 @@ impl Containerd {
     }
 }
 
-/// The first processes of a shim's containers.
+/// The init processes of a shim's containers.
 fn children(shim: Identity) -> Vec<Identity> {
     let threads = std::fs::read_dir(format!("/proc/{}/task", shim.pid)).into_iter().flatten().flatten();
     let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
@@ -72,10 +72,10 @@ fn children(shim: Identity) -> Vec<Identity> {
     pids.into_iter().filter_map(Identity::of).collect()
 }
 
-/// What sandboxes have of the network, as it is while no containerd runs: nobody is making more.
+/// Network namespaces and IP allocations, listed while containerd is down so that none is being created.
 pub(super) struct Networks {
     namespaces: Vec<PathBuf>,
-    /// Files of the address plugin, and what they say.
+    /// The IPAM plugin's allocation files, and their contents.
     addresses: BTreeMap<PathBuf, String>,
 }
 
@@ -92,8 +92,8 @@ impl Networks {
         Ok(Networks { namespaces: files(&layout.network_namespaces())?, addresses })
     }
 
-    /// Gives back what no sandbox has. A sandbox that is there has a process in its namespace.
-    pub(super) async fn unpublish_all(self, client: &cri::Client) -> Result<(), ContainerdError> {
+    /// Releases what belongs to no sandbox. A live sandbox has a process in its namespace.
+    pub(super) async fn release(self, client: &cri::Client) -> Result<(), ContainerdError> {
         let fail = |path: &Path| {
             let path = path.to_owned();
             move |cause| ContainerdError::File { path, cause }
@@ -113,7 +113,7 @@ impl Networks {
         for (path, said) in self.addresses {
             let id = said.lines().next().unwrap_or_default().trim().to_owned();
             let known = client.get_container(GetContainerRequest { id }).await;
-            // It may be another's by now, whom containerd does not tell of before he has it.
+            // The address may have been reallocated to a sandbox that containerd does not list yet.
             let unchanged = || std::fs::read_to_string(&path).is_ok_and(|now| now == said);
             match known {
                 Err(error) if error.is_not_found() && unchanged() => {
@@ -128,7 +128,7 @@ impl Networks {
     }
 }
 
-/// What is in a folder, if there is one.
+/// The entries of a directory; none if it is missing.
 fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -136,12 +136,12 @@ fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// The container that a process with these arguments is the shim of, if it belongs to the CRI's part of the containerd at
-/// `socket`. What others run in namespaces of their own is not known there, and not lost.
+/// The container of the shim with these arguments, if it is in the CRI namespace of the containerd at `socket`. The CRI
+/// does not list containers of other namespaces, so they must not count as leaked.
 fn container_of(arguments: &[String], socket: &Path) -> Option<String> {
     let (program, rest) = arguments.split_first()?;
     let name = Path::new(program).file_name()?.to_str()?;
-    // The short ones that start and delete have a word more.
+    // Short-lived shim invocations have an extra `start` or `delete` argument.
     if !name.starts_with("containerd-shim") || rest.iter().any(|word| word == "start" || word == "delete") {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Keeping our own containerd: started with its network's configuration, given the sandbox's image and whatever image
-//! archives an operator puts into the images directory, and started again when it ends.
+//! Runs Skiff's own containerd: writes its CNI configuration, starts and restarts it, and imports the sandbox image and
+//! the archives in the images directory.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::network;
 use crate::paths::Paths;
 use crate::worker_registry::{Signal, WorkerRegistry};
 
-/// Between attempts to start containerd: the first pause, doubled up to the last.
+/// Backoff for starting containerd and importing the sandbox image.
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
 
 pub(crate) struct ContainerdManager {
@@ -23,9 +23,9 @@ pub(crate) struct ContainerdManager {
     pub paths: Paths,
     pub pod_mtu: Option<u32>,
     pub workers: WorkerRegistry,
-    /// The range of this node's pods, once it is known.
+    /// The node's pod CIDR, once it is known.
     pub range: watch::Receiver<Option<String>>,
-    /// Told when pods can be run.
+    /// Set when the first imports are done and pods can run.
     pub ready: watch::Sender<bool>,
 }
 
@@ -37,7 +37,7 @@ impl ContainerdManager {
         tokio::join!(containerd.supervise(running, shutdown), containerd.clean_up_leaks(), self.provide());
     }
 
-    /// Everything that a running containerd needs from us.
+    /// Keeps images and the CNI configuration up to date.
     async fn provide(&mut self) {
         let mut watch = match Watch::new(&self.paths.images_dir()) {
             Ok(watch) => Some(watch),
@@ -107,7 +107,7 @@ impl ContainerdManager {
         }
     }
 
-    /// Imports archives that are new or changed; whether there were any.
+    /// Imports new or changed archives. Returns whether there were any.
     async fn import(&self) -> bool {
         let marks = self.containerd.layout().directory.join("imported");
         let mut known = read_marks(&marks);
@@ -154,7 +154,7 @@ impl ContainerdManager {
     }
 }
 
-/// Which archives this containerd has; the file is beside its data, so that both go together.
+/// The archives that were imported. The file is beside containerd's data, so both are removed together.
 fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
     let text = std::fs::read(path).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()

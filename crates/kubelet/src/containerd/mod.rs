@@ -1,6 +1,5 @@
-//! The containerd that Skiff runs for itself: own configuration, root, state and socket under the data directory. It
-//! outlives every Skiff process and is adopted by the next one; the system's own containerd is never touched.
-//! What runs in it is the rest of the kubelet's business.
+//! The containerd that Skiff runs, with its configuration, root, state and socket under the data directory. It outlives
+//! every Skiff process and is adopted by the next one. The system's own containerd is never touched.
 
 mod config;
 mod leaks;
@@ -24,50 +23,50 @@ pub use config::{Facts, Layout};
 
 use crate::archive::{PAUSE_IMAGE, pause_image};
 
-/// How long containerd may take from its start to its first answer.
+/// How long containerd may take from its start to its first response.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it may take to leave when asked.
+/// How long it may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Between looks at a socket that does not answer yet.
+/// How often its socket is polled during startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The longest pause between two starts of a containerd that keeps dying.
+/// The longest delay between restarts of a containerd that keeps crashing.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 
-/// Why there is no containerd.
+/// An error in managing containerd.
 #[derive(Debug, thiserror::Error)]
 pub enum ContainerdError {
-    /// A file or directory could not be made.
+    /// A file operation failed.
     #[error("failed to access {path}: {cause}")]
     File {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error.
         cause: io::Error,
     },
     /// The program could not be started, or an import failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// It ended, or said nothing in time.
+    /// It exited, or did not respond in time.
     #[error("containerd is not responding at {socket} ({reason}); see {log}")]
     Silent {
-        /// Where it should answer.
+        /// Its socket.
         socket: PathBuf,
         /// Why we stopped waiting.
         reason: String,
-        /// What it wrote.
+        /// Its log file.
         log: PathBuf,
     },
-    /// It answers, but not what was asked for.
+    /// It returned an error.
     #[error(transparent)]
     Refused(#[from] cri::Error),
-    /// Somebody else's containerd has our socket.
+    /// Another process owns the socket.
     #[error(
         "another process ({0}) is listening on the socket of Skiff's containerd; stop it or use another data directory"
     )]
     Foreign(String),
 }
 
-/// Our containerd.
+/// Skiff's own containerd.
 #[derive(Debug, Clone)]
 pub struct Containerd {
     layout: Layout,
@@ -79,7 +78,7 @@ impl Containerd {
     /// The containerd of `data_dir`; nothing is started yet.
     ///
     /// # Errors
-    /// The data directory cannot be made or looked at.
+    /// The data directory cannot be created or read.
     pub fn new(data_dir: &Path, program: PathBuf, cni_plugins: PathBuf) -> Result<Self, ContainerdError> {
         let layout = Layout::under(data_dir);
         let fail = |path: &Path| {
@@ -113,21 +112,20 @@ impl Containerd {
         Ok(Self { layout, facts, program })
     }
 
-    /// The same with containers whose cgroups `driver` makes.
+    /// Sets the cgroup driver.
     #[must_use]
     pub fn with_cgroups_by(mut self, driver: Driver) -> Self {
         self.facts.cgroup_driver = driver;
         self
     }
 
-    /// Where it keeps what.
+    /// Its files.
     #[must_use]
     pub fn layout(&self) -> &Layout {
         &self.layout
     }
 
-    /// Makes sure that it runs with today's configuration: adopts the one that answers, or starts one. Returns when it
-    /// answers.
+    /// Adopts the running containerd if its configuration is current, or starts one. Returns when it responds.
     ///
     /// # Errors
     /// See [`ContainerdError`].
@@ -149,7 +147,7 @@ impl Containerd {
         self.start().await
     }
 
-    /// Keeps it running until `shutdown`: starts it again when it ends. It is left running then.
+    /// Restarts containerd whenever it exits, until `shutdown`. It is then left running.
     pub async fn supervise(&self, first: Identity, shutdown: CancellationToken) {
         let mut running = first;
         let mut backoff = Backoff::new(POLL_INTERVAL, MAX_RESTART_DELAY);
@@ -174,10 +172,10 @@ impl Containerd {
         }
     }
 
-    /// Ends it; containers go on.
+    /// Stops containerd; containers keep running.
     ///
     /// # Errors
-    /// It does not leave.
+    /// It does not exit.
     pub async fn stop(&self, running: Identity) -> Result<(), ContainerdError> {
         let fail = |cause| ContainerdError::File { path: self.layout.identity(), cause };
         running.terminate().map_err(fail)?;
@@ -199,13 +197,13 @@ impl Containerd {
         self.remember(identity)?;
         info!(pid = identity.pid, socket = %self.layout.socket.display(), "started containerd");
         self.answering(identity).await?;
-        if let Err(error) = networks.unpublish_all(&cri::Client::new(&self.layout.socket)).await {
+        if let Err(error) = networks.release(&cri::Client::new(&self.layout.socket)).await {
             warn!(%error, "failed to clean up the network state of the previous containerd");
         }
         Ok(identity)
     }
 
-    /// Which process answers at our socket, or is on its way to.
+    /// The process that serves the socket, or is starting up to.
     async fn running(&self) -> Result<Option<Identity>, ContainerdError> {
         if let Ok(stream) = UnixStream::connect(&self.layout.socket).await {
             let peer = stream.peer_cred().ok().and_then(|peer| peer.pid()).and_then(Identity::of);
@@ -225,7 +223,7 @@ impl Containerd {
         process.arguments().iter().any(|argument| Path::new(argument) == config)
     }
 
-    /// Waits until it answers, its CRI plugin included.
+    /// Waits until containerd and its CRI plugin respond.
     async fn answering(&self, process: Identity) -> Result<(), ContainerdError> {
         let client = cri::Client::new(&self.layout.socket);
         let deadline = Instant::now() + START_TIMEOUT;
@@ -307,7 +305,7 @@ impl Containerd {
     }
 }
 
-/// Whether the runtime answers and says that it can run containers.
+/// Succeeds if the runtime reports `RuntimeReady`.
 async fn ready(client: &cri::Client) -> Result<(), cri::Error> {
     client.version(VersionRequest::default()).await?;
     let status = client.status(StatusRequest { verbose: false }).await?.status.unwrap_or_default();

@@ -1,5 +1,5 @@
-//! What a program that knows credentials gets to know of a pod's service account: a token for its audience that is bound to
-//! the pod, and annotations that its configuration names.
+//! The service account data that a credential provider plugin receives: a pod-bound token for its audience, and the
+//! annotations that its configuration lists.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +13,23 @@ use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
 use crate::pod::{namespace, spec};
 use crate::tokens::{TokenManager, TokenSpec};
 
-/// A service account, as a program is told of it.
+/// A service account as it is passed to a plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Account {
     /// Namespace, name and uid.
     pub identity: [String; 3],
     pub annotations: BTreeMap<String, String>,
     pub token: String,
-    /// When the pod gets another token.
+    /// When the token is renewed.
     pub renew_at: Timestamp,
 }
 
-/// Why a program is not asked.
+/// Why a plugin is not invoked for a pod.
 #[derive(Debug, Error)]
 pub(super) enum SkipReason {
     #[error("the pod has no service account")]
     NoAccount,
-    /// By them accounts say that they want the program to be asked.
+    /// Service accounts opt in to a plugin with its required annotations.
     #[error("required annotation {0} not found")]
     NoAnnotation(String),
     #[error("failed to get the service account: {0}")]
@@ -39,7 +39,7 @@ pub(super) enum SkipReason {
 }
 
 impl SkipReason {
-    /// Whether the configuration wants it so.
+    /// Whether skipping is the configured behaviour rather than a failure.
     pub fn is_meant(&self) -> bool {
         matches!(self, Self::NoAccount | Self::NoAnnotation(_))
     }
@@ -73,7 +73,7 @@ pub(super) async fn account(
     }))
 }
 
-/// Those that the program is told.
+/// The annotations that are passed to the plugin.
 fn annotations(
     mut all: BTreeMap<String, String>,
     wanted: &TokenAttributes,
@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(asked(Some("sa"), wants("x", "a")).await, "required annotation x not found");
         assert_eq!(asked(Some("sa"), wants("a", "x")).await, "n/sa/u1 1 token-of-3600-r-u1-p");
         assert_eq!(asked(Some("sa"), wants("b", "a")).await, "n/sa/u1 1,2 token-of-3600-r-u1-p");
-        // Another account of this name does not get the token of the one that went.
+        // A recreated account does not get its predecessor's token.
         make_account(&api, "sa", "u2");
         assert_eq!(asked(Some("sa"), wants("a", "x")).await, "n/sa/u2 1 token-of-3600-r-u2-p");
     }

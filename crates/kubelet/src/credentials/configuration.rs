@@ -1,5 +1,4 @@
-//! What an operator says of programs that know credentials, and what is wrong with it: the items of a
-//! CredentialProviderConfig.
+//! The items of a CredentialProviderConfig, and their validation.
 
 use std::collections::BTreeSet;
 
@@ -32,11 +31,11 @@ pub(super) struct Variable {
     pub value: String,
 }
 
-/// What a program wants to know of the service account of the pod that an image is for.
+/// `tokenAttributes`: what a plugin receives of the pod's service account.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct TokenAttributes {
-    /// Whom the token is for.
+    /// The audience of the token.
     pub service_account_token_audience: String,
     cache_type: String,
     require_service_account: Option<bool>,
@@ -44,12 +43,12 @@ pub(super) struct TokenAttributes {
     pub optional_service_account_annotation_keys: Vec<String>,
 }
 
-/// An answer holds for all pods of a service account.
+/// A response is cached for all pods of a service account.
 const CACHE_BY_ACCOUNT: &str = "ServiceAccount";
-/// An answer holds for who shows the same token.
+/// A response is cached per token.
 const CACHE_BY_TOKEN: &str = "Token";
 
-/// What is wrong with a configuration, in upstream's words.
+/// Validates the providers, with upstream's messages.
 pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
     let (mut errors, providers) = (Errors::new(), Path::new("providers"));
     if list.is_empty() {
@@ -114,12 +113,12 @@ impl ProviderConfiguration {
 }
 
 impl TokenAttributes {
-    /// Whether the program is not asked for pods without a service account.
+    /// Whether the plugin is skipped for pods without a service account.
     pub fn needs_account(&self) -> bool {
         self.require_service_account == Some(true)
     }
 
-    /// Whether an answer is good only for who shows the same token.
+    /// Whether responses are cached per token.
     pub fn is_for_token(&self) -> bool {
         self.cache_type == CACHE_BY_TOKEN
     }
@@ -176,7 +175,7 @@ mod tests {
 
     use super::*;
 
-    /// What is said of a sound provider with these changes.
+    /// The validation errors of a valid provider with these changes.
     fn said(changes: &Value) -> Vec<String> {
         let sound = json!({"name": "ecr", "matchImages": ["*.example"], "defaultCacheDuration": "10m",
             "apiVersion": VERSIONS[0], "tokenAttributes": {"serviceAccountTokenAudience": "registry",

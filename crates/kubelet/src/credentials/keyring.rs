@@ -1,13 +1,13 @@
-//! Which credentials are for which image: names of repositories, and the patterns that credentials are kept under. Pure.
+//! The keyring: matches image repositories against the patterns that credentials are stored under. Pure.
 
 use base64::Engine;
 use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
 
-/// The registry of names without one.
+/// The default registry.
 const DOCKER_HUB: &str = "docker.io";
-/// What credentials for it are kept under since its first days.
+/// The legacy key of its credentials.
 const DOCKER_HUB_LEGACY_KEY: &str = "index.docker.io";
 
 /// The full name of an image's repository, without tag and digest: `docker.io/library/nginx` for `nginx:1`.
@@ -28,8 +28,8 @@ pub(super) fn registry(repository: &str) -> &str {
     repository.split_once('/').map_or(repository, |(host, _)| host)
 }
 
-/// Whether a pattern such as `*.example.com:5000/team` means a repository: each part of the host's name may have wildcards, the
-/// port is the same, and the path begins so.
+/// Whether a pattern such as `*.example.com:5000/team` matches a repository: each host label may have wildcards, the
+/// port must be equal, and the path is a prefix.
 pub(super) fn means(pattern: &str, repository: &str) -> bool {
     let (host, path) = split(pattern);
     let (real_host, real_path) = split(repository);
@@ -58,10 +58,10 @@ fn port(host: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Whether a text fits a pattern in which `*` stands for anything and `?` for one letter.
+/// Glob matching: `*` matches any text and `?` one character.
 fn fits(pattern: &[u8], text: &[u8]) -> bool {
     let (mut at, mut read) = (0, 0);
-    // Where to go on when what followed the last `*` does not fit.
+    // Where to resume if the text after the last `*` does not match.
     let mut star: Option<(usize, usize)> = None;
     while read < text.len() {
         match pattern.get(at) {
@@ -84,7 +84,7 @@ fn fits(pattern: &[u8], text: &[u8]) -> bool {
     pattern[at..].iter().all(|letter| *letter == b'*')
 }
 
-/// Those of some credentials that are for a repository, the most specific pattern first.
+/// The credentials that match a repository, the most specific pattern first.
 pub(super) fn choose(
     all: impl IntoIterator<Item = (String, AuthConfig)>,
     repository: &str,
@@ -107,7 +107,7 @@ pub(crate) fn of_secret(secret: &Secret, repository: &str) -> Vec<AuthConfig> {
     choose(entries.map(|(server, entry)| (pattern(server), auth(entry))), repository)
 }
 
-/// The pattern that the server's name in a pull secret stands for: scheme and API version say nothing.
+/// The pattern for a server name in a pull secret. Scheme and API version are ignored.
 fn pattern(server: &str) -> String {
     let plain = server.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = split(plain);
@@ -120,7 +120,7 @@ fn pattern(server: &str) -> String {
     format!("{host}{}", if path == "/" { "" } else { path })
 }
 
-/// No server is named: runtimes compare it with where they go, which need not be what the image's name says.
+/// The server address is left empty: runtimes compare it with the host that they contact, which may be a mirror.
 fn auth(entry: &Value) -> AuthConfig {
     let text = |key: &str| entry.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
     let mut config = AuthConfig {

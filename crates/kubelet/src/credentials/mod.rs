@@ -1,5 +1,4 @@
-//! Credentials for registries: from the pull secrets of a pod, and from programs that the node's operator configured.
-//! Nothing is pulled here.
+//! Registry credentials, from image pull secrets and from credential provider plugins.
 
 mod account;
 mod configuration;
@@ -20,14 +19,13 @@ pub use provider::Provider;
 #[derive(Debug, Clone)]
 pub(crate) struct Credentials {
     pub auth: AuthConfig,
-    /// By what those are known again whose it is: who shows the same pull secret, or has the same service account. `None` if
-    /// all pods of the node have it.
+    /// Identifies the pull secret or service account that they came from. `None` if all pods of the node have them.
     pub holder: Option<String>,
 }
 
 #[cfg(test)]
 mod testing {
-    //! What pods of an API in memory have.
+    //! Fixtures on a fake API server.
 
     use api_machinery::clock::Clock;
     use api_machinery::entropy::Entropy;
@@ -49,7 +47,7 @@ mod testing {
         }
     }
 
-    /// Makes an account, or another one of its name.
+    /// Creates or replaces a service account.
     pub fn make_account(api: &FakeApi, name: &str, uid: &str) {
         let metadata = json!({"uid": uid, "annotations": {"a": "1", "b": "2", "c": "3"}});
         api.put(&format!("namespaces/n/serviceaccounts/{name}"), json!({"metadata": metadata}));

@@ -1,5 +1,5 @@
-//! Programs that know credentials: the question that they get, and how long an answer holds. A program that fails gives
-//! none, and the image is asked for without.
+//! Image credential provider plugins: invoking them and caching their responses. If a plugin fails, the image is pulled
+//! without its credentials.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -23,16 +23,16 @@ use super::configuration::{ProviderConfiguration, validate};
 use super::{Credentials, keyring};
 use crate::tokens::TokenManager;
 
-/// How long a program may take.
+/// How long a plugin may run.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
-/// Versions of the question and the answer; they differ by name only, and in that the first one speaks of service accounts.
+/// The supported API versions. They are identical, except that only the first has service account fields.
 pub(super) const VERSIONS: [&str; 3] = [
     "credentialprovider.kubelet.k8s.io/v1",
     "credentialprovider.kubelet.k8s.io/v1alpha1",
     "credentialprovider.kubelet.k8s.io/v1beta1",
 ];
 
-/// A program that knows credentials for some images.
+/// A credential provider plugin.
 #[derive(Clone, Debug)]
 pub struct Provider {
     program: PathBuf,
@@ -40,10 +40,10 @@ pub struct Provider {
 }
 
 impl Provider {
-    /// The programs of a configuration, which are in `directory`.
+    /// The configured plugins, whose executables are in `directory`.
     ///
     /// # Errors
-    /// Says which fields are wrong, and why.
+    /// Names the invalid fields and the reasons.
     pub fn all(list: &[ProviderConfiguration], directory: &Path) -> Result<Vec<Provider>, String> {
         let errors = validate(list).into_vec();
         if !errors.is_empty() {
@@ -62,7 +62,7 @@ impl Provider {
         list.iter().enumerate().map(provider).collect()
     }
 
-    /// Asks the program.
+    /// Invokes the plugin.
     async fn ask(
         &self,
         runner: &dyn Runner,
@@ -83,7 +83,7 @@ impl Provider {
         command.env =
             self.told.env.iter().map(|entry| ((&entry.name).into(), (&entry.value).into())).collect();
         let output = runner.run(&command).await.map_err(|error| error.to_string())?;
-        // Its words are not repeated: they may hold credentials.
+        // The output is not quoted: it may hold credentials.
         let response: Response = serde_json::from_slice(&output.stdout)
             .map_err(|_| "error decoding credential provider plugin response from stdout".to_owned())?;
         if (response.api_version.as_str(), response.kind.as_str())
@@ -96,7 +96,7 @@ impl Provider {
         }
         let shows = |account: &Account| response.auth.values().any(|login| login.password == account.token);
         if !self.is_for_token() && account.is_some_and(shows) {
-            // Others than the pod of this token would show it, and later than it is good for.
+            // It would be cached for other pods, and beyond the token's expiry.
             return Err(
                 "the service account token was returned as the password, which is not allowed when the \
                         service account cache type is not set to 'Token'"
@@ -110,7 +110,7 @@ impl Provider {
         self.told.token_attributes.as_ref().is_some_and(|wanted| wanted.is_for_token())
     }
 
-    /// For whom an answer holds, and how long at most.
+    /// The service account part of the cache key, and the latest expiry of the entry.
     fn holder(&self, account: Option<&Account>) -> (String, Timestamp) {
         let Some(account) = account else { return (String::new(), Timestamp::MAX) };
         let (identity, annotations) = (&account.identity, &account.annotations);
@@ -122,7 +122,7 @@ impl Provider {
     }
 }
 
-/// What a program answers.
+/// A CredentialProviderResponse.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Response {
@@ -136,7 +136,7 @@ struct Response {
     auth: BTreeMap<String, Login>,
 }
 
-/// What else an answer is good for.
+/// The scope for which a response is cached.
 #[derive(Deserialize, Clone, Copy)]
 enum CacheKeyType {
     Image,
@@ -149,7 +149,7 @@ impl CacheKeyType {
         match self {
             Self::Image => repository.to_owned(),
             Self::Registry => keyring::registry(repository).to_owned(),
-            // No registry is called so: their names in full have a dot, a port, or are `localhost`.
+            // This cannot collide with a registry, whose name has a dot or a port, or is `localhost`.
             Self::Global => "global".to_owned(),
         }
     }
@@ -165,10 +165,10 @@ struct Login {
 
 type Logins = BTreeMap<String, Login>;
 
-/// Answers by what they are good for and for whom, and until when.
+/// Responses and their expiry, by cache key and service account key.
 type Cache = BTreeMap<(String, String), (Timestamp, Logins)>;
 
-/// The node's programs, and what they answered.
+/// The node's plugins and their cached responses.
 pub(crate) struct CredentialProviders {
     runner: Arc<dyn Runner>,
     all: Vec<(Provider, Mutex<Cache>)>,
@@ -179,7 +179,7 @@ impl CredentialProviders {
         Self { runner, all: all.into_iter().map(|provider| (provider, Mutex::default())).collect() }
     }
 
-    /// What the programs know for a repository that a pod wants an image from, in the order of their configuration.
+    /// The plugins' credentials for a pod and a repository, in configuration order.
     pub async fn credentials(
         &self,
         context: &Context,
@@ -223,7 +223,7 @@ impl CredentialProviders {
         found
     }
 
-    /// What a program knows, from its last answer if that still holds.
+    /// A plugin's credentials, from the cache if they have not expired.
     async fn logins(
         &self,
         provider: &Provider,
@@ -238,7 +238,7 @@ impl CredentialProviders {
             None => {
                 let response = provider.ask(self.runner.as_ref(), repository, account).await?;
                 let holds = match &response.cache_duration {
-                    // What cannot be read is not kept.
+                    // An invalid duration disables caching.
                     Some(text) => SignedDuration::from_nanos(nanoseconds(text).unwrap_or(0)),
                     None => provider.told.default_cache_duration.unwrap_or_default(),
                 };
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
     use crate::fake_api::FakeApi;
 
-    /// Answers what it was told to, and writes down what it was asked.
+    /// A fake plugin that returns a set response and records its requests.
     struct Programs {
         answer: Value,
         asked: Mutex<Vec<Value>>,
@@ -291,7 +291,7 @@ mod tests {
             assert_eq!(command.args, ["get", "-v"]);
             assert_eq!(command.env[std::ffi::OsStr::new("REGION")], "north");
             let question: Value = serde_json::from_slice(&command.stdin).expect("JSON");
-            // Where the token is in the answer, it is the one of the question.
+            // `TOKEN` in the response stands for the request's token.
             let token = question["serviceAccountToken"].as_str().unwrap_or_default().to_owned();
             self.asked.lock().expect("no panic").push(question);
             let stdout = self.answer.to_string().replace("TOKEN", &token).into_bytes();
@@ -310,7 +310,7 @@ mod tests {
         Provider::all(&[item], directory.path())
     }
 
-    /// A node with one program, and who asks there.
+    /// A node with one plugin.
     struct Node {
         programs: Arc<Programs>,
         providers: CredentialProviders,
@@ -332,7 +332,7 @@ mod tests {
             self.providers.credentials(&self.context, &self.tokens, pod, image).await
         }
 
-        /// This part of every question.
+        /// This field of every request.
         fn asked(&self, field: &str) -> Vec<String> {
             let asked = self.programs.asked.lock().expect("no panic");
             asked.iter().map(|question| question[field].as_str().unwrap_or("-").to_owned()).collect()
@@ -361,7 +361,7 @@ mod tests {
                 "cacheDuration": holds,
                 "auth": {"*.example": {"username": "u", "password": "p"}, "b.example/x": {"username": "x"}}})
         };
-        // What the program says of its answer, and which questions reach it.
+        // The response's cache settings, and the requests that reach the plugin.
         let cases = [
             ("Image", json!("1m"), "a.example/x a.example/y b.example/x a.example/x"),
             ("Registry", json!(null), "a.example/x b.example/x"),

@@ -1,18 +1,18 @@
-//! Messages of `pluginregistration`, by which plugins of the node make themselves known, and of the node service of `csi.v1`.
-//! Names and field numbers are the published ones; fields that nobody here reads or sets are left out.
+//! Messages of the `pluginregistration` API and the `csi.v1` Node service. Names and field numbers are the published
+//! ones; unused fields are omitted.
 #![expect(missing_docs, reason = "the names are the APIs' own and are documented there")]
 
 use std::collections::BTreeMap;
 
 type Map = BTreeMap<String, String>;
 
-/// What drivers of volumes say that they are.
+/// The plugin type that CSI drivers register with.
 pub const CSI_PLUGIN: &str = "CSIPlugin";
-/// Volumes are made ready once for the node, and then given to each pod.
+/// Capability: volumes are staged once per node, then published to each pod.
 pub const STAGE_UNSTAGE_VOLUME: i32 = 1;
-/// The driver tells one writer on a node from several.
+/// Capability: the driver distinguishes one writer on a node from several.
 pub const SINGLE_NODE_MULTI_WRITER: i32 = 5;
-/// The driver gives the files to the pod's group itself.
+/// Capability: the driver applies `fsGroup` itself.
 pub const VOLUME_MOUNT_GROUP: i32 = 6;
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -132,7 +132,7 @@ pub struct NodePublishVolumeRequest {
     pub volume_context: Map,
 }
 
-/// What ends either of the two before: the same two fields under two names.
+/// The request of both `NodeUnpublishVolume` and `NodeUnstageVolume`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct GiveBackRequest {
     #[prost(string, tag = "1")]

@@ -1,9 +1,7 @@
-//! Volumes of drivers that others bring: CSI. A driver registers at this node, says what the node is to it, and is asked to
-//! mount volumes where pods have theirs and to take them away again.
+//! The node side of CSI: registered drivers, and staging and publishing their volumes.
 //!
-//! What a pod has is in a record in its directory, written before the driver is asked: whatever happens, somebody asks the
-//! driver to give it back. Deliberately absent: volumes as block devices, making them larger on the node, and publishing
-//! them again while a pod runs (`requiresRepublish`).
+//! A record is written to the pod's directory before the driver is called, so the volume is unpublished even after a
+//! crash. Not supported: block volumes, node expansion and `requiresRepublish`.
 
 pub mod messages;
 pub(crate) mod registration;
@@ -26,19 +24,19 @@ use crate::tokens::TokenManager;
 
 pub(crate) use self::volumes::{in_use, of_pod, of_volume};
 
-/// Calls that a driver answers from its memory.
+/// The timeout of calls that only return information.
 pub(crate) const INFO_TIMEOUT: Duration = Duration::from_secs(15);
-/// Volumes may have to be found and formatted.
+/// The timeout of volume operations, which may have to format a device.
 const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A driver on this node.
+/// A registered CSI driver.
 #[derive(Clone, Debug)]
 struct Driver {
     connection: Connection,
     capabilities: BTreeSet<i32>,
-    /// It sees our files where upstream's kubelet has them.
+    /// The driver sees the kubelet's files below upstream's root directory.
     sees_upstream: bool,
-    /// Which registration this is: one that was followed by another says nothing when it ends.
+    /// The number of this registration. One that was superseded does not deregister the driver.
     number: u64,
 }
 
@@ -56,11 +54,11 @@ impl Driver {
 struct State {
     drivers: BTreeMap<String, Driver>,
     registrations: u64,
-    /// Who is at a volume; the next waits.
+    /// Serializes the operations on each volume.
     volume_locks: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
 }
 
-/// The drivers of this node.
+/// The CSI drivers of this node.
 pub(crate) struct CsiManager {
     context: Context,
     node: String,
@@ -69,14 +67,14 @@ pub(crate) struct CsiManager {
     tokens: Arc<TokenManager>,
     mounts: Arc<dyn Mounts>,
     state: Mutex<State>,
-    /// Raised when pods have other volumes than before.
+    /// Notified when the set of volumes in use changes.
     changed: watch::Sender<()>,
-    /// Whoever changes what the API knows of this node's drivers.
+    /// Serializes updates of the CSINode and the Node.
     writer: tokio::sync::Mutex<()>,
 }
 
 impl CsiManager {
-    /// Of one node; nobody has registered yet.
+    /// A manager without drivers.
     pub fn new(
         context: Context,
         config: &Config,
@@ -97,7 +95,7 @@ impl CsiManager {
         })
     }
 
-    /// Whenever pods have other volumes than before.
+    /// Notifies when the set of volumes in use changes.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
@@ -116,7 +114,7 @@ impl CsiManager {
         })
     }
 
-    /// Nobody else does anything with the volume while this is held.
+    /// Waits for exclusive access to a volume.
     async fn lock_volume(&self, volume: &str) -> tokio::sync::OwnedMutexGuard<()> {
         let lock_volume = {
             let volume_locks = &mut self.lock().volume_locks;
@@ -131,7 +129,7 @@ impl CsiManager {
         lock_volume.lock_owned().await
     }
 
-    /// A place of ours as the driver sees it.
+    /// Translates one of the kubelet's paths to the driver's view.
     fn seen_by(&self, driver: &Driver, path: &Path) -> String {
         let root = if driver.sees_upstream {
             UPSTREAM_ROOT.into()

@@ -19,10 +19,10 @@ use crate::paths::resolve_plugin_path;
 
 /// Backoff for updating the CSINode.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
-/// What the node's names to drivers are in, a JSON object.
+/// The node's ID per driver, as a JSON object.
 const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";
 
-/// Takes a driver that is gone out of the node's CSINode, unless it has registered anew.
+/// Removes a driver from the CSINode, unless it has registered again.
 pub(crate) async fn deregister(csi: &CsiManager, name: &str, number: u64) {
     tracing::info!(driver = name, "deregistering CSI driver");
     let mut backoff = RETRY;
@@ -86,7 +86,7 @@ fn check_topology(node: &Node, info: &NodeGetInfoResponse) -> Result<(), String>
     Ok(())
 }
 
-/// Says in the API what the node is to a driver, or that the driver is gone. The caller is the only writer.
+/// Adds a driver to the Node and the CSINode, or with `None` removes it. The caller holds `writer`.
 async fn write(csi: &CsiManager, name: &str, found: Option<&NodeGetInfoResponse>) -> kube::Result<()> {
     let client = &csi.context.client;
     let nodes = Api::<Node>::all(client.clone());

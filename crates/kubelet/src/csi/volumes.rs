@@ -1,4 +1,4 @@
-//! One volume of one pod: what the driver is told, where it is to be, and how it is given back.
+//! Stages, publishes, unpublishes and unstages the CSI volumes of pods.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,22 +21,22 @@ use crate::pod::{name, namespace, spec, uid};
 use crate::tokens;
 use crate::volume_ownership::apply_fs_group;
 
-/// Where a pod has its volumes of drivers.
+/// The directory of a pod's CSI volumes.
 const VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
-/// Where one is in its folder, and what it is.
+/// The mount point and the record in a volume's directory.
 const MOUNT_DIR: &str = "mount";
 const RECORD_FILE: &str = "vol_data.json";
-/// Between looks at what the node's status says.
+/// How often the Node's `volumesInUse` is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 type Map = BTreeMap<String, String>;
 /// A secret's namespace and name.
 type Reference = (String, String);
 
-/// What a pod wants of a driver.
+/// A CSI volume as a pod uses it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CsiVolume {
-    /// The PersistentVolume's, or the pod's for its volume.
+    /// The name of the PersistentVolume, or of the inline volume.
     name: String,
     record: VolumeRecord,
     fs_type: String,
@@ -48,24 +48,24 @@ pub(crate) struct CsiVolume {
     publish_secret: Option<Reference>,
 }
 
-/// What a volume is, for whoever gives it back.
+/// The on-disk record from which a volume can be unpublished.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeRecord {
     driver_name: String,
     volume_handle: String,
-    /// It is the pod's own, and ends with it.
+    /// An inline volume, which lives as long as its pod.
     ephemeral: bool,
 }
 
 impl VolumeRecord {
-    /// How the node's status names it.
+    /// Its name in the Node's `volumesInUse`.
     fn unique_name(&self) -> String {
         attachments::volume(&self.driver_name, &self.volume_handle)
     }
 }
 
-/// What a PersistentVolume of a driver's is to a pod; `None` for others.
+/// The volume of a CSI PersistentVolume; `None` for other types.
 pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<CsiVolume> {
     let spec = volume.spec.clone()?;
     let source = spec.csi?;
@@ -89,7 +89,7 @@ pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<Cs
     })
 }
 
-/// What a volume is to a driver that makes it for this pod alone; `None` for others.
+/// An inline CSI volume; `None` for other types.
 pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
     let source = volume.csi.clone()?;
     let secret = source.node_publish_secret_ref.map(|secret| (namespace(pod).to_owned(), secret.name));
@@ -109,7 +109,7 @@ pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
 }
 
 impl CsiVolume {
-    /// The mode in the driver's words.
+    /// The CSI access mode.
     fn access_mode(&self, driver: &Driver) -> i32 {
         let has = |mode: &str| self.modes.iter().any(|one| one == mode);
         match driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER) {
@@ -134,7 +134,7 @@ impl CsiVolume {
         }
     }
 
-    /// Whether the files are for us to give to the pod's group.
+    /// Whether the kubelet applies `fsGroup` to the volume.
     fn is_given_to_group(&self, policy: Option<&str>, driver: &Driver) -> bool {
         let single_node = self.modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
         let by_type = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
@@ -168,7 +168,7 @@ impl CsiManager {
         found.data.unwrap_or_default().into_iter().map(text).collect()
     }
 
-    /// What the volume's attachment to this node says, once it is there.
+    /// The metadata of the volume's VolumeAttachment; an error until it is attached.
     async fn attachment_metadata(&self, record: &VolumeRecord) -> Result<Map, String> {
         let VolumeRecord { driver_name: driver, volume_handle: handle, .. } = record;
         let name = attachments::name(driver, handle, &self.node);
@@ -186,7 +186,7 @@ impl CsiManager {
         }))
     }
 
-    /// What the volume's maker said of it, and what the driver wants to know of the pod.
+    /// The volume's attributes, plus the pod information and tokens that the CSIDriver requests.
     async fn volume_context(
         &self,
         pod: &Pod,
@@ -219,7 +219,8 @@ impl CsiManager {
         Ok(context)
     }
 
-    /// Returns once the node's status says that the volume is in use: whoever detaches goes by that.
+    /// Waits until the Node's `volumesInUse` lists the volume, which keeps the attach/detach controller from detaching
+    /// it.
     async fn wait_until_reported_in_use(&self, volume: &String) -> Result<(), String> {
         self.changed.send_replace(());
         let api = Api::<Node>::all(self.context.client.clone());
@@ -238,7 +239,7 @@ impl CsiManager {
         })
     }
 
-    /// Has the driver mount a volume for the pod; says where.
+    /// Stages and publishes a volume for the pod. Returns its mount point.
     pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, String> {
         let record = &wanted.record;
         let driver = self.driver(&record.driver_name)?;
@@ -256,7 +257,7 @@ impl CsiManager {
 
         let mut publish_context = Map::new();
         if attaches {
-            // In this order: nobody detaches any more what is looked at then.
+            // In this order, so that the attachment cannot be detached after it was checked.
             self.wait_until_reported_in_use(&record.unique_name()).await?;
             publish_context = self.attachment_metadata(record).await?;
         }
@@ -295,8 +296,8 @@ impl CsiManager {
         Ok(target)
     }
 
-    /// Whether a driver's volume is mounted at `path`, which is not so after the machine began anew; `None` for what is no such
-    /// place.
+    /// Whether a CSI volume is mounted at `path`, which it is not after a reboot. `None` if `path` is not a CSI mount
+    /// point.
     pub fn is_published(&self, path: &Path) -> io::Result<Option<bool>> {
         if path.file_name().is_none_or(|name| name != MOUNT_DIR) || !path.with_file_name(RECORD_FILE).exists()
         {
@@ -305,7 +306,7 @@ impl CsiManager {
         Ok(Some(self.mounts.under(path)?.iter().any(|at| at == path)))
     }
 
-    /// Has drivers take away what they mounted for the pod, and for the node where no other pod has it. Containers must have ended.
+    /// Unpublishes the pod's volumes, and unstages those that no other pod uses. Its containers must have stopped.
     pub async fn unpublish_all(&self, uid: &str) -> Result<(), String> {
         let text = |error: io::Error| error.to_string();
         for (directory, record) in records(&self.paths.pod_dir(uid)).map_err(text)? {
@@ -328,7 +329,7 @@ impl CsiManager {
                     .await?;
                 unmount_and_remove(self.mounts.as_ref(), place.parent().unwrap_or(&place)).map_err(text)?;
             }
-            // Last: until then the volume is in use, and somebody asks again.
+            // Last: until the record is gone, the volume counts as in use and the calls are retried.
             std::fs::remove_file(directory.join(RECORD_FILE)).map_err(text)?;
             self.changed.send_replace(());
         }
@@ -336,7 +337,7 @@ impl CsiManager {
     }
 }
 
-/// Where a volume is made ready for the node.
+/// The staging path of a volume.
 fn staging(paths: &Paths, record: &VolumeRecord) -> PathBuf {
     let own = attachments::digest(&[&record.volume_handle]);
     paths
@@ -370,13 +371,13 @@ fn move_tokens_to_secrets(request: &mut NodePublishVolumeRequest, driver: &CSIDr
     }
 }
 
-/// What the pod whose directory this is has of drivers, with the folders.
+/// The directories and records of one pod's CSI volumes.
 fn records(pod_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
     let mut found = Vec::new();
     for directory in folders(&pod_dir.join(VOLUMES_DIR))? {
         match std::fs::read(directory.join(RECORD_FILE)) {
             Ok(text) => found.push((directory, serde_json::from_slice(&text)?)),
-            // Nobody was asked for anything yet.
+            // The driver was not called yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
@@ -394,7 +395,7 @@ fn folders(parent: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// What this node's pods have of drivers and is not theirs alone, with the folders.
+/// The directories and records of all pods' persistent CSI volumes.
 fn held(pods_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
     let mut found = Vec::new();
     for pod in folders(pods_dir)? {
@@ -403,7 +404,7 @@ fn held(pods_dir: &Path) -> io::Result<Vec<(PathBuf, VolumeRecord)>> {
     Ok(found)
 }
 
-/// The same as the node's status names it: nobody may detach that.
+/// The volumes for the Node's `volumesInUse`, which must not be detached.
 pub(crate) fn in_use(pods_dir: &Path) -> io::Result<Vec<String>> {
     let mut found: Vec<_> = held(pods_dir)?.iter().map(|(_, record)| record.unique_name()).collect();
     found.sort();

@@ -1,4 +1,4 @@
-//! Which devices plugins offer, and which containers have them. Pure: nobody is called here, and no clock is read.
+//! The devices that plugins advertise, and their allocation to containers. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,35 +9,35 @@ use super::messages::{ContainerAllocateResponse, ContainerDevices, Device, HEALT
 
 pub(super) type Ids = BTreeSet<String>;
 
-/// What a container was given of one resource.
+/// The devices of one resource that are allocated to a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Allocation {
     pub ids: Ids,
-    /// What it takes to use them.
+    /// The plugin's response to `Allocate`.
     pub with: ContainerAllocateResponse,
 }
 
-/// What a pod was given, by container and resource.
+/// A pod's allocations, by container and resource.
 pub(super) type PodAllocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 
-/// How much there is of a resource.
+/// The device counts of a resource.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Amount {
-    /// Devices that there are.
+    /// All devices.
     pub capacity: usize,
-    /// Those that can be used.
+    /// Healthy devices.
     pub allocatable: usize,
-    /// A plugin stands behind these figures.
+    /// A plugin is registered for the resource.
     pub is_served: bool,
 }
 
-/// By the resources' names.
+/// By resource name.
 pub(crate) type Amounts = BTreeMap<String, Amount>;
 
 #[derive(Debug, Default)]
 struct Resource {
     devices: BTreeMap<String, Device>,
-    /// Which of its plugins, counted since the start, is the present one. What earlier ones say is too late.
+    /// The number of the current plugin registration. Updates from earlier ones are ignored.
     plugin: u64,
     is_served: bool,
 }
@@ -48,23 +48,23 @@ impl Resource {
     }
 }
 
-/// What a container asks for.
+/// A container's request for devices of one resource.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DeviceRequest<'a> {
     pub uid: &'a str,
     pub container: &'a str,
     pub resource: &'a str,
     pub count: usize,
-    /// Devices that earlier containers of the pod had and do not need any more.
+    /// Devices of earlier init containers that can be reused.
     pub left: &'a Ids,
 }
 
-/// What a wish can be granted from.
+/// The devices from which a request can be satisfied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Offer {
-    /// The pod has them already.
+    /// Already allocated to the pod.
     pub kept: Ids,
-    /// Nobody has them.
+    /// Unallocated.
     pub free: Ids,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct DeviceAllocations {
 }
 
 impl DeviceAllocations {
-    /// A resource that a plugin offers, or did before the kubelet was started.
+    /// Adds a resource that a plugin advertises, or did before the kubelet restarted.
     pub fn add(&mut self, resource: &str) {
         self.resources.entry(resource.to_owned()).or_default();
     }
@@ -88,7 +88,7 @@ impl DeviceAllocations {
         self.resources.keys().map(String::as_str)
     }
 
-    /// Another plugin takes over a resource; its number is returned. Until it lists its devices, those of the one before stay.
+    /// Registers a new plugin for a resource and returns its number. The previous devices stay until it lists its own.
     pub fn succeed(&mut self, resource: &str) -> u64 {
         let resource = self.resources.entry(resource.to_owned()).or_default();
         resource.plugin += 1;
@@ -99,7 +99,7 @@ impl DeviceAllocations {
         self.resources.get_mut(resource).filter(|resource| resource.plugin == plugin)
     }
 
-    /// A plugin says which devices it has.
+    /// Replaces the devices of a resource.
     pub fn list(&mut self, resource: &str, plugin: u64, devices: Vec<Device>) {
         if let Some(resource) = self.of(resource, plugin) {
             resource.devices = devices.into_iter().map(|device| (device.id.clone(), device)).collect();
@@ -107,14 +107,14 @@ impl DeviceAllocations {
         }
     }
 
-    /// A plugin is gone, and its devices cannot be used.
+    /// Marks the devices of a disconnected plugin as unusable.
     pub fn lose(&mut self, resource: &str, plugin: u64) {
         if let Some(resource) = self.of(resource, plugin) {
             resource.is_served = false;
         }
     }
 
-    /// Nobody believes any more that a plugin comes back.
+    /// Drops the devices of a plugin whose grace period is over.
     pub fn forget(&mut self, resource: &str, plugin: u64) {
         if let Some(resource) = self.of(resource, plugin).filter(|resource| !resource.is_served) {
             resource.devices.clear();
@@ -130,7 +130,7 @@ impl DeviceAllocations {
         self.resources.iter().map(|(name, resource)| (name.clone(), amount(resource))).collect()
     }
 
-    /// What a wish can be granted from, or why it cannot be.
+    /// The candidates for a request, or why it cannot be satisfied.
     pub fn offer(&self, device_request: &DeviceRequest<'_>) -> Result<Offer, String> {
         let DeviceRequest { resource: name, count, left, .. } = *device_request;
         let Some(resource) = self.resources.get(name) else {
@@ -154,7 +154,7 @@ impl DeviceAllocations {
         Ok(Offer { kept, free })
     }
 
-    /// Grants a wish: devices that the pod has, then those that the plugin would rather give, then any.
+    /// Allocates devices: first those that the pod has, then those that the plugin prefers, then any.
     pub fn take(&mut self, device_request: &DeviceRequest<'_>, preferred: &[String]) -> Result<Ids, String> {
         let Offer { kept, free } = self.offer(device_request)?;
         let preferred = preferred.iter().filter(|id| free.contains(*id));
@@ -175,7 +175,7 @@ impl DeviceAllocations {
         Ok(ids)
     }
 
-    /// Notes what it takes to use what was granted.
+    /// Records the plugin's response to `Allocate`.
     pub fn equip(&mut self, device_request: &DeviceRequest<'_>, with: ContainerAllocateResponse) {
         let container =
             self.pods.get_mut(device_request.uid).and_then(|pod| pod.get_mut(device_request.container));
@@ -184,22 +184,22 @@ impl DeviceAllocations {
         }
     }
 
-    /// What a pod has; `None` when it was not admitted yet.
+    /// A pod's allocations; `None` if it was not admitted yet.
     pub fn holdings(&self, uid: &str) -> Option<&PodAllocations> {
         self.pods.get(uid)
     }
 
-    /// The pod was admitted, even if it needs nothing.
+    /// Marks the pod as admitted, even if it has no devices.
     pub fn settle(&mut self, uid: &str) {
         self.pods.entry(uid.to_owned()).or_default();
     }
 
-    /// Notes what a pod has.
+    /// Restores a pod's allocations.
     pub fn hold(&mut self, uid: String, holdings: PodAllocations) {
         self.pods.insert(uid, holdings);
     }
 
-    /// The pod needs nothing any more.
+    /// Releases the pod's devices.
     pub fn release(&mut self, uid: &str) {
         self.pods.remove(uid);
     }
@@ -215,7 +215,7 @@ impl DeviceAllocations {
         .collect()
     }
 
-    /// How the devices are that one container has. Of those whose plugin is gone nobody knows.
+    /// The health of a container's devices; unknown if their plugin is gone.
     pub fn health_of(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
         let given = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
         let told = given.map(|(name, given)| {
@@ -234,7 +234,7 @@ impl DeviceAllocations {
         told.collect()
     }
 
-    /// All devices that can be used, whoever has them.
+    /// All healthy devices, allocated or not.
     pub fn usable(&self) -> Vec<ContainerDevices> {
         let each = self.resources.iter().flat_map(|(name, resource)| {
             resource.usable().map(move |device| told(name, &device.id, Some(device)))
@@ -261,7 +261,7 @@ mod tests {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
-    /// Devices by their ids; those with a `!` are ill.
+    /// Devices by ID; `!` marks an unhealthy one.
     fn devices(text: &str) -> Vec<Device> {
         let device = |word: &str| Device {
             id: word.trim_end_matches('!').to_owned(),

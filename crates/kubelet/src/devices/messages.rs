@@ -1,15 +1,14 @@
-//! Messages of `v1beta1`, which device plugins and the kubelet speak with each other, and of `v1`, in which the kubelet
-//! tells who has which devices. Names and field numbers are the published ones; fields that nobody here reads or sets are
-//! left out.
+//! Messages of the device plugin API (`v1beta1`) and the PodResources API (`v1`). Names and field numbers are the
+//! published ones; unused fields are omitted.
 #![expect(missing_docs, reason = "the names are the APIs' own and are documented there")]
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The version that plugins must speak.
+/// The supported device plugin API version.
 pub const VERSION: &str = "v1beta1";
-/// What a plugin calls a device that can be used; anything else means that it cannot.
+/// The health of a usable device; any other value means unhealthy.
 pub const HEALTHY: &str = "Healthy";
 
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -61,7 +60,7 @@ pub struct Device {
     pub topology: Option<TopologyInfo>,
 }
 
-/// Also the question before a container's start, which has the same one field.
+/// Also the `PreStartContainer` request, which has the same single field.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ContainerAllocateRequest {
     #[prost(string, repeated, tag = "1")]
@@ -108,7 +107,7 @@ pub struct AllocateResponse {
     pub container_responses: Vec<ContainerAllocateResponse>,
 }
 
-/// What a container must be made with so that it can use its devices.
+/// The container settings that its devices need.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerAllocateResponse {

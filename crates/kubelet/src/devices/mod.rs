@@ -1,8 +1,9 @@
-//! Devices that plugins offer: who gets which, what containers need to use them, and what the node says that it has.
+//! The device manager: allocates the devices of device plugins to containers, and reports their counts for the node
+//! status.
 //!
-//! Who has what is read back from the runtime after a start: each container carries what its pod was given. Only the names
-//! of resources are in a file, since nobody else knows that a plugin, and not an administrator, stands behind them.
-//! Nothing is aligned to memory nodes here. ResourceClaims are in [`crate::dra`].
+//! Allocations are restored from the runtime at start: each container has its pod's in an annotation. Only resource
+//! names are checkpointed, because nothing else tells a plugin's resource from one that an administrator added. There
+//! is no NUMA alignment. ResourceClaims are in [`crate::dra`].
 
 mod allocations;
 pub mod messages;
@@ -40,34 +41,34 @@ pub(crate) use self::allocations::Amount;
 pub(crate) use self::allocations::Amounts;
 pub(crate) use self::run_options::DeviceRunOptions;
 
-/// Plugins have this long to come back after the kubelet was started. Pods that want their devices wait for them.
+/// How long after a kubelet start pods wait for plugins to register again.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between attempts to read from the runtime who has what.
+/// Backoff for restoring allocations from the runtime.
 const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 
 #[derive(Default)]
 struct State {
     allocations: DeviceAllocations,
-    /// By resource; who follows a plugin does so until the guard goes.
+    /// By resource. Dropping the guard stops the plugin's `ListAndWatch` task.
     plugins: BTreeMap<String, (Plugin, DropGuard)>,
 }
 
 /// The devices of one node.
 pub(crate) struct DeviceManager {
     context: Context,
-    /// Where plugins have their sockets, and we ours for them.
+    /// The directory of plugin sockets and the registration socket.
     directory: PathBuf,
 
-    /// The file with the names of resources that plugins offered.
+    /// The checkpoint of resource names.
     names: PathBuf,
     state: Mutex<State>,
     amounts: watch::Sender<Amounts>,
-    /// Raised when a plugin said something.
+    /// Notified on every update from a plugin.
     news: watch::Sender<()>,
     registration_deadline: Instant,
 }
 
-/// Whether anything in the pod asks for what may be a plugin's.
+/// Whether the pod requests an extended resource, which may be a plugin's.
 pub(crate) fn are_wanted(pod: &Pod) -> bool {
     all_containers(pod).any(|container| wanted(container).next().is_some())
 }
@@ -79,7 +80,7 @@ fn wanted(container: &Container) -> impl Iterator<Item = (String, usize)> {
 }
 
 impl DeviceManager {
-    /// For one node. Resources that plugins offered before are known from the beginning, without devices.
+    /// Resources in the checkpoint are known from the start, without devices.
     pub fn new(context: Context, config: &Config) -> Arc<Self> {
         let names = config.paths().agent_dir().join("device-resources");
         let mut state = State::default();
@@ -102,7 +103,7 @@ impl DeviceManager {
         })
     }
 
-    /// How much there is, as it changes.
+    /// Watches the device counts.
     pub fn amounts(&self) -> watch::Receiver<Amounts> {
         self.amounts.subscribe()
     }
@@ -120,12 +121,12 @@ impl DeviceManager {
         self.news.send_replace(());
     }
 
-    /// Whenever devices may have become ill or well.
+    /// Notifies when device health may have changed.
     pub fn updates(&self) -> watch::Receiver<()> {
         self.news.subscribe()
     }
 
-    /// Says in a pod's status how the devices are that its containers have.
+    /// Sets `allocatedResourcesStatus` in the pod's container statuses.
     pub fn set_health_status(&self, uid: &str, status: &mut PodStatus) {
         let state = self.lock();
         for container in status.container_statuses.iter_mut().flatten() {
@@ -156,7 +157,7 @@ impl DeviceManager {
         self.lock().allocations.usable()
     }
 
-    /// Reads from the runtime who has what. Nothing may be given away before.
+    /// Restores allocations from the runtime. Must complete before any pod is admitted.
     pub async fn restore(&self, runtime: &dyn Runtime) {
         let mut backoff = RETRY;
         loop {
@@ -175,8 +176,8 @@ impl DeviceManager {
         }
     }
 
-    /// Gives a pod the devices that its containers ask for, or says why it cannot have them. What began already keeps what
-    /// it has. Resources that no plugin ever offered are somebody else's.
+    /// Allocates the devices that the pod's containers request. A running pod keeps its allocation. Resources that no
+    /// plugin ever advertised are ignored.
     pub async fn admit(&self, pod: &Pod) -> Result<(), String> {
         let uid = uid(pod);
         if self.lock().allocations.holdings(uid).is_some() {
@@ -194,7 +195,7 @@ impl DeviceManager {
                 let device_request =
                     DeviceRequest { uid, container: &container.name, resource: &resource, count, left };
                 let given = self.give(&device_request).await?;
-                // What an init container had is free for those after it, unless it stays.
+                // Later containers may reuse the devices of an init container, unless it is a sidecar.
                 if position < passing && !is_sidecar(container) {
                     left.extend(given);
                 } else {
@@ -225,7 +226,7 @@ impl DeviceManager {
         Ok(ids)
     }
 
-    /// Waits for a plugin that may still come back after the kubelet's start.
+    /// Waits for a plugin that may still register after the kubelet's start.
     async fn wait_for_plugin(&self, resource: &str) {
         let mut amounts = self.amounts();
         let served = amounts.wait_for(|all| all.get(resource).is_some_and(|amount| amount.is_served));
@@ -234,13 +235,13 @@ impl DeviceManager {
         }
     }
 
-    /// What a container needs to use its devices. Their plugins are told that it is about to be made.
+    /// The settings that a container's devices need. Also calls `PreStartContainer`.
     pub async fn run_options(&self, pod: &Pod, container: &str) -> Result<DeviceRunOptions, ConfigError> {
         let holdings = self.lock().allocations.holdings(uid(pod)).cloned().unwrap_or_default();
         let given = holdings.get(container);
         for (resource, given) in given.into_iter().flatten() {
             let plugin = self.lock().plugins.get(resource).map(|(plugin, _)| plugin.clone());
-            // One that did not come back yet has nothing to say.
+            // The plugin has not registered again yet.
             let Some(plugin) = plugin else { continue };
             plugin.before_start(&given.ids).await.map_err(|error| {
                 ConfigError::new(format!("device plugin PreStartContainer rpc failed with err: {error}"))
@@ -254,13 +255,13 @@ impl DeviceManager {
         ))
     }
 
-    /// The pod needs nothing any more.
+    /// Releases the pod's devices.
     pub fn release(&self, uid: &str) {
         self.lock().allocations.release(uid);
     }
 }
 
-/// Of an attempt that fails, or is given up, nothing stays.
+/// Rolls back an admission that fails or is cancelled.
 struct Attempt<'a> {
     devices: &'a DeviceManager,
     uid: &'a str,
@@ -289,7 +290,7 @@ pub(crate) fn serve(context: &Context, directory: &Path, service: grpc::Service)
     }
 }
 
-/// Listens in a directory of our own. That sockets vanish from it and ours appears anew tells plugins to register again.
+/// Removes all sockets in the directory and binds `kubelet.sock`, which tells plugins to register again.
 fn listen(directory: &Path) -> std::io::Result<UnixListener> {
     use std::os::unix::fs::FileTypeExt;
     host::files::make_dir(directory, 0o750)?;
@@ -302,7 +303,7 @@ fn listen(directory: &Path) -> std::io::Result<UnixListener> {
     UnixListener::bind(directory.join("kubelet.sock"))
 }
 
-/// What pods have whose sandboxes are up. Of the others nothing runs: they ask anew.
+/// The allocations of pods with a ready sandbox. Other pods run nothing, and are admitted again.
 async fn held(runtime: &dyn Runtime) -> Result<BTreeMap<String, PodAllocations>, cri::Error> {
     let mut held: BTreeMap<String, PodAllocations> = BTreeMap::new();
     let mut sandboxes = runtime.sandboxes(None).await?;

@@ -8,11 +8,11 @@ use grpc::{Connection, Error, Streaming};
 use super::allocations::{Ids, Offer};
 use super::messages::*;
 
-/// Calls that the plugin answers from its memory.
+/// The timeout of calls that only return information.
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Before a container is started.
+/// The timeout of `PreStartContainer`.
 const PRE_START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Devices may have to be prepared.
+/// The timeout of allocation calls, which may have to prepare devices.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// A plugin that registered. Clones share its connection.
@@ -23,7 +23,7 @@ pub(super) struct Plugin {
 }
 
 impl Plugin {
-    /// Reaches the plugin and asks it what it wants to be asked.
+    /// Connects to the plugin and reads its options.
     pub async fn reach(socket: &Path) -> Result<Self, Error> {
         let connection = Connection::new(socket);
         let path = "/v1beta1.DevicePlugin/GetDevicePluginOptions";
@@ -31,12 +31,12 @@ impl Plugin {
         Ok(Self { connection, options })
     }
 
-    /// All its devices, again whenever something about them changes.
+    /// Calls `ListAndWatch`.
     pub async fn devices(&self) -> Result<Streaming<ListAndWatchResponse>, Error> {
         self.connection.stream("/v1beta1.DevicePlugin/ListAndWatch", Empty {}).await
     }
 
-    /// Which devices of an offer the plugin would rather give; none when it does not mind.
+    /// Calls `GetPreferredAllocation`, if the plugin supports it.
     pub async fn preferred(&self, offer: &Offer, count: usize) -> Result<Vec<String>, Error> {
         if !self.options.get_preferred_allocation_available || offer.kept.len() == count {
             return Ok(Vec::new());
@@ -53,7 +53,7 @@ impl Plugin {
         Ok(answer.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
     }
 
-    /// What it takes to use these devices.
+    /// Calls `Allocate`.
     pub async fn allocate(&self, ids: &Ids) -> Result<Option<ContainerAllocateResponse>, Error> {
         let question = AllocateRequest { container_requests: vec![request(ids)] };
         let path = "/v1beta1.DevicePlugin/Allocate";
@@ -61,7 +61,7 @@ impl Plugin {
         Ok(answer.container_responses.into_iter().next())
     }
 
-    /// Tells the plugin, if it wants to know, that a container with these devices is about to be made.
+    /// Calls `PreStartContainer`, if the plugin requires it.
     pub async fn before_start(&self, ids: &Ids) -> Result<(), Error> {
         if !self.options.pre_start_required {
             return Ok(());

@@ -1,5 +1,4 @@
-//! Plugins come and go: they register at the kubelet's socket, list their devices for as long as they live, and have some
-//! time to come back.
+//! Device plugin registration, and each plugin's `ListAndWatch` stream.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,12 +12,12 @@ use super::DeviceManager;
 use super::messages::{Empty, RegisterRequest, VERSION};
 use super::plugin::Plugin;
 
-/// How long the node says that it has the devices of a plugin that is gone.
+/// How long the devices of a disconnected plugin stay in the node's capacity.
 const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
-/// The most resources.
+/// The limit on registered resources.
 const MAX_RESOURCES: usize = 512;
 
-/// What plugins call.
+/// The Registration service.
 pub(super) fn service(devices: Arc<DeviceManager>) -> Service {
     Service::default()
         .unary("/v1beta1.Registration/Register", move |request| register(devices.clone(), request))
@@ -34,7 +33,7 @@ fn check(request: &RegisterRequest) -> Result<(), String> {
     if !is_extended(name) || !is_qualified_name(&format!("requests.{name}")).is_empty() {
         return Err(format!("the ResourceName {name:?} is invalid"));
     }
-    // A socket beside ours, and nothing else on the node.
+    // The endpoint must be in the plugin directory.
     if Path::new(endpoint).file_name().is_none_or(|file| file != endpoint.as_str()) {
         return Err(format!("the Endpoint {endpoint:?} is invalid"));
     }
@@ -53,7 +52,7 @@ async fn register(devices: Arc<DeviceManager>, request: RegisterRequest) -> Resu
         if !state.allocations.knows(&name) && state.allocations.names().len() == MAX_RESOURCES {
             return Err(Status::resource_exhausted("too many resources"));
         }
-        // The one before, if any, is not listened to any more.
+        // This stops watching the previous plugin, if any.
         state.plugins.insert(name.clone(), (plugin.clone(), stop.clone().drop_guard()));
         state.allocations.succeed(&name)
     };
@@ -72,7 +71,7 @@ async fn follow(devices: Arc<DeviceManager>, resource: String, plugin: Plugin, n
     devices.change(|allocations| allocations.forget(&resource, number));
 }
 
-/// Takes in what the plugin has until it ends; why it did.
+/// Applies device lists until the stream ends. Returns the reason.
 async fn listen(devices: &DeviceManager, resource: &str, plugin: &Plugin, number: u64) -> String {
     let mut lists = match plugin.devices().await {
         Ok(lists) => lists,

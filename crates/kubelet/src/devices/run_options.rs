@@ -1,4 +1,4 @@
-//! What a container is made with so that it can use its devices.
+//! The container settings that allocated devices need.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use cri::messages::{CdiDevice, ContainerConfig, Device, Mount};
 
 use super::messages::ContainerAllocateResponse;
 
-/// What all containers of a pod were given, for a later kubelet. Of a container's annotations, unlike of a sandbox's, none
-/// come from the pod's owner.
+/// Records the pod's allocations for a later kubelet. Unlike a sandbox's annotations, a container's cannot be set by
+/// the pod's author.
 pub(super) const DEVICES_ANNOTATION: &str = "skiff.dev/devices";
 
 /// Additions to a container's configuration.
@@ -18,7 +18,7 @@ pub(crate) struct DeviceRunOptions {
 }
 
 impl DeviceRunOptions {
-    /// Puts together what several plugins want. Where two want the same thing, the first has it.
+    /// Merges the responses of several plugins. On conflict the first wins.
     pub fn new<'a>(
         parts: impl Iterator<Item = &'a ContainerAllocateResponse>,
         record: Option<String>,
@@ -44,14 +44,14 @@ impl DeviceRunOptions {
         Self { with, record }
     }
 
-    /// The environment, in which what the pod's owner says counts more than what plugins say.
+    /// Adds the plugins' variables to an environment. The pod's own take precedence.
     pub fn environment(&self, own: Vec<(String, String)>) -> Vec<(String, String)> {
         let more = self.with.envs.iter().filter(|(name, _)| !own.iter().any(|(known, _)| known == *name));
         let more: Vec<_> = more.map(|(name, value)| (name.clone(), value.clone())).collect();
         more.into_iter().chain(own).collect()
     }
 
-    /// Everything else.
+    /// Adds mounts, devices and annotations.
     pub fn add_to(self, config: &mut ContainerConfig) {
         let ContainerAllocateResponse { mounts, devices, annotations, cdi_devices, .. } = self.with;
         let mounts = mounts.into_iter().map(|mount| Mount {
@@ -60,7 +60,7 @@ impl DeviceRunOptions {
             readonly: mount.read_only,
             ..Mount::default()
         });
-        // The pod's own volumes come later, and so lie above.
+        // The pod's own volumes are mounted later, and so take precedence.
         config.mounts.splice(..0, mounts);
         config.devices.extend(devices.into_iter().map(|device| Device {
             container_path: device.container_path,

@@ -1,4 +1,4 @@
-//! Pods that come while the node is short of something. Pure.
+//! Admission under node pressure. Pure.
 
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
@@ -7,7 +7,7 @@ use crate::pod::is_critical;
 use crate::podspec::qos_class;
 use crate::worker_registry::{EVICTED, Eviction};
 
-/// Why a pod that has not begun may not begin here, if so.
+/// The rejection of a pod that has not started yet, if the conditions call for one.
 pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
     let began = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
     if conditions.is_empty() || began || is_critical(pod) {
@@ -20,7 +20,7 @@ pub(crate) fn refusal(conditions: &Conditions, pod: &Pod) -> Option<Eviction> {
             ..Taint::default()
         };
         let mut tolerations = pod_rules::taints::tolerations(pod).iter();
-        // Whoever asked for memory was promised it.
+        // Only BestEffort pods are rejected under memory pressure.
         if qos_class(pod) != "BestEffort"
             || tolerations.any(|toleration| pod_rules::taints::tolerates(toleration, &taint))
         {

@@ -1,4 +1,4 @@
-//! Limits that no kernel enforces: what a pod may have on the node's disks. Pure.
+//! Local ephemeral storage limits, which the kernel does not enforce. Pure.
 
 use api_machinery::quantity::{Notation, Quantity};
 use host::space::Space;
@@ -10,15 +10,15 @@ use crate::stats::PodDisks;
 
 const STORAGE: &str = "ephemeral-storage";
 
-/// A limit that a pod has broken.
+/// A limit that a pod has exceeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ExceededLimit {
-    /// As the kubelet's metrics count it.
+    /// The `eviction_signal` label of the metric.
     pub signal: &'static str,
     pub message: String,
 }
 
-/// Whether a pod has a limit that must be looked after.
+/// Whether a pod has any ephemeral storage limit.
 pub(crate) fn has_limits(pod: &Pod) -> bool {
     let sized = |volume: &k8s_openapi::api::core::v1::Volume| size_limit(volume).is_some();
     spec(pod).volumes.iter().flatten().any(sized) || total_limit(pod, STORAGE).is_some()
@@ -33,7 +33,7 @@ fn exceeds(used: Space, limit: i64) -> bool {
     i128::from(used.bytes) > i128::from(limit)
 }
 
-/// The first limit that the pod has broken.
+/// The first limit that the pod has exceeded.
 pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimit> {
     for volume in spec(pod).volumes.iter().flatten() {
         let Some(limit) = size_limit(volume) else { continue };

@@ -1,9 +1,7 @@
-//! What the kubelet does when its node runs out of something: it says so, frees what nobody needs, and ends pods one by
-//! one until there is enough again. It also ends pods that have more on the node's disks than they may.
+//! The eviction manager. Under node pressure it sets node conditions, removes unused images, and evicts one pod at a
+//! time until the threshold is no longer met. It also evicts pods that exceed their ephemeral storage limits.
 //!
-//! Thresholds are in `settings`, whether they are crossed in `evaluate`, who has to go in `rank`, what a pod may have in
-//! `limits`: all pure. The keeper here looks and acts. Containers that ended are not its business: each pod's worker
-//! removes those that nobody will ask for.
+//! `thresholds`, `rank` and `limits` decide, and are pure. Dead containers are removed by their pod's worker, not here.
 
 mod admit;
 mod limits;
@@ -36,17 +34,17 @@ use crate::worker_registry::{EVICTED, Eviction, WorkerRegistry};
 
 pub(crate) use self::admit::refusal;
 
-/// Between looks.
+/// How often thresholds are evaluated.
 const MONITORING_INTERVAL: Duration = Duration::from_secs(10);
-/// What a pod gets to end when the node cannot wait.
+/// The grace period of a hard eviction.
 const IMMEDIATE_GRACE: Duration = Duration::from_secs(1);
-/// How long an evicted pod is waited for before another one has to go, beyond its own time.
+/// How long beyond its grace period an evicted pod is waited for before the next eviction.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Conditions that hold, for whoever reports them or decides by them.
+/// The pressure conditions that are true.
 pub(crate) type Conditions = BTreeSet<Condition>;
 
-/// Evictions so far, by what they were for.
+/// The number of evictions by signal.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EvictionCounts(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
@@ -64,7 +62,7 @@ impl EvictionCounts {
     }
 }
 
-/// Looks after the node.
+/// Evicts pods under node pressure.
 pub(crate) struct EvictionManager {
     pub settings: Settings,
     pub stats: Arc<Stats>,
@@ -81,7 +79,7 @@ pub(crate) struct EvictionManager {
 }
 
 impl EvictionManager {
-    /// Looks and acts until shutdown.
+    /// Runs until it is dropped.
     pub async fn run(self) {
         let mut memory = ThresholdHistory::default();
         loop {
@@ -95,12 +93,12 @@ impl EvictionManager {
             if let Some((pod, grace)) = evicted {
                 self.wait_for_termination(&pod, grace).await;
             }
-            // What an evicted pod had is free a moment after its end.
+            // An evicted pod's resources are freed shortly after it terminates.
             tokio::time::sleep(MONITORING_INTERVAL).await;
         }
     }
 
-    /// One look and what follows from it: a pod that was evicted, and how much time it has.
+    /// One evaluation. Returns the pod that it evicted, and its grace period.
     async fn look(&self, memory: &mut ThresholdHistory) -> Result<Option<(Arc<Pod>, Duration)>, StatsError> {
         let seen = self.observe().await?;
         let verdict = evaluate(&self.settings, &seen, memory, self.clock.now());
@@ -118,10 +116,10 @@ impl EvictionManager {
         }
     }
 
-    /// How much there is of everything that can run short.
+    /// Reads all eviction signals.
     async fn observe(&self) -> Result<Observations, StatsError> {
-        // Files that were looked at lately count as used in what is reported, here and upstream. No pod has to go for them:
-        // the kernel takes them back when it needs the room.
+        // Active page cache counts as used in reported statistics, here and upstream. It must not cause evictions,
+        // because the kernel reclaims it on demand.
         let memory = host::system::memory_use()?.total;
         let free = host::system::memory_available()?;
         let pods = self.stats.all_pods()?.memory.held();
@@ -140,19 +138,19 @@ impl EvictionManager {
             (Signal::ImageFsInodesFree, inodes(&images)),
             (Signal::PidAvailable, Observation { available: most.saturating_sub(used), whole: most }),
         ]);
-        // Some file systems do not count inodes: they have no end of them.
+        // Some file systems report no inode limit.
         seen.retain(|_, observation| observation.whole > 0);
         Ok(seen)
     }
 
-    /// Pods that may still go.
+    /// The pods that may be evicted.
     fn pods(&self) -> Vec<Arc<Pod>> {
         let mut pods = self.pods.list();
         pods.retain(|pod| !pod_rules::status::is_terminal(pod) && !is_critical(pod));
         pods
     }
 
-    /// Ends a pod that has more on disks than it may.
+    /// Evicts the pods that exceed an ephemeral storage limit. Returns the first.
     async fn enforce_limits(&self) -> Result<Option<Arc<Pod>>, StatsError> {
         let mut first = None;
         for pod in self.pods().into_iter().filter(|pod| has_limits(pod)) {
@@ -171,7 +169,7 @@ impl EvictionManager {
         Ok(first)
     }
 
-    /// Frees what nobody needs; if that is not enough, a pod has to go.
+    /// Removes unused images under disk pressure; if the threshold is still met, evicts a pod.
     async fn reclaim(
         &self,
         shortage: &MetThreshold,
@@ -204,7 +202,7 @@ impl EvictionManager {
         Ok(None)
     }
 
-    /// Pods with something running, and what they use.
+    /// Evictable pods with running containers, and their usage.
     async fn candidates(&self, signal: Signal) -> Result<Vec<Candidate>, StatsError> {
         let samples = self.stats.samples().await?;
         let disks = match signal.condition() {
@@ -254,7 +252,7 @@ impl EvictionManager {
         evicted
     }
 
-    /// No other pod has to go while one is ending.
+    /// No other pod is evicted while one is terminating.
     async fn wait_for_termination(&self, pod: &Pod, grace: Duration) {
         let Some(mut observed) = self.workers.observed(pod) else { return };
         let ended = observed.wait_for(|seen| !seen.has_running_containers());
@@ -267,7 +265,7 @@ impl EvictionManager {
     }
 }
 
-/// What is reserved is never available: counted in, it would make a disk short that is nearly empty.
+/// Reserved blocks are never available, so counting them as capacity could put a nearly empty disk under pressure.
 fn bytes(disk: &Disk) -> Observation {
     Observation { available: disk.available, whole: disk.total.saturating_sub(disk.reserved) }
 }
@@ -276,7 +274,7 @@ fn inodes(disk: &Disk) -> Observation {
     Observation { available: disk.inodes_free, whole: disk.inodes }
 }
 
-/// What of a pod's is on the disk that is short. With images on a disk of their own, so are containers' changes to them.
+/// A pod's usage of the signal's file system. With a dedicated imagefs, writable layers are on it.
 fn on_short_disk(disks: &PodDisks, signal: Signal, apart: bool) -> Space {
     let layers: Space = disks.layers.values().copied().sum();
     match signal {

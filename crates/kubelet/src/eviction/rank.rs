@@ -1,4 +1,4 @@
-//! Which pod goes first when the node is short of something, and what is said about it. Pure.
+//! Ranks pods for eviction, and builds the eviction message. Pure.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -11,26 +11,26 @@ use super::thresholds::MetThreshold;
 use crate::pod::{all_containers, name, namespace, spec};
 use crate::podspec::quantity;
 
-/// What a pod uses.
+/// A pod's resource usage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PodUsage {
     pub memory: u64,
-    /// On the disk that is short.
+    /// On the file system that is under pressure.
     pub disk: Space,
     pub processes: u64,
-    /// By container, memory and disk.
+    /// Name, memory and disk usage of each container.
     pub containers: Vec<(String, u64, u64)>,
 }
 
-/// A pod that could go.
+/// A pod that may be evicted.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub pod: Arc<Pod>,
-    /// `None` when nobody knows; such a pod goes first.
+    /// `None` if unknown; such a pod is evicted first.
     pub used: Option<PodUsage>,
 }
 
-/// Puts first what goes first: who uses more than it asked for, who matters least, who is furthest above its request.
+/// Sorts into eviction order: usage above requests first, then lower priority, then the larger excess.
 pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
     candidates.sort_by_cached_key(|candidate| {
         let pod = &candidate.pod;
@@ -43,14 +43,14 @@ pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
             "memory" => (above(used.memory, requests.memory), true),
             "ephemeral-storage" => (above(used.disk.bytes, requests.ephemeral_storage), true),
             "inodes" => (above(used.disk.inodes, 0), true),
-            // Nobody can ask for process ids.
+            // Process IDs cannot be requested.
             _ => (above(used.processes, 0), false),
         };
         ((true, counts && over <= 0), priority, Reverse(over), who)
     });
 }
 
-/// Why this pod had to go.
+/// The message for the evicted pod's status.
 pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String {
     let resource = shortage.threshold.signal.resource();
     let mut text = format!("The node was low on resource: {resource}. ");

@@ -1,4 +1,4 @@
-//! Whether the node is short of something, and whether pods have to go for it. Pure.
+//! Evaluates eviction thresholds against observed signals. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,47 +6,47 @@ use jiff::Timestamp;
 
 use crate::config::eviction::{Condition, Settings, Signal, Threshold};
 
-/// How much there is of something.
+/// The available amount and the capacity of a signal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Observation {
     pub available: u64,
     pub whole: u64,
 }
 
-/// What was seen. What could not be seen is not there, and nothing is concluded from it.
+/// Observations by signal. Thresholds of missing signals are not evaluated.
 pub(crate) type Observations = BTreeMap<Signal, Observation>;
 
-/// A threshold, among those of its signal: hard or soft.
+/// A threshold's signal, and whether it is hard or soft.
 type Key = (Signal, bool);
 
-/// What is remembered from one judgement to the next.
+/// The state kept between evaluations.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ThresholdHistory {
-    /// Since when there is less than a threshold.
+    /// Since when each threshold has been met.
     since: BTreeMap<Key, Timestamp>,
-    /// Thresholds that pods have to go for: until there is more than that again.
+    /// Thresholds that cause evictions until their minimum reclaim is reached.
     acting: BTreeSet<Key>,
     /// When each condition was last true.
     last: BTreeMap<Condition, Timestamp>,
 }
 
-/// Something that there must be more of, at once.
+/// A threshold that requires an eviction now.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct MetThreshold {
     pub threshold: Threshold,
     pub observation: Observation,
 }
 
-/// What follows.
+/// The result of an evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Verdict {
-    /// What the node says of itself.
+    /// The node's pressure conditions.
     pub conditions: BTreeSet<Condition>,
-    /// The most urgent shortage.
+    /// The most urgent threshold that is met.
     pub shortage: Option<MetThreshold>,
 }
 
-/// Judges what was seen at `now`.
+/// Evaluates the observations made at `now`.
 pub(crate) fn evaluate(
     settings: &Settings,
     seen: &Observations,
@@ -102,7 +102,8 @@ mod tests {
         Settings { transition: Duration::from_secs(60), ..Settings::new(&told).expect("sound") }
     }
 
-    /// Each step: second, what is available of 1000, the conditions, and what pods have to go for.
+    /// Each step: the second, the available amounts out of 1000, the conditions, and the signal that causes an
+    /// eviction.
     type Step<'a> = (i64, &'a [(Signal, u64)], &'a [Condition], Option<Signal>);
 
     fn play(settings: &Settings, steps: &[Step<'_>]) {

@@ -1,5 +1,5 @@
-//! Images that nobody needs any more: removed when their disk fills up, or when they were not used for very long.
-//! Which ones is pure.
+//! Image garbage collection: removes unused images when their file system fills up, or when they exceed the maximum
+//! age.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -18,10 +18,10 @@ use crate::config::image_gc::ImageSettings;
 use crate::events::EventRecorder;
 use crate::runtime::Runtime;
 
-/// Between looks.
+/// How often images are collected.
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 
-/// What is remembered of an image.
+/// When an image was first seen and last used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Record {
     first_seen: Timestamp,
@@ -30,7 +30,7 @@ struct Record {
 
 type Records = BTreeMap<String, Record>;
 
-/// Takes note of what is there and what is used.
+/// Updates the records from the present and the used images.
 fn note(records: &mut Records, images: &[Image], used: &BTreeSet<String>, now: Timestamp) {
     records.retain(|id, _| images.iter().any(|image| image.id == *id));
     for image in images {
@@ -46,7 +46,7 @@ fn is_used(image: &Image, used: &BTreeSet<String>) -> bool {
     names.chain([&image.id]).any(|name| used.contains(name))
 }
 
-/// Whether an image may ever go. One that came from no registry could not be had again, and every pod needs `pause`.
+/// Whether an image may ever be removed. An imported one could not be pulled again, and every pod needs `pause`.
 fn is_removable(settings: &ImageSettings, image: &Image) -> bool {
     let is_pause = |tag: &String| {
         settings.sandbox.as_ref() == Some(tag)
@@ -55,7 +55,7 @@ fn is_removable(settings: &ImageSettings, image: &Image) -> bool {
     !image.pinned && !image.repo_digests.is_empty() && !image.repo_tags.iter().any(is_pause)
 }
 
-/// The images that go to free `wanted` bytes, and those too old to stay: longest unused first.
+/// The images to remove to free `wanted` bytes, plus those over the maximum age; least recently used first.
 fn choose(
     settings: &ImageSettings,
     records: &Records,
@@ -94,14 +94,14 @@ fn excess(settings: &ImageSettings, disk: &Disk) -> u64 {
     free_at(settings.low).saturating_sub(disk.available)
 }
 
-/// Looks after images.
+/// Garbage collects images.
 pub(crate) struct ImageGcManager {
     settings: ImageSettings,
     runtime: Arc<dyn Runtime>,
     events: EventRecorder,
     clock: Clock,
 
-    /// The disk of the kubelet's own files.
+    /// A path on nodefs.
     data_dir: PathBuf,
     place: Mutex<Option<PathBuf>>,
     records: Mutex<Records>,
@@ -120,7 +120,7 @@ impl ImageGcManager {
         }
     }
 
-    /// Looks and removes until shutdown.
+    /// Runs until it is dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
             if let Err(error) = self.look().await {
@@ -143,7 +143,7 @@ impl ImageGcManager {
         Ok(())
     }
 
-    /// Removes images, and says how many bytes they had.
+    /// Removes images, and returns their total size.
     async fn remove(&self, settings: &ImageSettings, wanted: u64) -> Result<u64, cri::Error> {
         let containers = self.runtime.containers(None).await?;
         let used: BTreeSet<String> = containers
@@ -173,7 +173,7 @@ impl ImageGcManager {
         Ok(freed)
     }
 
-    /// Removes all images that nobody uses; whether there were any.
+    /// Removes all unused images. Returns whether there were any.
     pub async fn remove_unused(&self) -> bool {
         let settings = ImageSettings { least_age: Duration::ZERO, ..self.settings.clone() };
         match self.remove(&settings, u64::MAX).await {
@@ -185,7 +185,7 @@ impl ImageGcManager {
         }
     }
 
-    /// Where images are, once the runtime has said so.
+    /// The mount point of imagefs, once the runtime has reported it.
     async fn place(&self) -> Option<PathBuf> {
         let mut place = self.place.lock().await;
         if place.is_none() {
@@ -196,12 +196,12 @@ impl ImageGcManager {
         place.clone()
     }
 
-    /// The disk that images are on, if that is known.
+    /// The usage of imagefs, if it is known.
     pub async fn disk(&self) -> Option<Disk> {
         host::system::disk(&self.place().await?).ok()
     }
 
-    /// Whether images have a disk of their own.
+    /// Whether imagefs is separate from nodefs.
     pub async fn is_apart(&self) -> bool {
         use std::os::unix::fs::MetadataExt;
         let Some(place) = self.place().await else { return false };

@@ -1,5 +1,4 @@
-//! Images that containers need: pull policy, pulls with back-off and credentials, and archives that an operator put
-//! into the images directory.
+//! The image manager: pull policy, and pulls with credentials and backoff.
 
 pub(crate) mod gc;
 mod pull_records;
@@ -28,12 +27,12 @@ use crate::pod::uid;
 use crate::runtime::{Progress, Runtime};
 use crate::tokens::TokenManager;
 
-/// How long a pull takes before it is told how far it is; each time twice as long, as every telling is an event.
+/// The delay before a pull's first progress event. It doubles after each one.
 const FIRST_PROGRESS_DELAY: Duration = Duration::from_secs(10);
-/// After this time without a try a failure does not count any more: twice the longest delay.
+/// A failure is forgotten after this time without an attempt: twice the longest delay.
 const BACKOFF_EXPIRY: SignedDuration = SignedDuration::from_mins(10);
 
-/// When an image was last tried in vain.
+/// The backoff after a failed pull.
 #[derive(Debug, Clone, Default)]
 struct PullBackoff {
     backoff: Backoff,
@@ -47,14 +46,14 @@ impl PullBackoff {
     }
 }
 
-/// A pod and an image: that one pod may not have it does not hold up others.
+/// A pod's UID and an image. One pod's lack of access must not delay other pods.
 type Key = (String, String);
 
 fn key(pod: &Pod, image: &str) -> Key {
     (uid(pod).to_owned(), with_tag(image))
 }
 
-/// What the pulls of this node know of each other.
+/// Pulls images for pods.
 pub(crate) struct ImageManager {
     context: Context,
     runtime: Arc<dyn Runtime>,
@@ -62,7 +61,7 @@ pub(crate) struct ImageManager {
     objects: Arc<ObjectCache>,
     tokens: Arc<TokenManager>,
     providers: CredentialProviders,
-    /// Places for pulls at the same time.
+    /// Limits parallel pulls.
     pull_slots: Semaphore,
     pulled: PullRecords,
     failed: Mutex<BTreeMap<Key, PullBackoff>>,
@@ -108,7 +107,7 @@ pub(crate) fn with_tag(image: &str) -> String {
     if last.contains(':') || last.contains('@') { image.to_owned() } else { format!("{image}:latest") }
 }
 
-/// Whether this can be an image's name: `[host[:port]/]path[:tag][@digest]`, the path in small letters.
+/// Whether this is a valid image reference: `[host[:port]/]path[:tag][@digest]`, with a lower-case path.
 fn is_reference(name: &str) -> bool {
     let (rest, digest) = name.split_once('@').map_or((name, None), |(rest, digest)| (rest, Some(digest)));
     let is_hex = |text: &str| text.len() >= 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -137,10 +136,7 @@ fn is_reference(name: &str) -> bool {
 }
 
 impl ImageManager {
-    /// For a node with this configuration.
-    ///
-    /// # Errors
-    /// What earlier kubelets knew cannot be read.
+    /// Fails if the pull records of earlier kubelets cannot be read.
     pub fn new(
         context: Context,
         config: &Config,
@@ -163,10 +159,10 @@ impl ImageManager {
         })
     }
 
-    /// What whoever pulls or mounts this holds.
+    /// The lock to hold while pulling or mounting `image`.
     pub fn lock(&self, image: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
-        // Only those that somebody holds are worth keeping.
+        // Drop the locks that are not in use.
         busy.retain(|_, lock| Arc::strong_count(lock) > 1);
         busy.entry(image.to_owned()).or_default().clone()
     }
@@ -177,14 +173,14 @@ impl ImageManager {
         (failed.until()? > now).then(|| failed.error.clone())
     }
 
-    /// Until when an image is not asked for again for a pod.
+    /// When the pod's pull backoff for an image ends.
     pub fn backoff_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&key(pod, image))?.until()
     }
 
     fn failed(&self, key: Key, error: String, now: Timestamp) {
         let mut table = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        // Pods that went away do not ask again.
+        // Expire the entries of deleted pods.
         table.retain(|_, failed| failed.at.is_some_and(|at| now.duration_since(at) < BACKOFF_EXPIRY));
         let entry = table.entry(key).or_default();
         entry.backoff = entry.backoff.next(now, now);
@@ -196,7 +192,7 @@ impl ImageManager {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(key);
     }
 
-    /// Makes sure that an image is there, and says how the runtime knows it.
+    /// Pulls the image if its pull policy requires that, and returns the runtime's record of it.
     pub async fn ensure(
         &self,
         pod: &Pod,
@@ -263,7 +259,7 @@ impl ImageManager {
         }
     }
 
-    /// Whether a pod could have pulled an image that is here.
+    /// Whether the pod may use an image that is already present.
     async fn may_use(&self, pod: &Pod, name: &str, image: &Image) -> bool {
         match self.pulled.access(name, &image.id) {
             Access::Everybody => true,
@@ -274,7 +270,7 @@ impl ImageManager {
         }
     }
 
-    /// Pulls an image with one of the credentials that may be for it, and says how long that took.
+    /// Pulls an image and records the credentials that worked. Also returns the duration.
     async fn pull(
         &self,
         pod: &Pod,
@@ -308,7 +304,7 @@ impl ImageManager {
         }
     }
 
-    /// Pulls with one after the other, or without any; says which were good.
+    /// Tries each of the credentials, or none if there are none. Returns those that worked.
     async fn try_each(
         &self,
         pod: &Pod,
@@ -341,7 +337,7 @@ impl ImageManager {
         Err(last)
     }
 
-    /// Pulls, and tells now and then how far it is.
+    /// Pulls, and reports progress periodically.
     async fn follow(
         &self,
         name: &str,
@@ -357,7 +353,7 @@ impl ImageManager {
             pause *= 2;
             match self.runtime.progress(&repository(name)).await {
                 Ok(progress) => progress.into_iter().for_each(&tell),
-                // The pull goes on all the same, and its own end is what counts.
+                // The pull continues regardless.
                 Err(error) => tracing::debug!(%error, name, "failed to get image pull progress"),
             }
         }

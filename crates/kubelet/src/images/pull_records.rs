@@ -1,8 +1,8 @@
-//! Who may use an image that is on the node already. What was here before the kubelet, and what came without a pod's own
-//! credentials, is for everybody; the rest for pods that have the pull secret or the service account that it once came with.
-//! Others have to pull it again, which the registry allows or not.
+//! Image pull records: which pods may use an image that is already on the node. Preloaded images, and those pulled
+//! without a pod's own credentials, are open to all. Others require a pull secret or service account that once pulled
+//! them; a pod without one must pull again.
 //!
-//! It is written down, as a later kubelet must know it. Of secrets only sums are kept.
+//! The records survive restarts. Secrets are stored only as hashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::credentials::repository;
 
-/// Who may use an image from a repository.
+/// Which pods may use an image from a repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Access {
     Everybody,
-    /// Whose credentials are known by one of these.
+    /// Pods whose credentials have one of these identifiers.
     Holders(BTreeSet<String>),
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct PullRecords {
 }
 
 impl PullRecords {
-    /// Reads what earlier kubelets wrote.
+    /// Loads the records of earlier kubelets.
     pub fn open(file: PathBuf) -> io::Result<Self> {
         let records = match std::fs::read(&file) {
             Ok(text) => serde_json::from_slice(&text)?,
@@ -54,32 +54,32 @@ impl PullRecords {
         host::files::write_atomic(&self.file, &serde_json::to_vec(records)?, 0o600)
     }
 
-    /// Who may use an image that is here, under the name by which it is asked for.
+    /// Which pods may use a present image under this name.
     pub fn access(&self, name: &str, image: &str) -> Access {
         let records = self.lock();
         match records.pulled.get(image) {
             Some(known) => known.get(&repository(name)).cloned().unwrap_or(Access::Holders(BTreeSet::new())),
-            // Whose credentials it came with died with the kubelet that pulled it.
+            // The kubelet that pulled it exited before recording the credentials.
             None if records.pulling.contains(name) => Access::Holders(BTreeSet::new()),
             None => Access::Everybody,
         }
     }
 
-    /// A pull with credentials of a pod begins. It must not, if that cannot be written down.
+    /// Records the intent to pull with a pod's credentials. The pull must not start if this fails.
     pub fn begin(&self, name: &str) -> io::Result<()> {
         let mut records = self.lock();
         records.pulling.insert(name.to_owned());
         self.write(&records)
     }
 
-    /// A pull failed.
+    /// Drops the intent of a failed pull.
     pub fn fail(&self, name: &str) -> io::Result<()> {
         let mut records = self.lock();
         if records.pulling.remove(name) { self.write(&records) } else { Ok(()) }
     }
 
-    /// An image came, with credentials that are known as `holder` if they are not the node's. Of images that are not
-    /// `present` any more nothing is kept.
+    /// Records a successful pull; `holder` identifies its credentials unless they are the node's. Drops the records of
+    /// images that are no longer `present`.
     pub fn succeed(
         &self,
         name: &str,
@@ -91,7 +91,7 @@ impl PullRecords {
         records.pulling.remove(name);
         records.pulled.retain(|id, _| present.iter().any(|image| image.id == *id));
         let own = repository(name);
-        // Under its other names it was here before, unless somebody is pulling it by them.
+        // Its other names were preloaded, unless they are being pulled.
         let is_new = |other: &String| {
             *other == own || records.pulling.iter().any(|pulling| repository(pulling) == *other)
         };

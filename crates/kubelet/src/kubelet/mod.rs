@@ -1,5 +1,5 @@
-//! Putting the kubelet together: what starts in which order, and what waits for what. The node registers at once; pods
-//! wait for the runtime's first answer.
+//! The assembly: starts the kubelet's parts in order. The node registers at once; pods wait for the runtime's first
+//! response.
 
 mod managers;
 
@@ -38,21 +38,21 @@ use crate::{devices, local_path, log_rotation, network, node_shutdown, pod_resou
 
 pub(crate) use self::managers::Kubelet;
 
-/// How soon a runtime that somebody else runs is asked again for its name.
+/// Backoff for querying the runtime's name.
 const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 
-/// Why the kubelet cannot run at all. What may get better by itself is waited for instead.
+/// A fatal error. Transient failures are retried instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A directory cannot be made, or the machine cannot be read.
+    /// A directory cannot be created, or host information cannot be read.
     #[error("failed to access {path}")]
     File {
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The system's error.
         source: std::io::Error,
     },
-    /// Our containerd has no place to be.
+    /// Skiff's own containerd cannot be set up.
     #[error(transparent)]
     Containerd(#[from] ContainerdError),
     /// The kubelet's server cannot be started.
@@ -60,10 +60,10 @@ pub enum Error {
     Server(#[from] ServerError),
 }
 
-/// Runs the kubelet until `context.shutdown`. Containers go on.
+/// Runs the kubelet until `context.shutdown`. Containers keep running.
 ///
 /// # Errors
-/// See [`Error`]; all of them are told at the start.
+/// See [`Error`]; all of them occur during startup.
 pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     config.resolve_data_dir().map_err(|source| Error::File { path: config.data_dir.clone(), source })?;
     let paths = config.paths();
@@ -95,7 +95,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
 }
 
-/// A server that listens already, and who may ask it.
+/// The server's listener and TLS acceptor, and the clients that are always authorized.
 type Bound =
     ((tokio::net::TcpListener, component::reload::Reloading<tokio_rustls::TlsAcceptor>), Vec<String>);
 
@@ -172,7 +172,7 @@ impl Kubelet {
         self.spawn(keeper.run());
         self.serve(bound, &informer, stats, beats);
         if let Some(mut imported) = imported {
-            // The sender lives in a task that ends only with us.
+            // The sender is dropped only at shutdown.
             if imported.wait_for(|done| *done).await.is_err() {
                 return Ok(());
             }
@@ -292,7 +292,7 @@ impl Kubelet {
         ));
     }
 
-    /// Begins to end pods in order when the machine shuts down, if it is to wait for that; says whether it does.
+    /// Starts graceful node shutdown if it is configured. Returns whether the machine is shutting down.
     fn follow_machine(&self) -> watch::Receiver<bool> {
         let (ending, ends) = watch::channel(false);
         if !self.config.shutdown.is_empty() {
@@ -333,8 +333,7 @@ impl Kubelet {
         self.spawn(server::serve(listener, acceptor, source));
     }
 
-    /// Container ids begin with it, so nothing can be said of pods before it is known. The runtime says, too, who makes
-    /// cgroups.
+    /// Waits for the runtime's name, which prefixes the container IDs in pod statuses. Also adopts its cgroup driver.
     async fn runtime_name(&self, mut health: watch::Receiver<RuntimeHealth>) -> String {
         let mut backoff = RETRY;
         loop {

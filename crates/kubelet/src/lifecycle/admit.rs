@@ -1,11 +1,11 @@
-//! What this node does not run, whoever placed it here: pods with settings of the kernel that could harm their neighbours.
+//! Rejects pods with forbidden sysctls. Pure.
 
 use k8s_openapi::api::core::v1::{Pod, Sysctl};
 
 use super::NodeFacts;
 use crate::pod::spec;
 
-/// Settings that every namespace has for itself, and that cost others nothing.
+/// Namespaced sysctls that cannot affect other pods.
 const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -21,12 +21,12 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// The reason of pods that were refused for such a setting.
+/// The status reason of a pod with a forbidden sysctl.
 pub(crate) const SYSCTL_FORBIDDEN: &str = "SysctlForbidden";
-/// What the messages of refused pods begin with.
+/// The prefix of a rejected pod's status message.
 pub(crate) const REJECTED: &str = "Pod was rejected: ";
 
-/// Why the pod is refused, if it is.
+/// Why the pod is rejected, if it is.
 pub(super) fn refusal(pod: &Pod, node: &NodeFacts) -> Option<String> {
     let context = spec(pod).security_context.as_ref()?;
     let found = context.sysctls.iter().flatten().find_map(|sysctl| forbidden(pod, node, sysctl))?;

@@ -1,5 +1,5 @@
-//! The delay between restarts of a container that keeps ending: doubling from ten seconds to five minutes, forgotten
-//! after it ran for twice the longest delay.
+//! CrashLoopBackOff: the restart delay doubles from ten seconds to five minutes, and resets after the container has run
+//! for twice the longest delay.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ pub const CRASH_BACKOFF_MAX: Duration = Duration::from_secs(300);
 pub struct Backoff(Option<(Duration, Timestamp)>);
 
 impl Backoff {
-    /// Until when something that ended at `finished` must wait.
+    /// The earliest restart of a container that exited at `finished`.
     #[must_use]
     pub fn until(&self, finished: Timestamp) -> Option<Timestamp> {
         let (delay, raised) = self.0?;
@@ -28,7 +28,7 @@ impl Backoff {
         self.0.map_or(Duration::ZERO, |(delay, _)| delay)
     }
 
-    /// What is remembered when it is started again at `now` after it ended at `finished`.
+    /// The backoff after a restart at `now` of a container that exited at `finished`.
     #[must_use]
     pub fn next(&self, finished: Timestamp, now: Timestamp) -> Self {
         let delay = match self.0 {

@@ -1,4 +1,4 @@
-//! What to do next about a pod. Level-triggered: the same inputs give the same actions, whatever happened before.
+//! Computes a pod's next actions. Level-triggered: the same inputs give the same actions, whatever happened before.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::pod::{
 };
 use crate::podspec::container_hash;
 
-/// A container gets at least this long to end, even when hooks used up the rest.
+/// The minimum grace period, even when hooks have used up the rest.
 const MIN_GRACE: Duration = Duration::from_secs(2);
 
-/// Decides. See the module's own words for what this depends on.
+/// Computes the actions to start now, and when to decide again.
 #[must_use]
 pub fn decide(inputs: &Inputs<'_>) -> Decision {
     let mut decision = Decision::default();
@@ -33,7 +33,7 @@ pub fn decide(inputs: &Inputs<'_>) -> Decision {
     decision
 }
 
-/// Whether the pod came to its own end.
+/// Whether the pod has reached a terminal phase by itself.
 fn is_over(inputs: &Inputs<'_>, decision: &mut Decision) -> bool {
     let refused = refusal(inputs.pod, inputs.node).is_some();
     if refused || is_terminal(inputs.pod) || matches!(phase_of(inputs), "Succeeded" | "Failed") {
@@ -84,13 +84,13 @@ fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
     }
 }
 
-/// Sandboxes that run, or that nobody took the network from yet.
+/// Sandboxes that are ready, or whose network is not torn down yet.
 fn unstopped(inputs: &Inputs<'_>) -> Vec<String> {
     let held = |sandbox: &&Sandbox| sandbox.ready || !inputs.memory.stopped.contains(&sandbox.id);
     inputs.runtime.sandboxes.iter().filter(held).map(|sandbox| sandbox.id.clone()).collect()
 }
 
-/// Regular containers end together; sidecars after them, in reverse order, one by one.
+/// Regular containers stop together; then sidecars, one at a time in reverse order.
 fn kill_all(inputs: &Inputs<'_>, decision: &mut Decision) {
     let living = living(inputs.runtime);
     let sidecars: Vec<_> =
@@ -111,7 +111,7 @@ fn kill_all(inputs: &Inputs<'_>, decision: &mut Decision) {
     }
 }
 
-/// Ends a container by `limit`; one that is being ended already, only if it may live shorter now.
+/// Stops a container by `limit`. One that is already stopping is affected only by an earlier limit.
 fn kill(
     inputs: &Inputs<'_>,
     container: &Container,
@@ -173,7 +173,7 @@ fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
     resize(inputs, decision);
 }
 
-/// Without a usable sandbox nothing of the pod can run: end what is left, then make a new one.
+/// Without a usable sandbox nothing can run: stop what is left, then create a new one.
 fn renew_sandbox(inputs: &Inputs<'_>, decision: &mut Decision) {
     if inputs.memory.in_flight.contains_key(&Op::Sandbox) {
         return;
@@ -213,7 +213,7 @@ fn would_start(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     // A pod that may not restart has one sandbox in its life.
     match inputs.runtime.newest(&container.name) {
         Some(newest) if newest.state == State::Exited => restarts(inputs.pod, container, newest.exit_code),
-        // One that was never started in a pod that may not restart: its time is over with the sandbox.
+        // A container that never started in a pod with `restartPolicy: Never` does not outlive the sandbox.
         None => Restart::of_pod(inputs.pod) != Restart::Never || inputs.runtime.containers.is_empty(),
         Some(_) => true,
     }
@@ -242,7 +242,7 @@ fn add_ephemeral(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision)
     }
 }
 
-/// Brings init containers forward. True when the regular ones may run.
+/// Advances the init containers. Returns whether the regular ones may run.
 fn initialise(inputs: &Inputs<'_>, active: &Sandbox, decision: &mut Decision) -> bool {
     let regular_began = spec(inputs.pod)
         .containers
@@ -280,7 +280,7 @@ fn has_started(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container
 
 type Restarts = fn(&Pod, &ContainerSpec, i32) -> bool;
 
-/// Starts a container that should run and does not; ends one that its probes gave up on.
+/// Starts a container that should be running, and stops one that has failed its probes.
 fn keep(
     inputs: &Inputs<'_>,
     active: &Sandbox,
@@ -297,7 +297,7 @@ fn keep(
     let ended_here = newest.filter(|found| found.state == State::Exited);
     match newest {
         Some(found) if found.state == State::Running => {
-            // A stray is dealt with elsewhere; its successor waits until it ended.
+            // `stop_strays` handles a container of an old sandbox; its successor waits until it has exited.
             if found.sandbox == active.id {
                 heed(inputs, container, found, decision);
             }
@@ -312,7 +312,7 @@ fn keep(
             }
         }
         Some(found) => {
-            // Made and never started: the kubelet or the runtime stopped in between.
+            // Created but never started: the kubelet or the runtime exited in between.
             let containers = vec![found.id.clone()];
             return propose(inputs, Action::Collect { containers, sandboxes: Vec::new() }, decision);
         }
@@ -377,7 +377,7 @@ fn known_restarts(pod: &Pod, name: &str) -> u32 {
     known.and_then(|status| u32::try_from(status.restart_count + 1).ok()).unwrap_or(0)
 }
 
-/// Ends a container that is to have another one in its place, or that its probes gave up on.
+/// Stops a container that must be replaced, or that has failed its probes.
 fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container, decision: &mut Decision) {
     let name = &container.name;
     let limit = inputs.now + grace_period(inputs.pod);

@@ -1,5 +1,5 @@
-//! What to do about a pod, and what to say about it: pure functions of its spec, what the runtime has, what the
-//! worker remembers, and the time. Nothing here waits, calls or reads a clock.
+//! A pod's next actions and its status, as pure functions of its spec, the runtime's state, the worker's state and the
+//! time.
 
 mod admit;
 mod backoff;
@@ -24,37 +24,37 @@ pub use decide::decide;
 pub(crate) use status::go_duration;
 pub use status::pod_status;
 
-/// A sandbox as the runtime has it.
+/// A pod sandbox in the runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
     /// The runtime's id.
     pub id: String,
     /// Whether its pause process runs.
     pub ready: bool,
-    /// How many there were before it.
+    /// The number of earlier sandboxes.
     pub attempt: u32,
-    /// When it was made.
+    /// The creation time.
     pub created_at: Timestamp,
-    /// Its addresses, the first one being the pod's.
+    /// Its IP addresses, the primary one first.
     pub ips: Vec<String>,
     /// The runtime reports that it is in the host's user namespace.
     pub host_users: bool,
 }
 
-/// Where a container is in its life.
+/// The CRI state of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// Made but not started.
+    /// Created but not started.
     Created,
-    /// Started and not ended.
+    /// Running.
     Running,
-    /// Ended.
+    /// Exited.
     Exited,
     /// The runtime lost it.
     Unknown,
 }
 
-/// A container as the runtime has it.
+/// A container in the runtime.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Container {
     /// The runtime's id.
@@ -63,29 +63,29 @@ pub struct Container {
     pub name: String,
     /// The sandbox that it belongs to.
     pub sandbox: String,
-    /// Where it is in its life.
+    /// Its state.
     pub state: State,
-    /// How many there were before it.
+    /// The number of earlier instances.
     pub restart_count: u32,
-    /// When it was made.
+    /// The creation time.
     pub created_at: Timestamp,
     /// When it was started.
     pub started_at: Option<Timestamp>,
-    /// When it ended.
+    /// When it exited.
     pub finished_at: Option<Timestamp>,
-    /// How it ended.
+    /// Its exit code.
     pub exit_code: i32,
-    /// The runtime's word for how it ended.
+    /// The runtime's reason for the exit.
     pub reason: String,
-    /// The termination message, else the runtime's words.
+    /// The termination message, or else the runtime's message.
     pub message: String,
     /// Image name.
     pub image: String,
     /// Image digest.
     pub image_id: String,
-    /// What its spec was, in short; empty when unknown.
+    /// The hash of its spec; empty if unknown.
     pub hash: String,
-    /// The resources that it was made with, when that is known.
+    /// The resources that it was created with, if known.
     pub resources: Option<ResourceRequirements>,
     /// Its log file.
     pub log_path: String,
@@ -95,7 +95,7 @@ pub struct Container {
     pub user: Option<cri::messages::LinuxContainerUser>,
 }
 
-/// What the runtime has of one pod; the newest first in both lists.
+/// The sandboxes and containers of one pod, each newest first.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RuntimePod {
     /// Sandboxes.
@@ -105,7 +105,7 @@ pub struct RuntimePod {
 }
 
 impl RuntimePod {
-    /// Puts both lists in order.
+    /// Sorts both lists, newest first.
     pub fn sort(&mut self) {
         self.sandboxes
             .sort_by(|a, b| (b.attempt, b.created_at, &b.id).cmp(&(a.attempt, a.created_at, &a.id)));
@@ -143,7 +143,7 @@ impl RuntimePod {
 pub struct Waiting {
     /// CamelCase, one of upstream's.
     pub reason: String,
-    /// For people.
+    /// A human-readable message.
     pub message: String,
 }
 
@@ -153,103 +153,103 @@ impl Waiting {
     }
 }
 
-/// What probes say about one container.
+/// The probe results of one container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResults {
-    /// The container that this is about; results of its predecessors do not count.
+    /// The container's ID. Results of earlier instances do not count.
     pub id: String,
     /// Its startup probe succeeded, or it has none.
     pub started: bool,
     /// Its readiness probe succeeds, or it has none.
     pub ready: bool,
-    /// A liveness or startup probe gave up on it, and which.
+    /// The liveness or startup probe that has failed.
     pub failed: Option<Probe>,
 }
 
 /// The kinds of probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Probe {
-    /// Restarts when it fails.
+    /// A failure restarts the container.
     Liveness,
-    /// Takes out of services while it fails.
+    /// A failure removes the pod from its Services.
     Readiness,
     /// Holds back the other two until it succeeds.
     Startup,
 }
 
-/// What a worker remembers about one container across decisions.
+/// The worker's state for one container.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ContainerRecord {
     /// Why the last attempt to start it failed.
     pub waiting: Option<Waiting>,
-    /// Not before this time is it tried again after such a failure.
+    /// The earliest retry after such a failure.
     pub retry_at: Option<Timestamp>,
-    /// Delay between restarts of one that ends.
+    /// Its restart backoff.
     pub crash: Backoff,
-    /// What probes say.
+    /// Its probe results.
     pub probed: Option<ProbeResults>,
-    /// What this container has since it was made.
+    /// A container ID, and the resources that it was resized to.
     pub has: Option<(String, ResourceRequirements)>,
-    /// This container was ended to have another one in its place, however it ended.
+    /// The ID of a container that was stopped to be replaced, regardless of its exit code.
     pub replaced: Option<String>,
 }
 
-/// How far a wish for other resources has come.
+/// The state of an in-place resize.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResizeState {
     /// It was not granted: `Deferred` or `Infeasible`, and why.
     pub pending: Option<Waiting>,
-    /// It was granted, and is being carried out.
+    /// It was granted and is being applied.
     pub begun: bool,
-    /// Why the last attempt to carry it out failed.
+    /// Why the last attempt to apply it failed.
     pub error: Option<String>,
 }
 
-/// Things that are under way, or were tried: at most one of each at a time.
+/// An asynchronous operation on a pod. At most one of each runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    /// Getting devices.
+    /// Allocating devices.
     Admit,
     /// Preparing volumes.
     Volumes,
-    /// Making or stopping a sandbox.
+    /// Creating or stopping a sandbox.
     Sandbox,
     /// Starting a container.
     Start(String),
-    /// Ending a container.
+    /// Stopping a container.
     Kill(String),
-    /// Giving containers that run what they were granted.
+    /// Resizing running containers.
     Resize,
-    /// Removing what is no longer needed.
+    /// Removing dead containers and sandboxes.
     Collect,
-    /// Giving volumes and cgroups back.
+    /// Releasing volumes and the cgroup.
     Teardown,
     /// Deleting the API object.
     Delete,
 }
 
-/// What a worker remembers about its pod across decisions.
+/// The state that a pod's worker keeps between decisions.
 #[derive(Debug, Clone, Default)]
 pub struct WorkerState {
     /// By container name.
     pub containers: BTreeMap<String, ContainerRecord>,
-    /// What is under way; for kills also until when the container may live.
+    /// Operations in progress; for kills, with their deadline.
     pub in_flight: BTreeMap<Op, Option<Timestamp>>,
-    /// What failed, and not before when it is tried again.
+    /// The earliest retry of each failed operation.
     pub retry_at: BTreeMap<Op, Timestamp>,
-    /// Sandboxes that were stopped: one that died by itself still holds its address and ports until then.
+    /// Sandboxes that were stopped. One that died by itself holds its IP address and ports until then.
     pub stopped: BTreeSet<String>,
-    /// It wants devices, and was not given them yet.
+    /// The pod requests devices that are not allocated yet.
     pub awaits_devices: bool,
-    /// The volumes are there.
+    /// The volumes are set up.
     pub volumes_ready: bool,
-    /// What the pod's group is limited to.
+    /// The limits of the pod's cgroup.
     pub limits: Option<Limits>,
-    /// How far a wish for other resources has come.
+    /// The state of an in-place resize.
     pub resizing: ResizeState,
-    /// When the pod began to end.
+    /// When the pod began terminating.
     pub ending_since: Option<Timestamp>,
-    /// Volumes and cgroups were given back.
+    /// Volumes and the cgroup were released.
     pub torn_down: bool,
     /// The API object is gone, or never was.
     pub deleted: bool,
@@ -258,20 +258,20 @@ pub struct WorkerState {
 }
 
 impl WorkerState {
-    /// What is remembered of a container.
+    /// The record of a container.
     #[must_use]
     pub fn container(&self, name: &str) -> ContainerRecord {
         self.containers.get(name).cloned().unwrap_or_default()
     }
 
-    /// Whether exactly this container was ended to have another one in its place.
+    /// Whether this container instance was stopped to be replaced.
     #[must_use]
     pub fn is_replaced(&self, container: &Container) -> bool {
         let memory = self.containers.get(&container.name);
         memory.and_then(|memory| memory.replaced.as_deref()) == Some(container.id.as_str())
     }
 
-    /// What probes say about exactly this container.
+    /// The probe results of this container instance.
     #[must_use]
     pub fn probed(&self, container: &Container) -> Option<&ProbeResults> {
         let probed = self.containers.get(&container.name)?.probed.as_ref()?;
@@ -286,24 +286,24 @@ pub struct Inputs<'a> {
     pub pod: &'a Pod,
     /// The API object vanished without a grace period.
     pub gone: bool,
-    /// What the runtime has.
+    /// The runtime's state.
     pub runtime: &'a RuntimePod,
-    /// What the worker remembers.
+    /// The worker's state.
     pub memory: &'a WorkerState,
-    /// What is the same for all pods of the node.
+    /// Facts about the node.
     pub node: &'a NodeFacts,
     /// The time.
     pub now: Timestamp,
 }
 
-/// What a pod's status says about its node.
+/// The node's properties that a pod's admission and status depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// The node's addresses, the first one being the main one.
+    /// The node's IP addresses, the primary one first.
     pub addresses: Vec<String>,
-    /// The runtime's name, which container ids begin with.
+    /// The runtime's name, which prefixes container IDs.
     pub runtime_name: String,
-    /// Kernel settings that pods may have although they may harm others; a `*` at the end stands for anything.
+    /// `allowedUnsafeSysctls`; a trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
     /// AppArmor is enabled.
     pub app_armor: bool,
@@ -311,16 +311,16 @@ pub struct NodeFacts {
     pub selinux: bool,
 }
 
-/// One thing to do.
+/// An action for the worker to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Get the devices that the pod asks for.
+    /// Allocate the devices that the pod requests.
     Admit,
-    /// Make the pod's volumes, directories and cgroup.
+    /// Create the pod's volumes, directories and cgroup.
     PrepareVolumes,
-    /// Make a sandbox.
+    /// Create a sandbox.
     CreateSandbox {
-        /// How many there were before it.
+        /// The number of earlier sandboxes.
         attempt: u32,
     },
     /// Stop these sandboxes and what runs in them.
@@ -332,34 +332,34 @@ pub enum Action {
     Start {
         /// Its name.
         name: String,
-        /// How many there were before it.
+        /// The number of earlier instances.
         restart_count: u32,
         /// The sandbox to start it in.
         sandbox: String,
-        /// What is to be remembered as its restart delay.
+        /// Its new restart backoff.
         crash: Backoff,
     },
-    /// End a container.
+    /// Stop a container.
     Kill {
         /// Its name.
         name: String,
         /// Its id.
         id: String,
-        /// Time for its hook and its own shutdown.
+        /// The grace period, including the preStop hook.
         grace: Duration,
         /// For the event.
         message: String,
-        /// Another one is to take its place, however it ends.
+        /// It is replaced regardless of its exit code.
         replace: bool,
     },
-    /// Give containers that run the resources that the pod was granted.
+    /// Apply the granted resources to running containers.
     Resize {
-        /// Ids of those that have others.
+        /// The containers whose resources differ.
         ids: Vec<String>,
-        /// What the pod's group is limited to.
+        /// The current limits of the pod's cgroup.
         before: Limits,
     },
-    /// Give up something under way.
+    /// Cancel an operation in progress.
     Cancel(Op),
     /// Remove dead containers and sandboxes.
     Collect {
@@ -372,12 +372,12 @@ pub enum Action {
     Teardown,
     /// Delete the API object.
     Delete,
-    /// Nothing is left to be done, ever.
+    /// The worker is done.
     Finish,
 }
 
 impl Action {
-    /// What it is counted as while under way; `None` when it is done at once.
+    /// The operation that it runs as; `None` if it completes immediately.
     #[must_use]
     pub fn op(&self) -> Option<Op> {
         Some(match self {
@@ -400,7 +400,7 @@ impl Action {
 pub struct Decision {
     /// In order, though none waits for another.
     pub actions: Vec<Action>,
-    /// The next time that matters.
+    /// When to decide again.
     pub wake: Option<Timestamp>,
 }
 
@@ -410,7 +410,7 @@ impl Decision {
     }
 }
 
-/// Names of the containers that the runtime still counts as living.
+/// The names of the running containers.
 fn living(runtime: &RuntimePod) -> BTreeSet<&str> {
     let living = runtime.containers.iter().filter(|container| container.state == State::Running);
     living.map(|container| container.name.as_str()).collect()

@@ -1,5 +1,5 @@
-//! Pods that are resized while they run: what their containers were granted, what they have, and what it takes from the one
-//! to the other. Whether there is room for a wish is not decided here.
+//! In-place pod resize: compares granted with actual resources, and computes the changes. Whether a resize fits is
+//! decided in `allocation`.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use super::{Action, Container, Decision, Inputs, Op, RuntimePod, State, WorkerSt
 use crate::pod::{init_containers, is_sidecar, spec};
 use crate::podspec::{pod_limits, quantity};
 
-/// What containers were granted, by name; what the pod has as a whole has no name.
+/// Granted resources by container name. Pod-level resources have the empty name.
 pub type Grants = BTreeMap<String, ResourceRequirements>;
 
 const WHOLE: &str = "";
 
-/// What the pod's spec asks for.
+/// The resources in the pod's spec.
 #[must_use]
 pub fn asked(pod: &Pod) -> Grants {
     let all = init_containers(pod).iter().chain(&spec(pod).containers);
@@ -27,7 +27,8 @@ pub fn asked(pod: &Pod) -> Grants {
     all.map(of).chain(whole).collect()
 }
 
-/// What an earlier kubelet granted: containers that are there were made with it, or got it since, as it said in their status.
+/// The grants of an earlier kubelet: what existing containers were created with, or resized to according to their
+/// status.
 #[must_use]
 pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &WorkerState) -> Grants {
     let mut grants = asked(pod);
@@ -43,7 +44,7 @@ pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &WorkerState) -> 
     grants
 }
 
-/// The pod with what it was granted in place of what it asks for.
+/// The pod with its granted resources in place of those in its spec.
 #[must_use]
 pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
     let mut pod = pod.clone();
@@ -59,7 +60,7 @@ pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
     pod
 }
 
-/// Whether two lists of grants come to the same, however they are written.
+/// Whether two sets of grants are equal by value.
 #[must_use]
 pub fn is_same(one: &Grants, other: &Grants) -> bool {
     one.len() == other.len()
@@ -69,7 +70,7 @@ pub fn is_same(one: &Grants, other: &Grants) -> bool {
             .all(|((name, one), (same, other))| name == same && compute(one) == compute(other))
 }
 
-/// What this container has, as far as anybody knows.
+/// The container's actual resources, if known.
 pub(super) fn has<'a>(memory: &'a WorkerState, found: &'a Container) -> Option<&'a ResourceRequirements> {
     let since = memory.containers.get(&found.name).and_then(|memory| memory.has.as_ref());
     let since = since.filter(|(id, _)| *id == found.id).map(|(_, resources)| resources);
@@ -79,8 +80,8 @@ pub(super) fn has<'a>(memory: &'a WorkerState, found: &'a Container) -> Option<&
 /// Requests and limits of one resource.
 type Amounts = [Option<Quantity>; 2];
 
-/// Of CPU, and of memory. Nothing else can change. A missing request is the limit: earlier releases ran static pods without
-/// that default.
+/// CPU and memory, the only resizable resources. A missing request is the limit: earlier releases ran static pods
+/// without that default.
 fn compute(resources: &ResourceRequirements) -> [Amounts; 2] {
     ["cpu", "memory"].map(|name| {
         let limit = quantity(resources.limits.as_ref(), name);
@@ -88,16 +89,16 @@ fn compute(resources: &ResourceRequirements) -> [Amounts; 2] {
     })
 }
 
-/// How a container comes from what it has to what it was granted.
+/// How a resize is applied to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    /// While it runs.
+    /// In place.
     Update,
-    /// By another one in its place, as its policy wants it.
+    /// By a restart, as its `resizePolicy` requires.
     Replace,
 }
 
-/// What is to be done about a running container's resources, if anything.
+/// The change that a running container needs, if any.
 pub(super) fn change(memory: &WorkerState, container: &ContainerSpec, found: &Container) -> Option<Change> {
     let now = compute(has(memory, found)?);
     let then = compute(container.resources.as_ref().unwrap_or(&ResourceRequirements::default()));
@@ -116,7 +117,7 @@ pub(super) fn change(memory: &WorkerState, container: &ContainerSpec, found: &Co
     }
 }
 
-/// Running containers that are there to stay, and what is to be done about their resources.
+/// The changes that running regular containers and sidecars need.
 fn changes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Container, Change)> {
     let (runtime, memory) = (inputs.runtime, inputs.memory);
     let sidecars = init_containers(inputs.pod).iter().filter(|container| is_sidecar(container));
@@ -126,7 +127,7 @@ fn changes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Container, Chan
     })
 }
 
-/// Whether some container does not have yet what it was granted.
+/// Whether any container does not have its granted resources yet.
 #[must_use]
 pub fn is_under_way(inputs: &Inputs<'_>) -> bool {
     inputs.memory.in_flight.contains_key(&Op::Resize)
@@ -134,7 +135,7 @@ pub fn is_under_way(inputs: &Inputs<'_>) -> bool {
         || changes(inputs).next().is_some()
 }
 
-/// Brings what runs to what was granted. Those that are to be replaced go first: what they leave may be needed.
+/// Proposes the actions of a resize. Restarts come first, because they may free resources.
 pub(super) fn resize(inputs: &Inputs<'_>, decision: &mut Decision) {
     let mut ids = Vec::new();
     for (found, change) in changes(inputs) {
@@ -154,10 +155,10 @@ pub(super) fn resize(inputs: &Inputs<'_>, decision: &mut Decision) {
     }
 }
 
-/// The limits of a pod's group while its containers change one by one: what allows both the old and the new.
+/// The limits of the pod's cgroup during a resize: wide enough for both the old and the new.
 #[must_use]
 pub fn meanwhile(before: &Limits, after: &Limits) -> Limits {
-    // Without a limit there is nothing to be wider than.
+    // No limit on either side means no limit.
     let wider = |one: Option<i64>, other: Option<i64>| one.zip(other).map(|(one, other)| one.max(other));
     Limits {
         cpu_shares: before.cpu_shares.max(after.cpu_shares),
@@ -184,7 +185,7 @@ struct Entry<'a> {
     resources: ResourceRequirements,
 }
 
-/// The words of an event about a resize: what happened, and everything that the pod asks for.
+/// The message of a resize event: what happened, and the pod's requested resources.
 #[must_use]
 pub fn event<'a>(pod: &'a Pod, what: &str, error: &'a str) -> String {
     let entries = |containers: &'a [ContainerSpec]| -> Vec<Entry<'a>> {

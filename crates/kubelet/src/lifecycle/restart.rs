@@ -27,7 +27,7 @@ impl Restart {
     }
 }
 
-/// Whether a container that ended with `exit_code` is to be started again.
+/// Whether a container that exited with `exit_code` is restarted.
 pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     for rule in container.restart_policy_rules.iter().flatten() {
         let Some(codes) = &rule.exit_codes else { continue };
@@ -44,13 +44,13 @@ pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool
     }
 }
 
-/// Whether a container that its probes gave up on has another one take its place.
+/// Whether a container that failed its probes is restarted.
 pub(super) fn replaces_failed(pod: &Pod, container: &Container) -> bool {
     let own = Restart::parse(container.restart_policy.as_deref());
     own.unwrap_or_else(|| Restart::of_pod(pod)) != Restart::Never
 }
 
-/// Whether an init container that ended with `exit_code` is to be started again: once it succeeded it never is.
+/// Whether an init container that exited with `exit_code` is restarted. Only a sidecar is after it succeeded.
 pub(super) fn init_restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     is_sidecar(container) || (exit_code != 0 && restarts(pod, container, exit_code))
 }

@@ -1,4 +1,4 @@
-//! What a pod's status says: phase, conditions and container statuses, in upstream's words.
+//! Computes a pod's status: phase, conditions and container statuses, with upstream's reasons and messages.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::pod::{
 /// Bytes for the termination messages of all of a pod's containers.
 const MAX_MESSAGES_BYTES: usize = 12 << 10;
 
-/// When the pod's own deadline passes.
+/// When `activeDeadlineSeconds` expires.
 pub(super) fn deadline(inputs: &Inputs<'_>) -> Option<Timestamp> {
     Some(start_time(inputs) + clamped_seconds(spec(inputs.pod).active_deadline_seconds?))
 }
@@ -41,7 +41,7 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         && !inputs.runtime.has_running_containers()
         && inputs.runtime.containers.is_empty()
     {
-        // Nothing is known that could improve on what was said when it ended.
+        // The status written at termination is the best that is known.
         return PodStatus { observed_generation: inputs.pod.metadata.generation, ..old };
     }
     let statuses = container_statuses(inputs);
@@ -99,7 +99,7 @@ fn whole_second(time: Timestamp) -> Timestamp {
     Timestamp::from_second(time.as_second()).unwrap_or(time)
 }
 
-/// An ended pod keeps the address that it had; a living one says only what is true now.
+/// A terminated pod keeps its last IP addresses; a running one reports only the current ones.
 fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     if is_host_network(inputs.pod) {
         return inputs.node.addresses.clone();
@@ -164,8 +164,8 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
     } else {
         kind == Kind::Init && newest.state == State::Exited && newest.exit_code == 0
     };
-    let clamped_seconds = kind != Kind::Ephemeral;
-    let granted = container.resources.as_ref().filter(|_| clamped_seconds);
+    let lasting = kind != Kind::Ephemeral;
+    let granted = container.resources.as_ref().filter(|_| lasting);
     ContainerStatus {
         name: container.name.clone(),
         image: newest.image.clone(),
@@ -176,8 +176,8 @@ fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) 
         started: (kind != Kind::Ephemeral).then_some(started),
         state: Some(state),
         last_state: Some(last_state),
-        // Saying what containers have is what tells the API that they can be resized here.
-        resources: clamped_seconds.then(|| resources(inputs, container, newest)),
+        // Reporting resources tells the API server that this node supports in-place resize.
+        resources: lasting.then(|| resources(inputs, container, newest)),
         allocated_resources: granted.and_then(|resources| resources.requests.clone()),
         volume_mounts: volume_mounts(container, newest),
         stop_signal: crate::podspec::stop_signal::name(container).map(str::to_owned),
@@ -209,7 +209,7 @@ fn user(found: &cri::messages::LinuxContainerUser) -> ContainerUser {
     ContainerUser { linux: Some(LinuxContainerUser { uid: found.uid, gid: found.gid, supplemental_groups }) }
 }
 
-/// What a running container has, and what one that does not run would get.
+/// The actual resources of a running container, or those that it would start with.
 fn resources(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container) -> ResourceRequirements {
     let has = has(inputs.memory, found).filter(|_| found.state == State::Running);
     has.or(container.resources.as_ref()).cloned().unwrap_or_default()
@@ -247,7 +247,8 @@ fn absent(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> Contain
     }
 }
 
-/// A container of an ended pod whose turn never came, since an init container before it did not finish: it is not lost.
+/// Whether a container of a terminated pod never started because an earlier init container did not complete. It is not
+/// lost.
 fn never_began(inputs: &Inputs<'_>, container: &ContainerSpec) -> bool {
     let conditions = inputs.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let mut initialized = conditions.filter(|condition| condition.type_ == "Initialized");
@@ -263,7 +264,7 @@ fn old_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
     lists.into_iter().flatten().flatten().find(|status| status.name == name)
 }
 
-/// An ended container that is to be started again waits for that.
+/// The waiting state of an exited container that will be restarted.
 fn waiting(
     inputs: &Inputs<'_>,
     container: &ContainerSpec,
@@ -284,7 +285,7 @@ fn waiting(
     let memory = inputs.memory.container(&container.name);
     let crash = crash_backoff(inputs, container, Some(newest));
     let until = newest.finished_at.and_then(|finished| crash.until(finished));
-    // While it is being started it is still held back for all that anybody can see.
+    // While it is being started, it is still reported as backing off.
     let starting = inputs.memory.in_flight.contains_key(&Op::Start(container.name.clone()));
     if until.is_some_and(|until| until > inputs.now || starting) {
         let message = format!(
@@ -370,7 +371,7 @@ pub(crate) fn go_duration(duration: Duration) -> String {
 
 // ---- phase --------------------------------------------------------------------------------------------------------
 
-/// The phase that the present inputs amount to.
+/// The pod's phase.
 pub(super) fn phase_of(inputs: &Inputs<'_>) -> &'static str {
     phase(inputs, &container_statuses(inputs))
 }
@@ -408,7 +409,7 @@ fn phase(inputs: &Inputs<'_>, statuses: &Statuses) -> &'static str {
         (0, 1.., _) => "Running",
         (0, 0, 1..) if ending && !sidecars_run => finished(stopped == succeeded),
         (0, 0, 1..) if ending || restartable => "Running",
-        // Sidecars are ended first; what they do does not change how the pod did.
+        // Sidecars are stopped first; their exit codes do not affect the phase.
         (0, 0, 1..) => finished(stopped == succeeded),
         _ => "Pending",
     }
@@ -422,7 +423,7 @@ fn is_running(status: &ContainerStatus) -> bool {
     status.state.as_ref().is_some_and(|state| state.running.is_some())
 }
 
-/// Pending while init containers are not through, Failed when one of them ends the pod.
+/// Pending until the init containers complete; Failed if one fails and is not restarted.
 fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
     let began = statuses.regular.iter().any(|status| status.container_id.is_some());
     for (container, status) in init_containers(pod).iter().zip(&statuses.init) {
@@ -448,7 +449,7 @@ fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
 
 // ---- conditions ---------------------------------------------------------------------------------------------------
 
-/// The conditions that are the kubelet's; everybody else's are kept.
+/// The conditions that the kubelet owns. All others are preserved.
 const KUBELET_CONDITIONS: [&str; 7] = [
     "PodReadyToStartContainers",
     "Initialized",
@@ -514,7 +515,7 @@ fn condition(inputs: &Inputs<'_>, verdict: Verdict<'_>, old: &[PodCondition]) ->
     }
 }
 
-/// Two conditions that are there only while they hold.
+/// `PodResizePending` and `PodResizeInProgress`, which are present only while true.
 fn resizing(resizing: &ResizeState) -> impl Iterator<Item = Verdict<'_>> {
     let says =
         |kind, reason, message: &str| Verdict { kind, holds: true, reason, message: message.to_owned() };

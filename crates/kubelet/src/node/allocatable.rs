@@ -1,4 +1,4 @@
-//! What is reserved is kept from pods: all of them together cannot use more than the rest of the machine.
+//! Enforces Node Allocatable: limits the `kubepods` cgroup to what is not reserved.
 
 use component::events::EventType;
 use host::cgroup::{Groups, Limits};
@@ -7,7 +7,7 @@ use host::system::Machine;
 use crate::config::{Config, Reserved};
 use crate::events::EventRecorder;
 
-/// Sets the limits of the pods' cgroup. A node on which pods use more already goes on without, and says so.
+/// Sets the limits of the pods' cgroup. If pods already use more, it records an event and the node runs without them.
 pub(crate) async fn enforce(
     config: &Config,
     machine: &Machine,

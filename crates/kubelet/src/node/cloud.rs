@@ -1,5 +1,4 @@
-//! What a node says of itself while a cloud is to say the rest: the taint that keeps pods away until then, the address that the
-//! kubelet was told to use, and the node's addresses, which the kubelet leaves alone once there are any. Pure.
+//! The node's taints, annotations and addresses with an external cloud provider. Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,9 +7,9 @@ use k8s_openapi::api::core::v1::{NodeAddress, NodeStatus, Taint};
 
 use crate::config::Config;
 
-/// Keeps pods away until the cloud has said what the node is.
+/// Keeps pods off the node until the cloud controller manager has initialized it.
 const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
-/// The address that the kubelet was told to use, which the cloud must know too.
+/// Passes `--node-ip` to the cloud controller manager.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 
 /// The taints that the node registers with.
@@ -33,8 +32,8 @@ pub(super) fn annotations(config: &Config) -> Option<BTreeMap<String, String>> {
     Some([(PROVIDED_IP_ANNOTATION.to_owned(), address.to_string())].into())
 }
 
-/// The addresses to write; `None` if they are the cloud's to say. Before it did, those that the kubelet was told, since
-/// whoever told it knows that the cloud will say the same.
+/// The addresses to write; `None` once a cloud provider's node has some. Until then only `--node-ip` is reported, which
+/// the provider is expected to confirm.
 pub(super) fn addresses(config: &Config, own: &[IpAddr], old: &NodeStatus) -> Option<Vec<NodeAddress>> {
     if config.external_cloud && old.addresses.as_ref().is_some_and(|addresses| !addresses.is_empty()) {
         return None;

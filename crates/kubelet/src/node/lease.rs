@@ -1,4 +1,4 @@
-//! The node's Lease: the sign of life that the control plane goes by. It is written by itself, whatever else is going on.
+//! Renews the node's Lease, its heartbeat, independently of status updates.
 
 use std::time::Duration;
 
@@ -14,14 +14,14 @@ use tokio::time::Instant;
 use crate::api::REQUEST_TIMEOUT;
 
 const NAMESPACE: &str = "kube-node-lease";
-/// After this time without a renewal the node counts as gone.
+/// `leaseDurationSeconds`
 const LEASE_SECONDS: i32 = 40;
-/// Between renewals.
+/// How often the Lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
-/// Between attempts after a failed one: the first pause, doubled up to the last.
+/// Backoff after a failed renewal.
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
-/// Renews for ever.
+/// Renews until it is dropped.
 pub(super) async fn renew(context: Context, node: String, uid: String) {
     let mut backoff = RETRY;
     loop {

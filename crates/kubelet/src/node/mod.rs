@@ -1,5 +1,5 @@
-//! This node's object in the API: registered at start, its status kept true, its Lease renewed. What the status says is
-//! a pure function (`status`); when it is written is decided here.
+//! The node status manager: registers the Node, keeps its status current and renews its Lease. `status` computes the
+//! status; this module decides when to write it.
 
 mod allocatable;
 mod cloud;
@@ -34,36 +34,36 @@ use crate::runtime::Runtime;
 pub(crate) use allocatable::enforce;
 pub(crate) use status::resources;
 
-/// Between looks at the machine, and the longest time that a change of it goes unreported.
+/// How often the status is recomputed.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Between looks while the runtime is up and its network is not: its configuration may be read at any moment.
+/// The shorter interval while the runtime is up but its network is not ready yet.
 const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 /// An unchanged status is written again after this time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);
-/// Between attempts to register: the first pause, doubled up to the last.
+/// Backoff for registration.
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a status is made from, found out anew each time.
+/// The inputs of the node status, collected for each update.
 pub(crate) struct Facts {
     pub machine: Machine,
     pub disk: Disk,
-    /// What the node is short of.
+    /// The pressure conditions.
     pub pressure: Conditions,
     /// The machine is shutting down.
     pub ending: bool,
-    /// What the runtime says of itself, or why it says nothing.
+    /// The runtime's version and status, or why they are unavailable.
     pub runtime: Result<(VersionResponse, StatusResponse), String>,
-    /// What plugins offer.
+    /// The resources of device plugins.
     pub devices: Amounts,
-    /// Images; the last known ones while the runtime is away.
+    /// Images; the last known ones while the runtime is down.
     pub images: Vec<Image>,
-    /// Volumes of drivers that pods have; what was said holds when that is not known.
+    /// The CSI volumes in use. If unknown, the reported list is kept.
     pub volumes: Option<Vec<String>>,
 }
 
-/// Keeps the node's object.
+/// Registers the Node and updates its status.
 pub(crate) struct NodeStatusManager {
     pub context: Context,
     pub config: Config,
@@ -74,19 +74,19 @@ pub(crate) struct NodeStatusManager {
     pub pressure: watch::Receiver<Conditions>,
     pub ending: watch::Receiver<bool>,
     pub devices: watch::Receiver<Amounts>,
-    /// Whenever pods have other volumes of drivers.
+    /// Notified when the CSI volumes in use change.
     pub volumes: watch::Receiver<()>,
-    /// The range of pods that this node has, once it has one.
+    /// The node's pod CIDR, once it has one.
     pub pod_cidr: watch::Sender<Option<String>>,
-    /// What the API shows of this node: others write there too, of a node that they have not heard for a while.
+    /// Watches this Node. The node lifecycle controller also writes its status after missed heartbeats.
     pub own: Informer<Node>,
-    /// When the machine was last looked at: the sign that the kubelet is alive.
+    /// The time of the last status computation, for `/healthz`.
     pub beat: watch::Sender<tokio::time::Instant>,
-    /// Our own writes. An older view says nothing.
+    /// Our own writes, so that an older cached copy is ignored.
     pub written: Freshness<()>,
 }
 
-/// Follows this node's object.
+/// Watches this Node.
 pub(crate) fn informer(context: &Context, name: &str) -> Informer<Node> {
     let selection = Selection { fields: Some(format!("metadata.name={name}")), labels: None };
     let api = Api::all(context.client.clone());
@@ -145,7 +145,7 @@ impl NodeStatusManager {
                 // The senders are our own.
                 _ = range.changed() => {}
                 _ = shown.changed() => {}
-                // Where nobody follows the machine's shutdown there is no sender.
+                // Without graceful node shutdown there is no sender.
                 Ok(()) = self.ending.changed() => {}
                 changed = self.devices.changed() => if changed.is_err() {
                     return;
@@ -161,7 +161,7 @@ impl NodeStatusManager {
         }
     }
 
-    /// Wakes whenever the API shows another status.
+    /// Notifies whenever the Node's status changes in the API.
     fn shown(&self) -> watch::Receiver<()> {
         let (sender, shown) = watch::channel(());
         self.own.on_change(move |change: Change<'_, Node>| {
@@ -222,7 +222,7 @@ impl NodeStatusManager {
         Ok((version, status))
     }
 
-    /// Makes the node's object, or takes over the one that is there.
+    /// Creates the Node, or adopts the existing one.
     async fn register(&self, images: &mut Vec<Image>) -> Node {
         let mut backoff = RETRY;
         loop {
@@ -284,7 +284,7 @@ impl NodeStatusManager {
         }
     }
 
-    /// Events of what changed between two statuses.
+    /// Records an event for each condition that changed.
     fn record_transitions(&self, before: &Node, now: &Node) {
         let name = &self.config.node_name;
         let status = |node: &Node| node.status.clone().unwrap_or_default();

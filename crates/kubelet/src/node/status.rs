@@ -1,4 +1,4 @@
-//! What a node's status says. Pure: the machine's facts are passed in.
+//! Computes the node status. Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,12 +21,12 @@ use crate::config::Config;
 use crate::config::eviction::{Condition, Signal};
 use crate::podspec::NodeResources;
 
-/// Images that a status lists; the largest ones.
+/// The number of images in the status; the largest are listed.
 const MAX_IMAGES: usize = 50;
-/// Names of one image that are listed.
+/// The number of names listed per image.
 const MAX_IMAGE_NAMES: usize = 5;
 
-/// What pods may use of the machine: what is left when system and kubelet have theirs, and the node is not short yet.
+/// Allocatable resources: capacity less reservations and hard eviction thresholds.
 pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> NodeResources {
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let (reserved, pressure) = (&config.reserved, &config.pressure);
@@ -124,7 +124,7 @@ fn runtime_features(status: &StatusResponse) -> (Option<Vec<NodeRuntimeHandler>>
     ((!handlers.is_empty()).then_some(handlers), features)
 }
 
-/// Volumes of drivers. Others may know of more.
+/// `volumesInUse`. Entries of other volume plugins are preserved.
 fn volumes(facts: &Facts, old: &NodeStatus) -> Option<Vec<String>> {
     let Some(ours) = &facts.volumes else { return old.volumes_in_use.clone() };
     let old = old.volumes_in_use.as_ref();
@@ -242,7 +242,7 @@ fn ready(facts: &Facts) -> Verdict {
     }
 }
 
-/// What the runtime says is wrong with it.
+/// Why the runtime is not ready, from its conditions.
 fn trouble(status: &RuntimeStatus) -> Option<String> {
     let failed = |kind: &str| {
         let found = status.conditions.iter().find(|condition| condition.r#type == kind);
@@ -280,7 +280,7 @@ pub(super) fn is_ready(status: &NodeStatus) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// Reasons of the events that say which of the kubelet's conditions began or ended between two states of a node.
+/// The event reasons for the conditions that changed between two statuses.
 pub(super) fn transitions(before: &NodeStatus, after: &NodeStatus) -> Vec<String> {
     let holds = |status: &NodeStatus, kind: &str| {
         let mut conditions = status.conditions.iter().flatten();
@@ -295,7 +295,7 @@ pub(super) fn transitions(before: &NodeStatus, after: &NodeStatus) -> Vec<String
     reasons.map(|reason| format!("Node{reason}")).collect()
 }
 
-/// Whether the API does not show the wanted status; heartbeats do not count.
+/// Whether the stored status differs from the wanted one, ignoring heartbeat times.
 pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
     let Some(shown) = shown else { return true };
     let settled =
@@ -305,7 +305,7 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
         all.find(|condition| condition.type_ == wanted.type_).map(settled) != Some(settled(wanted))
     });
     let rest = |status: &NodeStatus| {
-        // Others may say that the node has more than we know of.
+        // Other writers may add resources that the kubelet does not know.
         let amounts = |list: &Option<Amounts>, ours: &Option<Amounts>| {
             let ours = ours.iter().flat_map(BTreeMap::keys);
             ours.map(|name| list.as_ref().and_then(|list| list.get(name)).cloned()).collect::<Vec<_>>()
@@ -318,7 +318,7 @@ pub(super) fn differs(shown: Option<&NodeStatus>, wanted: &NodeStatus) -> bool {
         let endpoint = status.daemon_endpoints.as_ref().and_then(|all| all.kubelet_endpoint.as_ref());
         // The default handler's empty name may be stored as no name.
         let handlers = status.runtime_handlers.clone().into_iter().flatten();
-        // None that are wanted are the cloud's to say.
+        // Without wanted addresses, the cloud provider sets them.
         let addresses = wanted.addresses.as_ref().and(status.addresses.clone()).unwrap_or_default();
         (
             amounts(&status.capacity, &wanted.capacity),

@@ -1,6 +1,6 @@
-//! One pod's worker: it looks at the runtime, asks `lifecycle` what to do, does it, and reports. It wakes when the pod or
-//! what it mentions changes, the runtime has news, a probe does, something that it began ends, or a deadline passes.
-//! It decides nothing itself, and knows no other pod.
+//! Pod workers. A worker observes the runtime, lets `lifecycle` decide, starts the actions and reports the status. It
+//! wakes when its pod or a referenced object changes, on PLEG and probe events, when an operation completes, and at
+//! deadlines. It knows no other pod; `sync_loop` starts and stops workers.
 
 mod operations;
 mod resize;
@@ -40,7 +40,7 @@ use crate::worker_registry::{Eviction, PodUpdate, Signal, Signals, WorkerHandle}
 
 pub(crate) use self::sync_loop::{SyncLoop, informer};
 
-/// How long after a failed look at the runtime it is looked at again, unless news come before.
+/// The delay before a failed observation of the runtime is retried, unless an event comes first.
 const OBSERVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The managers that pod workers drive. Nothing outside this module reads it.
@@ -64,18 +64,18 @@ pub(crate) struct WorkerDeps {
 /// Drives one pod from admission to deletion.
 struct PodWorker {
     deps: Arc<WorkerDeps>,
-    /// The newest of what the API showed and what it answered to our own writes.
+    /// The newest pod from the informer or from the responses to our own writes.
     pod: Arc<Pod>,
-    /// The same with the resources that the node grants.
+    /// `pod` with its granted resources.
     granted: Arc<Pod>,
-    /// These resources; unknown until the runtime was seen.
+    /// The granted resources; `None` until the runtime was observed.
     grants: Option<Grants>,
-    /// What the API showed last, for telling news from it.
+    /// The last pod from the informer, for detecting updates.
     viewed: Arc<Pod>,
     gone: bool,
     memory: WorkerState,
     runtime: Option<Arc<RuntimePod>>,
-    /// The runtime may have changed since it was looked at.
+    /// The runtime may have changed since it was observed.
     stale: bool,
     observe_at: Option<Timestamp>,
     refresh_at: Option<Timestamp>,
@@ -85,17 +85,17 @@ struct PodWorker {
     ops: Operations,
     probing: PodProbers,
     report: PodStatusWriter,
-    /// Containers whose back-off was told.
+    /// Containers whose BackOff event was recorded.
     announced: BTreeSet<String>,
     eviction: watch::Receiver<Option<Eviction>>,
-    /// Why the pod cannot begin.
+    /// The pod's rejection, if any.
     refused: Option<Eviction>,
-    /// Raised when devices may be ill; only for pods that have some.
+    /// Notified when device health may have changed; only for pods that request devices.
     device_updates: Option<watch::Receiver<()>>,
 }
 
 impl PodWorker {
-    /// A worker for the pod of a view, and the handle to steer it by.
+    /// A worker for a pod, and its handle.
     fn new(deps: Arc<WorkerDeps>, view: PodUpdate) -> (Self, WorkerHandle) {
         let signals = Arc::<Signals>::default();
         let (view_sender, view_receiver) = watch::channel(view.clone());
@@ -135,7 +135,7 @@ impl PodWorker {
         (worker, WorkerHandle { view: view_sender, signals, observed: observed_receiver, eviction: evict })
     }
 
-    /// Works until nothing is left of the pod. Dropping the future touches no container.
+    /// Runs until the pod is cleaned up. Dropping the future touches no container.
     async fn run(mut self) {
         loop {
             self.drain_updates();
@@ -177,7 +177,7 @@ impl PodWorker {
         }
     }
 
-    /// One decision, carried out as far as it goes without waiting.
+    /// Decides once, and starts the actions.
     fn step(&mut self) -> Step {
         let Some(runtime) = self.runtime.clone() else { return Step::Wait(None) };
         let now = self.now();
@@ -235,7 +235,7 @@ impl PodWorker {
         Inputs { pod, gone: self.gone, runtime, memory: &self.memory, node: &node.facts, now }
     }
 
-    /// Tells of a container that has to wait before it is started again, once each time.
+    /// Records one BackOff event per container instance in CrashLoopBackOff.
     fn report_crash_loops(&mut self, status: &k8s_openapi::api::core::v1::PodStatus) {
         let init = status.init_container_statuses.iter().flatten();
         let mut held = BTreeSet::new();
@@ -255,7 +255,7 @@ impl PodWorker {
         self.announced = held;
     }
 
-    /// Returns false when the kubelet itself ends.
+    /// Returns false when the kubelet shuts down.
     async fn wait(&mut self, wake: Option<Timestamp>) -> bool {
         let now = self.now();
         let left = wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO));
@@ -281,7 +281,7 @@ impl PodWorker {
         true
     }
 
-    /// Takes in what happened since the last decision.
+    /// Applies the updates and signals since the last decision.
     fn drain_updates(&mut self) {
         let view = self.view.borrow_and_update().clone();
         if !Arc::ptr_eq(&view.pod, &self.viewed) {
@@ -309,7 +309,7 @@ impl PodWorker {
         self.probing.apply_results(&mut self.memory, &self.pod);
     }
 
-    /// Takes a newer state of the pod's object.
+    /// Adopts a version of the pod, unless it is older than the current one.
     fn update_pod(&mut self, pod: Arc<Pod>) {
         if uid(&pod) != uid(&self.pod) || version(&pod) < version(&self.pod) {
             return;
@@ -327,12 +327,12 @@ impl PodWorker {
         self.deps.objects.follow(uid(&self.pod), &self.pod);
     }
 
-    /// What failed may be tried again at once: what it failed for may be different now.
+    /// Allows immediate retries, because the cause of the failures may have changed.
     fn reset_backoff(&mut self) {
         self.ops.reset_failures();
         self.memory.retry_at.clear();
         for memory in self.memory.containers.values_mut() {
-            // How often an image is asked for is the images' own business.
+            // The image manager has its own pull backoff.
             memory.retry_at = None;
         }
     }
@@ -348,7 +348,7 @@ impl PodWorker {
         }
     }
 
-    /// The last traces: directories, and what was followed for this pod only.
+    /// Removes the pod's directories, and what managers keep for it.
     fn clean_up(&self) {
         let uid = uid(&self.pod);
         self.deps.objects.forget(uid);
@@ -360,7 +360,7 @@ impl PodWorker {
     }
 }
 
-/// Waits for news; for ever, where there are none.
+/// Waits for a notification; forever if there is no receiver.
 async fn raised(news: &mut Option<watch::Receiver<()>>) {
     let Some(news) = news else { return std::future::pending().await };
     if news.changed().await.is_err() {
@@ -373,7 +373,7 @@ enum Step {
     Wait(Option<Timestamp>),
 }
 
-/// The resourceVersion as a number; another server's that is none counts as newest, and a pod that no server has as oldest.
+/// The resourceVersion as a number. A non-numeric one counts as newest, and a missing one as oldest.
 fn version(pod: &Pod) -> u64 {
     let version = pod.metadata.resource_version.as_deref();
     version.map_or(0, |version| version.parse().unwrap_or(u64::MAX))

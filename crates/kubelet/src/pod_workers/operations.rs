@@ -1,4 +1,4 @@
-//! Beginning what was decided, and taking in how it ended. Each op is a task of its own; at most one of a kind runs.
+//! Starts a worker's actions and handles their results. Each operation is a task, and at most one of a kind runs.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -19,23 +19,23 @@ use crate::podspec::pod_limits;
 use crate::runtime_manager::{Kill, Resize, Start, StartGuard};
 use crate::worker_registry::{Eviction, Signal};
 
-/// The first delay after something failed, doubled with each failure.
+/// The delay after an operation's first failure; it doubles with each further one.
 const RETRY_INITIAL: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// How soon a container is tried again that could not be configured or made.
+/// The delay before a container that could not be configured or created is tried again.
 const START_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a pull that just failed shows as such before it shows as held back.
+/// How long a failed pull shows as `ErrImagePull` before `ImagePullBackOff`.
 const ERR_IMAGE_PULL_DURATION: Duration = Duration::from_secs(3);
 
-/// How something ended.
+/// The result of an operation.
 pub(super) enum Outcome {
-    /// Why the pod cannot have its devices, if so.
+    /// The result of device allocation.
     Admitted(Result<(), String>),
     /// The node does not admit the pod: a reason and a message.
     Rejected(&'static str, &'static str),
     Volumes(Result<Option<Timestamp>, String>),
     Started(Backoff, Result<(), Waiting>),
-    /// What containers have now, and the pod's group.
+    /// The new resources of the containers, and the limits of the pod's cgroup.
     Resized(Result<(ResizedContainers, Limits), String>),
     Stopped(Vec<String>, Result<(), String>),
     /// The pod's ResourceClaims could not be prepared, so no sandbox was created.
@@ -43,12 +43,12 @@ pub(super) enum Outcome {
     Plain(Result<(), String>),
 }
 
-/// Resources by names and ids of containers.
+/// The name, ID and new resources of each resized container.
 type ResizedContainers = Vec<(String, String, ResourceRequirements)>;
 
 pub(super) type Done = Result<(Id, Outcome), JoinError>;
 
-/// What is under way.
+/// The operations in progress, and their failure counts.
 #[derive(Default)]
 pub(super) struct Operations {
     tasks: JoinSet<Outcome>,
@@ -59,7 +59,7 @@ pub(super) struct Operations {
 }
 
 impl Operations {
-    /// The next op to end; never, while there is none.
+    /// Waits for an operation to complete; forever if there is none.
     pub async fn next(&mut self) -> Done {
         match self.tasks.join_next_with_id().await {
             Some(done) => done,
@@ -79,14 +79,14 @@ impl Operations {
         }
     }
 
-    /// Which op a task was, unless it was given up.
+    /// The operation of a finished task, unless it was cancelled.
     fn ended(&mut self, id: Id) -> Option<Op> {
         let op = self.running.iter().find(|(_, handle)| handle.id() == id).map(|(op, _)| op.clone())?;
         self.running.remove(&op);
         Some(op)
     }
 
-    /// What failed so far does not count any more.
+    /// Resets the backoff of all operations.
     pub fn reset_failures(&mut self) {
         self.failures.clear();
     }
@@ -118,7 +118,7 @@ fn start_of(
 }
 
 impl PodWorker {
-    /// Begins one action. False when nothing is left to be done, ever.
+    /// Starts one action. Returns false when the worker is done.
     pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) -> bool {
         let (deps, pod) = (self.deps.clone(), self.granted.clone());
         tracing::debug!(pod = crate::pod::full_name(&pod), ?action, "starting pod operation");
@@ -168,7 +168,7 @@ impl PodWorker {
                 self.plain(op.clone(), async move { deps.setup.teardown(uid(&pod)).await });
             }
             Action::Delete => {
-                // The last word about the pod is said before it goes.
+                // The final status is written before the pod is deleted.
                 let last = self.report.pending(&pod);
                 self.plain(op.clone(), async move { deps.status.delete(&pod, last).await });
             }
@@ -211,7 +211,7 @@ impl PodWorker {
     fn prepare(&mut self, ips: Vec<String>) {
         let (deps, pod) = (self.deps.clone(), self.granted.clone());
         self.refresh_at = None;
-        // Containers that run are brought to other limits in an order of their own.
+        // Only a resize changes the limits of a running pod, in the right order.
         let limits = *self.memory.limits.get_or_insert_with(|| pod_limits(&pod));
         self.ops.start(
             Op::Volumes,
@@ -219,7 +219,7 @@ impl PodWorker {
         );
     }
 
-    /// Brings volumes up to date when that is due; says when it will be.
+    /// Refreshes volumes if that is due; otherwise returns when it will be.
     pub(super) fn refresh(&mut self, runtime: &Arc<RuntimePod>, now: Timestamp) -> Option<Timestamp> {
         let due = self.refresh_at?;
         if !self.memory.volumes_ready || self.memory.in_flight.contains_key(&Op::Volumes) {
@@ -235,7 +235,7 @@ impl PodWorker {
         None
     }
 
-    /// Takes in how an op ended.
+    /// Handles the result of an operation.
     pub(super) fn complete(&mut self, done: Done) {
         let (id, outcome) = match done {
             Ok((id, outcome)) => (id, outcome),
@@ -368,10 +368,10 @@ impl PodWorker {
     }
 }
 
-/// The reason of pods whose devices cannot be had.
+/// The status reason of a pod whose devices cannot be allocated.
 const UNEXPECTED_ADMISSION_ERROR: &str = "UnexpectedAdmissionError";
 impl PodWorker {
-    /// The pod has its devices, or never will: then it is over before it began.
+    /// Handles the result of device allocation. A failure rejects the pod.
     fn admitted(&mut self, result: Result<(), String>) {
         self.memory.awaits_devices = false;
         let Err(detail) = result else { return };

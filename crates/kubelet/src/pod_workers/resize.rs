@@ -1,5 +1,5 @@
-//! A pod whose resources change while it runs: asking the node's ledger for them, and telling how far it has come. What the
-//! rest of the worker sees is the pod as it was granted.
+//! A worker's part of in-place resize: requests the allocation and records the events. The rest of the worker sees the
+//! pod with its granted resources.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use crate::lifecycle::resize::{Grants, as_granted, asked, event, granted_before,
 use crate::lifecycle::{ResizeState, RuntimePod, Waiting, WorkerState};
 use crate::pod::{spec, uid};
 
-/// What the node's ledger keeps of a pod.
+/// The requests that are allocated to a pod.
 pub(super) fn amount(pod: &Pod) -> Resources {
     spec_requests(spec(pod))
 }
 
-/// What containers have by their status, which an earlier kubelet wrote.
+/// Restores the actual resources of containers from the status that an earlier kubelet wrote.
 pub(super) fn remember(memory: &mut WorkerState, status: Option<&PodStatus>) {
     let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
     for known in lists.into_iter().flatten().flatten().flatten() {
@@ -30,7 +30,7 @@ pub(super) fn remember(memory: &mut WorkerState, status: Option<&PodStatus>) {
 }
 
 impl PodWorker {
-    /// Sees to it that `self.granted` is the pod as it may be now.
+    /// Requests a pending resize, and updates `self.granted`.
     pub(super) fn grant(&mut self, runtime: &RuntimePod, ending: bool) {
         let wanted = asked(&self.pod);
         let mut grants = match self.grants.take() {
@@ -67,7 +67,7 @@ impl PodWorker {
                 self.memory.resizing = ResizeState { begun: true, ..ResizeState::default() };
                 // Downward API volumes show requests and limits.
                 self.refresh_at = Some(self.now());
-                // What failed before may do now.
+                // Retry a failed resize at once.
                 self.memory.retry_at.remove(&crate::lifecycle::Op::Resize);
                 let note = event(&self.pod, "started", "");
                 return self.deps.events.pod_event(&self.pod, EventType::Normal, "ResizeStarted", note);
@@ -85,7 +85,7 @@ impl PodWorker {
         }
     }
 
-    /// Everything that runs has what it was granted.
+    /// Completes a resize.
     pub(super) fn resized(&mut self) {
         if std::mem::take(&mut self.memory.resizing.begun) {
             self.memory.resizing.error = None;
@@ -94,7 +94,7 @@ impl PodWorker {
         }
     }
 
-    /// Something does not get what it was granted; it is tried again.
+    /// Records a failed resize, which will be retried.
     pub(super) fn not_resized(&mut self, error: &str) {
         if self.memory.resizing.error.as_deref() != Some(error) {
             let note = event(&self.granted, "error", error);

@@ -1,5 +1,5 @@
-//! The pods of this node: a worker for each that the API has, the end of those that it no longer has, and the tidying of
-//! what an earlier kubelet left. Nothing is ended for being unknown before the API told all that it knows.
+//! The sync loop: admits this node's pods and starts a worker for each, and cleans up the orphans of an earlier
+//! kubelet. Nothing counts as an orphan before the pod informer has synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,10 +28,10 @@ use crate::worker_registry::{Eviction, PodUpdate, WorkerRegistry};
 
 const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
 const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
-/// Between attempts to tidy up.
+/// Backoff for cleaning up orphans.
 const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
 
-/// What the API said since it was last taken in.
+/// The pod updates that the loop has not handled yet, by UID.
 #[derive(Clone, Default)]
 struct Inbox(Arc<(Mutex<BTreeMap<String, PodUpdate>>, Notify)>);
 
@@ -59,7 +59,7 @@ impl Inbox {
     }
 }
 
-/// Follows the pods of a node.
+/// Watches the pods that are bound to a node.
 pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
     let selection = Selection { fields: Some(format!("spec.nodeName={node}")), labels: None };
     Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
@@ -119,7 +119,7 @@ impl SyncLoop {
         }
     }
 
-    /// Keeps pods until shutdown; they go on without us.
+    /// Runs until shutdown, which leaves pods running.
     pub async fn run(mut self) {
         let shutdown = self.shutdown.clone();
         let mut backoff = CLEANUP_RETRY;
@@ -154,7 +154,8 @@ impl SyncLoop {
                 facts = self.admission.rechecked() => recheck = facts,
                 () = &mut synced, if !has_synced => {
                     has_synced = true;
-                    // What the API told is in the inbox at the latest now, and its pods hold what they have.
+                    // The initial list is in the inbox by now. Its pods' allocations must be recorded before any
+                    // resize.
                     for (_, view) in self.inbox.take() {
                         self.take(view);
                     }
@@ -170,7 +171,7 @@ impl SyncLoop {
         }
     }
 
-    /// Brings static pods to their manifests, and what the API shows of them to the pods.
+    /// Reconciles static pods with their manifests, and mirror pods with static pods.
     fn follow_manifests(&mut self, wanted: &DesiredPods, has_synced: bool) {
         let shown = has_synced.then(|| {
             let all = self.informer.list().into_iter().map(|pod| (ObjectKey::of(pod.as_ref()), pod));
@@ -203,7 +204,7 @@ impl SyncLoop {
 
     fn take(&mut self, view: PodUpdate) {
         if is_mirror(&view.pod) {
-            // What becomes of a mirror ends no pod, and nobody starts one by making a mirror.
+            // Creating or deleting a mirror pod never starts or stops a pod.
             let own = self.static_by_name.get(&ObjectKey::of(view.pod.as_ref()));
             let is_own = own.is_some_and(|own| uid(own) == uid(&view.pod));
             if let Some(handle) = self.workers.lock().get(uid(&view.pod)).filter(|_| is_own && !view.gone) {
@@ -263,7 +264,8 @@ impl SyncLoop {
             self.workers.lock().get(uid(pod)).is_some_and(|handle| handle.eviction.borrow().is_none())
         });
         let admitted = pods.into_iter().filter_map(|pod| {
-            // Until a worker has seen the runtime, the ledger has the spec's requests even if a resize to them is infeasible.
+            // Until a worker has seen the runtime, the allocation is the spec's requests even if a resize to them is
+            // infeasible.
             let (mut requests, reported) =
                 (self.deps.allocations.granted(uid(&pod))?, pod_rules::resources::requests(&pod));
             requests.milli_cpu = requests.milli_cpu.min(reported.milli_cpu);
@@ -323,7 +325,7 @@ impl SyncLoop {
         let key = ObjectKey::of(view.pod.as_ref());
         let own = self.static_by_name.get(&key).filter(|own| crate::pod::uid(own) == uid).cloned();
         if let Err(error) = ended {
-            // It ended by a bug of ours; the pod must not suffer for it.
+            // A bug in the worker must not affect the pod.
             tracing::error!(uid, %error, "pod worker crashed; restarting it");
             let pod = own.unwrap_or(view.pod);
             self.start(PodUpdate { pod, gone: view.gone }, handle.eviction.borrow().clone());
@@ -332,10 +334,10 @@ impl SyncLoop {
         }
     }
 
-    /// Ends what the API does not know, and removes what nobody needs. The API has told all that it knows by now.
+    /// Terminates the pods that the API server does not have, and removes their files. The informer must have synced.
     async fn clean_up_orphans(&mut self) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let unreadable = self.informer.unreadable();
-        // Of static pods the manifests say which there are, and they have workers.
+        // Mirror pods do not count: static pods are known by their workers.
         let pods = self.informer.list();
         let pods = pods.iter().filter(|pod| !is_mirror(pod));
         let mut known: BTreeSet<String> = pods.map(|pod| uid(pod).to_owned()).collect();
@@ -365,7 +367,7 @@ impl SyncLoop {
     }
 }
 
-/// The pod that these labels are of, if the API does not know it.
+/// The orphaned pod with these labels, unless its UID is known.
 fn note_orphan<'a>(
     orphans: &'a mut BTreeMap<String, Pod>,
     known: &BTreeSet<String>,
@@ -384,7 +386,7 @@ fn note_orphan<'a>(
     }))
 }
 
-/// As much of a container's spec as its end needs.
+/// Reconstructs as much of a container's spec as stopping it needs.
 fn note_container(pod: &mut Pod, labels: &cri::messages::StringMap, annotations: &cri::messages::StringMap) {
     let Some(name) = labels.get(CONTAINER_NAME) else { return };
     let spec = pod.spec.get_or_insert_default();

@@ -1,5 +1,5 @@
-//! What the runtime is asked for when a container is made. Labels and annotations carry upstream's names, so that
-//! other tools understand them and a restarted kubelet finds everything again.
+//! A container's CRI configuration. Labels and annotations have upstream's names, so that other tools and a restarted
+//! kubelet can read them.
 
 use cri::messages::{
     ContainerConfig, ContainerMetadata, ImageSpec, KeyValue, LinuxContainerConfig, Mount, NamespaceMode,
@@ -11,10 +11,10 @@ use super::{ClusterFacts, NodeResources, container_hash, container_resources, ex
 use crate::pod::{name, namespace, spec, uid};
 use crate::podspec::stop_signal;
 
-/// The resources that a container was made with, for a later kubelet.
+/// Records the resources that a container was created with, for a later kubelet.
 pub const RESOURCES: &str = "skiff.dev/resources";
 
-/// What was found out for one container before it is made.
+/// The resolved inputs of a container's configuration.
 #[derive(Debug, Clone)]
 pub struct ContainerParts<'a> {
     /// Its environment.
@@ -23,9 +23,9 @@ pub struct ContainerParts<'a> {
     pub mounts: Vec<Mount>,
     /// The image as the runtime knows it.
     pub image_ref: String,
-    /// How many there were before it.
+    /// The number of earlier instances.
     pub restart_count: u32,
-    /// The runtime's id of the container whose processes it sees, when it is there to look into one.
+    /// The ID of an ephemeral container's target, whose PID namespace it joins.
     pub target: Option<String>,
 }
 
@@ -48,7 +48,7 @@ pub fn container_config(
     if let Some(profile) = local {
         profile.localhost_ref = format!("{}/{}", cluster.seccomp_root, profile.localhost_ref);
     }
-    // Where the pod shares its processes anyhow, the container sees them all.
+    // With a shared process namespace the target makes no difference.
     let options = context.namespace_options.as_mut();
     if let Some((options, target)) =
         options.filter(|found| found.pid() == NamespaceMode::Container).zip(parts.target)
@@ -97,7 +97,7 @@ pub fn labels(pod: &Pod, container: &Container) -> StringMap {
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
 }
 
-/// The annotations of a container: enough to end it properly when nothing else is known of its pod.
+/// The annotations of a container: enough to stop it properly when its pod is no longer known.
 #[must_use]
 pub fn annotations(pod: &Pod, container: &Container, restart_count: u32) -> StringMap {
     let grace = spec(pod).termination_grace_period_seconds;

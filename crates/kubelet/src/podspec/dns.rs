@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::ClusterFacts;
 use crate::pod::{namespace, spec};
 
-/// What the node's own resolv.conf says.
+/// The contents of the node's resolv.conf.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolver {
     /// Name servers.
@@ -67,7 +67,7 @@ pub fn sandbox_dns(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsCon
                 Some(value) => format!("{name}:{value}"),
                 None => name.to_owned(),
             };
-            // The pod's own value takes the place of another one under the same name.
+            // The pod's option replaces one of the same name.
             config.options.retain(|known| known.split(':').next() != Some(name));
             config.options.push(text);
         }

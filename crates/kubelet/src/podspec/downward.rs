@@ -1,4 +1,4 @@
-//! What a pod may learn about itself: `fieldRef` and `resourceFieldRef`.
+//! The downward API: `fieldRef` and `resourceFieldRef`.
 
 use std::fmt::Write;
 
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector};
 use super::{ConfigError, NodeResources, quantity};
 use crate::pod::{all_containers, name, namespace, spec, uid};
 
-/// The pod and what is known of its place.
+/// The inputs of the downward API.
 #[derive(Debug, Clone, Copy)]
 pub struct Downward<'a> {
     /// The pod.
@@ -17,14 +17,14 @@ pub struct Downward<'a> {
     pub pod_ips: &'a [String],
     /// Its node's addresses.
     pub host_ips: &'a [String],
-    /// What its node has.
+    /// Its node's allocatable resources.
     pub node: &'a NodeResources,
 }
 
 /// The value of a `fieldRef`.
 ///
 /// # Errors
-/// The path names nothing that is offered.
+/// The field path is not supported.
 pub fn field(source: &Downward<'_>, path: &str) -> Result<String, ConfigError> {
     let pod = source.pod;
     let first = |list: &[String]| list.first().cloned().unwrap_or_default();
@@ -84,7 +84,7 @@ fn go_quote(text: &str) -> String {
     quoted
 }
 
-/// The value of a `resourceFieldRef`; `own` is the container that asks when it names none.
+/// The value of a `resourceFieldRef`; `own` is the default container.
 ///
 /// # Errors
 /// The container or the resource does not exist.
@@ -116,7 +116,7 @@ pub fn resource_field(
     Ok(((found.nanos() + divisor - 1) / divisor).to_string())
 }
 
-/// Without a limit of its own a container has what the node has.
+/// A missing limit defaults to the node's allocatable amount.
 fn node_has(node: &NodeResources, resource: &str) -> Option<Quantity> {
     let millis = match resource {
         "cpu" => node.cpu_millis,

@@ -14,18 +14,18 @@ use crate::pod::{namespace, spec};
 /// The contents of env files, by volume name and path.
 pub type EnvFiles = BTreeMap<(String, String), String>;
 
-/// What variables are made from.
+/// The sources of environment variables.
 #[derive(Debug, Clone, Copy)]
 pub struct EnvSources<'a> {
-    /// The pod and its place.
+    /// The inputs of the downward API.
     pub downward: Downward<'a>,
-    /// The config maps that it mentions and that exist.
+    /// The referenced ConfigMaps that exist.
     pub config_maps: &'a BTreeMap<String, Arc<ConfigMap>>,
-    /// The secrets that it mentions and that exist.
+    /// The referenced Secrets that exist.
     pub secrets: &'a BTreeMap<String, Arc<Secret>>,
     /// Services of its namespace, and `default/kubernetes`.
     pub services: &'a [Arc<Service>],
-    /// The env files that it mentions and that exist.
+    /// The referenced env files that exist.
     pub files: &'a EnvFiles,
 }
 
@@ -58,7 +58,7 @@ pub fn environment(
     Ok(ordered)
 }
 
-/// The last one of a name counts, at the place of the first.
+/// The last value of a name wins, at the position of the first.
 fn set(ordered: &mut Vec<(String, String)>, name: String, value: String) {
     match ordered.iter_mut().find(|(known, _)| *known == name) {
         Some((_, old)) => *old = value,
@@ -171,7 +171,7 @@ fn from_source(
     Ok(found)
 }
 
-/// `NAME_SERVICE_HOST` and its kin.
+/// The Service variables, such as `NAME_SERVICE_HOST`.
 #[must_use]
 pub fn service_variables(sources: &EnvSources<'_>) -> BTreeMap<String, String> {
     let pod = sources.downward.pod;

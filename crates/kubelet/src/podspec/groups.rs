@@ -1,4 +1,4 @@
-//! Where the cgroups of pods are, which depends on who makes them.
+//! The names of pod cgroups, which depend on the cgroup driver.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,24 +8,24 @@ use k8s_openapi::api::core::v1::Pod;
 use super::qos_class;
 use crate::pod::uid;
 
-/// The cgroups of this node's pods. Clones are one: what the runtime says holds for all.
+/// Names the cgroups of pods. Clones share the driver that the runtime reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodGroups {
     root: String,
     told: Driver,
-    /// What the runtime says; it must be asked for containers in groups that it can make.
+    /// The runtime's cgroup driver, which must be matched.
     said: Arc<OnceLock<Driver>>,
 }
 
 impl PodGroups {
-    /// Those in the cgroup `kubepods` below `root`, which `told` makes unless the runtime says otherwise.
+    /// For `kubepods` below `root`. `told` is the driver unless the runtime reports another.
     #[must_use]
     pub fn new(root: &str, told: Driver) -> Self {
         let root = format!("{}/kubepods", root.trim_end_matches('/'));
         Self { root, told, said: Arc::default() }
     }
 
-    /// Takes the runtime's word. Once it was taken, it holds for as long as this process runs.
+    /// Adopts the runtime's cgroup driver. Only the first call has an effect.
     pub(crate) fn follow_runtime(&self, said: Driver) {
         let driver = *self.said.get_or_init(|| said);
         if driver != self.told {
@@ -36,19 +36,19 @@ impl PodGroups {
         }
     }
 
-    /// Who makes them.
+    /// The cgroup driver.
     #[must_use]
     pub fn driver(&self) -> Driver {
         self.said.get().copied().unwrap_or(self.told)
     }
 
-    /// The one that all are in.
+    /// The parent cgroup of all pods.
     #[must_use]
     pub fn all(&self) -> String {
         self.driver().place(&self.root)
     }
 
-    /// A pod's.
+    /// A pod's cgroup.
     #[must_use]
     pub fn of(&self, pod: &Pod) -> String {
         let class = match qos_class(pod) {
@@ -59,7 +59,7 @@ impl PodGroups {
         self.in_class(class, uid(pod))
     }
 
-    /// Wherever a pod's may be of which only the uid is known.
+    /// The pod's cgroup under each QoS class.
     pub(crate) fn possible(&self, uid: &str) -> [String; 3] {
         ["", "/burstable", "/besteffort"].map(|class| self.in_class(class, uid))
     }

@@ -1,5 +1,5 @@
-//! From a pod's spec to what the runtime is asked for. Pure: whatever else is needed (config maps, the sandbox's
-//! address, the node's resolver) is passed in.
+//! Translates a pod's spec into CRI configuration. Pure: ConfigMaps, IP addresses and the node's resolver are passed
+//! in.
 
 mod container;
 mod dns;
@@ -37,7 +37,7 @@ pub use sandbox::{hostname, sandbox_config};
 pub(crate) use security::{app_armor_profile, selinux_options};
 pub use security::{runs_as_root, security_context};
 
-/// Something that the spec asks for and that cannot be had. Becomes `CreateContainerConfigError` and is retried.
+/// A part of the spec that cannot be satisfied. Becomes `CreateContainerConfigError` and is retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ConfigError(pub String);
@@ -48,16 +48,16 @@ impl ConfigError {
     }
 }
 
-/// What the kubelet is told once and for all.
+/// The kubelet settings that apply to all pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterFacts {
-    /// The domain of services.
+    /// The cluster domain.
     pub domain: String,
     /// The cluster's DNS servers.
     pub dns_servers: Vec<String>,
     /// The pods' cgroups.
     pub groups: PodGroups,
-    /// The folder of the node's own seccomp profiles.
+    /// The directory of Localhost seccomp profiles.
     pub seccomp_root: String,
     /// Whether containers get cgroup version 2 settings.
     pub cgroup_v2: bool,
@@ -69,15 +69,15 @@ impl ClusterFacts {
     }
 }
 
-/// Short for the parts of a container whose change restarts it.
+/// A hash of the fields whose change restarts a container.
 #[must_use]
 pub fn container_hash(container: &Container) -> String {
     let image = container.image.as_deref().unwrap_or_default();
     format!("{:08x}", crc32fast::hash(format!("{}\n{image}", container.name).as_bytes()))
 }
 
-/// The name of the folder for a pod's logs, from which collectors of logs learn whose they are. Upstream cannot run a pod whose
-/// names are too long for a file system; its folder has the end of its name missing here.
+/// The name of a pod's log directory, which log collectors parse. Upstream cannot run a pod for which it exceeds the
+/// file name limit; here the pod's name is truncated.
 pub(crate) fn log_directory_name(pod: &Pod) -> String {
     const MAX_FILE_NAME: usize = 255;
     let (namespace, uid) = (namespace(pod), uid(pod));

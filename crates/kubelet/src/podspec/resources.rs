@@ -13,17 +13,17 @@ use crate::pod::{all_containers, spec};
 const CFS_PERIOD: u64 = 100_000;
 const MIN_CFS_QUOTA: i64 = 1000;
 const MIN_CPU_SHARES: i64 = 2;
-/// From this priority on a pod is the node's own (`system-cluster-critical`).
+/// The priority of `system-cluster-critical`.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// What the node has, for scores and `resourceFieldRef` without limits.
+/// The node's resources, for OOM scores and for `resourceFieldRef` without limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeResources {
-    /// Thousandths of CPUs that pods may use.
+    /// Allocatable millicores.
     pub cpu_millis: i64,
     /// CPU limits are not enforced (`cpuCFSQuota: false`).
     pub cpu_quota_disabled: bool,
-    /// Bytes of memory that pods may use.
+    /// Allocatable bytes of memory.
     pub memory: i64,
     /// Bytes of memory in the machine.
     pub memory_capacity: i64,
@@ -31,12 +31,12 @@ pub struct NodeResources {
     pub ephemeral_storage: i64,
 }
 
-/// Which processes the kernel takes together when memory runs out.
+/// What the OOM killer kills.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OomScope {
-    /// The one that it picked (cgroup version 1 knows no other way).
+    /// One process; cgroup v1 has no other way.
     Process,
-    /// All of the container.
+    /// All processes of the container.
     Container,
 }
 
@@ -64,9 +64,8 @@ pub fn qos_class(pod: &Pod) -> &'static str {
     pod_rules::qos::class(pod).name()
 }
 
-/// The limits of the pod's cgroup: what the pod is limited to as a whole, else what its containers may have together at any
-/// time, where each of them has a limit; and what the runtime itself takes for the pod. Init containers run one after
-/// another, sidecars beside everything after them.
+/// The limits of the pod's cgroup: the pod-level limits, or else the peak sum of its containers' limits if all have
+/// one, plus the overhead. Init containers run one at a time, and sidecars alongside everything after them.
 #[must_use]
 pub fn pod_limits(pod: &Pod) -> Limits {
     let whole = spec(pod).resources.as_ref();
@@ -97,7 +96,7 @@ pub fn pod_limits(pod: &Pod) -> Limits {
     }
 }
 
-/// What all containers together may have of a resource that some of them have a limit for.
+/// The pod's total limit of a resource that at least one container has a limit for.
 #[must_use]
 pub fn total_limit(pod: &Pod, name: &str) -> Option<i64> {
     let found = most_at_once(pod, |container| limit(container, name).map_or(0, Quantity::units));
@@ -154,7 +153,7 @@ fn quota(millis: i64) -> i64 {
     (millis * 100).max(MIN_CFS_QUOTA)
 }
 
-/// The less of the machine's memory a burstable container asked for, the sooner it goes.
+/// The smaller a Burstable container's memory request, the higher its OOM score.
 fn oom_score(pod: &Pod, container: &Container, node: &NodeResources) -> i64 {
     if spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY {
         return -997;

@@ -1,4 +1,4 @@
-//! What the runtime is asked for when a pod's sandbox is made.
+//! A sandbox's CRI configuration.
 
 use cri::messages::{
     Int64Value, LinuxPodSandboxConfig, LinuxSandboxSecurityContext, PodSandboxConfig, PodSandboxMetadata,
@@ -24,7 +24,7 @@ pub fn hostname(pod: &Pod) -> String {
     cut.trim_end_matches(['-', '.']).to_owned()
 }
 
-/// What the kernel calls the pod: with its domain if so wanted, where it has one.
+/// The kernel's host name: the FQDN with `setHostnameAsFQDN`, if the pod has one.
 fn kernel_hostname(pod: &Pod, cluster: &ClusterFacts) -> String {
     let host = hostname(pod);
     let subdomain = spec(pod).subdomain.as_deref().filter(|subdomain| !subdomain.is_empty());
@@ -69,7 +69,7 @@ pub fn sandbox_config(
 
 fn linux(pod: &Pod, cluster: &ClusterFacts) -> LinuxPodSandboxConfig {
     let context = spec(pod).security_context.clone().unwrap_or_default();
-    // The runtime lets no container have more than what its sandbox is said to have, those that come later included.
+    // A privileged container needs a privileged sandbox. That includes ephemeral containers.
     let later = ephemeral_containers(pod).iter().map(|added| &added.security_context);
     let mut contexts =
         all_containers(pod).map(|container| &container.security_context).chain(later).flatten();

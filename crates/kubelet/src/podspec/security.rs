@@ -36,7 +36,7 @@ fn pod_context(pod: &Pod) -> PodSecurityContext {
     spec(pod).security_context.clone().unwrap_or_default()
 }
 
-/// Which namespaces are shared with what.
+/// The pod's namespace modes.
 #[must_use]
 pub(super) fn namespaces(pod: &Pod) -> NamespaceOption {
     let found = spec(pod);
@@ -58,7 +58,7 @@ pub(super) fn namespaces(pod: &Pod) -> NamespaceOption {
     }
 }
 
-/// The groups of every container of the pod, the one of its volumes included.
+/// The supplemental groups of all containers, including `fsGroup`.
 #[must_use]
 pub(super) fn supplemental_groups(pod: &Pod) -> Vec<i64> {
     let context = pod_context(pod);
@@ -67,10 +67,10 @@ pub(super) fn supplemental_groups(pod: &Pod) -> Vec<i64> {
     groups
 }
 
-/// Whether the container would run as root. `image_user` is what the image says: a number, a name, or nothing.
+/// Enforces `runAsNonRoot`. `image_user` is the image's user: a number, a name, or empty.
 ///
 /// # Errors
-/// It must not run as root, and it would, or that cannot be known.
+/// The container would run as root, or that cannot be ruled out.
 pub fn runs_as_root(
     pod: &Pod,
     container: &Container,
@@ -179,7 +179,7 @@ pub(crate) fn app_armor_profile(pod: &Pod, container: &Container) -> Option<Secu
     own.or_else(annotated).or_else(|| pod_context(pod).app_armor_profile).as_ref().map(app_armor)
 }
 
-/// Unset is for the runtime to say.
+/// If unset, the runtime's default applies.
 fn app_armor(profile: &AppArmorProfile) -> SecurityProfile {
     let kind = match profile.type_.as_str() {
         "Localhost" => ProfileType::Localhost,

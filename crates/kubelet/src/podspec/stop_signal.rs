@@ -46,7 +46,7 @@ pub(crate) fn of(container: &Container) -> Option<StopSignal> {
     parse(name(container)?)
 }
 
-/// Refuses a name that is no Linux signal.
+/// Rejects a name that is not a Linux signal.
 pub(crate) fn validate(container: &Container) -> Result<(), ConfigError> {
     match name(container) {
         Some(name) if parse(name).is_none() => Err(ConfigError::new(format!("unknown stopSignal {name:?}"))),

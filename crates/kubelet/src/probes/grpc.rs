@@ -12,14 +12,14 @@ use tokio::net::TcpStream;
 use super::{Outcome, join, words};
 
 const METHOD: &str = "/grpc.health.v1.Health/Check";
-/// The answer has a few bytes.
+/// The response has only a few bytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 10;
 /// gRPC's code for a method that a server does not have.
 const UNIMPLEMENTED: &str = "12";
 /// A service's state, by its number on the wire.
 const SERVING_STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
 
-/// Asks once whether a service is well; an empty name asks about the server as a whole.
+/// Checks a service once. An empty name checks the whole server.
 pub(super) async fn grpc(host: &str, port: u16, service: &str, limit: Duration) -> Outcome {
     let address = join(host, port);
     let asking = async {
@@ -97,7 +97,7 @@ fn request(service: &str) -> Bytes {
     frame.freeze()
 }
 
-/// From `HealthCheckResponse { status }`, in which the first state is not written.
+/// Decodes `HealthCheckResponse { status }`, which omits a status of zero.
 fn state(frame: &[u8]) -> Option<&'static str> {
     match frame.get(5..)? {
         [] => Some(SERVING_STATUSES[0]),

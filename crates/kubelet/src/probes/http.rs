@@ -1,5 +1,5 @@
-//! HTTP requests to containers, for probes and hooks. Certificates are not checked, as upstream does not: the address
-//! is the pod's own, and what answers there is what the probe asks about. Redirects are followed on the same host only.
+//! HTTP requests for probes and hooks. As upstream, certificates are not verified: the address is the pod's own.
+//! Redirects are followed on the same host only.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -210,7 +210,7 @@ async fn exchange(
         let status = response.status().as_u16();
         let location = response.headers().get(http::header::LOCATION).filter(|value| !value.is_empty());
         let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        // A container that is cut off while answering may not log that kindly; too long a body is cut off.
+        // Read the body, up to the limit: closing early makes some servers log errors.
         let (mut frames, mut body) = (response.into_body(), Vec::new());
         while body.len() < MAX_BODY_BYTES {
             match frames.frame().await {
@@ -229,7 +229,7 @@ async fn exchange(
     tokio::select! {
         result = &mut answer => result,
         result = connection => match result {
-            // The answer may still be buffered when the connection is through.
+            // The response may still be buffered when the connection closes.
             Ok(()) => answer.await,
             Err(error) => Err(error.to_string()),
         },

@@ -1,4 +1,4 @@
-//! The probers of one pod's containers: started with a container, gone with it, and what they found.
+//! The probe manager: starts and stops the probers of a pod's containers, and passes their results to its worker.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,10 +17,10 @@ use crate::pod::{is_sidecar, spec};
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, Signals};
 
-/// Which prober: the container's name and id, and the kind.
+/// A prober's container name, probe type and container ID.
 type Key = (String, Probe, String);
 
-/// What a prober has to tell; an untold older message is replaced.
+/// A prober's unread results. Newer ones replace older ones.
 #[derive(Default)]
 struct ProbeUpdate {
     verdict: Option<Verdict>,
@@ -137,7 +137,7 @@ impl PodProbers {
         self.manager.counts.forget(uid);
     }
 
-    /// Takes in what probers found.
+    /// Applies the probers' results, and records events for failures.
     pub fn apply_results(&mut self, memory: &mut WorkerState, pod: &Pod) {
         let update = std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner));
         for ((name, kind, id), update) in update {
@@ -178,8 +178,8 @@ fn probe_type(kind: Probe) -> &'static str {
     }
 }
 
-/// What is known of a container's probes. Of one that ran before this kubelet did, the API remembers the rest, so that a
-/// restart of the kubelet takes no pod out of its services.
+/// A container's probe results. After a kubelet restart they are seeded from the pod's status, so that no pod drops out
+/// of its Services.
 fn remember<'a>(
     memory: &'a mut WorkerState,
     pod: &Pod,
@@ -205,7 +205,7 @@ fn remember<'a>(
     memory.probed.as_ref().expect("it was just set")
 }
 
-/// Until a container has started it is asked about nothing else; one that is to end is not restarted any more.
+/// The probes to run: only the startup probe until it succeeds, and only the readiness probe while the pod terminates.
 fn probes_now(container: &ContainerSpec, started: bool, ending: bool) -> Vec<(Probe, &ProbeSpec)> {
     let startup = container.startup_probe.as_ref().filter(|_| !ending).map(|probe| (Probe::Startup, probe));
     let liveness = container.liveness_probe.as_ref().filter(|_| !ending && started);

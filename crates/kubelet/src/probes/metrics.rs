@@ -1,4 +1,4 @@
-//! How probes went so far, for `/metrics/probes`.
+//! Probe result counters, for `/metrics/probes`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,7 +9,7 @@ use super::Outcome;
 use crate::metrics::{Kind, Page};
 use crate::pod::{name, namespace, uid};
 
-/// Whose probe, and which.
+/// The labels of a probe's counters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProbeLabels {
     uid: String,
@@ -33,7 +33,7 @@ impl ProbeLabels {
 
 const RESULTS: [&str; 3] = ["successful", "failed", "unknown"];
 
-/// Outcomes by probe, for as long as the pod is here.
+/// Results by probe, kept as long as the pod exists.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ProbeCounts(Arc<Mutex<BTreeMap<ProbeLabels, [u64; 3]>>>);
 
@@ -48,7 +48,7 @@ impl ProbeCounts {
         counts.entry(subject.clone()).or_default()[at] += 1;
     }
 
-    /// The pod is gone.
+    /// Drops the pod's counters.
     pub fn forget(&self, uid: &str) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|subject, _| subject.uid != uid);
     }

@@ -1,4 +1,5 @@
-//! Probes of containers: how one is carried out. When, and what its outcome means, is in `run`.
+//! Container probes. This module runs one exec, HTTP, TCP or gRPC probe; `prober` schedules them, and `manager` owns
+//! the probers.
 
 mod grpc;
 mod http;
@@ -21,26 +22,26 @@ pub(crate) use prober::{Prober, Verdict};
 
 use crate::runtime::Runtime;
 
-/// What one probe found.
+/// The result of one probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Success,
     /// A success with a warning event.
     Warning(String),
-    /// In words, for the event.
+    /// With the message for the event.
     Failure(String),
-    /// It could not be carried out, which says nothing about the container.
+    /// The probe could not be run, which says nothing about the container.
     Unknown(String),
 }
 
-/// What a probe is carried out on.
+/// The container to probe.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub container_id: String,
     pub pod_ip: String,
 }
 
-/// Carries out a probe once.
+/// Runs a probe once.
 pub(crate) async fn probe(
     runtime: &dyn Runtime,
     container: &Container,
@@ -115,7 +116,7 @@ pub(crate) fn join(host: &str, port: u16) -> String {
     }
 }
 
-/// The system's words as Go programs print them.
+/// An I/O error as Go prints it.
 pub(crate) fn words(error: &std::io::Error) -> String {
     let text = error.to_string().to_lowercase();
     text.split(" (os error").next().unwrap_or_default().to_owned()

@@ -1,5 +1,4 @@
-//! When probes are carried out and what their outcomes amount to. The judging is pure; a prober is a task that waits,
-//! probes, and tells its worker what changed.
+//! A prober: the task that runs one probe periodically, applies its thresholds and reports changes.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use super::{Outcome, ProbeCounts, ProbeLabels, Target, probe};
 use crate::lifecycle::Probe;
 use crate::runtime::Runtime;
 
-/// What a series of outcomes amounts to.
+/// The result after applying the thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Enough successes in a row.
@@ -19,7 +18,7 @@ pub(crate) enum Verdict {
     Bad,
 }
 
-/// Counts outcomes in a row.
+/// Counts consecutive results against the success and failure thresholds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ThresholdCounter {
     needed: (u32, u32),
@@ -35,7 +34,7 @@ impl ThresholdCounter {
         Self { needed, last: None, run: 0 }
     }
 
-    /// Takes one outcome; a verdict when there were enough of its kind.
+    /// Counts one result. Returns a verdict once its threshold is reached.
     pub fn take(&mut self, success: bool) -> Option<Verdict> {
         let verdict = if success { Verdict::Good } else { Verdict::Bad };
         if self.last == Some(verdict) {
@@ -49,7 +48,7 @@ impl ThresholdCounter {
     }
 }
 
-/// One probe of one container, carried out again and again.
+/// Runs one probe of one container periodically.
 pub(crate) struct Prober {
     pub kind: Probe,
     pub container: Container,
@@ -59,12 +58,13 @@ pub(crate) struct Prober {
     pub age: Duration,
     /// From 0 to 1: probes of many containers that start together spread out.
     pub jitter: f64,
-    /// Where outcomes are counted, and as whose.
+    /// The result counters, and this probe's labels.
     pub counts: (ProbeCounts, ProbeLabels),
 }
 
 impl Prober {
-    /// Probes until it has nothing more to find out. `tell` is called with each outcome but a plain success, and with each verdict.
+    /// Probes until the verdict is final. Calls `tell` with each result other than a plain success, and each new
+    /// verdict.
     pub async fn run(
         self,
         runtime: &dyn Runtime,
@@ -77,7 +77,7 @@ impl Prober {
         let delay = seconds(self.spec.initial_delay_seconds, 0).saturating_sub(self.age);
         let mut counter = ThresholdCounter::new(&self.spec);
         let mut told = None;
-        // A container that just started is asked at once; one that ran before us is spread over the period.
+        // A new container is probed at once; the probes of one that ran before this kubelet are spread over the period.
         let spread = if self.age > period { period.mul_f64(self.jitter) } else { Duration::ZERO };
         let mut next = Instant::now() + delay + spread;
         loop {

@@ -1,9 +1,8 @@
-//! Commands that have ended, and whose clients wait nevertheless. containerd hands on what a client writes even when nobody is
-//! left to read it: as soon as the pipes are full it waits for ever, and does not tell how the command ended. Its own API can
-//! remove the process with its pipes, and then it does.
+//! Unblocks exec sessions whose process has exited. containerd keeps forwarding stdin after the exit; once the pipe is
+//! full it blocks forever and never reports the exit code. Deleting the process through its task API releases it.
 //!
-//! Whether it is that what containerd waits for, the other pipes show: it has read the outputs to their end. While a process
-//! that the command left behind still has them, clients are to see what it writes.
+//! A process is deleted only after containerd has read its output pipes to the end, so that clients still see what a
+//! background child writes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,12 +13,12 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use retry::Backoff;
 
-/// How long containerd has for the end of a command. Nothing tells when an output ends, so each further look is twice as late.
+/// The delay before the first check. Nothing signals that a pipe was closed, so it doubles after each check.
 const CHECK_INITIAL: Duration = Duration::from_secs(1);
-/// The longest pause between two looks.
+/// The longest delay between checks.
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
-/// Follows the commands in a container for as long as this is polled, or until the runtime has nothing more to tell.
+/// Watches the exec processes of a container, until it is dropped or the event stream closes.
 pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(), Error> {
     let filters = vec!["topic==\"/tasks/exit\",namespace==k8s.io".to_owned()];
     let mut events = client.subscribe_containerd(SubscribeRequest { filters }).await?;
@@ -33,14 +32,14 @@ pub(crate) async fn release(client: &cri::Client, container: &str) -> Result<(),
             }
             Some(removed) = ended.next() => match removed {
                 Err(error) if !error.is_not_found() => return Err(error),
-                // Mostly it was over before anybody looked.
+                // Usually containerd has removed the process itself.
                 _ => {}
             },
         }
     }
 }
 
-/// Removes a command that has ended, once its outputs have.
+/// Deletes an exited process once its output pipes are closed.
 async fn remove(client: &cri::Client, exit: TaskExit) -> Result<(), Error> {
     let request = ProcessRequest { container_id: exit.container_id, exec_id: exit.id };
     let mut backoff = Backoff::new(CHECK_INITIAL, CHECK_MAX);

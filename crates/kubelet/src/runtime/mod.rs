@@ -1,5 +1,4 @@
-//! The container runtime behind a trait, so that workers run against a fake in tests, and what it says about a pod in
-//! the kubelet's own terms.
+//! The container runtime behind a trait, so that tests can use a fake, and its view of a pod in the kubelet's types.
 
 mod exec_cleanup;
 #[cfg(test)]
@@ -26,28 +25,28 @@ use crate::podspec::RESOURCES;
 
 pub use self::pull_progress::Progress;
 
-/// Names a pod's containers and sandboxes in the runtime.
+/// The label with the pod's UID on its containers and sandboxes.
 pub const POD_UID: &str = "io.kubernetes.pod.uid";
 pub(crate) const POD_NAME: &str = "io.kubernetes.pod.name";
 pub(crate) const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
 pub(crate) const CONTAINER_NAME: &str = "io.kubernetes.container.name";
 const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
 const HASH: &str = "io.kubernetes.container.hash";
-/// A runtime that does not know a stream says so within this time.
+/// A runtime that does not implement a stream rejects it within this time.
 const UNIMPLEMENTED_TIMEOUT: Duration = Duration::from_millis(200);
-/// Changes that wait to be looked at; beyond them the runtime waits.
+/// The number of buffered events; beyond that the stream is not read.
 const EVENT_BUFFER: usize = 64;
 
-/// Something that may have changed.
+/// A runtime event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Changed {
-    /// This container or sandbox ended, which the runtime's own lists may show a little later.
+    /// This container or sandbox exited, which the runtime's lists may show a little later.
     Ended(String),
-    /// Something else, which the lists show already.
+    /// Another change, which the lists already show.
     Other,
 }
 
-/// A stream that the runtime is to serve.
+/// A request for a streaming URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamRequest {
     /// A command.
@@ -65,11 +64,11 @@ pub trait Runtime: Send + Sync {
     async fn version(&self) -> Result<VersionResponse, Error>;
     /// Its conditions and features; with `verbose`, also its own details.
     async fn status(&self, verbose: bool) -> Result<StatusResponse, Error>;
-    /// Who makes cgroups, containers' included; `None` when the runtime does not tell.
+    /// The runtime's cgroup driver; `None` if it does not report one.
     async fn cgroup_driver(&self) -> Result<Option<Driver>, Error> {
         Ok(None)
     }
-    /// Makes a sandbox.
+    /// Creates and starts a sandbox.
     async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, Error>;
     /// Stops a sandbox and what runs in it.
     async fn stop_sandbox(&self, id: &str) -> Result<(), Error>;
@@ -83,11 +82,11 @@ pub trait Runtime: Send + Sync {
     }
     /// Sandboxes of one pod, or all.
     async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error>;
-    /// Makes a container.
+    /// Creates a container.
     async fn create_container(&self, request: CreateContainerRequest) -> Result<String, Error>;
     /// Starts a container.
     async fn start_container(&self, id: &str) -> Result<(), Error>;
-    /// Ends a container, by force after `seconds`.
+    /// Stops a container, with SIGKILL after `seconds`.
     async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error>;
     /// Sends a signal to a container and waits up to `timeout` for it to exit. Only containerd implements this.
     async fn signal_container(&self, _id: &str, _signal: u32, _timeout: Duration) -> Result<(), Error> {
@@ -95,46 +94,44 @@ pub trait Runtime: Send + Sync {
     }
     /// Removes a container.
     async fn remove_container(&self, id: &str) -> Result<(), Error>;
-    /// Changes what a container may use.
+    /// Updates a container's resources.
     async fn update_container(&self, id: &str, resources: LinuxContainerResources) -> Result<(), Error>;
-    /// Bytes of memory that a container uses and cannot give back at once.
+    /// A container's memory working set in bytes.
     async fn memory_in_use(&self, id: &str) -> Result<u64, Error>;
     /// Containers of one pod, or all.
     async fn containers(&self, uid: Option<&str>) -> Result<Vec<cri::messages::Container>, Error>;
-    /// One container, with the runtime's own details when asked for.
+    /// One container; with `verbose`, also the runtime's own details.
     async fn container(&self, id: &str, verbose: bool) -> Result<ContainerStatusResponse, Error>;
-    /// Makes the runtime go on with a new log file, after the old one was moved.
+    /// Reopens the log file after rotation.
     async fn reopen_log(&self, id: &str) -> Result<(), Error>;
     /// Runs a command in a container.
     async fn exec(&self, request: ExecSyncRequest) -> Result<ExecSyncResponse, Error>;
-    /// The address at which the runtime serves a stream, once.
+    /// A single-use streaming URL.
     async fn open_stream(&self, wanted: StreamRequest) -> Result<String, Error>;
-    /// Sees to it that clients that write to commands in a container hear of their end, for as long as this is polled. It may
-    /// have nothing to do.
+    /// While it is polled, ensures that exec clients with stdin receive the exit code. Not every runtime needs this.
     async fn release_commands(&self, _container: &str) -> Result<(), Error> {
         Ok(())
     }
-    /// An image, if it is there.
+    /// An image, if it is present.
     async fn image(&self, name: &str) -> Result<Option<Image>, Error>;
-    /// Fetches an image.
+    /// Pulls an image.
     async fn pull(&self, request: PullImageRequest) -> Result<String, Error>;
-    /// How far the pull of an image is that is under way; `None` when the runtime does not tell.
+    /// The progress of a pull from a repository; `None` if the runtime does not report it.
     async fn progress(&self, repository: &str) -> Result<Option<Progress>, Error>;
     /// Images on this node.
     async fn images(&self) -> Result<Vec<Image>, Error>;
     /// Removes an image.
     async fn remove_image(&self, id: &str) -> Result<(), Error>;
-    /// The directories that an image consists of, the first one hiding the others. They stay until the view is removed.
-    /// `None` when the runtime does not tell: then it mounts images into containers itself.
+    /// The layer directories of an image, topmost first, kept until the view is removed. `None` if the runtime mounts
+    /// image volumes itself.
     async fn view_image(&self, image: &str, key: &str) -> Result<Option<Vec<PathBuf>>, Error>;
     /// Removes a view of an image.
     async fn remove_view(&self, key: &str) -> Result<(), Error>;
-    /// What the containers of one pod, or all, use.
+    /// Statistics of one pod's containers, or of all.
     async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error>;
-    /// The disks of images and of containers' own files.
+    /// The image and container file systems.
     async fn filesystems(&self) -> Result<ImageFsInfoResponse, Error>;
-    /// A message whenever something may have changed, until the runtime goes away. An error when the runtime offers
-    /// no such thing or is away.
+    /// Subscribes to runtime events, until the connection closes. Fails if the runtime has no event stream or is down.
     async fn changes(
         &self,
         tasks: &TaskTracker,
@@ -326,7 +323,7 @@ impl Runtime for cri::Client {
                 let (client, request) = (self.clone(), SubscribeRequest { filters: filters.into() });
                 let stream =
                     opened(async move { client.subscribe_containerd(request).await }.boxed()).await?;
-                // What was run beside a container's own process (a probe's command) changes nothing.
+                // The exit of an exec process, such as a probe's, changes nothing.
                 forward(tasks, stop, stream, sender, |event| event.ended().map(Changed::Ended));
             }
             Err(error) => return Err(error),
@@ -344,8 +341,8 @@ fn gone_is_fine(result: Result<(), Error>) -> Result<(), Error> {
 
 type Opening<T> = BoxFuture<'static, Result<cri::Streaming<T>, Error>>;
 
-/// A stream that was not refused. Runtimes answer with their first event, for which nobody may wait: on a quiet node it
-/// can be hours away.
+/// The stream, unless it is rejected promptly. Runtimes send the response headers with the first event, which may be
+/// hours away.
 async fn opened<T: Send + 'static>(mut stream: Opening<T>) -> Result<Opening<T>, Error> {
     match tokio::time::timeout(UNIMPLEMENTED_TIMEOUT, &mut stream).await {
         Ok(response) => response.map(|stream| std::future::ready(Ok(stream)).boxed()),
@@ -375,10 +372,10 @@ fn forward<T: Send + 'static>(
     });
 }
 
-/// What the runtime has of one pod. What disappears between the list and the question about it is left out.
+/// Reads a pod's sandboxes and containers. Those that are removed meanwhile are omitted.
 ///
 /// # Errors
-/// The runtime does not answer.
+/// The runtime does not respond.
 pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Error> {
     let mut pod = RuntimePod::default();
     for listed in runtime.sandboxes(Some(uid)).await? {

@@ -1,21 +1,21 @@
-//! How far a pull is. The CRI does not say, containerd's own API does: it keeps an image's manifest first, which names the
-//! layers, and then says of each how much of it is there. With other runtimes nobody knows.
+//! Image pull progress. The CRI has none, but containerd's content API has the manifest first, and then the downloaded
+//! size of each layer. Other runtimes report no progress.
 
 use cri::Error;
 use cri::messages::{ContentInfo, Ingest, ListIngestsRequest};
 use serde::Deserialize;
 
-/// What containerd notes at things that it fetched: the repository, under this and the registry's name.
+/// The label in which containerd records a blob's repository; the registry's name follows.
 const SOURCE_LABEL_PREFIX: &str = "containerd.io/distribution.source.";
-/// The label of an image's manifest that others do not have: it names the image's configuration.
+/// The label that only manifests have: it references the image configuration.
 const CONFIG_LABEL: &str = "containerd.io/gc.ref.content.config";
 
-/// Bytes of an image's layers, as they are sent.
+/// The compressed size of an image's layers, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// Those that are here.
+    /// Downloaded.
     pub here: u64,
-    /// All of them.
+    /// Total.
     pub all: u64,
 }
 
@@ -58,14 +58,14 @@ fn is_of(ingest: &Ingest, layer: &Layer) -> bool {
     ingest.r#ref.ends_with(&layer.digest)
 }
 
-/// A registry's name without its port, as containerd notes it.
+/// A registry's name without its port, as containerd records it.
 fn host(registry: &str) -> &str {
     let port = registry.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
     port.map_or(registry, |(host, _)| host).trim_matches(['[', ']'])
 }
 
-/// How far the pull is that fetches layers from a repository, such as `docker.io/library/nginx`; `None` when nobody knows, or
-/// no layer is being fetched just now.
+/// The progress of the pull from a repository such as `docker.io/library/nginx`; `None` if it is unknown or no layer is
+/// being fetched.
 pub(crate) async fn of(client: &cri::Client, repository: &str) -> Result<Option<Progress>, Error> {
     let Some((registry, path)) = repository.split_once('/') else { return Ok(None) };
     let ingests = match client.list_ingests(ListIngestsRequest::default()).await {

@@ -1,5 +1,5 @@
-//! The directories that an image on this node consists of, from containerd's own API. A view of them holds the image's files
-//! until it is removed, whatever becomes of the image. Nothing is mounted here.
+//! The layer directories of an image, from containerd's snapshot API. A view keeps them until it is removed, even if
+//! the image is. Nothing is mounted here.
 
 use std::path::{Path, PathBuf};
 
@@ -9,12 +9,12 @@ use cri::messages::{
     SnapshotMountsRequest, ViewSnapshotRequest,
 };
 
-/// What the name of the directory with images begins with in containerd; the snapshotter's name follows.
+/// The prefix of containerd's image directory; the snapshotter's name follows.
 const SNAPSHOTTER_PREFIX: &str = "io.containerd.snapshotter.v1.";
-/// Marks what the garbage collection must leave alone.
+/// Protects a snapshot from containerd's garbage collector.
 const GC_ROOT_LABEL: &str = "containerd.io/gc.root";
 
-/// The directories of an image, the first one hiding the others. `None` when the runtime is not containerd.
+/// The layer directories of an image, topmost first. `None` if the runtime is not containerd.
 pub(crate) async fn view(
     client: &cri::Client,
     image: &str,

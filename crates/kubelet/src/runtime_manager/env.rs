@@ -40,7 +40,7 @@ impl EnvResolver {
             Ok(env) => Ok(env),
             Err(EnvError::Config(error)) => Err(error),
             Err(EnvError::Unread(what)) => {
-                // The control plane is away: what its predecessor had is what it would get.
+                // The API server is unreachable: reuse the environment of the previous instance.
                 let previous = match &start.previous {
                     Some(id) => self.previous_env(id).await,
                     None => None,
@@ -73,7 +73,7 @@ impl EnvResolver {
                 },
             }
         }
-        // A static pod does without: it may be what serves the API.
+        // A static pod does not wait for Services: it may be the API server.
         if !is_mirror(pod) && tokio::time::timeout(CACHE_SYNC_TIMEOUT, self.services.synced()).await.is_err()
         {
             return Err(EnvError::Unread("services".to_owned()));
@@ -92,7 +92,7 @@ impl EnvResolver {
         environment(&sources, container).map_err(EnvError::Config)
     }
 
-    /// The environment of a container that is or was, from the runtime's own records.
+    /// The environment of an existing container, from the runtime's records.
     async fn previous_env(&self, id: &str) -> Option<Vec<(String, String)>> {
         let response = self.runtime.container(id, true).await.ok()?;
         let info: serde_json::Value = serde_json::from_str(response.info.get("info")?).ok()?;
@@ -105,7 +105,7 @@ impl EnvResolver {
     }
 }
 
-/// What one container's environment mentions: the whole pod's mentions, were it the pod's only container.
+/// The objects that one container's environment references.
 fn of_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<ObjectRef> {
     let alone =
         k8s_openapi::api::core::v1::PodSpec { containers: vec![container.clone()], ..Default::default() };

@@ -1,4 +1,4 @@
-//! Life-cycle hooks of containers: commands, HTTP requests and pauses after a start and before an end.
+//! Runs postStart and preStop hooks: exec, httpGet and sleep.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ pub(crate) async fn run(
     if let Some(get) = &hook.http_get {
         let port = port_number(container, &get.port)?;
         let target = HttpTarget::of(get, pod_ip, port, "kube-lifecycle");
-        // Any answer will do: a hook is told, not asked.
+        // Any HTTP status counts as success.
         return reach(&target, limit).await.map(drop);
     }
     if let Some(pause) = &hook.sleep {

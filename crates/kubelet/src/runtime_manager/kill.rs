@@ -11,21 +11,21 @@ use crate::pod::find_container;
 use crate::podspec::stop_signal::{self, StopSignal};
 use crate::runtime::Runtime;
 
-/// Seconds that a container gets after its hook used up its time.
+/// The minimum grace period after the preStop hook, in seconds.
 const MIN_STOP_SECONDS: i64 = 2;
-/// What a container's end is told.
+/// A request to stop a container.
 pub(crate) struct Kill {
     pub name: String,
     pub id: String,
     pub grace: Duration,
     /// For the event.
     pub message: String,
-    /// It is being ended already and may only live shorter now: its hook had its chance.
+    /// The container is already stopping, and only its deadline is shortened: the preStop hook is not run again.
     pub again: bool,
 }
 
 impl RuntimeManager {
-    /// The hook before the end, the stop signal, and force when the time is over.
+    /// Runs the preStop hook, sends the stop signal, and kills the container when the grace period is over.
     pub async fn kill(&self, pod: &Pod, kill: &Kill, pod_ip: &str) -> Result<(), String> {
         let Kill { name, id, grace, message, again } = kill;
         let begun = Instant::now();
@@ -34,7 +34,7 @@ impl RuntimeManager {
             self.run_pre_stop_hook(pod, kill, pod_ip).await;
         }
         let left = grace.saturating_sub(begun.elapsed());
-        // The runtime counts whole seconds: what is left of one is one.
+        // The CRI takes whole seconds, so round up.
         let whole = i64::try_from(left.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX);
         let seconds = whole.max(MIN_STOP_SECONDS.min(i64::try_from(grace.as_secs()).unwrap_or(i64::MAX)));
         let signal = find_container(pod, name).and_then(|container| stop_signal::of(&container));

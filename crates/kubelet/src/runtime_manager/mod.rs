@@ -107,7 +107,7 @@ impl RuntimeManager {
         Ok(())
     }
 
-    /// Removes containers with their logs and last messages, then sandboxes.
+    /// Removes containers with their logs and termination messages, then sandboxes.
     pub async fn collect(&self, pod: &Pod, containers: &[Found], sandboxes: &[String]) -> Result<(), String> {
         let file = |path: &Path, error: std::io::Error| format!("{}: {error}", path.display());
         for dead in containers {

@@ -9,17 +9,17 @@ use crate::lifecycle::resize::meanwhile;
 use crate::pod::find_container;
 use crate::podspec::{container_resources, pod_limits};
 
-/// What a resize is told.
+/// A request to resize containers.
 pub(crate) struct Resize {
-    /// Those that do not have what they were granted.
+    /// The containers whose resources differ from the granted ones.
     pub containers: Vec<Found>,
-    /// What the pod's group is limited to.
+    /// The current limits of the pod's cgroup.
     pub before: Limits,
 }
 
 impl RuntimeManager {
-    /// Gives running containers the resources that the pod was granted; says what they and the pod's group have now. The group
-    /// allows both the old and the new while containers change, and the smaller go first.
+    /// Applies the granted resources, smallest container first, and returns them with the pod's new limits. Meanwhile
+    /// the pod's cgroup allows both the old and the new.
     pub async fn resize(
         &self,
         pod: &Pod,
@@ -35,7 +35,7 @@ impl RuntimeManager {
             let bytes = u64::try_from(wanted.memory_limit_in_bytes).unwrap_or(0);
             let used = if bytes == 0 { 0 } else { self.runtime.memory_in_use(&id).await.map_err(text)? };
             if used > bytes {
-                // The kernel would make room by ending processes.
+                // The lower limit would trigger the OOM killer.
                 return Err(format!(
                     "attempting to set container {name:?} memory limit ({bytes}) below current usage ({used})"
                 ));

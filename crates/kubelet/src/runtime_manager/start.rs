@@ -15,21 +15,21 @@ use crate::pod::find_container;
 use crate::podspec::{ConfigError, ContainerParts, container_config, runs_as_root, stop_signal};
 use crate::volumes::MountParts;
 
-/// What a container's start is told.
+/// A request to start a container.
 pub(crate) struct Start {
     pub name: String,
     pub sandbox: String,
     pub attempt: u32,
     pub pod_ips: Vec<String>,
-    /// Its predecessor in the runtime.
+    /// The ID of its previous instance.
     pub previous: Option<String>,
-    /// The name of the container that it is there to look into, and the runtime's id of it.
+    /// The name and ID of an ephemeral container's target.
     pub target: Option<(String, Option<String>)>,
     pub guard: StartGuard,
 }
 
 impl RuntimeManager {
-    /// Image, configuration, creation, start, and the hook after it.
+    /// Starts a container, and records an event if that fails.
     pub async fn start(&self, pod: &Pod, start: &Start) -> Result<(), Waiting> {
         let Some(container) = find_container(pod, &start.name) else { return Ok(()) };
         let result = self.try_start(pod, &container, start).await;
@@ -158,7 +158,7 @@ impl RuntimeManager {
         let result =
             hooks::run(self.runtime.as_ref(), container, id, pod_ip, hook, Duration::from_secs(600)).await;
         let Err(detail) = result else { return Ok(()) };
-        // Its words may hold secrets; they are in the container's status.
+        // The hook's output may hold secrets, so it appears only in the container's status.
         let note = "PostStartHook failed";
         self.events.container_event(pod, &container.name, EventType::Warning, "FailedPostStartHook", note);
         let end = Kill {

@@ -1,8 +1,8 @@
-//! Who asks the kubelet's server, and whether he may.
+//! Authentication and authorization for the kubelet's server.
 //!
-//! Somebody is who a client certificate of the cluster's says, or whose bearer token the API server knows. What he may do
-//! is the API server's to say: it is a matter of subresources of this node. Its answers hold for a while. The API server's
-//! own certificate may do everything, since the API server has asked itself already.
+//! A client is identified by its certificate, or by a TokenReview of its bearer token. Requests are authorized with
+//! SubjectAccessReviews on subresources of this Node. Both results are cached. The API server's own certificate may do
+//! everything, because the API server has already authorized the request.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -15,28 +15,28 @@ use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-/// How long answers hold: whose a token is, that somebody may, that he may not.
+/// How long results are cached: of a TokenReview, an allowed request and a denied one.
 const AUTHENTICATED_TTL: Duration = Duration::from_secs(120);
 const ALLOWED_TTL: Duration = Duration::from_secs(300);
 const DENIED_TTL: Duration = Duration::from_secs(30);
-/// The most answers of each kind that are remembered.
+/// The size limit of each cache.
 const MAX_CACHE_ENTRIES: usize = 1024;
-/// How long the API server may take.
+/// The timeout of a review.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 type ErrorResponse = (StatusCode, String);
 
-/// Decides who may ask.
+/// Authenticates and authorizes requests.
 pub(crate) struct Authorizer {
     client: kube::Client,
     node: String,
-    /// Names of clients that may ask anything.
+    /// The names of clients that may do everything.
     trusted: Vec<String>,
     owners: TtlCache<Option<UserInfo>>,
     verdicts: TtlCache<bool>,
 }
 
-/// Answers that hold until a time.
+/// A cache whose entries expire.
 struct TtlCache<T>(Mutex<BTreeMap<String, (Instant, T)>>);
 
 impl<T: Clone> TtlCache<T> {
@@ -63,7 +63,7 @@ impl Authorizer {
         Self { client, node: node.to_owned(), trusted, owners, verdicts }
     }
 
-    /// Lets a request through, or says why not. `path` is what is asked for, in parts.
+    /// Allows a request, or returns the error response. `path` has the path's segments.
     pub async fn check(
         &self,
         certified: Option<&UserInfo>,
@@ -154,7 +154,7 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// The subresources of the node, any of which gives the right to ask for this.
+/// The Node subresources, any one of which authorizes this path.
 fn subresources(path: &[&str]) -> &'static [&'static str] {
     match path.first().copied().unwrap_or_default() {
         "stats" => &["stats"],

@@ -1,4 +1,4 @@
-//! `/metrics`: the kubelet's own.
+//! `/metrics`: the kubelet's own metrics.
 
 use host::system::Disk;
 
@@ -37,7 +37,7 @@ pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
         None,
     );
     let mut pods = source.pods.list().into_iter();
-    // Counting disks is worth the work only for who has volumes of his own.
+    // Measuring disk usage is expensive, so skip it unless a pod has a PVC or CSI volume.
     if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(is_external)) {
         match source.stats.disks().await {
             Ok(disks) => volumes(source, &disks, &mut page),
@@ -85,7 +85,7 @@ const VOLUMES: [Series; 5] = [
     ("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", |_, used| used),
 ];
 
-/// What volumes with a claim hold.
+/// The usage of PVC volumes.
 fn volumes(source: &ServerState, disks: &Disks, page: &mut Page) {
     let pods = source.pods.list();
     for (name, help, value) in VOLUMES {

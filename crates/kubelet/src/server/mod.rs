@@ -1,5 +1,5 @@
-//! The kubelet's HTTPS server: logs, streams, what the node uses, its pods, health. Closed: who is nobody gets no answer
-//! (401), and everybody else what the API server allows (403). There is no read-only port here.
+//! The kubelet's HTTPS server: logs, streams, statistics, pods and health. Unauthenticated requests get 401, and
+//! unauthorized ones 403. There is no read-only port.
 
 pub(crate) mod access;
 mod kubelet_metrics;
@@ -47,20 +47,20 @@ use crate::worker_registry::WorkerRegistry;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
-/// Connections at a time; more wait.
+/// The limit on open connections; further clients wait.
 const MAX_CONNECTIONS: usize = 256;
-/// How long a client may take to introduce itself.
+/// The timeout of the TLS handshake and of request headers.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no server.
+/// A failure to start the server.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// The address cannot be listened at.
+    /// The address cannot be bound.
     #[error("failed to listen on {address}")]
     Listen {
-        /// Where.
+        /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The system's error.
         source: io::Error,
     },
     /// The certificates or the key cannot be used.
@@ -68,7 +68,7 @@ pub enum ServerError {
     Tls(String),
 }
 
-/// What requests are answered from.
+/// The state that request handlers read.
 #[derive(Clone)]
 pub(crate) struct ServerState {
     pub context: Context,
@@ -79,16 +79,16 @@ pub(crate) struct ServerState {
     pub runtime: Arc<dyn Runtime>,
     pub streams: Arc<Semaphore>,
     pub stats: Arc<Stats>,
-    /// When the kubelet last looked at its machine.
+    /// The time of the last node status computation.
     pub beats: watch::Receiver<tokio::time::Instant>,
     pub probed: ProbeCounts,
     pub evictions: EvictionCounts,
     pub version: String,
-    /// What the kubelet was told, as `/configz` shows it.
+    /// The configuration as `/configz` shows it.
     pub config: Arc<serde_json::Value>,
 }
 
-/// Binds and checks, so that what is wrong is told at start.
+/// Loads the TLS configuration and binds, so that errors are reported at start.
 pub(crate) async fn bind(
     address: SocketAddr,
     tls: &ServerTls,
@@ -120,7 +120,7 @@ fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-        // A client without a certificate is told so in HTTP.
+        // A client without a certificate may have a token, or gets a 401.
         .allow_unauthenticated()
         .build()
         .map_err(|error| error.to_string())?;
@@ -179,7 +179,7 @@ fn text(status: StatusCode, detail: impl Into<String>) -> Response<Body> {
     response
 }
 
-/// Answers one request of whoever has this certificate.
+/// Handles one request. `client` is the subject of the connection's certificate.
 async fn answer(
     source: &ServerState,
     client: Option<&UserInfo>,
@@ -231,7 +231,7 @@ fn log(
         let sending = log_reader::send(&path, &options, subject, &sender);
         if let Some(Err(error)) = shutdown.run_until_cancelled(sending).await {
             let detail = format!("failed to read the log: {error}");
-            // The client sees an answer that breaks off, and not one that looks whole.
+            // Abort the response, so that the client does not take it for complete.
             if sender.send(Err(io::Error::other(detail))).await.is_err() {
                 tracing::debug!(%error, "failed to read a container log after the client disconnected");
             }
@@ -246,7 +246,7 @@ fn log(
     Ok(response)
 }
 
-/// The file to read, and whose it is.
+/// The log file to read, and its container.
 fn subject(
     source: &ServerState,
     pod: &Pod,
@@ -265,7 +265,7 @@ fn subject(
     };
     let observed = source.workers.observed(pod).ok_or_else(waiting)?;
     let seen = observed.borrow().clone();
-    // Of a container that waits to be started again, the one that ended is the previous one already.
+    // For a container that is waiting to restart, the exited instance is the previous one.
     let last = last_ended(pod, container);
     let ended = last.and_then(|id| seen.containers.iter().find(|found| id.ends_with(&found.id)));
     let before = || ended.or_else(|| seen.named(container).nth(1));

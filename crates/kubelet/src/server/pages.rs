@@ -1,5 +1,4 @@
-//! What the kubelet's server says when it is asked for no stream and no container's log: each page from what is true when
-//! it is asked for.
+//! Routes and serves the endpoints other than streams.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,14 +20,14 @@ use crate::stats::StatsError;
 use crate::stats::prometheus::{cadvisor, resource};
 use crate::stats::summary::summary;
 
-/// Logs of the node itself.
+/// The directory that `/logs` serves.
 const NODE_LOGS: &str = "/var/log";
-/// A kubelet that has not looked at its machine for so long hangs.
+/// The `syncloop` check fails if the node status was not computed for this long.
 const SYNC_LOOP_TIMEOUT: Duration = Duration::from_secs(300);
-/// What `/healthz` is made of.
+/// The checks of `/healthz`.
 const HEALTH_CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
-/// Something that can be asked for.
+/// An endpoint.
 pub(super) enum Page<'a> {
     /// Namespace, pod and container.
     Log([&'a str; 3]),
@@ -71,7 +70,7 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Answers.
+/// Serves an endpoint.
 pub(super) async fn answer(
     source: &ServerState,
     page: &Page<'_>,
@@ -111,7 +110,7 @@ fn broken(error: StatsError) -> ErrorResponse {
     (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
-/// That somebody answers is all that can be said of most parts.
+/// Only `syncloop` can fail; the other checks pass if the server responds.
 fn health(part: Option<&str>, verbose: bool, silence: Duration) -> Response<Body> {
     let wanted: Vec<_> =
         HEALTH_CHECKS.into_iter().filter(|name| part.is_none_or(|part| part == *name)).collect();
@@ -135,7 +134,7 @@ fn pod_list(items: impl serde::Serialize) -> Value {
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
-/// Pods with containers that run, as the runtime has them: the API may know them by now or no longer.
+/// `/runningpods`: pods with running containers according to the runtime, whether or not the API server has them.
 async fn running(source: &ServerState) -> Result<Response<Body>, ErrorResponse> {
     let containers = source.runtime.containers(None).await;
     let containers = containers.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
@@ -157,7 +156,7 @@ async fn running(source: &ServerState) -> Result<Response<Body>, ErrorResponse> 
     json(&pod_list(pods.into_values().collect::<Vec<_>>()))
 }
 
-/// What node and pods use; processors and memory only, when no more is asked for.
+/// `/stats/summary`; with `short`, only CPU and memory.
 async fn stats(source: &ServerState, short: bool) -> Result<Response<Body>, ErrorResponse> {
     let disks = if short { None } else { Some(source.stats.disks().await.map_err(broken)?) };
     let samples = source.stats.samples().await.map_err(broken)?;
@@ -180,7 +179,7 @@ fn typed(kind: &'static str, detail: String) -> Response<Body> {
     response
 }
 
-/// A file of the node's logs, or what is in a folder of them. Nothing leads out of `root`.
+/// A file or directory listing of the node's logs. No path can escape `root`.
 async fn node_log(root: &Path, path: &Path) -> Result<Response<Body>, ErrorResponse> {
     let refuse = |error: io::Error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {

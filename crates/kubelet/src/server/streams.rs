@@ -1,8 +1,7 @@
-//! exec, attach and port-forward: the runtime is asked for the address at which it serves the stream, and then bytes are
-//! carried between client and runtime as they come.
+//! exec, attach and port-forward: gets a streaming URL from the runtime, and relays bytes between it and the client.
 //!
-//! Which protocol the two speak (SPDY or WebSocket, and which version of what is inside) is between them: nothing is
-//! looked into here. Who may ask was decided before.
+//! The protocol (SPDY or WebSocket, and its subprotocol) is negotiated by those two and is not inspected. The request
+//! is already authorized.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,21 +29,21 @@ use crate::log_reader::form;
 use crate::pod::{find_container, full_name, uid};
 use crate::runtime::{Runtime, StreamRequest};
 
-/// Streams at a time; more are refused.
+/// The limit on open streams; further ones are rejected.
 const MAX_STREAMS: usize = 1024;
-/// How long the runtime may take to begin.
+/// The timeout for connecting to the runtime's streaming server.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much of a runtime's explanation is passed on.
+/// The limit on the runtime's error body that is passed on.
 const MAX_ERROR_BYTES: usize = 10 << 10;
 
 type ErrorResponse = (StatusCode, String);
 
-/// Places for streams.
+/// Limits open streams.
 pub(crate) fn limiter() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_STREAMS))
 }
 
-/// What is asked for.
+/// The kind of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StreamKind {
     Exec,
@@ -52,7 +51,7 @@ enum StreamKind {
     PortForward,
 }
 
-/// Whose stream is asked for.
+/// The kind and target of a stream request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamTarget<'a> {
     what: StreamKind,
@@ -85,7 +84,7 @@ impl<'a> StreamTarget<'a> {
     }
 }
 
-/// Which streams a client asks for.
+/// The query options of a stream request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Options {
     stdin: bool,
@@ -132,7 +131,7 @@ impl Options {
     }
 }
 
-/// Answers a request for a stream.
+/// Handles a stream request.
 pub(super) async fn serve(
     source: &ServerState,
     wanted: StreamTarget<'_>,
@@ -146,7 +145,7 @@ pub(super) async fn serve(
         Ok(response) => response,
         Err((status, detail)) => {
             let mut response = text(status, detail);
-            // What may have been sent behind the request was not meant to be read as the next one.
+            // Bytes that follow the failed upgrade must not be read as the next request.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             response
         }
@@ -181,7 +180,7 @@ async fn begin(
         let releasing = release(source.runtime.clone(), written_to);
         let carrying = async {
             tokio::select! {
-                // First, as it has to hear of the command's end.
+                // First, so that it subscribes before the process can exit.
                 biased;
                 () = releasing => {}
                 () = carry(client, runtime, place) => {}
@@ -231,7 +230,7 @@ fn has_tty(pod: &Pod, container: &str) -> bool {
     find_container(pod, container).and_then(|container| container.tty).unwrap_or(false)
 }
 
-/// Passes the request on to the runtime; its answer, and the connection if it agreed to the upgrade.
+/// Forwards the request to the runtime. Returns its response, and the connection if it was upgraded.
 async fn dial(
     url: &Uri,
     request: Request<Incoming>,
@@ -243,7 +242,7 @@ async fn dial(
     let stream = TcpStream::connect((host, port)).await?;
     stream.set_nodelay(true)?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    // It ends as soon as the answer is there, and must not be asked again.
+    // It completes once the response has arrived, and must not be polled again.
     let mut connection = pin!(connection.with_upgrades().fuse());
     let mut answer = pin!(sender.send_request(passed_on(url, authority, request)?));
     let mut answer = tokio::select! {
@@ -268,7 +267,7 @@ async fn dial(
     Ok((refused(parts.status, &parts.headers, body.to_bytes()), None))
 }
 
-/// The request as the runtime gets it: without a body, and without anything that says who asks.
+/// The request for the runtime, without a body or credentials.
 fn passed_on(
     url: &Uri,
     authority: &Authority,
@@ -306,7 +305,7 @@ fn refused(status: StatusCode, headers: &HeaderMap, detail: Bytes) -> Response<B
     response
 }
 
-/// Sees to the end of commands in a container that is written to. Never ends itself.
+/// Unblocks the exec processes of a container that gets stdin. Never returns.
 async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
     if let Some(container) = container
         && let Err(error) = runtime.release_commands(&container).await
@@ -317,7 +316,7 @@ async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
     std::future::pending().await
 }
 
-/// Carries bytes both ways until one side ends, and what is on its way then.
+/// Relays bytes both ways until one side closes, then flushes.
 async fn carry(client: OnUpgrade, runtime: Upgraded, place: OwnedSemaphorePermit) {
     let client = match client.await {
         Ok(client) => TokioIo::new(client),

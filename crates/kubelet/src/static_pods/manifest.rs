@@ -1,6 +1,6 @@
-//! From files of the manifest folder to pods. Pure, but for reading the folder.
+//! Parses static pod manifests.
 //!
-//! A pod gets the API server's defaults but not its validation. What a pod cannot have without the API is refused.
+//! A pod gets the API server's defaults but not its validation. References to other API objects are rejected.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -26,8 +26,8 @@ const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 /// Pods by name.
 pub(crate) type DesiredPods = BTreeMap<ObjectKey, Pod>;
 
-/// Reads the folder. A file that cannot be understood leaves the pod that it was before as it is: half a file, or a slip in
-/// an editor, ends nothing.
+/// Reads the directory. An invalid file keeps the pod that it defined before, so a partial write or a typo stops
+/// nothing.
 pub(crate) fn read(
     directory: &Path,
     config: &Config,
@@ -38,7 +38,7 @@ pub(crate) fn read(
     for entry in std::fs::read_dir(directory)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        // A link counts as what it leads to.
+        // Symlinks are followed.
         let Ok(about) = std::fs::metadata(entry.path()) else { continue };
         if name.starts_with('.') || !about.is_file() {
             continue;
@@ -60,7 +60,7 @@ pub(crate) fn read(
     Ok(found)
 }
 
-/// By the names of pods; of two files with the same pod the first counts.
+/// Indexes pods by name. Of two files with the same pod, the first wins.
 pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> DesiredPods {
     let mut wanted = DesiredPods::new();
     for (file, pod) in files {
@@ -120,7 +120,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, String> {
 fn fill(pod: &mut Pod, node: &str) {
     let spec = pod.spec.get_or_insert_default();
     spec.node_name = Some(node.to_owned());
-    // Whatever ails the node, its own pods stay.
+    // Static pods tolerate every NoExecute taint.
     spec.tolerations.get_or_insert_default().push(Toleration {
         effect: Some("NoExecute".to_owned()),
         operator: Some("Exists".to_owned()),
@@ -188,7 +188,7 @@ mod tests {
     #[test]
     fn what_cannot_run_without_the_api_is_refused() {
         let refused = [
-            ("kind: Pod", "kind: Job", "no pod"),
+            ("kind: Pod", "kind: Job", "not a v1 Pod"),
             ("name: web", "name: ../web", "RFC 1123"),
             ("image: i", "image: ''", "an image"),
             ("image: i", "image: i, envFrom: [{secretRef: {name: s}}]", "may not reference"),

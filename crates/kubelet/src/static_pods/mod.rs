@@ -1,7 +1,7 @@
-//! Static pods: those that the node has from a folder of manifests, whether there is a control plane or not. The API shows
-//! each by a mirror pod, which is written here and follows the pod; nobody can change the pod through it.
+//! Static pods: those defined by a directory of manifests, which run with or without a control plane. Each has a
+//! read-only mirror pod in the API, which is written here.
 //!
-//! What is to be done is decided by `plan`; running the pods is the workers' part, as of all others.
+//! `plan` decides; pod workers run static pods like any others.
 
 mod manifest;
 
@@ -28,14 +28,14 @@ use crate::pod::{is_mirror, namespace, uid};
 
 pub(crate) use manifest::DesiredPods;
 
-/// After a failed write of a mirror, doubled each time.
+/// Backoff after a failed write of a mirror pod.
 const WRITE_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
-/// Our view may be a little older than our last write: until then the same is not written again.
+/// The informer may lag behind a write, so the same mirror pod is not written again for this long.
 const REWRITE_DELAY: Duration = Duration::from_millis(300);
-/// Between attempts to watch the folder.
+/// Backoff for watching the directory.
 const WATCH_BACKOFF: Backoff = Backoff::from_millis(500, 10_000);
 
-/// Reads the folder now, and whenever it changes until the receiver is gone.
+/// Reads the directory now and whenever it changes, until the receiver is dropped.
 pub(crate) fn follow(context: &Context, config: &Config) -> watch::Receiver<DesiredPods> {
     let Some(folder) = config.static_pod_path.clone() else { return watch::channel(DesiredPods::new()).1 };
     let files = read(&context.clock, config, &folder, &BTreeMap::new()).unwrap_or_default();
@@ -97,7 +97,7 @@ async fn keep_reading(
     }
 }
 
-/// The static pod with what the API keeps of its mirror.
+/// The static pod with the API metadata and status of its mirror pod.
 pub(crate) fn with_mirror(own: &Pod, mirror: &Pod) -> Pod {
     let kept = mirror.metadata.clone();
     let metadata = ObjectMeta {
@@ -110,21 +110,22 @@ pub(crate) fn with_mirror(own: &Pod, mirror: &Pod) -> Pod {
     Pod { metadata, spec: own.spec.clone(), status: mirror.status.clone() }
 }
 
-/// One thing to do.
+/// An action on a static pod or its mirror pod.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Step {
     Start(Arc<Pod>),
     End(Arc<Pod>),
-    /// Make the mirror of this pod.
+    /// Create the mirror pod of this pod.
     Create(Arc<Pod>),
-    /// Remove this mirror.
+    /// Delete this mirror pod.
     Delete(Arc<Pod>),
 }
 
 type Pods = BTreeMap<ObjectKey, Arc<Pod>>;
 
-/// Brings pods to the manifests, and mirrors to the pods. A pod whose manifest changed is another pod, which begins when the
-/// former has ended. `shown` is what the API has under these names, and all mirrors; `None` while that is not known.
+/// Reconciles pods with manifests, and mirror pods with pods. A changed manifest is a new pod, which starts after the
+/// old one has terminated. `shown` has all mirror pods and the API's pods of these names; `None` until the informer has
+/// synced.
 pub(crate) fn plan(wanted: &DesiredPods, running: &Pods, shown: Option<&Pods>) -> Vec<Step> {
     let is_wanted =
         |key: &ObjectKey, pod: &Pod| wanted.get(key).is_some_and(|wanted| uid(wanted) == uid(pod));
@@ -149,7 +150,7 @@ pub(crate) fn plan(wanted: &DesiredPods, running: &Pods, shown: Option<&Pods>) -
                     steps.push(Step::Delete(mirror.clone()));
                 }
             }
-            // Nothing to show, or somebody else's pod has the name.
+            // No mirror pod is needed, or a regular pod has the name.
             _ => {}
         }
     }
@@ -158,13 +159,13 @@ pub(crate) fn plan(wanted: &DesiredPods, running: &Pods, shown: Option<&Pods>) -
     steps
 }
 
-/// Writes of mirrors that are under way, one for each name.
+/// Creates and deletes mirror pods, one write per name at a time.
 pub(crate) struct MirrorPodWriter {
     client: Client,
     node_name: String,
     tasks: JoinSet<(ObjectKey, Result<(), String>)>,
     busy: BTreeSet<ObjectKey>,
-    /// How often in a row a write failed, and when the next one may begin.
+    /// The consecutive failures of each name, and its earliest next write.
     held: BTreeMap<ObjectKey, (u32, Instant)>,
 }
 
@@ -174,7 +175,7 @@ impl MirrorPodWriter {
         Self { client, node_name, tasks: JoinSet::new(), busy: BTreeSet::new(), held: BTreeMap::new() }
     }
 
-    /// Begins a write, unless one of this name is under way or has just ended.
+    /// Starts a write, unless one for this name is in progress or backing off.
     pub fn begin(&mut self, step: Step) {
         let (Step::Create(pod) | Step::Delete(pod)) = &step else { return };
         let key = ObjectKey::of(pod.as_ref());
@@ -196,7 +197,7 @@ impl MirrorPodWriter {
         });
     }
 
-    /// Returns when a write has ended, or one that failed may be tried again.
+    /// Returns when a write completes or a backoff expires.
     pub async fn next(&mut self) {
         let now = Instant::now();
         self.held.retain(|_, (times, until)| *times > 0 || *until > now);
@@ -256,7 +257,7 @@ async fn create(client: &Client, node_name: &str, pod: &Pod) -> Result<(), Strin
     let api = Api::<Pod>::namespaced(client.clone(), namespace(pod));
     match api.create(&PostParams::default(), &mirror).await {
         Ok(_) => Ok(()),
-        // Our view is older than our last write.
+        // The informer lags behind our last write.
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
         Err(error) => Err(error.to_string()),
     }

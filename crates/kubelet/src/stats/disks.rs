@@ -1,4 +1,4 @@
-//! What is on the node's disks, and whose it is.
+//! Disk usage of the node, images and pods.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,41 +15,41 @@ use crate::pod::{spec, uid};
 use crate::podspec::log_directory_name;
 use crate::volumes::volume_path;
 
-/// What is on disks.
+/// The disk usage of the node and its pods.
 #[derive(Debug, Clone)]
 pub(crate) struct Disks {
     pub at: Timestamp,
-    /// The disk of the kubelet's own files, and so of pods' volumes and logs.
+    /// nodefs, which holds the volumes and logs of pods.
     pub node: Disk,
-    /// The disk of images.
+    /// imagefs.
     pub images: Option<Filesystem>,
-    /// The disk of containers' own files, where it is another one.
+    /// containerfs, if it is separate.
     pub containers: Option<Filesystem>,
     /// By uid.
     pub pods: BTreeMap<String, PodDisks>,
 }
 
-/// A disk, and what a runtime has on it.
+/// A file system, and the runtime's usage of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Filesystem {
     pub disk: Disk,
     pub used: Space,
 }
 
-/// What is a pod's.
+/// A pod's disk usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PodDisks {
     pub volumes: Vec<VolumeUse>,
     /// Logs, by container.
     pub logs: BTreeMap<String, Space>,
-    /// What containers changed in their own files, by container.
+    /// Writable layers, by container.
     pub layers: BTreeMap<String, Space>,
-    /// What the kubelet makes for the pod and containers may write to, such as `/etc/hosts`.
+    /// Files that the kubelet creates and containers may write to, such as `/etc/hosts`.
     pub own: Space,
 }
 
 impl PodDisks {
-    /// What the pod takes of the node's local disks.
+    /// The pod's local ephemeral storage usage.
     pub fn ephemeral(&self) -> Space {
         let volumes = self.volumes.iter().filter(|volume| volume.is_local).map(|volume| volume.used);
         volumes.chain(self.logs.values().copied()).chain(self.layers.values().copied()).sum::<Space>()
@@ -57,20 +57,20 @@ impl PodDisks {
     }
 }
 
-/// What a volume takes.
+/// A volume's disk usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VolumeUse {
     pub name: String,
-    /// The claim that it is from.
+    /// The name of its PVC.
     pub claim: Option<String>,
-    /// Whether it lives on the node's disk and with the pod.
+    /// Whether it counts as local ephemeral storage.
     pub is_local: bool,
     pub used: Space,
     pub disk: Disk,
 }
 
 impl Stats {
-    /// Counts everything.
+    /// Measures the node and all pods.
     pub(super) async fn count(&self) -> Result<Disks, StatsError> {
         let mut layers = layers(self.runtime.as_ref(), None).await;
         let (images, containers) = self.of_runtime().await;
@@ -98,7 +98,7 @@ impl Stats {
         Ok(tokio::task::spawn_blocking(work).await??)
     }
 
-    /// The runtime's disks, as far as it tells.
+    /// imagefs and containerfs, if the runtime reports them.
     async fn of_runtime(&self) -> (Option<Filesystem>, Option<Filesystem>) {
         match self.runtime.filesystems().await {
             Ok(found) => (
@@ -113,7 +113,7 @@ impl Stats {
     }
 }
 
-/// A disk as the runtime tells of it, and as it is.
+/// Combines the runtime's usage of a file system with its capacity.
 pub(crate) fn filesystem(told: &cri::messages::FilesystemUsage) -> Option<Filesystem> {
     let disk = host::system::disk(Path::new(&told.fs_id.as_ref()?.mountpoint)).ok()?;
     Some(Filesystem { disk, used: space(told) })
@@ -128,7 +128,7 @@ fn space(told: &cri::messages::FilesystemUsage) -> Space {
 
 type Layers = BTreeMap<String, Space>;
 
-/// What containers changed in their own files, by pod and container; of all pods, or of one.
+/// The usage of writable layers by pod and container; of one pod, or of all.
 pub(crate) async fn layers(
     runtime: &dyn crate::runtime::Runtime,
     uid: Option<&str>,

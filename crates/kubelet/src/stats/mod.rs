@@ -1,8 +1,7 @@
-//! What the node, its pods and their containers use.
+//! Resource usage statistics of the node, its pods and their containers.
 //!
-//! The node is looked at when somebody asks, and never otherwise: one that nobody measures costs nothing. A rate needs two
-//! looks, so who asks first waits a moment for the second one; whoever asks often enough is answered from the look before.
-//! What becomes of a look is pure: `summary` and `prometheus`.
+//! Samples are taken only on request. A rate needs two, so the first request waits briefly for the second; frequent
+//! requests reuse the previous sample. `summary` and `prometheus` format them, and are pure.
 
 mod disks;
 mod external;
@@ -36,16 +35,16 @@ pub(crate) use disks::VolumeUse;
 pub(crate) use disks::{Disks, Filesystem, PodDisks, is_external};
 pub(crate) use sample::{ContainerSample, PodSample, Sample};
 
-/// A look this young is shown again: several who ask at once cause one.
+/// A sample is reused for this long, so that concurrent requests share one.
 const SAMPLE_TTL: Duration = Duration::from_secs(1);
-/// From a look this old nothing is said about the present rate any more.
+/// An older sample is not used to compute a rate.
 const MAX_RATE_WINDOW: Duration = Duration::from_secs(90);
-/// Between the two looks for somebody who asks after a long time. Quotas are dealt out ten times as often.
+/// The delay between two samples when there is no recent one: ten CFS periods.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
-/// What is on disks is counted anew after this time: counting costs more than all else together.
+/// How long disk usage is cached. Measuring it costs more than everything else together.
 const DISK_USAGE_TTL: Duration = Duration::from_secs(15);
 
-/// Why nothing can be said.
+/// A failure to collect statistics.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StatsError {
     #[error("failed to read node statistics: {0}")]
@@ -54,14 +53,14 @@ pub(crate) enum StatsError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// Two looks, the rates of which lie between them.
+/// Two samples, between which rates are computed.
 #[derive(Clone)]
 pub(crate) struct SamplePair {
     pub before: Arc<Sample>,
     pub now: Arc<Sample>,
 }
 
-/// Looks when asked.
+/// Collects statistics on demand.
 pub(crate) struct Stats {
     context: Context,
     hierarchy: Hierarchy,
@@ -114,12 +113,12 @@ impl Stats {
         &self.node
     }
 
-    /// What all pods use together, at this moment.
+    /// The current usage of all pods together.
     pub fn all_pods(&self) -> Result<Usage, StatsError> {
         Ok(self.hierarchy.usage(&self.groups.all())?.unwrap_or_default())
     }
 
-    /// What one pod has on disks, at this moment.
+    /// The current disk usage of one pod.
     pub async fn pod_disks(&self, pod: &Arc<Pod>) -> Result<PodDisks, StatsError> {
         let layers = layers(self.runtime.as_ref(), Some(uid(pod))).await.remove(uid(pod)).unwrap_or_default();
         let (pods_dir, logs_dir, pod) = (self.pods_dir.clone(), self.logs_dir.clone(), pod.clone());
@@ -127,7 +126,7 @@ impl Stats {
         Ok(tokio::task::spawn_blocking(work).await?)
     }
 
-    /// What is used now, and what was a while ago.
+    /// The current sample and an earlier one.
     pub async fn samples(&self) -> Result<SamplePair, StatsError> {
         let mut samples = self.samples.lock().await;
         let last = samples.as_ref().map(|samples| (samples.now.taken.elapsed(), samples.clone()));
@@ -145,7 +144,7 @@ impl Stats {
         Ok(found)
     }
 
-    /// What is on the node's disks.
+    /// The disk usage of the node and its pods.
     pub async fn disks(&self) -> Result<Arc<Disks>, StatsError> {
         let mut disks = self.disks.lock().await;
         if let Some((at, known)) = disks.as_ref()

@@ -1,4 +1,4 @@
-//! `/metrics/resource` and `/metrics/cadvisor`: one look as series, under the names that dashboards know.
+//! `/metrics/resource` and `/metrics/cadvisor`, with upstream's metric names.
 
 use host::cgroup::Usage;
 use host::network::Passed;
@@ -6,7 +6,7 @@ use host::network::Passed;
 use super::{PodSample, Sample};
 use crate::metrics::{Kind, Page, seconds};
 
-/// `/metrics/resource`: processors and memory of the node, of pods and of containers, and nothing else.
+/// `/metrics/resource`: CPU and memory of the node, pods and containers.
 pub(crate) fn resource(sample: &Sample) -> String {
     let mut page = Page::default();
     let at = Some(sample.at);
@@ -84,7 +84,7 @@ fn of_pod(pod: &PodSample) -> [(&str, &str); 2] {
     [("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
-/// A group with the labels that cAdvisor gives it. Those of pods have no container, that of the machine no pod.
+/// A cgroup with cAdvisor's labels. A pod's has no container, and the root has no pod.
 struct Group<'a> {
     container: &'a str,
     id: String,
@@ -139,7 +139,7 @@ fn groups<'a>(sample: &'a Sample, machine: &'a Usage) -> Vec<Group<'a>> {
 
 type Series = (&'static str, Kind, &'static str, fn(&Usage) -> f64);
 
-/// Series that every group has.
+/// The metrics of every cgroup.
 const SERIES: [Series; 15] = [
     (
         "container_cpu_usage_seconds_total",
@@ -268,7 +268,7 @@ const COUNTERS: [Counter; 4] = [
     ),
 ];
 
-/// Traffic of pods, link by link.
+/// The network traffic of pods, by interface.
 fn network(page: &mut Page, sample: &Sample) {
     for (receive, transmit, help, value) in COUNTERS {
         for (name, received) in [(receive, true), (transmit, false)] {

@@ -1,4 +1,4 @@
-//! One look at processors, memory and networks.
+//! Takes one sample of CPU, memory and network usage.
 
 use std::io;
 use std::sync::Arc;
@@ -14,25 +14,25 @@ use crate::lifecycle::{RuntimePod, State};
 use crate::pod::{full_name, name, namespace, uid};
 use crate::podspec::PodGroups;
 
-/// What was used at one moment.
+/// The usage at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct Sample {
     pub at: Timestamp,
     pub taken: tokio::time::Instant,
-    /// When the machine began.
+    /// The boot time.
     pub began: Timestamp,
     /// The whole machine's CPU time, reads and writes.
     pub machine: Usage,
     pub memory: MemoryUse,
     pub network: Vec<Traffic>,
-    /// Process ids in use, and how many there may be.
+    /// Process IDs in use, and their limit.
     pub processes: (u64, u64),
     /// All pods together.
     pub all_pods: Usage,
     pub pods: Vec<PodSample>,
 }
 
-/// What a pod used.
+/// A pod's usage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PodSample {
     pub name: String,
@@ -42,12 +42,12 @@ pub(crate) struct PodSample {
     pub group: String,
     pub started: Option<Timestamp>,
     pub usage: Usage,
-    /// Nothing for pods on the node's own network.
+    /// Empty with `hostNetwork`.
     pub network: Vec<Traffic>,
     pub containers: Vec<ContainerSample>,
 }
 
-/// What a container used.
+/// A container's usage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ContainerSample {
     pub name: String,
@@ -59,7 +59,7 @@ pub(crate) struct ContainerSample {
     pub usage: Usage,
 }
 
-/// A pod to look at, and where.
+/// A pod to sample, and its cgroup.
 struct Subject {
     pod: Arc<Pod>,
     seen: Arc<RuntimePod>,
@@ -89,7 +89,7 @@ impl Stats {
         self.pods.list().into_iter().filter_map(subject).collect()
     }
 
-    /// Runtimes may name containers' groups as they like: what was not found is theirs to say.
+    /// Runtimes may name container cgroups differently, so query the runtime for those that were not found.
     async fn fill_from_runtime(&self, sample: &mut Sample) {
         let stats = match self.runtime.container_stats(None).await {
             Ok(stats) => stats,
@@ -127,7 +127,7 @@ fn from_runtime(stats: &cri::messages::ContainerStats) -> Usage {
     }
 }
 
-/// Reads the kernel's files. Says, too, whether a container's group was not where it belongs.
+/// Reads the kernel's counters. Also returns whether a container's cgroup was not found.
 fn sample(
     hierarchy: &Hierarchy,
     groups: &PodGroups,
@@ -202,7 +202,7 @@ fn containers(
     Ok(found)
 }
 
-/// Every process of a pod is in its network; the sandbox's own is there longest.
+/// Reads the counters through the sandbox's process, which lives longest.
 fn network(hierarchy: &Hierarchy, groups: &PodGroups, subject: &Subject) -> io::Result<Vec<Traffic>> {
     if crate::pod::is_host_network(&subject.pod) {
         return Ok(Vec::new());

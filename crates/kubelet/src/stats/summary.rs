@@ -1,4 +1,4 @@
-//! `/stats/summary`: two looks in the shape that metrics servers and dashboards read.
+//! `/stats/summary`: upstream's Summary API.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::{ContainerSample, Disks, Filesystem, PodDisks, PodSample, Sample, SamplePair};
 
-/// Links that are the node's own business.
+/// Name prefixes of virtual interfaces, which are not reported.
 const INNER: [&str; 6] = ["lo", "veth", "docker", "nerdctl", "cni", "skiff"];
 
 #[derive(Debug, Serialize)]
@@ -175,7 +175,7 @@ struct FsStats {
     inodes_used: u64,
 }
 
-/// The summary; without `disks`, processors and memory only.
+/// The summary; without `disks`, only CPU and memory.
 pub(crate) fn summary(node: &str, samples: &SamplePair, disks: Option<&Disks>) -> Summary {
     let SamplePair { before, now } = samples;
     let elapsed = now.taken.duration_since(before.taken);
@@ -187,7 +187,7 @@ pub(crate) fn summary(node: &str, samples: &SamplePair, disks: Option<&Disks>) -
     Summary { node: node_stats(node, &Span { before, now, elapsed }, disks), pods: pods.collect() }
 }
 
-/// The time between two looks.
+/// The interval between two samples.
 struct Span<'a> {
     before: &'a Sample,
     now: &'a Sample,
@@ -195,7 +195,7 @@ struct Span<'a> {
 }
 
 impl Span<'_> {
-    /// What was used a second, in billionths of a processor. What began since the earlier look began with nothing.
+    /// CPU usage in nanocores. A container that started after the earlier sample counts from zero.
     fn cpu(&self, earlier: Option<&Usage>, now: &Usage, started: Option<Timestamp>) -> CpuStats {
         let total = now.cpu.total;
         let rate = match earlier {
@@ -224,7 +224,7 @@ impl Span<'_> {
     }
 }
 
-/// Nanoseconds of work a second. Less than a thousandth of a second says nothing.
+/// Nanoseconds of CPU time per second. Intervals under a millisecond give no rate.
 fn rate(used: Option<u64>, elapsed: Duration) -> Option<u64> {
     let elapsed = elapsed.as_nanos();
     if elapsed < 1_000_000 {
@@ -336,7 +336,7 @@ fn container_stats(
     }
 }
 
-/// Links to the world, the usual one in front.
+/// The external interfaces, the default one first.
 fn network(links: &[Traffic], time: Time) -> Option<NetworkStats> {
     let outer = links.iter().filter(|link| !INNER.iter().any(|inner| link.link.starts_with(inner)));
     let interfaces: Vec<_> = outer
@@ -352,7 +352,7 @@ fn network(links: &[Traffic], time: Time) -> Option<NetworkStats> {
     Some(NetworkStats { time, first: usual, interfaces })
 }
 
-/// A disk with all that is on it.
+/// The statistics of a whole file system.
 fn of_disk(at: Timestamp, disk: &Disk) -> FsStats {
     let free = disk.available + disk.reserved;
     let inodes = disk.inodes.saturating_sub(disk.inodes_free);
@@ -363,7 +363,7 @@ fn used(at: Timestamp, found: &Filesystem) -> FsStats {
     part(at, &found.disk, found.used)
 }
 
-/// What somebody has on a disk.
+/// The statistics of a part of a file system.
 fn part(at: Timestamp, disk: &Disk, used: Space) -> FsStats {
     FsStats {
         time: Time(at),

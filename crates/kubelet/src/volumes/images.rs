@@ -1,5 +1,5 @@
-//! Volumes that are images: pulled as those of containers are, and shown read only. What a pod got once it keeps, whatever
-//! the image's name stands for later.
+//! Image volumes: pulled like container images and mounted read-only. A pod keeps the image that it first got, even if
+//! the tag moves.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::pod::{spec, uid};
 pub(crate) type RuntimeImageMounts = BTreeMap<String, ImageSpec>;
 
 impl VolumeManager {
-    /// Sees to it that the images are there that a container has as volumes.
+    /// Pulls and mounts the image volumes of a container.
     pub async fn provide_images(
         &self,
         pod: &Pod,
@@ -56,7 +56,7 @@ impl VolumeManager {
         image: &Image,
         place: &Path,
     ) -> Result<bool, Waiting> {
-        // The directory is what a pod's end goes by: it is there before anything is held.
+        // Teardown finds views by their directories, so the directory must exist first.
         host::files::make_dir(place, 0o755).map_err(failed)?;
         let layers =
             self.runtime.view_image(&image.id, &key(uid(pod), &volume.name)).await.map_err(failed)?;
@@ -65,7 +65,7 @@ impl VolumeManager {
         Ok(true)
     }
 
-    /// Gives back what the images of a pod's volumes held. They must be unmounted.
+    /// Removes the snapshot views of a pod's image volumes, which must be unmounted.
     pub(super) async fn release_images(&self, uid: &str) -> Result<(), String> {
         let parent = self.paths.pod_dir(uid).join("volumes/kubernetes.io~image");
         let entries = match std::fs::read_dir(&parent) {
@@ -85,7 +85,7 @@ fn failed(error: impl std::fmt::Display) -> Waiting {
     Waiting::new("CreateContainerError", format!("ImageVolumeMountFailed: {error}"))
 }
 
-/// What the runtime calls the view of a volume's image.
+/// The snapshot key of an image volume's view.
 fn key(uid: &str, volume: &str) -> String {
     format!("volume-{uid}-{volume}")
 }

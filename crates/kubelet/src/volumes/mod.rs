@@ -1,5 +1,5 @@
-//! Volumes of pods: made before containers start, refreshed while they run, given back at the end. What is not in the
-//! list of kinds below is refused in words; nothing is attached or provisioned here, and drivers mount what is theirs.
+//! The volume manager: sets up volumes before containers start, refreshes them while they run, and tears them down.
+//! Unsupported types are rejected with an error. Attaching and provisioning happen elsewhere.
 
 mod empty_dir;
 mod env_files;
@@ -35,12 +35,12 @@ pub(crate) use mounts::{MountParts, termination_file};
 pub(crate) use projected::Projector;
 pub(crate) use pvc::claim_name;
 
-/// Why a volume is not there.
+/// A failure to set up a volume.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error("MountVolume.SetUp failed for volume {volume:?} : {reason}")]
     SetUp { volume: String, reason: String },
-    /// It is not known yet what the volume is.
+    /// Its PVC or PersistentVolume could not be resolved.
     #[error(
         "Unable to attach or mount volumes: unmounted volumes=[{volume}], unattached volumes=[], failed to process \
          volumes=[{volume}]: {reason}"
@@ -73,7 +73,7 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if pvc::is_claimed(volume) { std::fs::read_link(&place).unwrap_or(place) } else { place }
 }
 
-/// What a volume has of the pod's own directory.
+/// A volume's directory within the pod's.
 fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
     let kind = if volume.config_map.is_some() {
         "configmap"
@@ -96,7 +96,7 @@ fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
 }
 
 impl VolumeManager {
-    /// Makes or refreshes all volumes of the pod. Returns when the first of them must be refreshed.
+    /// Sets up or refreshes all volumes of the pod. Returns when the next refresh is due.
     pub async fn prepare(&self, pod: &Pod, pod_ips: &[String]) -> Result<Option<Timestamp>, VolumeError> {
         let mut refresh: Option<Timestamp> = None;
         let mut first_error = None;
@@ -128,7 +128,7 @@ impl VolumeManager {
             host_path(&path, source.type_.as_deref().unwrap_or_default())?;
             return Ok(None);
         }
-        // Images are pulled when the first container that has them is made: it is what waits for them.
+        // An image volume is pulled when the first container that mounts it is created.
         if volume.image.is_some() {
             return Ok(None);
         }
@@ -159,7 +159,7 @@ impl VolumeManager {
         Ok(refresh)
     }
 
-    /// Gives back what the pod's volumes hold. Containers must have ended.
+    /// Unmounts and removes the pod's volumes. Its containers must have stopped.
     pub async fn teardown(&self, uid: &str) -> Result<(), String> {
         let directory = self.paths.pod_dir(uid);
         self.csi.unpublish_all(uid).await?;

@@ -1,4 +1,4 @@
-//! A container's mounts: its volumes, `/etc/hosts`, and the file that it may leave a last message in.
+//! A container's mounts: its volumes, `/etc/hosts` and the termination message file.
 
 use std::path::{Path, PathBuf};
 
@@ -14,17 +14,17 @@ const HOSTS: &str = "/etc/hosts";
 
 /// What mounts depend on beside the container's spec.
 pub(crate) struct MountParts<'a> {
-    /// The container's environment, which subPathExpr may mention.
+    /// The container's environment, for `subPathExpr`.
     pub env: &'a [(String, String)],
     pub pod_ips: &'a [String],
-    /// How many containers there were before this one.
+    /// The number of earlier instances of the container.
     pub attempt: u32,
     pub images: &'a RuntimeImageMounts,
     pub isolation: &'a PodIsolation,
 }
 
 impl VolumeManager {
-    /// All mounts of a container that is about to be made.
+    /// All mounts of a container that is about to be created.
     pub fn container_mounts(
         &self,
         pod: &Pod,
@@ -105,7 +105,7 @@ impl VolumeManager {
                 .join(&wanted.name)
                 .join(&container.name)
                 .join(position.to_string());
-            // To a place that no container can change the meaning of.
+            // Bind it outside the volume, where no container can swap it for a symlink.
             host::mount::bind_beneath(self.mounts.as_ref(), &path, Path::new(&below), &place)
                 .map_err(|error| ConfigError::new(format!("failed to prepare subPath {below:?}: {error}")))?;
             path = place;
@@ -153,7 +153,7 @@ impl VolumeManager {
     }
 }
 
-/// Where a container's last message is on the node.
+/// The host path of a container's termination message file.
 pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {
     pod_dir.join("containers").join(container).join(format!("{attempt}"))
 }

@@ -1,4 +1,4 @@
-//! Which files a config map, secret or downward volume shows. Pure.
+//! The files of configMap, secret and downwardAPI volumes. Pure.
 
 use std::collections::BTreeMap;
 

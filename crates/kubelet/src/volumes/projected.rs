@@ -75,7 +75,7 @@ impl Projector {
     }
 }
 
-/// What files of one pod are made from.
+/// The sources of one pod's files.
 struct Source<'a> {
     projector: &'a Projector,
     pod: &'a Pod,

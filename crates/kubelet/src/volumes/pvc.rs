@@ -1,8 +1,8 @@
-//! Volumes that pods have through claims. The PersistentVolume says where on this machine they are; the pod's directory gets
-//! a link there, so that what was found once is known while the API is away, and a pod's end removes the link and no data.
+//! PVC volumes. The pod's directory gets a symlink to the PersistentVolume's path, so it stays known while the API
+//! server is down, and teardown removes the link and no data.
 //!
-//! Volumes of drivers are where those mount them ([`crate::csi`]). Deliberately absent: everything else that is not a folder of
-//! this machine. No device is attached, formatted or mounted here.
+//! CSI volumes are mounted by [`crate::csi`]. Only hostPath and local volumes are handled here; no device is attached,
+//! formatted or mounted.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +17,7 @@ use crate::csi;
 use crate::pod::{name, namespace};
 use crate::volume_ownership::apply_fs_group;
 
-/// The name of the claim that a volume of a pod is, if it is one.
+/// The name of the volume's PVC, if it has one.
 pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     match &volume.persistent_volume_claim {
         Some(source) => Some(source.claim_name.clone()),
@@ -25,18 +25,18 @@ pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     }
 }
 
-/// Whether a volume comes through a claim.
+/// Whether the volume is a PVC or a generic ephemeral volume.
 pub(super) fn is_claimed(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()
 }
 
-/// Whether the pod takes a claim's volume to be read only.
+/// Whether the pod uses the PVC read-only.
 pub(super) fn is_read_only(volume: &Volume) -> bool {
     volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
 }
 
 impl VolumeManager {
-    /// Links the volume of a claim to `place`, as soon as the claim is bound.
+    /// Links the PVC's volume to `place`. Fails until the PVC is bound.
     pub(super) async fn prepare_claim(
         &self,
         pod: &Pod,
@@ -74,7 +74,7 @@ impl VolumeManager {
             .map_err(|reason| VolumeError::SetUp { volume: found.metadata.name.unwrap_or(about), reason })
     }
 
-    /// The PersistentVolume that a claim is bound to.
+    /// The PersistentVolume that a PVC is bound to.
     async fn bound_volume(
         &self,
         pod: &Pod,
@@ -92,7 +92,7 @@ impl VolumeManager {
         if claim.metadata.deletion_timestamp.is_some() {
             return Err("PVC is being deleted".to_owned());
         }
-        // The phase follows a moment after both sides are bound, and says no more.
+        // The phase is not checked: it only follows the binding of both sides.
         let Some(name) = volumes::volume_name(&claim).filter(|_| volumes::is_bound(&claim)) else {
             return Err("PVC is not bound".to_owned());
         };
@@ -104,7 +104,7 @@ impl VolumeManager {
         Ok(found)
     }
 
-    /// Where a volume's files are on this machine.
+    /// The directory of a hostPath or local PersistentVolume.
     async fn local_directory(
         &self,
         pod: &Pod,
@@ -120,7 +120,7 @@ impl VolumeManager {
             let path = PathBuf::from(source.path);
             let storage = self.paths.storage_dir();
             if path.parent() == Some(storage.as_path()) && !path.exists() {
-                // Whatever user a container runs as may write. Nobody else gets that far: the folder above is closed.
+                // Any container user may write. The parent directory keeps other users of the host out.
                 host::files::make_dir(&storage, 0o700)
                     .and_then(|()| host::files::make_dir(&path, 0o777))
                     .map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Trust anchors of a projected volume: which ClusterTrustBundles are meant, and their certificates as one text. Pure.
+//! ClusterTrustBundle projections: selects the bundles and concatenates their certificates. Pure.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,8 +8,7 @@ use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 
 use crate::podspec::ConfigError;
 
-/// The certificates that a projection asks for, each once, in an order that only the certificates determine: a file changes
-/// with what is in it and for no other reason.
+/// The selected certificates, deduplicated and sorted, so that the file changes only when they do.
 pub(super) fn anchors(
     wanted: &ClusterTrustBundleProjection,
     bundles: &[Arc<ClusterTrustBundle>],

@@ -1,5 +1,4 @@
-//! A pod that the node itself ends: to save itself, for a limit that the pod broke, since the machine shuts down, or for what the
-//! pod cannot begin without.
+//! A pod's termination by the kubelet: eviction, preemption, node shutdown or rejection at admission.
 
 use std::time::Duration;
 
@@ -7,17 +6,17 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// The reason of pods that the node ends.
+/// The status reason of evicted pods.
 pub(crate) const EVICTED: &str = "Evicted";
 
-/// Why a pod is ended, and how much time it has.
+/// Why the kubelet terminates a pod, and its grace period.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Eviction {
     pub reason: String,
     pub message: String,
-    /// The most time; a pod that wants less gets less.
+    /// The longest grace period; the pod's own applies if it is shorter.
     pub grace: Duration,
-    /// The node ended it to save itself, which whoever owns the pod may want to tell from a fault of the pod's.
+    /// Sets the `DisruptionTarget` condition, which tells a node's decision from a fault of the pod.
     pub disruption_target: bool,
 }
 
@@ -28,7 +27,7 @@ impl Eviction {
         Self { reason: reason.to_owned(), message, grace: Duration::from_secs(1), disruption_target: false }
     }
 
-    /// The pod as it is from now on: failed, for this reason. Everything else follows from that.
+    /// The pod with phase Failed and this reason, from which `lifecycle` derives its termination.
     pub fn applied(&self, pod: &Pod, now: Timestamp) -> Pod {
         let mut pod = pod.clone();
         let grace = i64::try_from(self.grace.as_secs()).unwrap_or(i64::MAX);

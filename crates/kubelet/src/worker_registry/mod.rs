@@ -18,7 +18,7 @@ use crate::pod::{is_terminal, uid};
 pub(crate) use self::eviction::{EVICTED, Eviction};
 pub(crate) use self::signals::{Signal, Signals};
 
-/// A pod as the API last showed it.
+/// The latest version of a pod from the informer or a manifest.
 #[derive(Debug, Clone)]
 pub(crate) struct PodUpdate {
     pub pod: Arc<Pod>,
@@ -26,17 +26,17 @@ pub(crate) struct PodUpdate {
     pub gone: bool,
 }
 
-/// What others hold of a worker.
+/// The channels to and from one worker.
 pub(crate) struct WorkerHandle {
     pub view: watch::Sender<PodUpdate>,
     pub signals: Arc<Signals>,
     /// What the worker last saw in the runtime.
     pub observed: watch::Receiver<Arc<RuntimePod>>,
-    /// Why the node wants the pod gone.
+    /// Set to evict the pod.
     pub eviction: watch::Sender<Option<Eviction>>,
 }
 
-/// The workers by uid, for everybody who has something to tell them or to ask.
+/// The handles of all workers, by pod UID.
 #[derive(Clone, Default)]
 pub(crate) struct WorkerRegistry(Arc<Mutex<BTreeMap<String, WorkerHandle>>>);
 
@@ -59,7 +59,7 @@ impl WorkerRegistry {
         }
     }
 
-    /// Ids and log files of all containers that run.
+    /// The IDs and log files of all running containers.
     pub fn logs(&self) -> Vec<(String, PathBuf)> {
         let workers = self.lock();
         let seen = workers.values().map(|handle| handle.observed.borrow().clone());
@@ -68,7 +68,7 @@ impl WorkerRegistry {
         running.map(|found| (found.id, PathBuf::from(found.log_path))).collect()
     }
 
-    /// Ends a pod for the node's sake. False when there is no such pod, or it was told already.
+    /// Evicts a pod. Returns false if there is no such pod, or it is already being evicted.
     pub fn evict(&self, uid: &str, eviction: Eviction) -> bool {
         let workers = self.lock();
         let Some(handle) = workers.get(uid).filter(|handle| handle.eviction.borrow().is_none()) else {
@@ -86,13 +86,13 @@ impl WorkerRegistry {
         views.filter(|view| !view.gone && !is_terminal(&view.pod)).map(|view| view.pod).collect()
     }
 
-    /// What the runtime has of all pods, as their workers last saw it.
+    /// The last observed runtime state of all pods.
     pub fn all_observed(&self) -> Vec<Arc<RuntimePod>> {
         self.lock().values().map(|handle| handle.observed.borrow().clone()).collect()
     }
 
-    /// What the runtime has of a pod, as its worker last saw it. The name must fit, too: anybody can make a pod that says it
-    /// is another one's mirror.
+    /// Watches a pod's observed runtime state. The name must match too: any user can create a pod that claims to mirror
+    /// another.
     pub fn observed(&self, pod: &Pod) -> Option<watch::Receiver<Arc<RuntimePod>>> {
         let workers = self.lock();
         let handle = workers.get(uid(pod))?;

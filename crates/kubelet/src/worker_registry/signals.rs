@@ -1,4 +1,4 @@
-//! How a worker is woken: a few bits, so that any number of messages takes the room of one.
+//! Wake-up signals for a worker, kept as bits so that repeated ones coalesce.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -7,17 +7,17 @@ use tokio::sync::Notify;
 /// Why a worker is woken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Signal {
-    /// Something of the pod's changed in the runtime.
+    /// The pod's containers or sandboxes changed.
     Runtime = 1,
-    /// The runtime answers again.
+    /// The runtime responds again, or has new images or network configuration.
     RuntimeRecovered = 2,
-    /// Something that the pod mentions changed.
+    /// A referenced ConfigMap, Secret or ClusterTrustBundle changed.
     ObjectChanged = 4,
-    /// A probe has news.
+    /// A probe has a new result.
     Probes = 8,
-    /// The pod may ask for other resources, or got those that it asked for.
+    /// Resizes may now be requested, or a deferred one was granted.
     Allocation = 16,
-    /// The node wants it gone.
+    /// The pod is being evicted.
     Evicted = 32,
 }
 
@@ -42,12 +42,12 @@ impl Signals {
         self.notify.notify_one();
     }
 
-    /// Returns when something was raised.
+    /// Waits for a signal.
     pub async fn raised(&self) {
         self.notify.notified().await;
     }
 
-    /// What was raised since the last call.
+    /// The signals raised since the last call.
     pub fn take(&self) -> Vec<Signal> {
         let bits = self.bits.swap(0, Ordering::AcqRel);
         ALL.into_iter().filter(|signal| bits & *signal as u8 != 0).collect()

@@ -1,7 +1,7 @@
 //! Events about pods, containers and the node.
 
 use component::Context;
-use component::events::{EventType, Recorder};
+use component::events::{EventType, Recorder, reference};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 
 use crate::pod::{ephemeral_containers, uid};

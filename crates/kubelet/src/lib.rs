@@ -6,8 +6,9 @@
 //! A module imports only from its own layer and those before it:
 //!
 //! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`.
-//! 2. Foundations: `config`, `paths`, `api`, `events`, `runtime`, `network`, `network_gate`, `log_links`, `log_reader`,
-//!    `tokens`, `credentials`, and `worker_registry`, through which managers reach pod workers without importing them.
+//! 2. Foundations: `config`, `paths`, `files`, `keyed_lock`, `api`, `events`, `runtime`, `network`, `network_gate`,
+//!    `log_links`, `log_reader`, `tokens`, `credentials`, and `worker_registry`, through which managers reach pod workers
+//!    without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
@@ -29,10 +30,12 @@ pub mod devices;
 pub mod dra;
 mod events;
 mod eviction;
+mod files;
 mod images;
 mod isolation;
+mod keyed_lock;
 mod kubelet;
-pub mod lifecycle;
+mod lifecycle;
 mod local_path;
 pub mod log_links;
 mod log_reader;
@@ -55,7 +58,7 @@ mod pod_setup;
 mod pod_workers;
 pub mod podspec;
 mod probes;
-pub mod runtime;
+mod runtime;
 mod runtime_class;
 mod runtime_manager;
 mod server;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::files;
 use crate::pod::{name, namespace};
 
 /// Upstream's default `podLogsDir`.
@@ -36,20 +37,8 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
 /// # Errors
 /// The directory cannot be read, or a link cannot be removed.
 pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
-    let links = match std::fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        links => links?,
-    };
-    for link in links {
-        let link = link?;
-        if link.file_type()?.is_symlink() && !link.path().exists() {
-            match std::fs::remove_file(link.path()) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-        }
-    }
-    Ok(())
+    let mut dangling = files::list(directory)?.into_iter().filter(|link| link.is_symlink() && !link.exists());
+    dangling.try_for_each(|link| files::remove_file(&link))
 }
 
 #[cfg(test)]

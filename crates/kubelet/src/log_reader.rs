@@ -40,9 +40,7 @@ pub(crate) struct LogOptions {
 
 impl LogOptions {
     /// Parses a query string with upstream's parameter names.
-    ///
-    /// # Errors
-    /// A value is malformed or out of range.
+    /// Errors: a value is malformed or out of range.
     pub fn parse(query: &str, now: Timestamp) -> Result<Self, String> {
         let mut options = Self::default();
         for (key, value) in form(query) {
@@ -243,9 +241,7 @@ impl LogSource {
 }
 
 /// Sends a log, until its end or until the receiver is dropped.
-///
-/// # Errors
-/// The file cannot be read.
+/// Errors: the file cannot be read.
 pub(crate) async fn send(
     path: &Path,
     options: &LogOptions,

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use component::Context;
+use api_machinery::clock::Clock;
 
+use crate::files;
 use crate::runtime::Runtime;
 use crate::worker_registry::WorkerRegistry;
 
@@ -25,7 +26,7 @@ pub(crate) struct RotationPolicy {
 
 /// Rotates all logs until it is dropped.
 pub(crate) async fn run(
-    context: Context,
+    clock: Clock,
     runtime: Arc<dyn Runtime>,
     workers: WorkerRegistry,
     policy: RotationPolicy,
@@ -33,7 +34,7 @@ pub(crate) async fn run(
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         for (id, path) in workers.logs() {
-            let mark = context.clock.now().strftime("%Y%m%d-%H%M%S").to_string();
+            let mark = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
             if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, policy).await {
                 tracing::warn!(%error, log = %path.display(), "failed to rotate a container log");
             }
@@ -81,34 +82,20 @@ async fn rotate(
 fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     let Some((directory, name)) = path.parent().zip(path.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
-    let mut old = Vec::new();
-    for entry in std::fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(&prefix) {
-            old.push(entry.path());
-        }
-    }
-    old.sort();
+    let mut old = files::list(directory)?;
+    old.retain(|file| file.file_name().unwrap_or_default().to_string_lossy().starts_with(&prefix));
     Ok(old)
 }
 
 /// Removes a log and its rotated files.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
-    let gone_is_fine = |result: io::Result<()>| match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    };
-    let parts = match rotated_files(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        parts => parts?,
-    };
-    parts.iter().try_for_each(|part| gone_is_fine(std::fs::remove_file(part)))?;
-    gone_is_fine(std::fs::remove_file(path))
+    rotated_files(path)?.iter().try_for_each(|part| files::remove_file(part))?;
+    files::remove_file(path)
 }
 
 #[cfg(test)]
 mod tests {
-    use api_machinery::clock::Clock;
+
     use tokio_util::task::TaskTracker;
 
     use super::*;

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use crate::config::shutdown::Settings;
 use crate::events::EventRecorder;
+use crate::lifecycle::REJECTED;
 use crate::pod::{full_name, uid};
 use crate::worker_registry::{Eviction, WorkerRegistry};
 

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 
-use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
+use crate::api;
 use crate::pod::{name, namespace, spec, uid};
 
 /// The default lifetime of a token.
@@ -109,8 +109,7 @@ async fn request_token(context: &Context, pod: &Pod, key: &Key) -> Result<Token,
     };
     let parameters = PostParams::default();
     let call = api.create_subresource::<_, TokenRequest>("token", &key.account, &parameters, &request);
-    let response = tokio::time::timeout(REQUEST_TIMEOUT, call).await.map_err(|_| TIMED_OUT.to_owned())?;
-    let status = response.map_err(|error| error.to_string())?.status.unwrap_or_default();
+    let status = api::request(call).await?.status.unwrap_or_default();
     let text =
         status.token.filter(|token| !token.is_empty()).ok_or("the TokenRequest response has no token")?;
     let now = context.clock.now();

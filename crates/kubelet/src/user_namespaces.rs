@@ -12,6 +12,7 @@ use cri::messages::IdMapping;
 use serde::{Deserialize, Serialize};
 
 use crate::containerd::Layout;
+use crate::files;
 
 const FILE: &str = "userns.json";
 const FORMAT_VERSION: u32 = 1;
@@ -40,10 +41,7 @@ pub(crate) fn mapping(pods_dir: &Path, uid: &str) -> io::Result<IdMapping> {
 
 /// Releases the range of a pod whose containers and volumes are gone.
 pub(crate) fn release(pod_dir: &Path) -> io::Result<()> {
-    match std::fs::remove_file(pod_dir.join(FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    files::remove_file(&pod_dir.join(FILE))
 }
 
 fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {

@@ -15,6 +15,7 @@ use host::process::{self, Identity};
 use tracing::{debug, warn};
 
 use super::{Containerd, ContainerdError, Layout};
+use crate::files;
 
 /// The CRI's namespace in containerd.
 const NAMESPACE: &str = "k8s.io";
@@ -82,14 +83,14 @@ pub(super) struct Networks {
 impl Networks {
     pub(super) fn read(layout: &Layout) -> io::Result<Networks> {
         let mut addresses = BTreeMap::new();
-        for path in files(&layout.addresses())? {
+        for path in files::list(&layout.addresses())? {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
             if name.parse::<IpAddr>().is_ok() {
                 let said = std::fs::read_to_string(&path)?;
                 addresses.insert(path, said);
             }
         }
-        Ok(Networks { namespaces: files(&layout.network_namespaces())?, addresses })
+        Ok(Networks { namespaces: files::list(&layout.network_namespaces())?, addresses })
     }
 
     /// Releases what belongs to no sandbox. A live sandbox has a process in its namespace.
@@ -125,14 +126,6 @@ impl Networks {
             }
         }
         Ok(())
-    }
-}
-
-/// The entries of a directory; none if it is missing.
-fn files(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    match std::fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| entry.map(|entry| entry.path())).collect(),
     }
 }
 

@@ -11,9 +11,9 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{Containerd, ContainerdError};
-use crate::network;
 use crate::paths::Paths;
 use crate::worker_registry::{Signal, WorkerRegistry};
+use crate::{files, network};
 
 /// Backoff for starting containerd and importing the sandbox image.
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
@@ -112,14 +112,16 @@ impl ContainerdManager {
         let marks = self.containerd.layout().directory.join("imported");
         let mut known = read_marks(&marks);
         let mut any = false;
-        let found = match archives(&self.paths.images_dir()) {
+        let found = match files::list(&self.paths.images_dir()) {
             Ok(found) => found,
             Err(error) => {
                 tracing::warn!(%error, "failed to read the images directory");
                 return false;
             }
         };
-        for path in found {
+        for path in
+            found.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "tar"))
+        {
             match self.import_one(&path, &known).await {
                 Ok(Some(mark)) => {
                     known.insert(path, mark);
@@ -162,21 +164,4 @@ fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
 
 fn write_marks(path: &Path, marks: &BTreeMap<PathBuf, String>) -> std::io::Result<()> {
     host::files::write_atomic(path, &serde_json::to_vec(marks).map_err(std::io::Error::other)?, 0o600)
-}
-
-/// Archives in the images directory, in the order of their names.
-fn archives(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let entries = match std::fs::read_dir(directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        other => other?,
-    };
-    let mut found = Vec::new();
-    for entry in entries {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "tar") {
-            found.push(path);
-        }
-    }
-    found.sort();
-    Ok(found)
 }

@@ -5,10 +5,7 @@ mod configuration;
 mod keyring;
 mod provider;
 
-use component::Context;
 use cri::messages::AuthConfig;
-use k8s_openapi::api::core::v1::Pod;
-use sha2::Digest;
 
 pub use configuration::ProviderConfiguration;
 pub(crate) use keyring::{of_secret, repository};

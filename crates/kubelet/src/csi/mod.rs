@@ -9,7 +9,7 @@ mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use component::Context;
@@ -19,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::config::Config;
 use crate::events::EventRecorder;
+use crate::keyed_lock::KeyedLock;
 use crate::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 use crate::tokens::TokenManager;
 
@@ -54,8 +55,6 @@ impl Driver {
 struct State {
     drivers: BTreeMap<String, Driver>,
     registrations: u64,
-    /// Serializes the operations on each volume.
-    volume_locks: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
 }
 
 /// The CSI drivers of this node.
@@ -67,6 +66,7 @@ pub(crate) struct CsiManager {
     tokens: Arc<TokenManager>,
     mounts: Arc<dyn Mounts>,
     state: Mutex<State>,
+    volume_locks: KeyedLock<String>,
     /// Notified when the set of volumes in use changes.
     changed: watch::Sender<()>,
     /// Serializes updates of the CSINode and the Node.
@@ -90,6 +90,7 @@ impl CsiManager {
             tokens,
             mounts,
             state: Mutex::default(),
+            volume_locks: KeyedLock::default(),
             changed: watch::Sender::default(),
             writer: tokio::sync::Mutex::default(),
         })
@@ -112,21 +113,6 @@ impl CsiManager {
                  drivers"
             )
         })
-    }
-
-    /// Waits for exclusive access to a volume.
-    async fn lock_volume(&self, volume: &str) -> tokio::sync::OwnedMutexGuard<()> {
-        let lock_volume = {
-            let volume_locks = &mut self.lock().volume_locks;
-            volume_locks.retain(|_, lock_volume| lock_volume.strong_count() > 0);
-            let known = volume_locks.get(volume).and_then(Weak::upgrade);
-            known.unwrap_or_else(|| {
-                let lock_volume = Arc::default();
-                volume_locks.insert(volume.to_owned(), Arc::downgrade(&lock_volume));
-                lock_volume
-            })
-        };
-        lock_volume.lock_owned().await
     }
 
     /// Translates one of the kubelet's paths to the driver's view.

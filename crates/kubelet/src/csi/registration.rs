@@ -1,7 +1,6 @@
 //! Registration of CSI drivers, which the node's CSINode lists while they are registered.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 
 use component::Api;

@@ -243,7 +243,7 @@ impl CsiManager {
     pub async fn publish(&self, pod: &Pod, wanted: &CsiVolume) -> Result<PathBuf, String> {
         let record = &wanted.record;
         let driver = self.driver(&record.driver_name)?;
-        let _lock = self.lock_volume(&record.unique_name()).await;
+        let _lock = self.volume_locks.lock(record.unique_name()).await;
         let directory = self.paths.pod_dir(uid(pod)).join(VOLUMES_DIR).join(&wanted.name);
         let target = directory.join(MOUNT_DIR);
         let about = get(Api::<CSIDriver>::all(self.context.client.clone()), &record.driver_name).await?;
@@ -311,7 +311,7 @@ impl CsiManager {
         let text = |error: io::Error| error.to_string();
         for (directory, record) in records(&self.paths.pod_dir(uid)).map_err(text)? {
             let driver = self.driver(&record.driver_name)?;
-            let _lock = self.lock_volume(&record.unique_name()).await;
+            let _lock = self.volume_locks.lock(record.unique_name()).await;
             let request = |path: &Path| GiveBackRequest {
                 volume_id: record.volume_handle.clone(),
                 path: self.seen_by(&driver, path),

@@ -11,7 +11,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use component::{Api, Context};
@@ -19,13 +19,13 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use pod_rules::resource_claims::{self, ClaimReference, covers_request};
 use pod_rules::status::is_terminal;
-use tokio::sync::OwnedMutexGuard;
 use tokio::time::timeout;
 
 use self::checkpoint::{Checkpoint, ClaimKey, ClaimState};
 use self::messages::{CdiDevice, ClaimResource, Device, DynamicResource};
 use self::plugins::Plugins;
 use crate::config::Config;
+use crate::keyed_lock::KeyedLock;
 use crate::pod::{name, namespace, uid};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ pub(crate) struct DraManager {
     pub plugins: Plugins,
     checkpoint: Mutex<Checkpoint>,
     /// Held while a claim is prepared or unprepared.
-    locks: Mutex<BTreeMap<ClaimKey, Weak<tokio::sync::Mutex<()>>>>,
+    locks: KeyedLock<ClaimKey>,
 }
 
 impl DraManager {
@@ -52,7 +52,7 @@ impl DraManager {
             pods_dir: config.paths().pods_dir(),
             plugins: Plugins::default(),
             checkpoint: Mutex::new(Checkpoint::load(config.paths().agent_dir().join("resource-claims"))),
-            locks: Mutex::default(),
+            locks: KeyedLock::default(),
         })
     }
 
@@ -78,17 +78,6 @@ impl DraManager {
         self.checkpoint().iter().filter(|claim| wanted(claim)).map(ClaimState::key).collect()
     }
 
-    async fn lock(&self, key: &ClaimKey) -> OwnedMutexGuard<()> {
-        let lock = {
-            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-            locks.retain(|_, lock| lock.strong_count() > 0);
-            let lock = locks.get(key).and_then(Weak::upgrade).unwrap_or_default();
-            locks.insert(key.clone(), Arc::downgrade(&lock));
-            lock
-        };
-        lock.lock_owned().await
-    }
-
     /// Prepares all of the pod's claims, whether or not a container uses them.
     pub async fn prepare(&self, pod: &Pod) -> Result<(), String> {
         for entry in resource_claims::entries(pod) {
@@ -102,7 +91,7 @@ impl DraManager {
             }
             let Some(claim) = reference.name() else { continue };
             let key = (namespace(pod).to_owned(), claim.to_owned());
-            let _lock = self.lock(&key).await;
+            let _lock = self.locks.lock(key.clone()).await;
             // A pod that has been admitted to a claim does not need the API server again.
             let mut state =
                 match self.state(&key).filter(|state| state.pods.contains(uid(pod)) && !state.is_released) {
@@ -187,7 +176,7 @@ impl DraManager {
     pub async fn unprepare(&self, pod_uid: &str) -> Result<(), String> {
         let mut result = Ok(());
         for key in self.keys(|claim| claim.pods.contains(pod_uid)) {
-            let _lock = self.lock(&key).await;
+            let _lock = self.locks.lock(key.clone()).await;
             let Some(mut state) = self.state(&key).filter(|state| state.pods.contains(pod_uid)) else {
                 continue;
             };
@@ -219,7 +208,7 @@ impl DraManager {
         let mut registrations = self.plugins.registrations();
         loop {
             for key in self.keys(|claim| claim.is_released) {
-                let _lock = self.lock(&key).await;
+                let _lock = self.locks.lock(key.clone()).await;
                 if let Some(state) = self.state(&key).filter(|state| state.is_released)
                     && let Err(error) = self.unprepare_claim(state).await
                 {

@@ -21,6 +21,7 @@ use self::pull_records::{Access, PullRecords};
 use crate::config::Config;
 use crate::credentials::{CredentialProviders, Credentials, repository};
 use crate::events::EventRecorder;
+use crate::keyed_lock::KeyedLock;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
 use crate::object_cache::ObjectCache;
 use crate::pod::uid;
@@ -65,7 +66,8 @@ pub(crate) struct ImageManager {
     pull_slots: Semaphore,
     pulled: PullRecords,
     failed: Mutex<BTreeMap<Key, PullBackoff>>,
-    busy: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Held while an image is pulled.
+    locks: KeyedLock<String>,
 }
 
 /// An image that a pod needs.
@@ -155,16 +157,8 @@ impl ImageManager {
             pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
             pulled: PullRecords::open(config.paths().pulled_images())?,
             failed: Mutex::default(),
-            busy: Mutex::default(),
+            locks: KeyedLock::default(),
         })
-    }
-
-    /// The lock to hold while pulling or mounting `image`.
-    pub fn lock(&self, image: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
-        // Drop the locks that are not in use.
-        busy.retain(|_, lock| Arc::strong_count(lock) > 1);
-        busy.entry(image.to_owned()).or_default().clone()
     }
 
     fn backoff_error(&self, key: &Key, now: Timestamp) -> Option<String> {
@@ -210,8 +204,7 @@ impl ImageManager {
         }
         let full = with_tag(name);
         let asked = Instant::now();
-        let lock = self.lock(&full);
-        let _one_at_a_time = lock.lock().await;
+        let _lock = self.locks.lock(full.clone()).await;
         let found = self.runtime.image(&full).await.map_err(|error| {
             let message = format!("Failed to inspect image {name:?}: {error}");
             Waiting::new("ImageInspectError", message)

@@ -17,6 +17,7 @@ use crate::events::EventRecorder;
 use crate::eviction::EvictionCounts;
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
+use crate::keyed_lock::KeyedLock;
 use crate::node_info::NodeInfo;
 use crate::object_cache::ObjectCache;
 use crate::pod_certificates::PodCertificateManager;
@@ -105,6 +106,7 @@ impl Kubelet {
             runtime: runtime.clone(),
             mounts: self.mounts.clone(),
             images: images.clone(),
+            image_mounts: KeyedLock::default(),
             csi: self.csi.clone(),
             projector: projector.clone(),
         });

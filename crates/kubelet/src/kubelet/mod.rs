@@ -19,7 +19,8 @@ use retry::Backoff;
 use tokio::sync::watch;
 
 use crate::config::Config;
-use crate::containerd::{Containerd, ContainerdError, manager};
+use crate::containerd::manager::ContainerdManager;
+use crate::containerd::{Containerd, ContainerdError};
 use crate::eviction::{self, Conditions};
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::NodeFacts;
@@ -60,17 +61,22 @@ pub enum Error {
     Server(#[from] ServerError),
 }
 
+impl Error {
+    fn file(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+        move |source| Self::File { path: path.into(), source }
+    }
+}
+
 /// Runs the kubelet until `context.shutdown`. Containers keep running.
 ///
 /// # Errors
 /// See [`Error`]; all of them occur during startup.
 pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
-    config.resolve_data_dir().map_err(|source| Error::File { path: config.data_dir.clone(), source })?;
+    config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
     let own = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
     for (directory, mode) in own.into_iter().chain(config.static_pod_path.clone().map(|path| (path, 0o755))) {
-        let fail = |source| Error::File { path: directory.clone(), source };
-        host::files::make_dir_if_missing(&directory, mode).map_err(fail)?;
+        host::files::make_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
     }
     let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
         Some((address, tls)) => Some((server::bind(*address, tls).await?, tls.clients.clone())),
@@ -85,13 +91,8 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
         }
     };
     let shutdown = context.shutdown.clone();
-    let kubelet = Kubelet::new(
-        context,
-        config,
-        Arc::new(cri::Client::new(&socket)),
-        Arc::new(LinuxMounts),
-        WorkerRegistry::default(),
-    );
+    let (runtime, mounts) = (Arc::new(cri::Client::new(&socket)), Arc::new(LinuxMounts));
+    let kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
     shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
 }
 
@@ -101,63 +102,42 @@ type Bound =
 
 impl Kubelet {
     async fn run(self, containerd: Option<Containerd>, bound: Option<Bound>) -> Result<(), Error> {
-        let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
-
-        let addresses = match self.config.node_ips.as_slice() {
+        let Self { context, config, runtime, workers, .. } = &self;
+        let addresses = match config.node_ips.as_slice() {
             [] => vec![host::system::primary_address()],
             given => given.to_vec(),
         };
-        let (pod_cidr, range) = watch::channel(self.config.pod_cidr.clone());
-        let own = node::informer(&self.context, &self.config.node_name);
-        if self.config.pod_cidr.is_none() {
+        let (pod_cidr, range) = watch::channel(config.pod_cidr.clone());
+        let (own, paths) = (node::informer(context, &config.node_name), config.paths());
+        if config.pod_cidr.is_none() {
             network::follow(&own, pod_cidr.clone());
         }
-        let name = self.config.node_name.clone();
         self.spawn(local_path::run(
-            self.context.clone(),
+            context.clone(),
             own.clone(),
-            name,
-            self.config.paths().storage_dir(),
+            config.node_name.clone(),
+            paths.storage_dir(),
         ));
-        let informer = pod_workers::informer(&self.context, &self.config.node_name);
-        let mut imported = None;
-        if let Some(containerd) = containerd {
-            let (done, wait) = watch::channel(false);
-            imported = Some(wait);
-            let keeper = manager::ContainerdManager {
-                containerd,
-                paths: self.config.paths(),
-                pod_mtu: self.config.pod_mtu,
-                workers: self.workers.clone(),
-                range,
-                ready: done,
-            };
-            self.spawn(keeper.run(self.context.shutdown.clone()));
-        }
-        let listener = PlegOutput { health, workers: self.workers.clone() };
-        self.spawn(pleg::follow(self.context.clone(), self.runtime.clone(), listener));
-        let hierarchy = Hierarchy::detect()
-            .map_err(|source| Error::File { path: "/proc/self/mountinfo".into(), source })?;
-        let machine =
-            host::system::machine().map_err(|source| Error::File { path: "/proc".into(), source })?;
+        let pods = pod_workers::informer(context, &config.node_name);
+        let imported = containerd.map(|containerd| self.start_containerd(containerd, range));
+        let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
+        let output = PlegOutput { health, workers: workers.clone() };
+        self.spawn(pleg::follow(context.clone(), runtime.clone(), output));
+        let hierarchy = Hierarchy::detect().map_err(Error::file("/proc/self/mountinfo"))?;
+        let machine = host::system::machine().map_err(Error::file("/proc"))?;
         let cgroups = (hierarchy.clone(), self.groups.clone());
-        let stats = Arc::new(Stats::new(
-            self.context.clone(),
-            &self.config,
-            cgroups,
-            informer.clone(),
-            self.workers.clone(),
-            self.runtime.clone(),
-        ));
-        let pressure = self.start_eviction(&stats, &informer, &machine);
-        let ending = self.follow_machine();
+        let stats =
+            Stats::new(context.clone(), config, cgroups, pods.clone(), workers.clone(), runtime.clone());
+        let stats = Arc::new(stats);
+        let pressure = self.start_eviction(&stats, &pods, &machine);
+        let ending = self.start_shutdown_manager();
         self.start_plugins();
         let (beat, beats) = watch::channel(tokio::time::Instant::now());
-        let keeper = NodeStatusManager {
-            context: self.context.clone(),
-            config: self.config.clone(),
+        let manager = NodeStatusManager {
+            context: context.clone(),
+            config: config.clone(),
             addresses: addresses.clone(),
-            runtime: self.runtime.clone(),
+            runtime: runtime.clone(),
             health: healthy.clone(),
             events: self.events.clone(),
             pressure: pressure.clone(),
@@ -169,35 +149,38 @@ impl Kubelet {
             beat,
             written: Freshness::default(),
         };
-        self.spawn(keeper.run());
-        self.serve(bound, &informer, stats, beats);
-        if let Some(mut imported) = imported {
-            // The sender is dropped only at shutdown.
-            if imported.wait_for(|done| *done).await.is_err() {
-                return Ok(());
-            }
+        self.spawn(manager.run());
+        self.serve(bound, &pods, stats, beats);
+        // The sender is dropped only at shutdown.
+        if let Some(mut imported) = imported
+            && imported.wait_for(|done| *done).await.is_err()
+        {
+            return Ok(());
         }
         let runtime_name = self.runtime_name(healthy).await;
-        self.rotate_logs();
-        self.devices.restore(self.runtime.as_ref()).await;
+        let (max_size, files) = (config.container_log_max_size, config.container_log_max_files);
+        let policy = log_rotation::RotationPolicy { max_size, files };
+        self.spawn(log_rotation::run(context.clock.clone(), runtime.clone(), workers.clone(), policy));
+        self.devices.restore(runtime.as_ref()).await;
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy, self.groups.driver());
-        node::enforce(&self.config, &machine, (&self.groups.all(), &cgroups), &self.events).await;
-        let deps = self
-            .worker_deps(node, Some(cgroups))
-            .map_err(|source| Error::File { path: self.config.paths().pulled_images(), source })?;
-        SyncLoop::new(
-            &self.context,
-            &self.config,
-            deps,
-            informer,
-            own,
-            self.workers.clone(),
-            (pressure, ending),
-        )
-        .run()
-        .await;
+        node::enforce(config, &machine, (&self.groups.all(), &cgroups), &self.events).await;
+        let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(paths.pulled_images()))?;
+        SyncLoop::new(context, config, deps, pods, own, workers.clone(), (pressure, ending)).run().await;
         Ok(())
+    }
+
+    /// Starts Skiff's own containerd. Returns whether its images are imported.
+    fn start_containerd(
+        &self,
+        containerd: Containerd,
+        range: watch::Receiver<Option<String>>,
+    ) -> watch::Receiver<bool> {
+        let (ready, imported) = watch::channel(false);
+        let (paths, pod_mtu, workers) = (self.config.paths(), self.config.pod_mtu, self.workers.clone());
+        let manager = ContainerdManager { containerd, paths, pod_mtu, workers, range, ready };
+        self.spawn(manager.run(self.context.shutdown.clone()));
+        imported
     }
 
     fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
@@ -258,8 +241,7 @@ impl Kubelet {
         hierarchy: &Hierarchy,
     ) -> Result<NodeInfo, Error> {
         let config = &self.config;
-        let disk = host::system::disk(&config.data_dir)
-            .map_err(|source| Error::File { path: config.data_dir.clone(), source })?;
+        let disk = host::system::disk(&config.data_dir).map_err(Error::file(&config.data_dir))?;
         Ok(NodeInfo {
             facts: NodeFacts {
                 addresses: addresses.iter().map(ToString::to_string).collect(),
@@ -279,30 +261,17 @@ impl Kubelet {
         })
     }
 
-    fn rotate_logs(&self) {
-        let policy = log_rotation::RotationPolicy {
-            max_size: self.config.container_log_max_size,
-            files: self.config.container_log_max_files,
-        };
-        self.spawn(log_rotation::run(
-            self.context.clone(),
-            self.runtime.clone(),
-            self.workers.clone(),
-            policy,
-        ));
-    }
-
     /// Starts graceful node shutdown if it is configured. Returns whether the machine is shutting down.
-    fn follow_machine(&self) -> watch::Receiver<bool> {
+    fn start_shutdown_manager(&self) -> watch::Receiver<bool> {
         let (ending, ends) = watch::channel(false);
         if !self.config.shutdown.is_empty() {
-            let keeper = node_shutdown::ShutdownManager {
+            let manager = node_shutdown::ShutdownManager {
                 settings: self.config.shutdown.clone(),
                 events: self.events.clone(),
                 workers: self.workers.clone(),
                 ending,
             };
-            self.spawn(keeper.run());
+            self.spawn(manager.run());
         }
         ends
     }
@@ -315,7 +284,7 @@ impl Kubelet {
         beats: watch::Receiver<tokio::time::Instant>,
     ) {
         let Some(((listener, acceptor), clients)) = bound else { return };
-        let source = server::ServerState {
+        let state = server::ServerState {
             context: self.context.clone(),
             pods: pods.clone(),
             workers: self.workers.clone(),
@@ -330,7 +299,7 @@ impl Kubelet {
             version: self.config.version.clone(),
             config: Arc::new(self.config.published()),
         };
-        self.spawn(server::serve(listener, acceptor, source));
+        self.spawn(server::serve(listener, acceptor, state));
     }
 
     /// Waits for the runtime's name, which prefixes the container IDs in pod statuses. Also adopts its cgroup driver.
@@ -338,14 +307,13 @@ impl Kubelet {
         let mut backoff = RETRY;
         loop {
             if health.wait_for(|health| *health == RuntimeHealth::Up).await.is_ok() {
-                let answers = futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver());
-                match answers {
+                match futures::try_join!(self.runtime.version(), self.runtime.cgroup_driver()) {
                     Ok((version, driver)) => {
                         driver.into_iter().for_each(|driver| self.groups.follow_runtime(driver));
                         return version.runtime_name;
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "failed to get the container runtime's version; retrying")
+                        tracing::debug!(%error, "failed to query the runtime; retrying")
                     }
                 }
             }

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 
-/// The first delay.
 pub const CRASH_BACKOFF_INITIAL: Duration = Duration::from_secs(10);
-/// The longest delay.
 pub const CRASH_BACKOFF_MAX: Duration = Duration::from_secs(300);
 
 /// A delay and when it was last raised.
@@ -16,20 +14,16 @@ pub struct Backoff(Option<(Duration, Timestamp)>);
 
 impl Backoff {
     /// The earliest restart of a container that exited at `finished`.
-    #[must_use]
     pub fn until(&self, finished: Timestamp) -> Option<Timestamp> {
         let (delay, raised) = self.0?;
         (!expired(finished, raised)).then(|| finished + delay)
     }
 
-    /// The present delay.
-    #[must_use]
     pub fn delay(&self) -> Duration {
         self.0.map_or(Duration::ZERO, |(delay, _)| delay)
     }
 
     /// The backoff after a restart at `now` of a container that exited at `finished`.
-    #[must_use]
     pub fn next(&self, finished: Timestamp, now: Timestamp) -> Self {
         let delay = match self.0 {
             Some((delay, raised)) if !expired(finished, raised) => (delay * 2).min(CRASH_BACKOFF_MAX),

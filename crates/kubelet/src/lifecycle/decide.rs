@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
 
 use super::admit::refusal;
 use super::resize::{Change, change, resize};
-use super::restart::{Restart, replaces_failed, restarts};
+use super::restart::{Restart, init_restarts, replaces_failed, restarts};
 use super::status::{deadline, phase_of};
 use super::{Action, Backoff, Container, Decision, Inputs, Op, Probe, RuntimePod, Sandbox, State, living};
 use crate::pod::{
@@ -20,7 +20,6 @@ use crate::podspec::container_hash;
 const MIN_GRACE: Duration = Duration::from_secs(2);
 
 /// Computes the actions to start now, and when to decide again.
-#[must_use]
 pub fn decide(inputs: &Inputs<'_>) -> Decision {
     let mut decision = Decision::default();
     let removing = inputs.gone || is_deleted(inputs.pod);
@@ -48,8 +47,6 @@ fn is_over(inputs: &Inputs<'_>, decision: &mut Decision) -> bool {
         None => false,
     }
 }
-
-// ---- ending -------------------------------------------------------------------------------------------------------
 
 fn end(inputs: &Inputs<'_>, removing: bool, decision: &mut Decision) {
     for op in inputs.memory.in_flight.keys() {
@@ -147,8 +144,6 @@ pub(super) fn propose(inputs: &Inputs<'_>, action: Action, decision: &mut Decisi
         _ => decision.actions.push(action),
     }
 }
-
-// ---- running ------------------------------------------------------------------------------------------------------
 
 fn run(inputs: &Inputs<'_>, decision: &mut Decision) {
     if inputs.memory.awaits_devices {
@@ -401,8 +396,6 @@ fn heed(inputs: &Inputs<'_>, container: &ContainerSpec, found: &Container, decis
     let then = if replace { ", will be restarted" } else { "" };
     kill(inputs, found, limit, format!("Container {name} failed {word} probe{then}"), replace, decision);
 }
-
-// ---- tidying ------------------------------------------------------------------------------------------------------
 
 /// Keeps, for each name, the newest container and the one before it; of dead sandboxes, the newest.
 fn collect(inputs: &Inputs<'_>, decision: &mut Decision) {

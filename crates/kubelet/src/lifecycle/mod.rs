@@ -27,13 +27,11 @@ pub use status::pod_status;
 /// A pod sandbox in the runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
-    /// The runtime's id.
     pub id: String,
     /// Whether its pause process runs.
     pub ready: bool,
     /// The number of earlier sandboxes.
     pub attempt: u32,
-    /// The creation time.
     pub created_at: Timestamp,
     /// Its IP addresses, the primary one first.
     pub ips: Vec<String>,
@@ -44,11 +42,8 @@ pub struct Sandbox {
 /// The CRI state of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// Created but not started.
     Created,
-    /// Running.
     Running,
-    /// Exited.
     Exited,
     /// The runtime lost it.
     Unknown,
@@ -57,29 +52,20 @@ pub enum State {
 /// A container in the runtime.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Container {
-    /// The runtime's id.
     pub id: String,
-    /// Name in the pod's spec.
     pub name: String,
-    /// The sandbox that it belongs to.
     pub sandbox: String,
-    /// Its state.
     pub state: State,
     /// The number of earlier instances.
     pub restart_count: u32,
-    /// The creation time.
     pub created_at: Timestamp,
-    /// When it was started.
     pub started_at: Option<Timestamp>,
-    /// When it exited.
     pub finished_at: Option<Timestamp>,
-    /// Its exit code.
     pub exit_code: i32,
     /// The runtime's reason for the exit.
     pub reason: String,
     /// The termination message, or else the runtime's message.
     pub message: String,
-    /// Image name.
     pub image: String,
     /// Image digest.
     pub image_id: String,
@@ -87,7 +73,6 @@ pub struct Container {
     pub hash: String,
     /// The resources that it was created with, if known.
     pub resources: Option<ResourceRequirements>,
-    /// Its log file.
     pub log_path: String,
     /// Paths of its recursively read-only mounts.
     pub recursive_read_only: Vec<String>,
@@ -98,9 +83,7 @@ pub struct Container {
 /// The sandboxes and containers of one pod, each newest first.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RuntimePod {
-    /// Sandboxes.
     pub sandboxes: Vec<Sandbox>,
-    /// Containers.
     pub containers: Vec<Container>,
 }
 
@@ -115,13 +98,11 @@ impl RuntimePod {
     }
 
     /// Whether a container runs.
-    #[must_use]
     pub fn has_running_containers(&self) -> bool {
         self.containers.iter().any(|container| container.state == State::Running)
     }
 
     /// The newest container with this name.
-    #[must_use]
     pub fn newest(&self, name: &str) -> Option<&Container> {
         self.containers.iter().find(|container| container.name == name)
     }
@@ -132,7 +113,6 @@ impl RuntimePod {
     }
 
     /// The sandbox that containers can be started in.
-    #[must_use]
     pub fn active(&self) -> Option<&Sandbox> {
         self.sandboxes.first().filter(|sandbox| sandbox.ready)
     }
@@ -143,7 +123,6 @@ impl RuntimePod {
 pub struct Waiting {
     /// CamelCase, one of upstream's.
     pub reason: String,
-    /// A human-readable message.
     pub message: String,
 }
 
@@ -166,7 +145,6 @@ pub struct ProbeResults {
     pub failed: Option<Probe>,
 }
 
-/// The kinds of probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Probe {
     /// A failure restarts the container.
@@ -186,7 +164,6 @@ pub struct ContainerRecord {
     pub retry_at: Option<Timestamp>,
     /// Its restart backoff.
     pub crash: Backoff,
-    /// Its probe results.
     pub probed: Option<ProbeResults>,
     /// A container ID, and the resources that it was resized to.
     pub has: Option<(String, ResourceRequirements)>,
@@ -210,21 +187,16 @@ pub struct ResizeState {
 pub enum Op {
     /// Allocating devices.
     Admit,
-    /// Preparing volumes.
     Volumes,
     /// Creating or stopping a sandbox.
     Sandbox,
-    /// Starting a container.
     Start(String),
-    /// Stopping a container.
     Kill(String),
-    /// Resizing running containers.
     Resize,
     /// Removing dead containers and sandboxes.
     Collect,
     /// Releasing volumes and the cgroup.
     Teardown,
-    /// Deleting the API object.
     Delete,
 }
 
@@ -241,7 +213,6 @@ pub struct WorkerState {
     pub stopped: BTreeSet<String>,
     /// The pod requests devices that are not allocated yet.
     pub awaits_devices: bool,
-    /// The volumes are set up.
     pub volumes_ready: bool,
     /// The limits of the pod's cgroup.
     pub limits: Option<Limits>,
@@ -258,21 +229,17 @@ pub struct WorkerState {
 }
 
 impl WorkerState {
-    /// The record of a container.
-    #[must_use]
     pub fn container(&self, name: &str) -> ContainerRecord {
         self.containers.get(name).cloned().unwrap_or_default()
     }
 
     /// Whether this container instance was stopped to be replaced.
-    #[must_use]
     pub fn is_replaced(&self, container: &Container) -> bool {
         let memory = self.containers.get(&container.name);
         memory.and_then(|memory| memory.replaced.as_deref()) == Some(container.id.as_str())
     }
 
     /// The probe results of this container instance.
-    #[must_use]
     pub fn probed(&self, container: &Container) -> Option<&ProbeResults> {
         let probed = self.containers.get(&container.name)?.probed.as_ref()?;
         (probed.id == container.id).then_some(probed)
@@ -286,13 +253,9 @@ pub struct Inputs<'a> {
     pub pod: &'a Pod,
     /// The API object vanished without a grace period.
     pub gone: bool,
-    /// The runtime's state.
     pub runtime: &'a RuntimePod,
-    /// The worker's state.
     pub memory: &'a WorkerState,
-    /// Facts about the node.
     pub node: &'a NodeFacts,
-    /// The time.
     pub now: Timestamp,
 }
 
@@ -305,7 +268,6 @@ pub struct NodeFacts {
     pub runtime_name: String,
     /// `allowedUnsafeSysctls`; a trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
-    /// AppArmor is enabled.
     pub app_armor: bool,
     /// SELinux is enabled and has a policy for containers.
     pub selinux: bool,
@@ -318,32 +280,24 @@ pub enum Action {
     Admit,
     /// Create the pod's volumes, directories and cgroup.
     PrepareVolumes,
-    /// Create a sandbox.
     CreateSandbox {
         /// The number of earlier sandboxes.
         attempt: u32,
     },
     /// Stop these sandboxes and what runs in them.
     StopSandboxes {
-        /// Ids.
         ids: Vec<String>,
     },
-    /// Start a container.
     Start {
-        /// Its name.
         name: String,
         /// The number of earlier instances.
         restart_count: u32,
-        /// The sandbox to start it in.
         sandbox: String,
         /// Its new restart backoff.
         crash: Backoff,
     },
-    /// Stop a container.
     Kill {
-        /// Its name.
         name: String,
-        /// Its id.
         id: String,
         /// The grace period, including the preStop hook.
         grace: Duration,
@@ -363,14 +317,11 @@ pub enum Action {
     Cancel(Op),
     /// Remove dead containers and sandboxes.
     Collect {
-        /// Container ids.
         containers: Vec<String>,
-        /// Sandbox ids.
         sandboxes: Vec<String>,
     },
     /// Unmount volumes, remove cgroups.
     Teardown,
-    /// Delete the API object.
     Delete,
     /// The worker is done.
     Finish,
@@ -378,7 +329,6 @@ pub enum Action {
 
 impl Action {
     /// The operation that it runs as; `None` if it completes immediately.
-    #[must_use]
     pub fn op(&self) -> Option<Op> {
         Some(match self {
             Self::Admit => Op::Admit,

@@ -18,7 +18,6 @@ pub type Grants = BTreeMap<String, ResourceRequirements>;
 const WHOLE: &str = "";
 
 /// The resources in the pod's spec.
-#[must_use]
 pub fn asked(pod: &Pod) -> Grants {
     let all = init_containers(pod).iter().chain(&spec(pod).containers);
     let of =
@@ -29,7 +28,6 @@ pub fn asked(pod: &Pod) -> Grants {
 
 /// The grants of an earlier kubelet: what existing containers were created with, or resized to according to their
 /// status.
-#[must_use]
 pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &WorkerState) -> Grants {
     let mut grants = asked(pod);
     for (name, resources) in &mut grants {
@@ -45,7 +43,6 @@ pub fn granted_before(pod: &Pod, runtime: &RuntimePod, memory: &WorkerState) -> 
 }
 
 /// The pod with its granted resources in place of those in its spec.
-#[must_use]
 pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
     let mut pod = pod.clone();
     let Some(spec) = &mut pod.spec else { return pod };
@@ -61,7 +58,6 @@ pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
 }
 
 /// Whether two sets of grants are equal by value.
-#[must_use]
 pub fn is_same(one: &Grants, other: &Grants) -> bool {
     one.len() == other.len()
         && one
@@ -128,7 +124,6 @@ fn changes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Container, Chan
 }
 
 /// Whether any container does not have its granted resources yet.
-#[must_use]
 pub fn is_under_way(inputs: &Inputs<'_>) -> bool {
     inputs.memory.in_flight.contains_key(&Op::Resize)
         || inputs.memory.limits.is_some_and(|limits| limits != pod_limits(inputs.pod))
@@ -156,7 +151,6 @@ pub(super) fn resize(inputs: &Inputs<'_>, decision: &mut Decision) {
 }
 
 /// The limits of the pod's cgroup during a resize: wide enough for both the old and the new.
-#[must_use]
 pub fn meanwhile(before: &Limits, after: &Limits) -> Limits {
     // No limit on either side means no limit.
     let wider = |one: Option<i64>, other: Option<i64>| one.zip(other).map(|(one, other)| one.max(other));
@@ -186,7 +180,6 @@ struct Entry<'a> {
 }
 
 /// The message of a resize event: what happened, and the pod's requested resources.
-#[must_use]
 pub fn event<'a>(pod: &'a Pod, what: &str, error: &'a str) -> String {
     let entries = |containers: &'a [ContainerSpec]| -> Vec<Entry<'a>> {
         let of = |found: &'a ContainerSpec| Entry {

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::admit::{SYSCTL_FORBIDDEN, refusal};
+use super::admit::{REJECTED, SYSCTL_FORBIDDEN, refusal};
 use super::decide::crash_backoff;
 use super::resize::has;
 use super::restart::{init_restarts, restarts};
@@ -34,7 +34,6 @@ fn start_time(inputs: &Inputs<'_>) -> Timestamp {
 }
 
 /// The status to report.
-#[must_use]
 pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let old = inputs.pod.status.clone().unwrap_or_default();
     if is_terminal(inputs.pod)
@@ -111,8 +110,6 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     }
     now
 }
-
-// ---- containers ---------------------------------------------------------------------------------------------------
 
 struct Statuses {
     init: Vec<ContainerStatus>,
@@ -369,9 +366,6 @@ pub(crate) fn go_duration(duration: Duration) -> String {
     }
 }
 
-// ---- phase --------------------------------------------------------------------------------------------------------
-
-/// The pod's phase.
 pub(super) fn phase_of(inputs: &Inputs<'_>) -> &'static str {
     phase(inputs, &container_statuses(inputs))
 }
@@ -446,8 +440,6 @@ fn init_phase(pod: &Pod, statuses: &Statuses) -> Option<&'static str> {
     }
     None
 }
-
-// ---- conditions ---------------------------------------------------------------------------------------------------
 
 /// The conditions that the kubelet owns. All others are preserved.
 const KUBELET_CONDITIONS: [&str; 7] = [

@@ -11,7 +11,7 @@ use retry::Backoff;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::api::REQUEST_TIMEOUT;
+use crate::api::request;
 
 const NAMESPACE: &str = "kube-node-lease";
 /// `leaseDurationSeconds`
@@ -26,16 +26,13 @@ pub(super) async fn renew(context: Context, node: String, uid: String) {
     let mut backoff = RETRY;
     loop {
         let begun = Instant::now();
-        match tokio::time::timeout(REQUEST_TIMEOUT, once(&context, &node, &uid)).await {
-            Ok(Ok(())) => {
-                backoff.reset();
-                tokio::time::sleep_until(begun + RENEW_INTERVAL).await;
-                continue;
-            }
-            Ok(Err(error)) => tracing::warn!(%error, "failed to renew the node Lease; retrying"),
-            Err(_) => tracing::warn!("timed out renewing the node Lease; retrying"),
+        if let Err(error) = request(once(&context, &node, &uid)).await {
+            tracing::warn!(%error, "failed to renew the node Lease; retrying");
+            backoff.wait().await;
+        } else {
+            backoff.reset();
+            tokio::time::sleep_until(begun + RENEW_INTERVAL).await;
         }
-        backoff.wait().await;
     }
 }
 

@@ -22,7 +22,7 @@ use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
+use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, request};
 use crate::config::Config;
 use crate::csi;
 use crate::devices::Amounts;
@@ -227,13 +227,12 @@ impl NodeStatusManager {
         let mut backoff = RETRY;
         loop {
             let facts = self.facts(images).await;
-            match tokio::time::timeout(REQUEST_TIMEOUT, self.try_register(&facts)).await {
-                Ok(Ok(node)) => {
+            match request(self.try_register(&facts)).await {
+                Ok(node) => {
                     tracing::info!(node = self.config.node_name, "registered the node");
                     return node;
                 }
-                Ok(Err(error)) => tracing::warn!(%error, "failed to register the node; retrying"),
-                Err(_) => tracing::warn!("timed out registering the node; retrying"),
+                Err(error) => tracing::warn!(%error, "failed to register the node; retrying"),
             }
             backoff.wait().await;
         }

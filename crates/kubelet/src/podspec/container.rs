@@ -17,9 +17,7 @@ pub const RESOURCES: &str = "skiff.dev/resources";
 /// The resolved inputs of a container's configuration.
 #[derive(Debug, Clone)]
 pub struct ContainerParts<'a> {
-    /// Its environment.
     pub env: &'a [(String, String)],
-    /// Its mounts.
     pub mounts: Vec<Mount>,
     /// The image as the runtime knows it.
     pub image_ref: String,
@@ -29,8 +27,6 @@ pub struct ContainerParts<'a> {
     pub target: Option<String>,
 }
 
-/// The container's configuration.
-#[must_use]
 pub fn container_config(
     pod: &Pod,
     container: &Container,
@@ -85,8 +81,6 @@ pub fn container_config(
     }
 }
 
-/// The labels of a container.
-#[must_use]
 pub fn labels(pod: &Pod, container: &Container) -> StringMap {
     let pairs = [
         ("io.kubernetes.pod.name", name(pod)),
@@ -98,7 +92,6 @@ pub fn labels(pod: &Pod, container: &Container) -> StringMap {
 }
 
 /// The annotations of a container: enough to stop it properly when its pod is no longer known.
-#[must_use]
 pub fn annotations(pod: &Pod, container: &Container, restart_count: u32) -> StringMap {
     let grace = spec(pod).termination_grace_period_seconds;
     let hook = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref());

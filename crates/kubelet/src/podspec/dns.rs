@@ -9,17 +9,13 @@ use crate::pod::{namespace, spec};
 /// The contents of the node's resolv.conf.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolver {
-    /// Name servers.
     pub servers: Vec<String>,
-    /// Search domains.
     pub searches: Vec<String>,
-    /// Options.
     pub options: Vec<String>,
 }
 
 impl Resolver {
     /// Reads resolv.conf's format.
-    #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut resolver = Self::default();
         for line in text.lines() {
@@ -38,8 +34,6 @@ impl Resolver {
     }
 }
 
-/// The sandbox's resolver configuration.
-#[must_use]
 pub fn sandbox_dns(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
     let found = spec(pod);
     let on_host = found.host_network.unwrap_or(false);

@@ -11,20 +11,15 @@ use crate::pod::{all_containers, name, namespace, spec, uid};
 /// The inputs of the downward API.
 #[derive(Debug, Clone, Copy)]
 pub struct Downward<'a> {
-    /// The pod.
     pub pod: &'a Pod,
-    /// Its addresses.
     pub pod_ips: &'a [String],
-    /// Its node's addresses.
     pub host_ips: &'a [String],
     /// Its node's allocatable resources.
     pub node: &'a NodeResources,
 }
 
 /// The value of a `fieldRef`.
-///
-/// # Errors
-/// The field path is not supported.
+/// Errors: the field path is not supported.
 pub fn field(source: &Downward<'_>, path: &str) -> Result<String, ConfigError> {
     let pod = source.pod;
     let first = |list: &[String]| list.first().cloned().unwrap_or_default();
@@ -85,9 +80,7 @@ fn go_quote(text: &str) -> String {
 }
 
 /// The value of a `resourceFieldRef`; `own` is the default container.
-///
-/// # Errors
-/// The container or the resource does not exist.
+/// Errors: the container or the resource does not exist.
 pub fn resource_field(
     source: &Downward<'_>,
     own: &str,

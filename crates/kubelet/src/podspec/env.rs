@@ -30,9 +30,7 @@ pub struct EnvSources<'a> {
 }
 
 /// All variables, in order.
-///
-/// # Errors
-/// A config map, secret or key is missing and not optional.
+/// Errors: a config map, secret or key is missing and not optional.
 pub fn environment(
     sources: &EnvSources<'_>,
     container: &Container,
@@ -172,7 +170,6 @@ fn from_source(
 }
 
 /// The Service variables, such as `NAME_SERVICE_HOST`.
-#[must_use]
 pub fn service_variables(sources: &EnvSources<'_>) -> BTreeMap<String, String> {
     let pod = sources.downward.pod;
     let links = spec(pod).enable_service_links.unwrap_or(true);

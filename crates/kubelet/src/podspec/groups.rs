@@ -19,7 +19,6 @@ pub struct PodGroups {
 
 impl PodGroups {
     /// For `kubepods` below `root`. `told` is the driver unless the runtime reports another.
-    #[must_use]
     pub fn new(root: &str, told: Driver) -> Self {
         let root = format!("{}/kubepods", root.trim_end_matches('/'));
         Self { root, told, said: Arc::default() }
@@ -37,19 +36,16 @@ impl PodGroups {
     }
 
     /// The cgroup driver.
-    #[must_use]
     pub fn driver(&self) -> Driver {
         self.said.get().copied().unwrap_or(self.told)
     }
 
     /// The parent cgroup of all pods.
-    #[must_use]
     pub fn all(&self) -> String {
         self.driver().place(&self.root)
     }
 
     /// A pod's cgroup.
-    #[must_use]
     pub fn of(&self, pod: &Pod) -> String {
         let class = match qos_class(pod) {
             "Guaranteed" => "",

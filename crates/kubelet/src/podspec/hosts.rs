@@ -17,7 +17,6 @@ const LOCAL: &str = "127.0.0.1\tlocalhost\n\
     fe00::2\tip6-allrouters\n";
 
 /// The file's text. `node` is the node's own file, for pods on the node's network.
-#[must_use]
 pub fn hosts_file(pod: &Pod, pod_ips: &[String], domain: &str, node: &str) -> String {
     let mut text = String::new();
     if spec(pod).host_network.unwrap_or(false) {

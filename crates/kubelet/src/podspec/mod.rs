@@ -21,26 +21,26 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::pod::{name, namespace, uid};
 
-pub use container::{
+pub(crate) use container::{
     ContainerParts, RESOURCES, annotations as container_annotations, container_config, labels,
 };
-pub use dns::{Resolver, sandbox_dns};
-pub use downward::{Downward, field, resource_field};
-pub use env::{EnvFiles, EnvSources, environment, service_variables};
-pub use expand::expand;
+pub(crate) use dns::{Resolver, sandbox_dns};
+pub(crate) use downward::{Downward, field, resource_field};
+pub(crate) use env::{EnvFiles, EnvSources, environment, service_variables};
+pub(crate) use expand::expand;
 pub use groups::PodGroups;
-pub use hosts::hosts_file;
-pub use resources::{
+pub(crate) use hosts::hosts_file;
+pub(crate) use resources::{
     NodeResources, OomScope, container_resources, limit, pod_limits, qos_class, quantity, total_limit,
 };
-pub use sandbox::{hostname, sandbox_config};
+pub(crate) use sandbox::{hostname, sandbox_config};
 pub(crate) use security::{app_armor_profile, selinux_options};
-pub use security::{runs_as_root, security_context};
+pub(crate) use security::{runs_as_root, security_context};
 
 /// A part of the spec that cannot be satisfied. Becomes `CreateContainerConfigError` and is retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct ConfigError(pub String);
+pub(crate) struct ConfigError(pub String);
 
 impl ConfigError {
     pub(crate) fn new(message: impl Into<String>) -> Self {
@@ -50,12 +50,9 @@ impl ConfigError {
 
 /// The kubelet settings that apply to all pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClusterFacts {
-    /// The cluster domain.
+pub(crate) struct ClusterFacts {
     pub domain: String,
-    /// The cluster's DNS servers.
     pub dns_servers: Vec<String>,
-    /// The pods' cgroups.
     pub groups: PodGroups,
     /// The directory of Localhost seccomp profiles.
     pub seccomp_root: String,
@@ -70,8 +67,7 @@ impl ClusterFacts {
 }
 
 /// A hash of the fields whose change restarts a container.
-#[must_use]
-pub fn container_hash(container: &Container) -> String {
+pub(crate) fn container_hash(container: &Container) -> String {
     let image = container.image.as_deref().unwrap_or_default();
     format!("{:08x}", crc32fast::hash(format!("{}\n{image}", container.name).as_bytes()))
 }

@@ -41,13 +41,11 @@ pub enum OomScope {
 }
 
 /// The quantity under `name`, if there is one and it is well-formed.
-#[must_use]
 pub fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok()
 }
 
 /// A container's limit, if it has one.
-#[must_use]
 pub fn limit(container: &Container, name: &str) -> Option<Quantity> {
     let limits = container.resources.as_ref()?.limits.as_ref();
     quantity(limits, name).filter(|quantity| !quantity.is_zero())
@@ -58,15 +56,12 @@ fn request(container: &Container, name: &str) -> Option<Quantity> {
     quantity(requests, name).or_else(|| limit(container, name))
 }
 
-/// The pod's quality-of-service class.
-#[must_use]
 pub fn qos_class(pod: &Pod) -> &'static str {
     pod_rules::qos::class(pod).name()
 }
 
 /// The limits of the pod's cgroup: the pod-level limits, or else the peak sum of its containers' limits if all have
 /// one, plus the overhead. Init containers run one at a time, and sidecars alongside everything after them.
-#[must_use]
 pub fn pod_limits(pod: &Pod) -> Limits {
     let whole = spec(pod).resources.as_ref();
     let of_whole = |list: Option<&BTreeMap<String, ApiQuantity>>, name: &str| {
@@ -97,7 +92,6 @@ pub fn pod_limits(pod: &Pod) -> Limits {
 }
 
 /// The pod's total limit of a resource that at least one container has a limit for.
-#[must_use]
 pub fn total_limit(pod: &Pod, name: &str) -> Option<i64> {
     let found = most_at_once(pod, |container| limit(container, name).map_or(0, Quantity::units));
     Some(found).filter(|found| *found > 0)
@@ -118,7 +112,6 @@ fn most_at_once(pod: &Pod, amount: impl Fn(&Container) -> i64) -> i64 {
 }
 
 /// One container's limits in the kernel's units. Where it has none, the pod-level limit applies.
-#[must_use]
 pub fn container_resources(
     pod: &Pod,
     container: &Container,

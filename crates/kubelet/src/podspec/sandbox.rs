@@ -13,8 +13,6 @@ use crate::pod::{all_containers, ephemeral_containers, name, namespace, spec, ui
 /// Host names are cut to this length.
 const MAX_HOSTNAME: usize = 63;
 
-/// The pod's host name.
-#[must_use]
 pub fn hostname(pod: &Pod) -> String {
     let found = spec(pod);
     let asked =
@@ -34,8 +32,6 @@ fn kernel_hostname(pod: &Pod, cluster: &ClusterFacts) -> String {
     }
 }
 
-/// The sandbox's configuration.
-#[must_use]
 pub fn sandbox_config(
     pod: &Pod,
     attempt: u32,

@@ -36,8 +36,6 @@ fn pod_context(pod: &Pod) -> PodSecurityContext {
     spec(pod).security_context.clone().unwrap_or_default()
 }
 
-/// The pod's namespace modes.
-#[must_use]
 pub(super) fn namespaces(pod: &Pod) -> NamespaceOption {
     let found = spec(pod);
     let node = |shared: Option<bool>| shared.unwrap_or(false);
@@ -59,7 +57,6 @@ pub(super) fn namespaces(pod: &Pod) -> NamespaceOption {
 }
 
 /// The supplemental groups of all containers, including `fsGroup`.
-#[must_use]
 pub(super) fn supplemental_groups(pod: &Pod) -> Vec<i64> {
     let context = pod_context(pod);
     let mut groups = context.supplemental_groups.unwrap_or_default();
@@ -68,9 +65,7 @@ pub(super) fn supplemental_groups(pod: &Pod) -> Vec<i64> {
 }
 
 /// Enforces `runAsNonRoot`. `image_user` is the image's user: a number, a name, or empty.
-///
-/// # Errors
-/// The container would run as root, or that cannot be ruled out.
+/// Errors: the container would run as root, or that cannot be ruled out.
 pub fn runs_as_root(
     pod: &Pod,
     container: &Container,
@@ -96,8 +91,6 @@ pub fn runs_as_root(
     }
 }
 
-/// The container's security settings.
-#[must_use]
 pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecurityContext {
     let context = pod_context(pod);
     let own = container.security_context.clone().unwrap_or_default();

@@ -54,11 +54,9 @@ impl ProbeCounts {
     }
 
     pub fn write(&self, page: &mut Page) {
-        let family = page.family(
-            "prober_probe_total",
-            Kind::Counter,
-            "[BETA] Cumulative number of a liveness, readiness or startup probe for a container by result.",
-        );
+        let help =
+            "[BETA] Cumulative number of a liveness, readiness or startup probe for a container by result.";
+        let family = page.family("prober_probe_total", Kind::Counter, help);
         for (subject, counts) in &*self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             for (result, count) in RESULTS.into_iter().zip(counts).filter(|(_, count)| **count > 0) {
                 let labels = [

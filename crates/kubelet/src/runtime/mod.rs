@@ -10,6 +10,7 @@ mod termination_message;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use cri::Error;
 use cri::messages::*;
 use futures::FutureExt;
@@ -49,18 +50,14 @@ pub enum Changed {
 /// A request for a streaming URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamRequest {
-    /// A command.
     Exec(ExecRequest),
-    /// A container's own process.
     Attach(AttachRequest),
-    /// Ports of a sandbox.
     PortForward(PortForwardRequest),
 }
 
 /// A container runtime. The calls are the CRI's.
 #[async_trait]
 pub trait Runtime: Send + Sync {
-    /// Its name and version.
     async fn version(&self) -> Result<VersionResponse, Error>;
     /// Its conditions and features; with `verbose`, also its own details.
     async fn status(&self, verbose: bool) -> Result<StatusResponse, Error>;
@@ -74,7 +71,6 @@ pub trait Runtime: Send + Sync {
     async fn stop_sandbox(&self, id: &str) -> Result<(), Error>;
     /// Removes a sandbox and what is in it.
     async fn remove_sandbox(&self, id: &str) -> Result<(), Error>;
-    /// One sandbox.
     async fn sandbox(&self, id: &str) -> Result<PodSandboxStatus, Error>;
     /// The runtime's own details of a sandbox, if it has any.
     async fn sandbox_info(&self, _id: &str) -> Result<StringMap, Error> {
@@ -82,9 +78,7 @@ pub trait Runtime: Send + Sync {
     }
     /// Sandboxes of one pod, or all.
     async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error>;
-    /// Creates a container.
     async fn create_container(&self, request: CreateContainerRequest) -> Result<String, Error>;
-    /// Starts a container.
     async fn start_container(&self, id: &str) -> Result<(), Error>;
     /// Stops a container, with SIGKILL after `seconds`.
     async fn stop_container(&self, id: &str, seconds: i64) -> Result<(), Error>;
@@ -92,9 +86,7 @@ pub trait Runtime: Send + Sync {
     async fn signal_container(&self, _id: &str, _signal: u32, _timeout: Duration) -> Result<(), Error> {
         Err(Error::Unimplemented("signalling containers".to_owned()))
     }
-    /// Removes a container.
     async fn remove_container(&self, id: &str) -> Result<(), Error>;
-    /// Updates a container's resources.
     async fn update_container(&self, id: &str, resources: LinuxContainerResources) -> Result<(), Error>;
     /// A container's memory working set in bytes.
     async fn memory_in_use(&self, id: &str) -> Result<u64, Error>;
@@ -114,18 +106,14 @@ pub trait Runtime: Send + Sync {
     }
     /// An image, if it is present.
     async fn image(&self, name: &str) -> Result<Option<Image>, Error>;
-    /// Pulls an image.
     async fn pull(&self, request: PullImageRequest) -> Result<String, Error>;
     /// The progress of a pull from a repository; `None` if the runtime does not report it.
     async fn progress(&self, repository: &str) -> Result<Option<Progress>, Error>;
-    /// Images on this node.
     async fn images(&self) -> Result<Vec<Image>, Error>;
-    /// Removes an image.
     async fn remove_image(&self, id: &str) -> Result<(), Error>;
     /// The layer directories of an image, topmost first, kept until the view is removed. `None` if the runtime mounts
     /// image volumes itself.
     async fn view_image(&self, image: &str, key: &str) -> Result<Option<Vec<PathBuf>>, Error>;
-    /// Removes a view of an image.
     async fn remove_view(&self, key: &str) -> Result<(), Error>;
     /// Statistics of one pod's containers, or of all.
     async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error>;
@@ -373,9 +361,7 @@ fn forward<T: Send + 'static>(
 }
 
 /// Reads a pod's sandboxes and containers. Those that are removed meanwhile are omitted.
-///
-/// # Errors
-/// The runtime does not respond.
+/// Errors: the runtime does not respond.
 pub async fn observe(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod, Error> {
     let mut pod = RuntimePod::default();
     for listed in runtime.sandboxes(Some(uid)).await? {

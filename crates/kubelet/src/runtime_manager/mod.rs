@@ -24,7 +24,6 @@ use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
 use crate::lifecycle::Container as Found;
-use crate::log_rotation;
 use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
 use crate::paths::Paths;
@@ -33,6 +32,7 @@ use crate::podspec::{Resolver, pod_limits, sandbox_config};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
 use crate::volumes::{VolumeManager, termination_file};
+use crate::{files, log_rotation};
 
 pub(crate) use self::env::EnvResolver;
 pub(crate) use self::kill::Kill;
@@ -117,12 +117,7 @@ impl RuntimeManager {
                 log_rotation::remove(log).map_err(|error| file(log, error))?;
             }
             let message = termination_file(&self.paths.pod_dir(uid(pod)), &dead.name, dead.restart_count);
-            match std::fs::remove_file(&message) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    return Err(file(&message, error));
-                }
-                _ => {}
-            }
+            files::remove_file(&message).map_err(|error| file(&message, error))?;
         }
         self.paths.remove_dead_links();
         for id in sandboxes {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use component::reviews::{self, StreamTarget};
+use component::reviews::{self, Wanted};
 use http::{HeaderMap, Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
@@ -128,7 +128,7 @@ impl Authorizer {
         if let Some(known) = self.verdicts.get(&key) {
             return Ok(known);
         }
-        let wanted = StreamTarget::Resource(Box::new(ResourceAttributes {
+        let wanted = Wanted::Resource(Box::new(ResourceAttributes {
             verb: Some(verb.to_owned()),
             version: Some("v1".to_owned()),
             resource: Some("nodes".to_owned()),

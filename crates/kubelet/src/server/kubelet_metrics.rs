@@ -11,31 +11,21 @@ use crate::stats::{Disks, StatsError, is_external};
 /// The page.
 pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
     let mut page = Page::default();
-    page.family(
-        "kubernetes_build_info",
-        Kind::Gauge,
-        "[BETA] A metric with a constant '1' value labeled by version.",
-    )
-    .add(&[("git_version", &source.version)], 1.0, None);
-    page.family("kubelet_node_name", Kind::Gauge, "[ALPHA] The node's name. The count is always 1.").add(
-        &[("node", source.stats.node())],
+    let help = "[BETA] A metric with a constant '1' value labeled by version.";
+    page.family("kubernetes_build_info", Kind::Gauge, help).add(
+        &[("git_version", &source.version)],
         1.0,
         None,
     );
+    let help = "[ALPHA] The node's name. The count is always 1.";
+    page.family("kubelet_node_name", Kind::Gauge, help).add(&[("node", source.stats.node())], 1.0, None);
     running(source, &mut page);
     source.evictions.write(&mut page);
     let process = host::system::own_process()?;
-    page.family(
-        "process_cpu_seconds_total",
-        Kind::Counter,
-        "Total user and system CPU time spent in seconds.",
-    )
-    .add(&[], seconds(process.cpu), None);
-    page.family("process_resident_memory_bytes", Kind::Gauge, "Resident memory size in bytes.").add(
-        &[],
-        process.resident as f64,
-        None,
-    );
+    let help = "Total user and system CPU time spent in seconds.";
+    page.family("process_cpu_seconds_total", Kind::Counter, help).add(&[], seconds(process.cpu), None);
+    let help = "Resident memory size in bytes.";
+    page.family("process_resident_memory_bytes", Kind::Gauge, help).add(&[], process.resident as f64, None);
     let mut pods = source.pods.list().into_iter();
     // Measuring disk usage is expensive, so skip it unless a pod has a PVC or CSI volume.
     if pods.any(|pod| spec(&pod).volumes.iter().flatten().any(is_external)) {
@@ -50,13 +40,10 @@ pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
 fn running(source: &ServerState, page: &mut Page) {
     let seen = source.workers.all_observed();
     let pods = seen.iter().filter(|pod| pod.active().is_some()).count();
-    page.family("kubelet_running_pods", Kind::Gauge, "[BETA] Number of pods that have a running pod sandbox")
-        .add(&[], pods as f64, None);
-    let family = page.family(
-        "kubelet_running_containers",
-        Kind::Gauge,
-        "[BETA] Number of containers currently running",
-    );
+    let help = "[BETA] Number of pods that have a running pod sandbox";
+    page.family("kubelet_running_pods", Kind::Gauge, help).add(&[], pods as f64, None);
+    let help = "[BETA] Number of containers currently running";
+    let family = page.family("kubelet_running_containers", Kind::Gauge, help);
     for (word, state) in [
         ("created", State::Created),
         ("exited", State::Exited),

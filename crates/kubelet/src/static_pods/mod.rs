@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, delete_pod};
+use crate::api::{delete_pod, request};
 use crate::config::Config;
 use crate::pod::{is_mirror, namespace, uid};
 
@@ -185,15 +185,12 @@ impl MirrorPodWriter {
         }
         let (client, node_name) = (self.client.clone(), self.node_name.clone());
         self.tasks.spawn(async move {
-            let writing = async {
-                match &step {
-                    Step::Create(pod) => create(&client, &node_name, pod).await,
-                    Step::Delete(mirror) => delete_pod(&client, mirror, mirror.metadata.uid.clone()).await,
-                    Step::Start(_) | Step::End(_) => Ok(()),
-                }
+            let result = match &step {
+                Step::Create(pod) => request(create(&client, &node_name, pod)).await,
+                Step::Delete(mirror) => delete_pod(&client, mirror, mirror.metadata.uid.clone()).await,
+                Step::Start(_) | Step::End(_) => Ok(()),
             };
-            let response = tokio::time::timeout(REQUEST_TIMEOUT, writing).await;
-            (key, response.unwrap_or_else(|_| Err(TIMED_OUT.to_owned())))
+            (key, result)
         });
     }
 
@@ -234,9 +231,8 @@ impl MirrorPodWriter {
     }
 }
 
-async fn create(client: &Client, node_name: &str, pod: &Pod) -> Result<(), String> {
-    let text = |error: kube::Error| error.to_string();
-    let node = Api::<Node>::all(client.clone()).get(node_name).await.map_err(text)?;
+async fn create(client: &Client, node_name: &str, pod: &Pod) -> kube::Result<()> {
+    let node = Api::<Node>::all(client.clone()).get(node_name).await?;
     let owner = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Node".to_owned(),
@@ -256,10 +252,9 @@ async fn create(client: &Client, node_name: &str, pod: &Pod) -> Result<(), Strin
     let mirror = Pod { metadata, spec: pod.spec.clone(), status: None };
     let api = Api::<Pod>::namespaced(client.clone(), namespace(pod));
     match api.create(&PostParams::default(), &mirror).await {
-        Ok(_) => Ok(()),
         // The informer lags behind our last write.
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
-        Err(error) => Err(error.to_string()),
+        result => result.map(drop),
     }
 }
 

@@ -8,72 +8,50 @@ use crate::metrics::{Kind, Page, seconds};
 
 /// `/metrics/resource`: CPU and memory of the node, pods and containers.
 pub(crate) fn resource(sample: &Sample) -> String {
-    let mut page = Page::default();
-    let at = Some(sample.at);
+    let (mut page, at) = (Page::default(), Some(sample.at));
     let containers =
         || sample.pods.iter().flat_map(|pod| pod.containers.iter().map(move |container| (pod, container)));
-    let family = page.family(
-        "container_cpu_usage_seconds_total",
-        Kind::Counter,
-        "[STABLE] Cumulative cpu time consumed by the container in core-seconds",
-    );
-    for (pod, found) in containers() {
-        family.add(&of_container(pod, &found.name), seconds(found.usage.cpu.total), at);
-    }
-    let family = page.family(
-        "container_memory_working_set_bytes",
-        Kind::Gauge,
-        "[STABLE] Current working set of the container in bytes",
-    );
-    for (pod, found) in containers() {
-        family.add(&of_container(pod, &found.name), found.usage.memory.working_set() as f64, at);
-    }
-    let family = page.family(
-        "container_start_time_seconds",
-        Kind::Gauge,
-        "[STABLE] Start time of the container since unix epoch in seconds",
-    );
+    let of_usage = |usage: &Usage| (usage.cpu.total, usage.memory.working_set());
+    let usage = containers().map(|(pod, found)| (of_container(pod, &found.name), of_usage(&found.usage)));
+    let names = ["container_cpu_usage_seconds_total", "container_memory_working_set_bytes"];
+    cpu_and_memory(&mut page, sample, "container", names, usage);
+    let help = "[STABLE] Start time of the container since unix epoch in seconds";
+    let family = page.family("container_start_time_seconds", Kind::Gauge, help);
     for (pod, found) in containers() {
         if let Some(started) = found.started {
             let started = std::time::Duration::try_from(started.as_duration()).unwrap_or_default();
             family.add(&of_container(pod, &found.name), started.as_secs_f64(), at);
         }
     }
-    page.family(
-        "node_cpu_usage_seconds_total",
-        Kind::Counter,
-        "[STABLE] Cumulative cpu time consumed by the node in core-seconds",
-    )
-    .add(&[], seconds(sample.machine.cpu.total), at);
-    page.family(
-        "node_memory_working_set_bytes",
-        Kind::Gauge,
-        "[STABLE] Current working set of the node in bytes",
-    )
-    .add(&[], sample.memory.working_set() as f64, at);
-    let family = page.family(
-        "pod_cpu_usage_seconds_total",
-        Kind::Counter,
-        "[STABLE] Cumulative cpu time consumed by the pod in core-seconds",
-    );
-    for pod in &sample.pods {
-        family.add(&of_pod(pod), seconds(pod.usage.cpu.total), at);
-    }
-    let family = page.family(
-        "pod_memory_working_set_bytes",
-        Kind::Gauge,
-        "[STABLE] Current working set of the pod in bytes",
-    );
-    for pod in &sample.pods {
-        family.add(&of_pod(pod), pod.usage.memory.working_set() as f64, at);
-    }
-    page.family(
-        "resource_scrape_error",
-        Kind::Gauge,
-        "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise",
-    )
-    .add(&[], 0.0, None);
+    let usage = [([], (sample.machine.cpu.total, sample.memory.working_set()))];
+    let names = ["node_cpu_usage_seconds_total", "node_memory_working_set_bytes"];
+    cpu_and_memory(&mut page, sample, "node", names, usage.into_iter());
+    let usage = sample.pods.iter().map(|pod| (of_pod(pod), of_usage(&pod.usage)));
+    let names = ["pod_cpu_usage_seconds_total", "pod_memory_working_set_bytes"];
+    cpu_and_memory(&mut page, sample, "pod", names, usage);
+    let help = "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise";
+    page.family("resource_scrape_error", Kind::Gauge, help).add(&[], 0.0, None);
     page.text()
+}
+
+/// Adds a CPU and a memory family. `usage` has labels, CPU nanoseconds and working set bytes.
+fn cpu_and_memory<'a, const N: usize>(
+    page: &mut Page,
+    sample: &Sample,
+    subject: &str,
+    [cpu, memory]: [&'static str; 2],
+    usage: impl Iterator<Item = ([(&'a str, &'a str); N], (u64, u64))> + Clone,
+) {
+    let help = format!("[STABLE] Cumulative cpu time consumed by the {subject} in core-seconds");
+    let family = page.family(cpu, Kind::Counter, &help);
+    for (labels, (nanoseconds, _)) in usage.clone() {
+        family.add(&labels, seconds(nanoseconds), Some(sample.at));
+    }
+    let help = format!("[STABLE] Current working set of the {subject} in bytes");
+    let family = page.family(memory, Kind::Gauge, &help);
+    for (labels, (_, bytes)) in usage {
+        family.add(&labels, bytes as f64, Some(sample.at));
+    }
 }
 
 fn of_container<'a>(pod: &'a PodSample, container: &'a str) -> [(&'a str, &'a str); 3] {
@@ -217,11 +195,8 @@ pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
             family.add(&group.labels(more), value(group.usage), at);
         }
     }
-    let family = page.family(
-        "container_start_time_seconds",
-        Kind::Gauge,
-        "Start time of the container since unix epoch in seconds.",
-    );
+    let help = "Start time of the container since unix epoch in seconds.";
+    let family = page.family("container_start_time_seconds", Kind::Gauge, help);
     for pod in &sample.pods {
         for container in &pod.containers {
             let Some(started) = container.started else { continue };
@@ -230,12 +205,10 @@ pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
         }
     }
     network(&mut page, sample);
-    page.family("machine_cpu_cores", Kind::Gauge, "Number of logical CPU cores.").add(&[], cpus as f64, at);
-    page.family("machine_memory_bytes", Kind::Gauge, "Amount of memory installed on the machine.").add(
-        &[],
-        sample.memory.total as f64,
-        at,
-    );
+    let help = "Number of logical CPU cores.";
+    page.family("machine_cpu_cores", Kind::Gauge, help).add(&[], cpus as f64, at);
+    let help = "Amount of memory installed on the machine.";
+    page.family("machine_memory_bytes", Kind::Gauge, help).add(&[], sample.memory.total as f64, at);
     page.text()
 }
 

@@ -8,6 +8,7 @@ use cri::messages::{Image, ImageSpec, PodSandboxConfig};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 
 use super::{VolumeManager, volume_dir};
+use crate::files;
 use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::pod::{spec, uid};
@@ -32,8 +33,7 @@ impl VolumeManager {
                 continue;
             };
             let place = volume_dir(&self.paths.pod_dir(uid(pod)), volume);
-            let lock = self.images.lock(&place.to_string_lossy());
-            let _one_at_a_time = lock.lock().await;
+            let _lock = self.image_mounts.lock(place.clone()).await;
             if self.mounts.under(&place).map_err(failed)?.contains(&place) {
                 continue;
             }
@@ -68,12 +68,8 @@ impl VolumeManager {
     /// Removes the snapshot views of a pod's image volumes, which must be unmounted.
     pub(super) async fn release_images(&self, uid: &str) -> Result<(), String> {
         let parent = self.paths.pod_dir(uid).join("volumes/kubernetes.io~image");
-        let entries = match std::fs::read_dir(&parent) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
-            other => other.map_err(|error| error.to_string())?,
-        };
-        for entry in entries {
-            let volume = entry.map_err(|error| error.to_string())?.file_name();
+        for path in files::list(&parent).map_err(|error| error.to_string())? {
+            let volume = path.file_name().unwrap_or_default();
             let key = key(uid, &volume.to_string_lossy());
             self.runtime.remove_view(&key).await.map_err(|error| error.to_string())?;
         }

@@ -23,6 +23,7 @@ use self::empty_dir::Medium;
 use crate::csi::{self, CsiManager};
 use crate::events::EventRecorder;
 use crate::images::ImageManager;
+use crate::keyed_lock::KeyedLock;
 use crate::node_info::NodeInfo;
 use crate::paths::{Paths, resolve_host_path};
 use crate::pod::{spec, uid};
@@ -57,6 +58,8 @@ pub(crate) struct VolumeManager {
     pub runtime: Arc<dyn Runtime>,
     pub mounts: Arc<dyn Mounts>,
     pub images: Arc<ImageManager>,
+    /// Held while an image volume is mounted.
+    pub image_mounts: KeyedLock<PathBuf>,
     pub csi: Arc<CsiManager>,
     pub projector: Arc<Projector>,
 }

@@ -6,6 +6,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use crate::lifecycle::REJECTED;
+
 /// The status reason of evicted pods.
 pub(crate) const EVICTED: &str = "Evicted";
 

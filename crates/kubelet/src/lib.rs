@@ -10,10 +10,11 @@
 //!    `log_links`, `log_reader`, `tokens`, `credentials`, and `worker_registry`, through which managers reach pod workers
 //!    without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
-//!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`.
+//!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
+//!    `log_rotation`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`.
-//! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `log_rotation`, `plugin_watcher`,
-//!    `pod_resources`, `server`.
+//! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
+//!    `server`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
 //! 7. `kubelet`, which constructs and starts all of these, and `options`, which turns flags into a [`Config`].
 

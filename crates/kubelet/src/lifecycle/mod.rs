@@ -18,7 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 
 pub(crate) use admit::{REJECTED, SYSCTL_FORBIDDEN};
-pub use backoff::{Backoff, CRASH_BACKOFF_INITIAL, CRASH_BACKOFF_MAX};
+pub use backoff::Backoff;
 pub use decide::decide;
 
 pub(crate) use status::go_duration;

@@ -485,7 +485,7 @@ fn back_off_doubles_and_is_forgotten() {
     assert_eq!(delays, [10, 20, 40, 80, 160, 300, 300]);
     let well = now + Duration::from_secs(601);
     assert_eq!(crash.until(well), None, "it ran for ten minutes");
-    assert_eq!(crash.next(well, well).delay(), CRASH_BACKOFF_INITIAL);
+    assert_eq!(crash.next(well, well).delay(), backoff::CRASH_BACKOFF_INITIAL);
 }
 
 #[test]

@@ -28,7 +28,7 @@ use crate::lifecycle::resize::{Grants, is_under_way};
 use crate::lifecycle::{Inputs, RuntimePod, WorkerState, decide, pod_status};
 use crate::node_info::NodeInfo;
 use crate::object_cache::ObjectCache;
-use crate::pod::{full_name, is_mirror, uid};
+use crate::pod::{full_name, is_mirror, is_terminal, uid};
 use crate::pod_setup::PodSetup;
 use crate::probes::{PodProbers, ProbeManager};
 use crate::runtime::{Runtime, observe};
@@ -183,8 +183,7 @@ impl PodWorker {
         let now = self.now();
         let evicted = self.refused.clone().or_else(|| self.eviction.borrow().clone());
         let removing = self.gone || self.pod.metadata.deletion_timestamp.is_some();
-        let phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        let ending = removing || evicted.is_some() || matches!(phase, Some("Succeeded" | "Failed"));
+        let ending = removing || evicted.is_some() || is_terminal(&self.pod);
         if ending && self.memory.ending_since.is_none() {
             self.memory.ending_since = Some(now);
         }
@@ -194,18 +193,12 @@ impl PodWorker {
             None => self.granted.clone(),
         };
         let deps = self.deps.clone();
-        self.probing.adjust(
-            &mut self.memory,
-            &pod,
-            &runtime,
-            &deps.node.pod_ips(&pod, &runtime),
-            ending,
-            now,
-        );
-        if self.memory.resizing.begun && !is_under_way(&self.inputs(&pod, &runtime, &deps.node, now)) {
+        let pod_ips = deps.node.pod_ips(&pod, &runtime);
+        self.probing.adjust(&mut self.memory, &pod, &runtime, &pod_ips, ending, now);
+        if self.memory.resizing.begun && !is_under_way(&self.inputs(&pod, &runtime, now)) {
             self.resized();
         }
-        let inputs = self.inputs(&pod, &runtime, &deps.node, now);
+        let inputs = self.inputs(&pod, &runtime, now);
         let decision = decide(&inputs);
         let mut status = pod_status(&inputs);
         if self.device_updates.is_some() {
@@ -225,14 +218,8 @@ impl PodWorker {
         Step::Wait(decision.wake.into_iter().chain(refresh).min())
     }
 
-    fn inputs<'a>(
-        &'a self,
-        pod: &'a Pod,
-        runtime: &'a RuntimePod,
-        node: &'a NodeInfo,
-        now: Timestamp,
-    ) -> Inputs<'a> {
-        Inputs { pod, gone: self.gone, runtime, memory: &self.memory, node: &node.facts, now }
+    fn inputs<'a>(&'a self, pod: &'a Pod, runtime: &'a RuntimePod, now: Timestamp) -> Inputs<'a> {
+        Inputs { pod, gone: self.gone, runtime, memory: &self.memory, node: &self.deps.node.facts, now }
     }
 
     /// Records one BackOff event per container instance in CrashLoopBackOff.

@@ -97,6 +97,8 @@ impl SyncLoop {
         let inbox = Inbox::default();
         let notes = inbox.clone();
         informer.on_change(move |change| notes.note(&change));
+        let admission =
+            AdmissionQueue::new(context.client.clone(), &config.node_name, nodes, deps.runtime.clone());
         Self {
             shutdown: context.shutdown.clone(),
             pressure,
@@ -109,12 +111,7 @@ impl SyncLoop {
             running: BTreeMap::new(),
             static_by_name: BTreeMap::new(),
             mirrors: MirrorPodWriter::new(context.client.clone(), &config.node_name),
-            admission: AdmissionQueue::new(
-                context.client.clone(),
-                &config.node_name,
-                nodes,
-                deps.runtime.clone(),
-            ),
+            admission,
             deps: Arc::new(deps),
         }
     }
@@ -123,13 +120,12 @@ impl SyncLoop {
     pub async fn run(mut self) {
         let shutdown = self.shutdown.clone();
         let mut backoff = CLEANUP_RETRY;
-        let mut clean_up_orphans = Some(tokio::time::Instant::now());
+        let mut cleanup_at = Some(tokio::time::Instant::now());
         let informer = self.informer.clone();
         let synced = informer.synced();
         tokio::pin!(synced);
         let mut has_synced = false;
         let mut recheck = None;
-
         loop {
             for (_, view) in self.inbox.take() {
                 self.take(view);
@@ -141,7 +137,7 @@ impl SyncLoop {
                 self.admit_queued(recheck.take());
             }
             let alarm = async {
-                match clean_up_orphans.filter(|_| has_synced) {
+                match cleanup_at.filter(|_| has_synced) {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
@@ -163,7 +159,7 @@ impl SyncLoop {
                     self.deps.allocations.open(known);
                 }
                 Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => self.ended(ended),
-                () = alarm => clean_up_orphans = self.clean_up_orphans().await.err().map(|error| {
+                () = alarm => cleanup_at = self.clean_up_orphans().await.err().map(|error| {
                     tracing::warn!(%error, "failed to clean up orphaned pods; retrying");
                     tokio::time::Instant::now() + backoff.next_delay()
                 }),

@@ -18,7 +18,7 @@ use crate::eviction::Conditions;
 use crate::fake_api::FakeApi;
 use crate::kubelet::Kubelet;
 use crate::lifecycle::NodeFacts;
-use crate::pleg::{self, PlegOutput, RuntimeHealth};
+use crate::pleg::{PlegOutput, RuntimeHealth};
 use crate::podspec::{ClusterFacts, NodeResources, PodGroups};
 use crate::runtime::fake::{FakeRuntime, Script};
 use crate::worker_registry::{EVICTED, WorkerRegistry};
@@ -114,7 +114,7 @@ impl Node {
             health: watch::Sender::new(RuntimeHealth::Down(String::new())),
             workers: workers.clone(),
         };
-        let follow = pleg::follow(context.clone(), self.runtime.clone(), listener);
+        let follow = crate::pleg::follow(context.clone(), self.runtime.clone(), listener);
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(follow));
         let kubelet = Kubelet::new(
             context.clone(),

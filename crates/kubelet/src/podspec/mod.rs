@@ -21,12 +21,10 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::pod::{name, namespace, uid};
 
-pub(crate) use container::{
-    ContainerParts, RESOURCES, annotations as container_annotations, container_config, labels,
-};
+pub(crate) use container::{ContainerParts, RESOURCES, container_config};
 pub(crate) use dns::{Resolver, sandbox_dns};
 pub(crate) use downward::{Downward, field, resource_field};
-pub(crate) use env::{EnvFiles, EnvSources, environment, service_variables};
+pub(crate) use env::{EnvFiles, EnvSources, environment};
 pub(crate) use expand::expand;
 pub use groups::PodGroups;
 pub(crate) use hosts::hosts_file;

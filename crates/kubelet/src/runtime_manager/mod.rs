@@ -75,13 +75,8 @@ impl RuntimeManager {
     /// Reads the node's resolver configuration anew each time.
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> PodSandboxConfig {
         let resolver = Resolver::parse(&std::fs::read_to_string(&self.resolv_conf).unwrap_or_default());
-        sandbox_config(
-            pod,
-            attempt,
-            &self.node.cluster,
-            &resolver,
-            &self.paths.log_dir(pod).to_string_lossy(),
-        )
+        let log_dir = self.paths.log_dir(pod);
+        sandbox_config(pod, attempt, &self.node.cluster, &resolver, &log_dir.to_string_lossy())
     }
 
     async fn run_sandbox(&self, pod: &Pod, attempt: u32, isolation: &PodIsolation) -> Result<(), String> {
@@ -89,8 +84,7 @@ impl RuntimeManager {
             let note = "Pod sandbox changed, it will be killed and re-created.";
             self.events.pod_event(pod, EventType::Normal, "SandboxChanged", note);
         }
-        let log_dir = self.paths.log_dir(pod);
-        host::files::make_dir(&log_dir, 0o755).map_err(|error| error.to_string())?;
+        host::files::make_dir(&self.paths.log_dir(pod), 0o755).map_err(|error| error.to_string())?;
         self.cgroups.apply(pod, pod_limits(pod)).await?;
         let mut config = self.sandbox_config(pod, attempt);
         isolation.apply_to_sandbox(&mut config);

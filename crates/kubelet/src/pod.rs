@@ -136,7 +136,7 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 /// The annotations that mark static pods and mirror pods.
 const STATIC_POD_ANNOTATIONS: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];
 /// The priority of `system-cluster-critical`.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 /// Whether the pod is static or has a critical priority, and so is never evicted.
 pub(crate) fn is_critical(pod: &Pod) -> bool {
     let mut marks = pod.metadata.annotations.iter().flatten();

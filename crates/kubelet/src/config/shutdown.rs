@@ -6,10 +6,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::config::eviction::Invalid;
-use crate::pod::spec;
-
-/// The lowest priority of critical pods.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+use crate::pod::{CRITICAL_PRIORITY, spec};
 
 /// The grace period of pods at or above a priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -74,7 +74,7 @@ async fn containers_of_a_pod_share_what_they_do_not_need_at_once() {
     let config = Config::new("n", data.path());
     host::files::make_dir(&config.paths().agent_dir(), 0o755).expect("a directory");
     let devices = DeviceManager::new(context(), &config);
-    devices.serve(&WorkerRegistry::default());
+    devices.serve();
     let plugin = FakePlugin::start(&devices.directory, data.path(), "a b c d e");
     let early = pod("early", &[], &["1"]);
     assert_eq!(devices.admit(&early).await, Ok(()), "nobody knows of any plugin");

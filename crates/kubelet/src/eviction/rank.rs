@@ -97,6 +97,7 @@ mod tests {
     use super::super::thresholds::Observation;
     use super::*;
     use crate::config::eviction::{Amount, Signal, Threshold};
+    use crate::pod::{CRITICAL_PRIORITY, is_critical};
 
     fn candidate(name: &str, priority: i32, request: u64, memory: u64) -> Candidate {
         let requests = json!({"memory": request.to_string(), "ephemeral-storage": request.to_string()});
@@ -157,7 +158,7 @@ mod tests {
     #[test]
     fn what_the_cluster_needs_stays() {
         assert!(!is_critical(&candidate("p", 1_000_000_000, 0, 0).pod));
-        assert!(is_critical(&candidate("p", CRITICAL, 0, 0).pod));
+        assert!(is_critical(&candidate("p", CRITICAL_PRIORITY, 0, 0).pod));
         let marked = |value: &str| Pod {
             metadata: serde_json::from_value(json!({"annotations": {"kubernetes.io/config.source": value}}))
                 .expect("metadata"),

@@ -8,13 +8,11 @@ use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
-use crate::pod::{all_containers, spec};
+use crate::pod::{CRITICAL_PRIORITY, all_containers, spec};
 
 const CFS_PERIOD: u64 = 100_000;
 const MIN_CFS_QUOTA: i64 = 1000;
 const MIN_CPU_SHARES: i64 = 2;
-/// The priority of `system-cluster-critical`.
-const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// The node's resources, for OOM scores and for `resourceFieldRef` without limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

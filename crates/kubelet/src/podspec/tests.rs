@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, Service};
 use serde_json::{Value, json};
 
 use super::*;
+use crate::pod::spec;
 
 fn pod(spec: &Value) -> Pod {
     let mut whole = json!({"containers": [{"name": "main", "image": "image"}], "nodeName": "node-1", "serviceAccountName": "sa"});

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
+use async_trait::async_trait;
 use cri::Error;
 use cri::messages::*;
 use tokio::sync::{broadcast, mpsc};

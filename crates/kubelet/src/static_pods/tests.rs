@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::*;
+use crate::pod::name;
 
 fn pods(text: &str) -> Pods {
     let of = |word: &str| {

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use async_trait::async_trait;
 use host::logind::Inhibitor;
 use tokio::sync::mpsc;
 

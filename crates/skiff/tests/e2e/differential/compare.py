@@ -35,7 +35,6 @@ ASYNCHRONOUS_STATUS = {"APIService", "CustomResourceDefinition", "FlowSchema", "
 SKEWED_FIELDS: dict[str, list[Location]] = {
     "CSINode": [("status",), ("field3",)],
     "HorizontalPodAutoscaler": [("metadata", "generation")],
-    "StatefulSet": [("spec", "updateStrategy", "rollingUpdate", "maxUnavailable")],
 }
 POD_TEMPLATE = re.compile(r"^(spec\.jobTemplate\.)?(spec\.)?template\.(?=spec\b)")
 SHOWN_VALUE = re.compile(r"(Invalid|Unsupported|Duplicate) value: ")
@@ -185,7 +184,6 @@ def comparable(kind: str, document: Json) -> tuple[Json, set[tuple[str, str]]]:
         (f"{entry.get('manager')}/{entry.get('operation')}/{entry.get('subresource', '')}", path.lstrip("."))
         for entry in entries
         for path in owned_paths(entry.get("fieldsV1") or {}, "")
-        if tuple(path.split(".")[1:]) not in skewed
     }
     return document, owners
 

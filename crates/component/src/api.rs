@@ -12,17 +12,17 @@ use std::marker::PhantomData;
 
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt, AsyncReadExt, StreamExt, stream};
-use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams, PostParams, WatchParams};
 use kube::core::{DynamicObject, NamespaceResourceScope, PartialObjectMeta, Request, Status, WatchEvent};
 use kube::{Client, Error, Result};
+use pod_rules::partial::PartialPod;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::shelf::Packing;
+use crate::packing::Packing;
+use crate::pool;
 use crate::undecodable::{self, Received};
-use crate::{outline, pool};
 
 /// The longest event of a watch that is taken, in bytes: an object of the largest size that servers store, with its
 /// envelope, several times over.
@@ -30,11 +30,25 @@ const EVENT_LIMIT: usize = 16 << 20;
 
 /// What this program decodes from the API.
 pub trait Decode: Sized {
+    /// How informers store idle objects of this type as text; `None` keeps them decoded.
+    const PACKING: Option<Packing<Self>> = None;
+
     /// Decodes JSON text.
     ///
     /// # Errors
     /// It is not such an object.
     fn decode(json: &str) -> serde_json::Result<Self>;
+
+    /// Decodes for a cache. Decoding leaves spare capacity in every list, a quarter of a pod's size; a clone has none.
+    ///
+    /// # Errors
+    /// As [`Decode::decode`].
+    fn decode_compact(json: &str) -> serde_json::Result<Self>
+    where
+        Self: Clone,
+    {
+        Self::decode(json).map(|object| Self::clone(&object))
+    }
 }
 
 /// Objects of a kind that is known when this program is compiled.
@@ -99,6 +113,26 @@ impl Decode for k8s_openapi::api::core::v1::PodTemplateSpec {
     }
 }
 
+impl Decode for PartialPod {
+    /// Informers of one process share the text, as they share the decoded pod.
+    const PACKING: Option<Packing<Self>> = Some(Packing {
+        pack: |pod| {
+            // Some values decode but do not survive a round trip, such as a time before the year 0.
+            let checked = |text: &str| Self::decode(text).map(|_| text.to_owned());
+            pool::shared(&serde_json::to_string(&pod.serializable()).ok()?, checked).ok()
+        },
+        unpack: |text| Self::decode(text).expect("it was decoded when it was packed"),
+    });
+
+    fn decode(json: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(json).map_err(undecodable::without_values)
+    }
+
+    fn decode_compact(json: &str) -> serde_json::Result<Self> {
+        Self::decode(json)
+    }
+}
+
 impl Decode for Status {
     fn decode(json: &str) -> serde_json::Result<Self> {
         serde_json::from_str(json)
@@ -107,7 +141,12 @@ impl Decode for Status {
 
 impl Decode for PartialObjectMeta<DynamicObject> {
     fn decode(json: &str) -> serde_json::Result<Self> {
-        let metadata = outline::metadata(json).map_err(undecodable::without_values)?;
+        #[derive(Deserialize)]
+        struct Envelope {
+            #[serde(default, deserialize_with = "pod_rules::partial::metadata")]
+            metadata: ObjectMeta,
+        }
+        let Envelope { metadata } = serde_json::from_str(json).map_err(undecodable::without_values)?;
         Ok(Self { types: None, metadata, _phantom: PhantomData })
     }
 }
@@ -121,13 +160,9 @@ impl Decode for () {
 
 pub(crate) type Decoder<K> = fn(&str) -> serde_json::Result<K>;
 
-/// Decodes what is held for long: decoding leaves room for more in every list, which is a quarter of a pod; a copy has none.
+/// Decodes an informer's object, or takes it from another informer of this process that holds the same text.
 fn shared<K: Object>(json: &str) -> serde_json::Result<Received<K>> {
-    let decoded = pool::shared(json, |json| {
-        let roomy = K::decode(json)?;
-        Ok(roomy.clone())
-    });
-    undecodable::classify(json, decoded)
+    undecodable::classify(json, pool::shared(json, K::decode_compact))
 }
 
 /// Decodes one object from the API's answer.
@@ -399,38 +434,26 @@ pub(crate) struct Source<K> {
     client: Client,
     request: Request,
     only_metadata: bool,
-    decode: Decoder<Received<K>>,
-    /// How they are kept at rest, if not as they are.
-    pub(crate) packing: Option<Packing<K>>,
+    kind: PhantomData<fn() -> K>,
 }
 
 impl Source<PartialObjectMeta<DynamicObject>> {
     pub(crate) fn metadata(api: kube::Api<DynamicObject>) -> Self {
         let request = Request::new(api.resource_url());
-        Self { client: api.into_client(), request, only_metadata: true, decode: shared, packing: None }
-    }
-}
-
-impl Source<Pod> {
-    pub(crate) fn outlines(api: Api<Pod>) -> Self {
-        Self {
-            decode: |json| undecodable::classify(json, pool::shared(json, outline::pod)),
-            packing: Some(outline::PACKING),
-            ..Self::whole(api)
-        }
+        Self { client: api.into_client(), request, only_metadata: true, kind: PhantomData }
     }
 }
 
 impl<K: Object> Source<K> {
     pub(crate) fn whole(api: Api<K>) -> Self {
-        Self { client: api.client, request: api.request, only_metadata: false, decode: shared, packing: None }
+        Self { client: api.client, request: api.request, only_metadata: false, kind: PhantomData }
     }
 
     pub(crate) async fn list(&self, parameters: &ListParams) -> Result<List<Received<K>>> {
         let request = if self.only_metadata { Request::list_metadata } else { Request::list };
         let text =
             self.client.request_text(accept_placeholders(built(request(&self.request, parameters))?)).await?;
-        list(&text, self.decode).map_err(Error::SerdeError)
+        list(&text, shared).map_err(Error::SerdeError)
     }
 
     pub(crate) async fn watch(
@@ -439,12 +462,8 @@ impl<K: Object> Source<K> {
         from: &str,
     ) -> Result<BoxStream<'static, Result<WatchEvent<Received<K>>>>> {
         let request = if self.only_metadata { Request::watch_metadata } else { Request::watch };
-        events(
-            &self.client,
-            accept_placeholders(built(request(&self.request, parameters, from))?),
-            self.decode,
-        )
-        .await
+        events(&self.client, accept_placeholders(built(request(&self.request, parameters, from))?), shared)
+            .await
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::ObjectKey;
-use crate::shelf::{Held, Shelf};
+use crate::packing::{Held, Shelf};
 
 /// One allocation of a key serves the cache and all its indices.
 type Objects<K> = BTreeMap<Arc<ObjectKey>, Arc<Held<K>>>;

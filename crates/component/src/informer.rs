@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, WatchParams};
 use kube::core::{DynamicObject, PartialObjectMeta, WatchEvent};
+use pod_rules::partial::PartialPod;
 use retry::Backoff;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use tokio_util::task::TaskTracker;
 use crate::ObjectKey;
 use crate::api::{Api, Object, Source};
 use crate::cache::Cache;
-use crate::shelf::Shelf;
+use crate::packing::Shelf;
 use crate::undecodable::{Received, Undecodable};
 
 /// Which objects of the kind are followed. The default is all of them.
@@ -110,15 +110,15 @@ struct Shared<K> {
     revision: watch::Sender<u64>,
 }
 
-impl Informer<Pod> {
-    /// Follows pods for the control plane: without what they run. `outline.rs` says which fields there are.
+impl Informer<PartialPod> {
+    /// COMPAT: the same as [`Informer::start`].
     pub fn start_outlines(
         tasks: &TaskTracker,
         shutdown: CancellationToken,
-        api: Api<Pod>,
+        api: Api<PartialPod>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, Source::outlines(api), selection)
+        Self::spawn(tasks, shutdown, Source::whole(api), selection)
     }
 }
 
@@ -148,10 +148,10 @@ impl<K: Object> Informer<K> {
     fn spawn(
         tasks: &TaskTracker,
         shutdown: CancellationToken,
-        mut source: Source<K>,
+        source: Source<K>,
         selection: Selection,
     ) -> Self {
-        let shelf = Arc::new(Shelf::new(source.packing.take()));
+        let shelf = Arc::new(Shelf::new(K::PACKING));
         let shared = Arc::new(Shared {
             cache: RwLock::new(Cache::new(shelf.clone())),
             handlers: Mutex::default(),

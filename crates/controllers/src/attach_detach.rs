@@ -15,12 +15,13 @@ use component::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Api, Context, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{
     CSIDriver, VolumeAttachment, VolumeAttachmentSource, VolumeAttachmentSpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, PostParams};
+use pod_rules::partial::PartialPod;
 use pod_rules::{attachments, status, volumes};
 
 use crate::Informers;
@@ -39,7 +40,7 @@ struct Controller {
     nodes: Informer<Node>,
     claims: Informer<PersistentVolumeClaim>,
     volumes: Informer<PersistentVolume>,
-    pods_by_claim: Index<Pod>,
+    pods_by_claim: Index<PartialPod>,
     drivers: Informer<CSIDriver>,
     attachments: Informer<VolumeAttachment>,
     writes: Freshness<ObjectKey>,
@@ -84,8 +85,8 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
         bound_to(change.latest()).into_iter().for_each(|volume| keys.add(volume));
     });
     let (keys, claims) = (queue.clone(), informers.persistent_volume_claims.clone());
-    informers.pods.on_change(move |change: Change<'_, Pod>| {
-        let needs = |pod: &Arc<Pod>| needs(pod);
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
+        let needs = |pod: &Arc<PartialPod>| needs(pod);
         if change.old.map(needs) != change.new.map(needs) {
             let concerned = [change.old, change.new].into_iter().flatten().flat_map(needs);
             concerned.filter_map(|claim| bound_to(&*claims.get(&claim)?)).for_each(|volume| keys.add(volume));
@@ -115,7 +116,7 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
 }
 
 /// The claims that a pod needs on its node.
-fn needs(pod: &Pod) -> BTreeSet<ObjectKey> {
+fn needs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
     if status::node_name(pod).is_empty() || status::is_terminal(pod) {
         return BTreeSet::new();
     }

@@ -12,12 +12,12 @@ use component::informer::{Change, Index, Informer, Selection};
 use component::queue::Queue;
 use component::{Api, Context, ObjectKey, discovery};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     DeviceRequestAllocationResult, DeviceTaint, DeviceTaintRule, ResourceClaim, ResourceSlice,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use pod_rules::partial::PartialPod;
 use pod_rules::taints::NO_EXECUTE;
 use pod_rules::{device_taints, resource_claims, status};
 use serde_json::json;
@@ -32,7 +32,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Controller {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     claims: Informer<ResourceClaim>,
     slices_by_pool: Index<ResourceSlice>,
     rules: Informer<DeviceTaintRule>,
@@ -49,7 +49,7 @@ pub fn start(context: &Context, informers: &Informers) {
     }));
 }
 
-fn run(context: &Context, pods: Informer<Pod>, claims: Informer<ResourceClaim>) {
+fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceClaim>) {
     let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
     let slices: Informer<ResourceSlice> =
         Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
@@ -59,7 +59,7 @@ fn run(context: &Context, pods: Informer<Pod>, claims: Informer<ResourceClaim>) 
     wiring::wake_by(&claim_queue, &claims);
     wiring::wake_by(&rule_queue, &rules);
     let queue = claim_queue.clone();
-    pods.on_change(move |change: Change<'_, Pod>| {
+    pods.on_change(move |change: Change<'_, PartialPod>| {
         let pod = change.latest();
         for name in resource_claims::names(pod) {
             queue.add(ObjectKey::new(ObjectKey::of(&**pod).namespace, name));
@@ -120,7 +120,7 @@ fn eviction_time(taint: &DeviceTaint, result: &DeviceRequestAllocationResult) ->
 
 impl Controller {
     /// The scheduled pods that use a claim and are not terminating.
-    fn users(&self, claim: &ResourceClaim) -> Vec<Arc<Pod>> {
+    fn users(&self, claim: &ResourceClaim) -> Vec<Arc<PartialPod>> {
         let namespace = ObjectKey::of(claim).namespace;
         let pods = resource_claims::consumers(claim).iter().filter_map(|consumer| {
             let pod = self.pods.get(&ObjectKey::new(namespace.as_str(), consumer.name.as_str()));
@@ -163,9 +163,9 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    async fn evict(&self, pod: &Pod, now: Timestamp) -> kube::Result<()> {
+    async fn evict(&self, pod: &PartialPod, now: Timestamp) -> kube::Result<()> {
         let key = ObjectKey::of(pod);
-        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let body = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"conditions": [{
             "type": "DisruptionTarget", "status": "True", "reason": "DeletionByDeviceTaintManager",
             "message": "Device Taint manager: deleting due to NoExecute taint", "lastTransitionTime": Time(now),

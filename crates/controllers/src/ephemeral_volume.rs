@@ -12,9 +12,10 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
+use pod_rules::partial::PartialPod;
 use pod_rules::{status, volumes};
 
 use crate::Informers;
@@ -26,7 +27,7 @@ const WORKERS: usize = 4;
 
 struct Controller {
     client: kube::Client,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     claims: Informer<PersistentVolumeClaim>,
     events: Recorder,
 }
@@ -45,7 +46,7 @@ enum Error {
 pub fn start(context: &Context, informers: &Informers) {
     let queue = Queue::new();
     let keys = queue.clone();
-    informers.pods.on_change(move |change: Change<'_, Pod>| {
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if let Some(pod) = change.new.filter(|pod| templates(pod).next().is_some()) {
             keys.add(ObjectKey::of(&**pod));
         }
@@ -78,7 +79,7 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// The volumes of a pod that have a template for a claim.
-fn templates(pod: &Pod) -> impl Iterator<Item = (&str, &PersistentVolumeClaimTemplate)> {
+fn templates(pod: &PartialPod) -> impl Iterator<Item = (&str, &PersistentVolumeClaimTemplate)> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(|volume| {
         Some((volume.name.as_str(), volume.ephemeral.as_ref()?.volume_claim_template.as_ref()?))
@@ -86,7 +87,11 @@ fn templates(pod: &Pod) -> impl Iterator<Item = (&str, &PersistentVolumeClaimTem
 }
 
 /// The claim for a volume of a pod.
-fn claim_for(pod: &Pod, volume: &str, template: &PersistentVolumeClaimTemplate) -> PersistentVolumeClaim {
+fn claim_for(
+    pod: &PartialPod,
+    volume: &str,
+    template: &PersistentVolumeClaimTemplate,
+) -> PersistentVolumeClaim {
     let from = template.metadata.clone().unwrap_or_default();
     let metadata = ObjectMeta {
         name: Some(volumes::ephemeral_name(pod.metadata.name.as_deref().unwrap_or_default(), volume)),
@@ -118,7 +123,7 @@ impl Controller {
         done
     }
 
-    async fn ensure(&self, pod: &Pod, wanted: &PersistentVolumeClaim) -> Result<(), Error> {
+    async fn ensure(&self, pod: &PartialPod, wanted: &PersistentVolumeClaim) -> Result<(), Error> {
         let key = ObjectKey::of(wanted);
         if let Some(known) = self.claims.get(&key) {
             return volumes::made_for(pod, &known).map_err(Error::Foreign);
@@ -144,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_claim_belongs_to_its_pod_and_to_no_namesake() {
-        let pod = |uid: &str| -> Pod {
+        let pod = |uid: &str| -> PartialPod {
             let template =
                 json!({"metadata": {"labels": {"a": "b"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
             serde_json::from_value(json!({

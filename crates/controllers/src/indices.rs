@@ -6,15 +6,15 @@ use std::sync::Arc;
 use api_machinery::selector::LabelSelector;
 use component::api::Object;
 use component::informer::{Index, Informer};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::labels::Labels;
+use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 
 use crate::claim;
 
 /// Pods by the name of their node; those without one are not in it.
-pub(crate) fn by_node(pods: &Informer<Pod>) -> Index<Pod> {
+pub(crate) fn by_node(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| {
         Some(node_name(pod)).filter(|node| !node.is_empty()).map(str::to_owned).into_iter().collect()
     })

@@ -16,8 +16,8 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, PodCertificateRequest};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{
-    ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod,
-    ReplicationController, ResourceQuota, Secret, Service, ServiceAccount,
+    ConfigMap, Endpoints, Namespace, Node, PersistentVolume, PersistentVolumeClaim, ReplicationController,
+    ResourceQuota, Secret, Service, ServiceAccount,
 };
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -25,6 +25,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment, VolumeAttributesClass};
+use pod_rules::partial::PartialPod;
 
 use crate::any_kind::AnyInformer;
 use crate::bootstrap_tokens;
@@ -43,12 +44,11 @@ pub(crate) const CLUSTER_INFO: &str = "cluster-info";
 #[derive(Clone)]
 #[expect(missing_docs, reason = "the names are the kinds' own")]
 pub struct Informers {
-    /// Their outlines: see [`Informer::start_outlines`].
-    pub pods: Informer<Pod>,
-    pub pods_by_node: Index<Pod>,
-    pub pods_by_owner: ByOwner<Pod>,
-    pub pods_by_label: ByLabel<Pod>,
-    pub pods_by_claim: Index<Pod>,
+    pub pods: Informer<PartialPod>,
+    pub pods_by_node: Index<PartialPod>,
+    pub pods_by_owner: ByOwner<PartialPod>,
+    pub pods_by_label: ByLabel<PartialPod>,
+    pub pods_by_claim: Index<PartialPod>,
     pub replica_sets: Informer<ReplicaSet>,
     pub replica_sets_by_owner: ByOwner<ReplicaSet>,
     pub replication_controllers: Informer<ReplicationController>,
@@ -104,9 +104,7 @@ impl Informers {
         let of_accounts = format!("type={}", service_account_token::TYPE);
         let account_tokens = Selection { fields: Some(of_accounts), labels: None };
         let secrets = Api::namespaced(context.client.clone(), bootstrap_tokens::NAMESPACE);
-        let all = Api::all(context.client.clone());
-        let pods =
-            Informer::start_outlines(&context.tasks, context.shutdown.clone(), all, Selection::default());
+        let pods = everywhere(context, Selection::default());
         let replica_sets = everywhere(context, Selection::default());
         let replication_controllers = everywhere(context, Selection::default());
         let jobs = everywhere(context, Selection::default());

@@ -8,6 +8,7 @@ use component::{Context, ObjectKey};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::api::DeleteParams;
+use pod_rules::partial::PartialPod;
 
 use crate::answers;
 use crate::expectations::Expectations;
@@ -81,9 +82,9 @@ impl PodControl {
         &self,
         key: &ObjectKey,
         owner: &ObjectReference,
-        pods: &[Arc<Pod>],
+        pods: &[Arc<PartialPod>],
     ) -> Result<(), Failure> {
-        let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+        let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let gracefully = DeleteParams::default;
         let deletions = pods.iter().map(|pod| self.writes.delete(key, &api, &**pod, gracefully()));
         let mut failed = None;

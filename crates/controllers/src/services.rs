@@ -6,10 +6,11 @@ use std::sync::Arc;
 use component::ObjectKey;
 use component::informer::{Change, Informer};
 use component::queue::Queue;
-use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Service, ServicePort};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use pod_rules::resources::is_sidecar;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
+use pod_rules::view::{ContainerRole, PodView};
 
 use crate::Informers;
 use crate::indices::ByLabel;
@@ -26,27 +27,28 @@ pub(crate) fn selector(service: &Service) -> Option<&BTreeMap<String, String>> {
     spec.selector.as_ref().filter(|selector| !external && !selector.is_empty())
 }
 
-fn selects(service: &Service, pod: &Pod) -> bool {
+fn selects(service: &Service, pod: &PartialPod) -> bool {
     let labels = pod.metadata.labels.as_ref();
     let has = |key: &String| labels.and_then(|labels| labels.get(key));
     selector(service).is_some_and(|selector| selector.iter().all(|(key, value)| has(key) == Some(value)))
 }
 
 /// The pods among which are all of the Service's.
-pub(crate) fn candidates(service: &Service, pods: &ByLabel<Pod>) -> Vec<Arc<Pod>> {
+pub(crate) fn candidates(service: &Service, pods: &ByLabel<PartialPod>) -> Vec<Arc<PartialPod>> {
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     pods.candidates(namespace, selector(service)).unwrap_or_default()
 }
 
 /// The Service's pods: those that have an address and have not ended.
-pub(crate) fn pods_of(service: &Service, pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
-    let behind =
-        |pod: &&Arc<Pod>| !status::is_terminal(pod) && !addresses(pod).is_empty() && selects(service, pod);
+pub(crate) fn pods_of(service: &Service, pods: &[Arc<PartialPod>]) -> Vec<Arc<PartialPod>> {
+    let behind = |pod: &&Arc<PartialPod>| {
+        !status::is_terminal(pod) && !addresses(pod).is_empty() && selects(service, pod)
+    };
     pods.iter().filter(behind).cloned().collect()
 }
 
 /// The pod's addresses, the main one first.
-pub(crate) fn addresses(pod: &Pod) -> Vec<&str> {
+pub(crate) fn addresses(pod: &PartialPod) -> Vec<&str> {
     let Some(status) = &pod.status else { return Vec::new() };
     let all: Vec<&str> = status.pod_ips.iter().flatten().map(|address| address.ip.as_str()).collect();
     let all = if all.is_empty() { status.pod_ip.iter().map(String::as_str).collect() } else { all };
@@ -91,7 +93,7 @@ pub(crate) fn protocol(protocol: Option<&String>) -> &str {
 }
 
 /// The pod's port that a Service's port leads to; `None` if it names a port that the pod does not have.
-pub(crate) fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
+pub(crate) fn target_port(pod: &PartialPod, port: &ServicePort) -> Option<i32> {
     let name = match &port.target_port {
         None => return Some(port.port),
         // Zero is how the absence of a target is written.
@@ -99,10 +101,8 @@ pub(crate) fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
         Some(IntOrString::Int(number)) => return Some(*number),
         Some(IntOrString::String(name)) => name,
     };
-    let spec = pod.spec.as_ref()?;
-    let sidecars = spec.init_containers.iter().flatten().filter(|container| is_sidecar(container));
-    let offered =
-        spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
+    let running = pod.containers().filter(|container| container.role != ContainerRole::Init);
+    let offered = running.flat_map(|container| container.ports);
     let wanted = protocol(port.protocol.as_ref());
     let mut matching = offered.filter(|offered| {
         offered.name.as_deref() == Some(name) && protocol(offered.protocol.as_ref()) == wanted
@@ -111,14 +111,14 @@ pub(crate) fn target_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
 }
 
 /// The name by which the pod is found below the Service's, if it is to be found by one.
-pub(crate) fn hostname(service: &Service, pod: &Pod) -> Option<String> {
+pub(crate) fn hostname(service: &Service, pod: &PartialPod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let below = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
     spec.hostname.clone().filter(|hostname| below && !hostname.is_empty())
 }
 
 /// Says which pod an endpoint is.
-pub(crate) fn reference(pod: &Pod) -> ObjectReference {
+pub(crate) fn reference(pod: &PartialPod) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".to_owned()),
         namespace: pod.metadata.namespace.clone(),
@@ -137,7 +137,7 @@ pub(crate) fn zone(node: &Node) -> Option<&str> {
 pub(crate) fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
     wiring::wake_by(queue, &informers.services);
     let (keys, services) = (queue.clone(), informers.services.clone());
-    informers.pods.on_change(move |change: Change<'_, Pod>| {
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if let (Some(old), Some(new)) = (change.old, change.new)
             && said_of(old) == said_of(new)
         {
@@ -172,7 +172,7 @@ pub(crate) fn wake_by_nodes(queue: &Queue<ObjectKey>, informers: &Informers) {
     });
 }
 
-fn queue_services_of(keys: &Queue<ObjectKey>, services: &Informer<Service>, pod: &Pod) {
+fn queue_services_of(keys: &Queue<ObjectKey>, services: &Informer<Service>, pod: &PartialPod) {
     for service in services.in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default()) {
         if selects(&service, pod) {
             keys.add(ObjectKey::of(&*service));
@@ -181,7 +181,7 @@ fn queue_services_of(keys: &Queue<ObjectKey>, services: &Informer<Service>, pod:
 }
 
 /// All of a pod that endpoints depend on.
-fn said_of(pod: &Pod) -> impl PartialEq {
+fn said_of(pod: &PartialPod) -> impl PartialEq {
     let spec = pod.spec.as_ref();
     let owned = |text: Option<&String>| text.cloned();
     (

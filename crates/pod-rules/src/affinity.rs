@@ -3,18 +3,20 @@
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{
-    Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod,
+    Node, NodeAffinity, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
 };
 
-fn node_affinity(pod: &Pod) -> Option<&NodeAffinity> {
-    pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()
+use crate::view::PodView;
+
+fn node_affinity(pod: &impl PodView) -> Option<&NodeAffinity> {
+    pod.affinity()?.node_affinity.as_ref()
 }
 
 /// Whether the pod's `nodeSelector` and required node affinity both allow the node.
-pub fn matches_required(pod: &Pod, node: &Node) -> bool {
+pub fn matches_required(pod: &impl PodView, node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
-    let selector = pod.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
-    let selected = selector
+    let selected = pod
+        .node_selector()
         .into_iter()
         .flatten()
         .all(|(key, value)| labels.and_then(|labels| labels.get(key)) == Some(value));
@@ -24,7 +26,7 @@ pub fn matches_required(pod: &Pod, node: &Node) -> bool {
 }
 
 /// The weights of all preferred terms that the node matches, added up.
-pub fn preference(pod: &Pod, node: &Node) -> i64 {
+pub fn preference(pod: &impl PodView, node: &Node) -> i64 {
     node_affinity(pod).map_or(0, |affinity| preferred(affinity, node))
 }
 
@@ -38,14 +40,14 @@ pub fn preferred(affinity: &NodeAffinity, node: &Node) -> i64 {
 }
 
 /// Whether the pod has preferences among nodes at all.
-pub fn has_preference(pod: &Pod) -> bool {
+pub fn has_preference(pod: &impl PodView) -> bool {
     node_affinity(pod)
         .and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref())
         .is_some_and(|terms| !terms.is_empty())
 }
 
 /// The only nodes that the required node affinity can match, if every term of it names its nodes (`metadata.name`).
-pub fn named_nodes(pod: &Pod) -> Option<Vec<&str>> {
+pub fn named_nodes(pod: &impl PodView) -> Option<Vec<&str>> {
     let required = node_affinity(pod)?.required_during_scheduling_ignored_during_execution.as_ref()?;
     let mut names = Vec::new();
     for term in &required.node_selector_terms {

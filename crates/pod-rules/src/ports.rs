@@ -1,8 +1,6 @@
 //! Ports of the node that a pod takes for itself. Whether a port is free is decided by whoever knows the node's pods.
 
-use k8s_openapi::api::core::v1::Pod;
-
-use crate::resources::is_sidecar;
+use crate::view::{ContainerRole, PodView};
 
 /// Stands for all addresses of the node.
 pub const ANY_ADDRESS: &str = "0.0.0.0";
@@ -28,14 +26,11 @@ impl HostPort {
 }
 
 /// The host ports of the pod's containers and sidecars, sorted.
-pub fn host_ports(pod: &Pod) -> Vec<HostPort> {
-    let Some(spec) = &pod.spec else { return Vec::new() };
-    let sidecars = spec.init_containers.iter().flatten().filter(|container| is_sidecar(container));
-    let mut ports: Vec<HostPort> = spec
-        .containers
-        .iter()
-        .chain(sidecars)
-        .flat_map(|container| container.ports.iter().flatten())
+pub fn host_ports(pod: &impl PodView) -> Vec<HostPort> {
+    let mut ports: Vec<HostPort> = pod
+        .containers()
+        .filter(|container| container.role != ContainerRole::Init)
+        .flat_map(|container| container.ports)
         .filter_map(|port| {
             let or = |text: &Option<String>, default: &str| match text.as_deref() {
                 None | Some("") => default.to_owned(),

@@ -1,9 +1,11 @@
 //! How pods refer to ResourceClaims, for the scheduler, the resource claim controller and the kubelet.
 
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
+use k8s_openapi::api::core::v1::PodResourceClaim;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceRequestAllocationResult, ResourceClaim, ResourceClaimConsumerReference,
 };
+
+use crate::view::PodView;
 
 /// Keeps an allocated ResourceClaim until its devices are deallocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
@@ -27,12 +29,11 @@ pub enum ClaimReference<'a> {
 
 impl<'a> ClaimReference<'a> {
     /// Resolves an entry of the pod's `spec.resourceClaims`.
-    pub fn of(pod: &'a Pod, entry: &'a PodResourceClaim) -> Self {
+    pub fn of(pod: &'a impl PodView, entry: &'a PodResourceClaim) -> Self {
         if let Some(name) = &entry.resource_claim_name {
             return Self::Named(name);
         }
-        let mut statuses =
-            pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
+        let mut statuses = pod.resource_claim_statuses().unwrap_or_default().iter();
         match statuses.find(|status| status.name == entry.name) {
             Some(status) => status.resource_claim_name.as_deref().map_or(Self::NotNeeded, Self::Generated),
             None => Self::Pending,
@@ -51,15 +52,16 @@ impl<'a> ClaimReference<'a> {
     ///
     /// # Errors
     /// It should have been generated for this pod, and was not.
-    pub fn check_owner(self, pod: &Pod, claim: &ResourceClaim) -> Result<(), String> {
+    pub fn check_owner(self, pod: &impl PodView, claim: &ResourceClaim) -> Result<(), String> {
         let Self::Generated(name) = self else { return Ok(()) };
         let mut owners = claim.metadata.owner_references.iter().flatten();
-        if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref())
+        if owners
+            .any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata().uid.as_ref())
         {
             return Ok(());
         }
-        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let pod = pod.metadata.name.as_deref().unwrap_or_default();
+        let namespace = pod.metadata().namespace.as_deref().unwrap_or_default();
+        let pod = pod.metadata().name.as_deref().unwrap_or_default();
         Err(format!(
             "ResourceClaim {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
         ))
@@ -67,17 +69,17 @@ impl<'a> ClaimReference<'a> {
 }
 
 /// The pod's `spec.resourceClaims`.
-pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
-    pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default()
+pub fn entries(pod: &impl PodView) -> &[PodResourceClaim] {
+    pod.resource_claims().unwrap_or_default()
 }
 
 /// What each of those entries refers to.
-pub fn references(pod: &Pod) -> impl Iterator<Item = ClaimReference<'_>> {
+pub fn references(pod: &impl PodView) -> impl Iterator<Item = ClaimReference<'_>> {
     entries(pod).iter().map(move |entry| ClaimReference::of(pod, entry))
 }
 
 /// The names of the pod's ResourceClaims, as far as they are known.
-pub fn names(pod: &Pod) -> impl Iterator<Item = &str> {
+pub fn names(pod: &impl PodView) -> impl Iterator<Item = &str> {
     references(pod).filter_map(ClaimReference::name)
 }
 
@@ -97,19 +99,19 @@ pub fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
 }
 
 /// Whether the pod is in the claim's `status.reservedFor`.
-pub fn is_reserved_for(claim: &ResourceClaim, pod: &Pod) -> bool {
-    consumers(claim).iter().any(|consumer| Some(&consumer.uid) == pod.metadata.uid.as_ref())
+pub fn is_reserved_for(claim: &ResourceClaim, pod: &impl PodView) -> bool {
+    consumers(claim).iter().any(|consumer| Some(&consumer.uid) == pod.metadata().uid.as_ref())
 }
 
 /// Adds the pod to the claim's `status.reservedFor`, unless it is there.
-pub fn reserve(claim: &mut ResourceClaim, pod: &Pod) {
+pub fn reserve(claim: &mut ResourceClaim, pod: &impl PodView) {
     if !is_reserved_for(claim, pod) {
         let consumers = claim.status.get_or_insert_default().reserved_for.get_or_insert_default();
         consumers.push(ResourceClaimConsumerReference {
             api_group: None,
             resource: "pods".to_owned(),
-            name: pod.metadata.name.clone().unwrap_or_default(),
-            uid: pod.metadata.uid.clone().unwrap_or_default(),
+            name: pod.metadata().name.clone().unwrap_or_default(),
+            uid: pod.metadata().uid.clone().unwrap_or_default(),
         });
     }
 }

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
-use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Node, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use crate::status::condition;
+use crate::view::{self, ContainerRole, ContainerView, PodView};
 
 /// CPU in thousandths that a container without a request counts as when nodes are compared.
 pub const DEFAULT_MILLI_CPU: i64 = 100;
@@ -101,28 +102,24 @@ pub fn allowed_pods(node: &Node) -> i64 {
     list.and_then(|list| list.get("pods")).map_or(0, |text| amount("pods", text))
 }
 
-/// Whether an init container is a sidecar: it runs on beside all that start after it.
-pub fn is_sidecar(container: &Container) -> bool {
-    container.restart_policy.as_deref() == Some("Always")
-}
-
 /// What the pod takes of its node: what it asks for, or what its containers have where that is more. A pod that is being
 /// made smaller holds what it had until its kubelet has taken it; one that its node cannot make larger stays as it is.
-pub fn requests(pod: &Pod) -> Resources {
-    total(pod.spec.as_ref(), &|container| held(pod, container))
+pub fn requests(pod: &impl PodView) -> Resources {
+    total(pod.containers(), pod.resources(), pod.overhead(), |container| held(pod, container))
 }
 
 /// What the spec alone asks for.
 pub fn spec_requests(spec: &PodSpec) -> Resources {
-    total(Some(spec), &asked)
+    total(view::spec_containers(spec), spec.resources.as_ref(), spec.overhead.as_ref(), |container| {
+        Resources::of(container.requests)
+    })
 }
 
 /// What the pod counts as when nodes are compared: a container without a request for CPU or memory is given a small one.
-pub fn nonzero_requests(pod: &Pod) -> Resources {
-    total(pod.spec.as_ref(), &|container| {
-        let list = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
+pub fn nonzero_requests(pod: &impl PodView) -> Resources {
+    total(pod.containers(), pod.resources(), pod.overhead(), |container| {
         let mut resources = held(pod, container);
-        let asks = |name: &str| list.is_some_and(|list| list.contains_key(name));
+        let asks = |name: &str| container.requests.is_some_and(|list| list.contains_key(name));
         if !asks("cpu") {
             resources.milli_cpu = resources.milli_cpu.max(DEFAULT_MILLI_CPU);
         }
@@ -133,55 +130,54 @@ pub fn nonzero_requests(pod: &Pod) -> Resources {
     })
 }
 
-fn asked(container: &Container) -> Resources {
-    Resources::of(container.resources.as_ref().and_then(|resources| resources.requests.as_ref()))
-}
-
-fn held(pod: &Pod, container: &Container) -> Resources {
-    let status = pod.status.as_ref();
-    let lists = status.map(|status| [&status.container_statuses, &status.init_container_statuses]);
-    let mut known = lists.into_iter().flatten().flatten().flatten();
-    let Some(known) = known.find(|known| known.name == container.name) else { return asked(container) };
-    let granted = known.allocated_resources.as_ref();
-    let has = known.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    let is_known = granted.is_some() || has.is_some();
-    let mut held = if is_known && is_infeasible(pod) { Resources::default() } else { asked(container) };
-    held.raise_to(&Resources::of(granted));
-    held.raise_to(&Resources::of(has));
+fn held(pod: &impl PodView, container: ContainerView<'_>) -> Resources {
+    let requested = || Resources::of(container.requests);
+    let Some(status) = pod.container_statuses().find(|status| status.name == container.name) else {
+        return requested();
+    };
+    let is_known = status.allocated.is_some() || status.actual.is_some();
+    let mut held = if is_known && is_infeasible(pod) { Resources::default() } else { requested() };
+    held.raise_to(&Resources::of(status.allocated));
+    held.raise_to(&Resources::of(status.actual));
     held
 }
 
 /// Whether the pod's node said that it can never give the pod what it asks for now.
-pub fn is_infeasible(pod: &Pod) -> bool {
+pub fn is_infeasible(pod: &impl PodView) -> bool {
     condition(pod, "PodResizePending").is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"))
 }
 
-fn total(spec: Option<&PodSpec>, requests_of: &dyn Fn(&Container) -> Resources) -> Resources {
-    let Some(spec) = spec else { return Resources::default() };
+fn total<'a>(
+    containers: impl Iterator<Item = ContainerView<'a>>,
+    pod_level: Option<&ResourceRequirements>,
+    overhead: Option<&List>,
+    requests_of: impl Fn(ContainerView<'a>) -> Resources,
+) -> Resources {
     let mut running = Resources::default();
-    for container in &spec.containers {
-        running.add(&requests_of(container));
-    }
     let mut sidecars = Resources::default();
     let mut starting = Resources::default();
-    for container in spec.init_containers.iter().flatten() {
+    for container in containers {
         let own = requests_of(container);
-        if is_sidecar(container) {
-            running.add(&own);
-            sidecars.add(&own);
-            starting.raise_to(&sidecars);
-        } else {
-            let mut together = sidecars.clone();
-            together.add(&own);
-            starting.raise_to(&together);
+        match container.role {
+            ContainerRole::Regular => running.add(&own),
+            ContainerRole::Sidecar => {
+                running.add(&own);
+                sidecars.add(&own);
+                starting.raise_to(&sidecars);
+            }
+            ContainerRole::Init => {
+                let mut together = sidecars.clone();
+                together.add(&own);
+                starting.raise_to(&together);
+            }
         }
     }
     running.raise_to(&starting);
-    let whole = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-    for (name, text) in whole.into_iter().flatten().filter(|(name, _)| is_pod_level(name)) {
+    for (name, text) in view::requests(pod_level).into_iter().flatten().filter(|(name, _)| is_pod_level(name))
+    {
         *running.slot(name) = amount(name, text);
     }
-    running.add(&Resources::of(spec.overhead.as_ref()));
+    running.add(&Resources::of(overhead));
     running
 }
 

@@ -1,32 +1,33 @@
 //! What a pod's status says: ready, available, at its end. Does not say whether the status itself is still true.
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Pod, PodCondition};
+use k8s_openapi::api::core::v1::PodCondition;
+
+use crate::view::PodView;
 
 /// The condition of a type.
-pub fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
-    let conditions = pod.status.as_ref()?.conditions.as_deref()?;
-    conditions.iter().find(|condition| condition.type_ == kind)
+pub fn condition<'a>(pod: &'a impl PodView, kind: &str) -> Option<&'a PodCondition> {
+    pod.conditions()?.iter().find(|condition| condition.type_ == kind)
 }
 
 /// The phase; empty when there is none yet.
-pub fn phase(pod: &Pod) -> &str {
-    pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("")
+pub fn phase(pod: &impl PodView) -> &str {
+    pod.phase().unwrap_or("")
 }
 
 /// Whether the condition `Ready` is true.
-pub fn is_ready(pod: &Pod) -> bool {
+pub fn is_ready(pod: &impl PodView) -> bool {
     condition(pod, "Ready").is_some_and(|condition| condition.status == "True")
 }
 
 /// Since when the pod is ready; `None` if it is not, or does not say when it became so.
-pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
+pub fn ready_since(pod: &impl PodView) -> Option<Timestamp> {
     let ready = condition(pod, "Ready").filter(|condition| condition.status == "True")?;
     ready.last_transition_time.as_ref().map(|time| time.0)
 }
 
 /// When the pod is, or was, ready for `min_ready_seconds`; `None` if it is not ready.
-pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
+pub fn available_at(pod: &impl PodView, min_ready_seconds: i32) -> Option<Timestamp> {
     let wait = SignedDuration::from_secs(i64::from(min_ready_seconds.max(0)));
     match ready_since(pod) {
         Some(since) => Some(since.saturating_add(wait).unwrap_or(Timestamp::MAX)),
@@ -36,7 +37,7 @@ pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
 }
 
 /// Whether the pod has been ready for `min_ready_seconds`. Zero asks for readiness alone.
-pub fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> bool {
+pub fn is_available(pod: &impl PodView, min_ready_seconds: i32, now: Timestamp) -> bool {
     if min_ready_seconds <= 0 {
         return is_ready(pod);
     }
@@ -44,21 +45,21 @@ pub fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> bool {
 }
 
 /// Whether all containers have ended and none will start again.
-pub fn is_terminal(pod: &Pod) -> bool {
+pub fn is_terminal(pod: &impl PodView) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
 /// Whether the pod is being deleted.
-pub fn is_deleting(pod: &Pod) -> bool {
-    pod.metadata.deletion_timestamp.is_some()
+pub fn is_deleting(pod: &impl PodView) -> bool {
+    pod.metadata().deletion_timestamp.is_some()
 }
 
 /// Whether the pod counts as one that runs or will run: neither at its end nor being deleted.
-pub fn is_active(pod: &Pod) -> bool {
+pub fn is_active(pod: &impl PodView) -> bool {
     !is_terminal(pod) && !is_deleting(pod)
 }
 
 /// The node that the pod is assigned to; empty when it has none.
-pub fn node_name(pod: &Pod) -> &str {
-    pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or("")
+pub fn node_name(pod: &impl PodView) -> &str {
+    pod.node_name().unwrap_or("")
 }

@@ -1,6 +1,8 @@
 //! Taints of nodes and the tolerations of pods. Who adds taints, and who evicts, is decided elsewhere.
 
-use k8s_openapi::api::core::v1::{Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{Taint, Toleration};
+
+use crate::view::PodView;
 
 /// Keeps pods away that are not there yet.
 pub const NO_SCHEDULE: &str = "NoSchedule";
@@ -10,8 +12,8 @@ pub const PREFER_NO_SCHEDULE: &str = "PreferNoSchedule";
 pub const NO_EXECUTE: &str = "NoExecute";
 
 /// The pod's tolerations.
-pub fn tolerations(pod: &Pod) -> &[Toleration] {
-    pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
+pub fn tolerations(pod: &impl PodView) -> &[Toleration] {
+    pod.tolerations().unwrap_or_default()
 }
 
 /// Whether one toleration covers one taint. An empty key or effect covers all of them.
@@ -34,7 +36,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
 }
 
 /// The first taint with one of these effects that the pod does not tolerate.
-pub fn untolerated<'a>(pod: &Pod, taints: &'a [Taint], effects: &[&str]) -> Option<&'a Taint> {
+pub fn untolerated<'a>(pod: &impl PodView, taints: &'a [Taint], effects: &[&str]) -> Option<&'a Taint> {
     taints
         .iter()
         .filter(|taint| effects.contains(&taint.effect.as_str()))
@@ -43,7 +45,7 @@ pub fn untolerated<'a>(pod: &Pod, taints: &'a [Taint], effects: &[&str]) -> Opti
 
 /// How many seconds the pod may stay on a node with these taints: the least that the first toleration of each `NoExecute`
 /// taint allows. `None` is forever; `Some(0)` is at once, as for a taint that is not tolerated.
-pub fn toleration_deadline(pod: &Pod, taints: &[Taint]) -> Option<u64> {
+pub fn toleration_deadline(pod: &impl PodView, taints: &[Taint]) -> Option<u64> {
     let mut least: Option<u64> = None;
     for taint in taints.iter().filter(|taint| taint.effect == NO_EXECUTE) {
         let Some(toleration) = tolerations(pod).iter().find(|toleration| tolerates(toleration, taint)) else {

@@ -7,12 +7,11 @@
 use std::sync::Arc;
 
 use api_machinery::quantity::Quantity;
-use k8s_openapi::api::core::v1::{
-    Node, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
-};
+use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::view::{PodView, VolumeView};
 use crate::{affinity, labels};
 
 /// The claim's side of a binding is complete.
@@ -40,17 +39,15 @@ pub struct Use {
 }
 
 /// The claims that a pod uses.
-pub fn uses(pod: &Pod) -> Vec<Use> {
-    let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let claim = |volume: &Volume| match &volume.persistent_volume_claim {
-        Some(source) => Some(Use { claim: source.claim_name.clone(), ephemeral: false }),
-        None if volume.ephemeral.is_some() => {
-            Some(Use { claim: ephemeral_name(pod_name, &volume.name), ephemeral: true })
+pub fn uses(pod: &impl PodView) -> Vec<Use> {
+    let pod_name = pod.metadata().name.as_deref().unwrap_or_default();
+    let claim = |volume: VolumeView<'_>| match volume.claim_name {
+        Some(name) => Some(Use { claim: name.to_owned(), ephemeral: false }),
+        None => {
+            volume.is_ephemeral.then(|| Use { claim: ephemeral_name(pod_name, volume.name), ephemeral: true })
         }
-        None => None,
     };
-    volumes.filter_map(claim).collect()
+    pod.volumes().filter_map(claim).collect()
 }
 
 /// The name of the claim that is made for a volume of a pod.
@@ -62,9 +59,9 @@ pub fn ephemeral_name(pod: &str, volume: &str) -> String {
 ///
 /// # Errors
 /// Somebody else's claim has the name.
-pub fn made_for(pod: &Pod, claim: &PersistentVolumeClaim) -> Result<(), String> {
+pub fn made_for(pod: &impl PodView, claim: &PersistentVolumeClaim) -> Result<(), String> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata.uid.as_ref()) {
+    if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata().uid.as_ref()) {
         return Ok(());
     }
     let name = |meta: &ObjectMeta| {
@@ -74,7 +71,7 @@ pub fn made_for(pod: &Pod, claim: &PersistentVolumeClaim) -> Result<(), String> 
             meta.name.as_deref().unwrap_or_default()
         )
     };
-    let (claim, pod) = (name(&claim.metadata), name(&pod.metadata));
+    let (claim, pod) = (name(&claim.metadata), name(pod.metadata()));
     Err(format!("PVC {claim} was not created for pod {pod} (pod is not owner)"))
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use pod_rules::ports::{HostPort, host_ports};
 use pod_rules::resources::{self, Resources};
 use pod_rules::{affinity, resource_claims, taints};
@@ -38,7 +38,7 @@ pub struct Usage {
 
 impl Usage {
     /// What a pod takes.
-    pub fn of(pod: &Pod) -> Usage {
+    pub fn of(pod: &PartialPod) -> Usage {
         let counted = resources::nonzero_requests(pod);
         let identity = Identity::of(pod);
         Usage {
@@ -59,7 +59,7 @@ impl Usage {
 #[derive(Clone, Debug)]
 pub struct Demand {
     /// The pod as it was last seen.
-    pub pod: Arc<Pod>,
+    pub pod: Arc<PartialPod>,
     /// The rules that hold for it.
     pub profile: Arc<Profile>,
     /// What it will take.
@@ -78,7 +78,7 @@ pub struct Demand {
 
 impl Demand {
     /// What a pod asks for.
-    pub fn of(pod: Arc<Pod>, profile: Arc<Profile>) -> Demand {
+    pub fn of(pod: Arc<PartialPod>, profile: Arc<Profile>) -> Demand {
         let named = affinity::named_nodes(&pod);
         let named = named.map(|names| names.into_iter().map(str::to_owned).collect());
         let spec = pod.spec.as_ref();
@@ -130,7 +130,7 @@ impl Demand {
     }
 
     /// Whether a later state of the pod asks for something else.
-    pub fn differs(&self, later: &Pod) -> bool {
+    pub fn differs(&self, later: &PartialPod) -> bool {
         self.pod.spec != later.spec
             || self.pod.metadata.labels != later.metadata.labels
             || !resource_claims::references(&self.pod).eq(resource_claims::references(later))

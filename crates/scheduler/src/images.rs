@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{ContainerImage, Node, Pod};
+use k8s_openapi::api::core::v1::{ContainerImage, Node};
+use pod_rules::partial::PartialPod;
 
 /// Less than this is as good as nothing, in bytes.
 const LEAST: i64 = 23 << 20;
@@ -22,7 +23,7 @@ struct Image {
 pub struct Images(BTreeMap<String, Image>);
 
 /// The images of a pod's containers.
-pub fn of(pod: &Pod) -> Vec<String> {
+pub fn of(pod: &PartialPod) -> Vec<String> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     containers.filter_map(|container| Some(with_tag(container.image.as_deref()?))).collect()

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 
 use crate::demand::Demand;
 use crate::profile::Profile;
@@ -11,7 +11,7 @@ use crate::profile::Profile;
 /// The answers `T` about the pod that was last asked about, and what they depend on besides the node: `A`.
 #[derive(Debug)]
 pub struct Kept<A, T> {
-    about: Option<(Arc<Pod>, Arc<Profile>, A)>,
+    about: Option<(Arc<PartialPod>, Arc<Profile>, A)>,
     slots: Vec<Option<T>>,
 }
 

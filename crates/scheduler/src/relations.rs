@@ -6,9 +6,10 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use api_machinery::selector::{LabelSelector as Compiled, Operator, Requirement};
-use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, PodSpec, TopologySpreadConstraint};
+use k8s_openapi::api::core::v1::{PodAffinityTerm, TopologySpreadConstraint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pod_rules::labels::{self, Labels};
+use pod_rules::partial::{PartialPod, PartialPodSpec};
 
 /// What selectors see of a pod. Pods of one template share it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +26,7 @@ pub struct Identity {
 
 impl Identity {
     /// That of a pod.
-    pub fn of(pod: &Pod) -> Identity {
+    pub fn of(pod: &PartialPod) -> Identity {
         let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
         let controller = owners.iter().find(|owner| owner.controller == Some(true));
         Identity {
@@ -196,7 +197,7 @@ pub struct Relations {
 
 impl Relations {
     /// Those of a pod; most have none.
-    pub fn of(pod: &Pod, identity: &Identity) -> Option<Arc<Relations>> {
+    pub fn of(pod: &PartialPod, identity: &Identity) -> Option<Arc<Relations>> {
         let spec = pod.spec.as_ref()?;
         let relations = Relations {
             spread: spreads(spec, identity, true),
@@ -212,7 +213,7 @@ impl Relations {
     }
 }
 
-fn terms(spec: &PodSpec, identity: &Identity) -> Relations {
+fn terms(spec: &PartialPodSpec, identity: &Identity) -> Relations {
     let mut relations = Relations::default();
     let Some(affinity) = &spec.affinity else { return relations };
     let term = |term: &PodAffinityTerm| Term::of(term, identity);
@@ -231,7 +232,7 @@ fn terms(spec: &PodSpec, identity: &Identity) -> Relations {
     relations
 }
 
-fn spreads(spec: &PodSpec, identity: &Identity, required: bool) -> Vec<Spread> {
+fn spreads(spec: &PartialPodSpec, identity: &Identity, required: bool) -> Vec<Spread> {
     let constraints = spec.topology_spread_constraints.iter().flatten();
     let wanted = constraints.filter(|one| Spread::is_required(one) == required);
     wanted.map(|one| Spread::of(one, identity)).collect()

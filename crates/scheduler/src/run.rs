@@ -9,10 +9,11 @@ use component::api::Object;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer, Selection};
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
 use tokio::sync::Notify;
@@ -134,7 +135,7 @@ struct Shell {
     nodes: Informer<Node>,
     namespaces: Informer<Namespace>,
     budgets: Informer<PodDisruptionBudget>,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     storage: Storage,
     dra: Watches,
     claim_writer: ClaimWriter,
@@ -156,8 +157,8 @@ impl Shell {
         // Pods at their end take nothing from a node.
         let alive = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
         let selection = Selection { fields: Some(alive), labels: None };
-        let pods: Informer<Pod> =
-            Informer::start_outlines(&context.tasks, shutdown.clone(), Api::all(client.clone()), selection);
+        let pods: Informer<PartialPod> =
+            Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), selection);
         let namespaces: Informer<Namespace> =
             Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
         let budgets: Informer<PodDisruptionBudget> =
@@ -335,7 +336,7 @@ impl Shell {
     }
 
     /// Says something about a pod in the name by which the one in question asked for us.
-    fn event(&self, asked: &Demand, about: &Pod, kind: EventType, reason: &str, text: &str) {
+    fn event(&self, asked: &Demand, about: &PartialPod, kind: EventType, reason: &str, text: &str) {
         if let Some(recorder) = self.recorders.get(&asked.profile.name) {
             recorder.event(&reference(about), kind, reason, text);
         }
@@ -491,7 +492,7 @@ fn rejected(why: &str) -> String {
 }
 
 async fn bind(client: kube::Client, key: &ObjectKey, demand: &Demand, node: &str) -> kube::Result<()> {
-    let api: Api<Pod> = Api::namespaced(client, &key.namespace);
+    let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
     let binding = Binding {
         metadata: ObjectMeta {
             name: Some(key.name.clone()),
@@ -533,7 +534,7 @@ async fn write_condition(
     write: &Write,
     condition: &PodCondition,
 ) -> kube::Result<Option<String>> {
-    let api: Api<Pod> = Api::namespaced(client, &report.key.namespace);
+    let api: Api<PartialPod> = Api::namespaced(client, &report.key.namespace);
     let mut patch = json!({
         "metadata": {"uid": report.demand.pod.metadata.uid, "resourceVersion": write.version},
         "status": {"conditions": [condition]},
@@ -548,7 +549,7 @@ async fn write_condition(
 
 /// Tells a pod why it goes, and deletes it; that it has gone already, or another has its name, is as good.
 async fn evict(client: kube::Client, victim: &Victim, by: &str, now: &Time) -> kube::Result<()> {
-    let api: Api<Pod> = Api::namespaced(client, &victim.key.namespace);
+    let api: Api<PartialPod> = Api::namespaced(client, &victim.key.namespace);
     let gone =
         |error: &kube::Error| matches!(error, kube::Error::Api(status) if matches!(status.code, 404 | 409));
     let condition = json!({

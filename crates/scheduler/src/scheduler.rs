@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use component::ObjectKey;
-use k8s_openapi::api::core::v1::{Node, Pod, PodCondition};
+use k8s_openapi::api::core::v1::{Node, PodCondition};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use pod_rules::labels::Labels;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use tokio::time::Instant;
 
@@ -161,7 +162,7 @@ impl Scheduler {
     }
 
     /// A pod came, changed or went.
-    pub fn pod_changed(&mut self, key: &ObjectKey, pod: Option<Arc<Pod>>, now: Instant) {
+    pub fn pod_changed(&mut self, key: &ObjectKey, pod: Option<Arc<PartialPod>>, now: Instant) {
         let Some(pod) = pod.filter(|pod| !status::is_terminal(pod)) else {
             self.leave_node(key);
             self.leave_queue(key);
@@ -194,7 +195,7 @@ impl Scheduler {
     }
 
     /// The rules that an unassigned pod asked for, if it waits for this scheduler.
-    fn profile_of(&self, pod: &Pod) -> Option<&Arc<Profile>> {
+    fn profile_of(&self, pod: &PartialPod) -> Option<&Arc<Profile>> {
         let spec = pod.spec.as_ref()?;
         let gated = spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty());
         let waits = !gated && !status::is_deleting(pod);

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Node, NodeAffinity, Pod, Toleration};
+use k8s_openapi::api::core::v1::{Node, NodeAffinity, Toleration};
 use pod_rules::affinity;
+use pod_rules::partial::PartialPod;
 
 use crate::demand::Demand;
 use crate::filter::{Reject, node_reject};
@@ -43,7 +44,7 @@ pub struct Asked {
 
 impl Asked {
     /// Reads it off a pod.
-    pub fn by(pod: &Pod) -> Asked {
+    pub fn by(pod: &PartialPod) -> Asked {
         let spec = pod.spec.as_ref();
         Asked {
             selector: spec.and_then(|spec| spec.node_selector.clone()),

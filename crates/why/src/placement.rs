@@ -6,6 +6,7 @@ use std::sync::Arc;
 use api_machinery::quantity::{Notation, Quantity};
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use pod_rules::{status, taints};
 use scheduler::columns::Columns;
 use scheduler::decide;
@@ -49,7 +50,12 @@ pub fn causes(world: &World, pod: &Pod) -> Vec<Cause> {
             "less important pods on node {node} are ending to make room for it"
         ))];
     }
-    let because = verdicts(world, pod);
+    let because = match verdicts(world, pod) {
+        Ok(because) => because,
+        Err(error) => {
+            return vec![Cause::new(format!("failed to evaluate the scheduler's filters: {error}"))];
+        }
+    };
     if because.is_empty() {
         return vec![Cause::new(
             said.unwrap_or_else(|| "a node can run it, and it will get one soon".to_owned()),
@@ -60,17 +66,17 @@ pub fn causes(world: &World, pod: &Pod) -> Vec<Cause> {
 }
 
 /// What nodes say no for, nodes that say the same together. Nothing if one of them can run the pod.
-fn verdicts(world: &World, pod: &Pod) -> Vec<Cause> {
-    let mut columns = columns(world);
-    let demand = Demand::of(Arc::new(pod.clone()), Arc::new(Profile::new(NAME)));
+fn verdicts(world: &World, pod: &Pod) -> serde_json::Result<Vec<Cause>> {
+    let mut columns = columns(world)?;
+    let demand = Demand::of(Arc::new(pod.try_into()?), Arc::new(Profile::new(NAME)));
     if demand.claims_devices && world.dra.is_partial {
         // The scheduler's own message is more reliable.
-        return Vec::new();
+        return Ok(Vec::new());
     }
     columns.learn(&demand);
     let refused = decide::refusals(&columns, &demand);
     if refused.len() < world.nodes.len() {
-        return Vec::new();
+        return Ok(Vec::new());
     }
     let mut groups: BTreeMap<String, (Vec<usize>, Reject)> = BTreeMap::new();
     for (slot, reject) in refused {
@@ -85,10 +91,10 @@ fn verdicts(world: &World, pod: &Pod) -> Vec<Cause> {
         cause.objects = slots.iter().map(|slot| format!("Node {}", columns.name(*slot))).collect();
         cause
     });
-    told.collect()
+    Ok(told.collect())
 }
 
-fn columns(world: &World) -> Columns {
+fn columns(world: &World) -> serde_json::Result<Columns> {
     let mut columns = Columns::default();
     for node in &world.nodes {
         columns.set_node(node.metadata.name.as_deref().unwrap_or_default(), node.clone());
@@ -113,10 +119,16 @@ fn columns(world: &World) -> Columns {
     for pod in world.pods.iter().chain(&world.others) {
         if !status::node_name(pod).is_empty() && !status::is_terminal(pod) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            columns.place(&ObjectKey::of(&**pod), uid, status::node_name(pod), Usage::of(pod), false);
+            columns.place(
+                &ObjectKey::of(&**pod),
+                uid,
+                status::node_name(pod),
+                Usage::of(&PartialPod::try_from(&**pod)?),
+                false,
+            );
         }
     }
-    columns
+    Ok(columns)
 }
 
 /// The taint that a pod does not tolerate.

@@ -5,3 +5,4 @@ mod decode;
 mod health;
 mod informer;
 mod lease;
+mod partial_pod;

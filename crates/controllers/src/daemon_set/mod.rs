@@ -27,6 +27,7 @@ use component::{Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
 use crate::Informers;
@@ -60,8 +61,8 @@ struct Controller {
     clock: Clock,
     sets: Informer<DaemonSet>,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
-    pods_by_owner: ByOwner<Pod>,
+    pods: Informer<PartialPod>,
+    pods_by_owner: ByOwner<PartialPod>,
     control: PodControl,
     archive: Archive,
     /// Writes of the sets themselves.
@@ -136,7 +137,7 @@ impl Controller {
             return Ok(NOT_SEEN);
         }
         let claims = claim::sort(&set.metadata, &selector, &pods);
-        let wrote = |pod: &Pod| self.control.writes.wrote(key, pod);
+        let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
         let mut owned = claim::settle(&sets, &*set, &api, claims, wrote).await?;
         // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
@@ -162,7 +163,7 @@ impl Controller {
     }
 
     /// Whether the caches show all that was written for this set.
-    fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<Pod>]) -> bool {
+    fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {
         let alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
@@ -228,7 +229,7 @@ impl Controller {
     }
 
     /// When to look again: when a pod becomes available, or the first node with a failed pod has rested.
-    fn next(&self, uid: &str, pods: &[Arc<Pod>], world: &World<'_>, now: Timestamp) -> Next {
+    fn next(&self, uid: &str, pods: &[Arc<PartialPod>], world: &World<'_>, now: Timestamp) -> Next {
         let failed = pods.iter().filter(|pod| status::phase(pod) == "Failed" && !status::is_deleting(pod));
         let rested = failed.filter_map(|pod| self.rests.until(uid, status::node_name(pod), now)).min();
         let at = [rested, world.wake()].into_iter().flatten().min();

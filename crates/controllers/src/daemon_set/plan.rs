@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use super::pod::{self, Demand, Standing};
@@ -19,13 +20,13 @@ const BURST: usize = 250;
 pub(crate) struct Plan {
     /// Names of the nodes that get a pod.
     pub create: Vec<String>,
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Arc<PartialPod>>,
     /// Pods that ended, among those that are deleted: their owner is told.
-    pub ended: Vec<Arc<Pod>>,
+    pub ended: Vec<Arc<PartialPod>>,
 }
 
 /// The new and the old pod of one node.
-type Generations<'a> = (Option<&'a Arc<Pod>>, Option<&'a Arc<Pod>>);
+type Generations<'a> = (Option<&'a Arc<PartialPod>>, Option<&'a Arc<PartialPod>>);
 
 /// A set, its nodes and their pods.
 pub(crate) struct World<'a> {
@@ -33,7 +34,7 @@ pub(crate) struct World<'a> {
     /// Every node, and how it stands.
     nodes: BTreeMap<&'a str, Standing>,
     /// The pods by the name of their node, the oldest first.
-    pods: BTreeMap<&'a str, Vec<&'a Arc<Pod>>>,
+    pods: BTreeMap<&'a str, Vec<&'a Arc<PartialPod>>>,
     /// Hash of the template.
     hash: &'a str,
     now: Timestamp,
@@ -43,7 +44,7 @@ impl<'a> World<'a> {
     pub(crate) fn new(
         set: &'a DaemonSet,
         nodes: &'a [Arc<Node>],
-        pods: &'a [Arc<Pod>],
+        pods: &'a [Arc<PartialPod>],
         hash: &'a str,
         now: Timestamp,
     ) -> Self {
@@ -51,7 +52,7 @@ impl<'a> World<'a> {
         let named =
             |node: &'a Arc<Node>| (node.metadata.name.as_deref().unwrap_or_default(), demand.standing(node));
         let nodes = nodes.iter().map(named).collect();
-        let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
+        let mut by_node: BTreeMap<&str, Vec<&Arc<PartialPod>>> = BTreeMap::new();
         for one in pods {
             by_node.entry(pod::node_of(one)).or_default().push(one);
         }
@@ -80,7 +81,7 @@ impl<'a> World<'a> {
         plan
     }
 
-    fn pods_on(&self, node: &str) -> &[&'a Arc<Pod>] {
+    fn pods_on(&self, node: &str) -> &[&'a Arc<PartialPod>] {
         self.pods.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
@@ -117,7 +118,7 @@ impl<'a> World<'a> {
 
     /// The pods of a node that are too many. While the set surges, a node may have an old pod beside a new one until the
     /// new one is available.
-    fn surplus(&self, pods: &[&'a Arc<Pod>]) -> Vec<&'a Arc<Pod>> {
+    fn surplus(&self, pods: &[&'a Arc<PartialPod>]) -> Vec<&'a Arc<PartialPod>> {
         let running: Vec<_> = pods.iter().copied().filter(|pod| status::is_active(pod)).collect();
         if !self.is_rolling() || self.surge() == 0 || running.len() < 2 {
             return running.into_iter().skip(1).collect();
@@ -169,23 +170,23 @@ impl<'a> World<'a> {
     }
 
     /// Pods by the nodes that are there.
-    fn homes(&self) -> impl Iterator<Item = (&'a str, &[&'a Arc<Pod>])> {
+    fn homes(&self) -> impl Iterator<Item = (&'a str, &[&'a Arc<PartialPod>])> {
         let there = self.pods.iter().filter(|(node, _)| self.nodes.contains_key(*node));
         there.map(|(node, pods)| (*node, pods.as_slice()))
     }
 
     /// The new and the old pod of a node; `None` if it has several of either, which the next pass mends.
-    fn generations(&self, pods: &[&'a Arc<Pod>]) -> Option<Generations<'a>> {
+    fn generations(&self, pods: &[&'a Arc<PartialPod>]) -> Option<Generations<'a>> {
         let staying = pods.iter().copied().filter(|pod| !status::is_deleting(pod));
         let (new, old): (Vec<_>, Vec<_>) = staying.partition(|pod| self.is_new(pod));
         (new.len() < 2 && old.len() < 2).then(|| (new.first().copied(), old.first().copied()))
     }
 
-    fn is_new(&self, pod: &Pod) -> bool {
+    fn is_new(&self, pod: &PartialPod) -> bool {
         pod::hash(pod) == self.hash
     }
 
-    fn is_available(&self, pod: &Pod) -> bool {
+    fn is_available(&self, pod: &PartialPod) -> bool {
         status::is_available(pod, self.set.spec.min_ready_seconds.unwrap_or(0), self.now)
     }
 

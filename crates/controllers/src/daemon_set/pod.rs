@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{
     Toleration,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::partial::PartialPod;
 use pod_rules::{affinity, status, taints};
 
 use crate::claim;
@@ -63,7 +64,7 @@ impl Demand {
 }
 
 /// The node that a pod is on, or is for; empty if it does not say.
-pub(crate) fn node_of(pod: &Pod) -> &str {
+pub(crate) fn node_of(pod: &PartialPod) -> &str {
     let assigned = status::node_name(pod);
     if !assigned.is_empty() {
         return assigned;
@@ -75,7 +76,7 @@ pub(crate) fn node_of(pod: &Pod) -> &str {
 }
 
 /// The hash of the template that a pod was made from.
-pub(crate) fn hash(pod: &Pod) -> &str {
+pub(crate) fn hash(pod: &PartialPod) -> &str {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_LABEL)).map_or("", String::as_str)
 }
 

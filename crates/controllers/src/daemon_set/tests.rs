@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::DaemonSet;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan::{Plan, World};
@@ -43,7 +44,7 @@ fn nodes(text: &str) -> Vec<Arc<Node>> {
 
 /// `a1` is a healthy pod of the new template on node `a`; `o` of the old one, `u` unready, `d` being deleted, `f` failed,
 /// `s` succeeded, `w` waits for its node.
-fn pods(text: &str) -> Vec<Arc<Pod>> {
+fn pods(text: &str) -> Vec<Arc<PartialPod>> {
     let pod = |(index, word): (usize, &str)| {
         let marks = word.trim_start_matches(|letter: char| !letter.is_ascii_digit());
         let node = &word[..word.len() - marks.len()];
@@ -86,7 +87,7 @@ fn planned(set: &DaemonSet, there: &str, text: &str) -> Plan {
 
 /// `+a` makes one for node `a`, `-a1` deletes.
 fn told(plan: &Plan) -> String {
-    let name = |pod: &Arc<Pod>| pod.metadata.name.clone().expect("named");
+    let name = |pod: &Arc<PartialPod>| pod.metadata.name.clone().expect("named");
     let made = plan.create.iter().map(|node| format!("+{node}"));
     made.chain(plan.delete.iter().map(|pod| format!("-{}", name(pod)))).collect::<Vec<_>>().join(" ")
 }

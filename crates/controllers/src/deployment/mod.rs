@@ -29,9 +29,9 @@ use component::informer::{Change, Informer};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use pod_rules::labels;
+use pod_rules::partial::PartialPod;
 use serde_json::json;
 
 use crate::Informers;
@@ -76,7 +76,7 @@ struct Controller {
     deployments: Informer<Deployment>,
     sets: Informer<ReplicaSet>,
     sets_by_owner: ByOwner<ReplicaSet>,
-    pods_by_owner: ByOwner<Pod>,
+    pods_by_owner: ByOwner<PartialPod>,
     /// Writes of ReplicaSets, by Deployment.
     set_writes: Expectations,
     /// Writes of the Deployments themselves.
@@ -112,8 +112,8 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
         labels::selects(Some(&deployment.spec.selector), labels)
     });
     let (keys, sets) = (queue.clone(), sets.clone());
-    informers.pods.on_change(move |change: Change<'_, Pod>| {
-        let ended = |pod: &Arc<Pod>| pod_rules::status::is_terminal(pod);
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
+        let ended = |pod: &Arc<PartialPod>| pod_rules::status::is_terminal(pod);
         if change.new.is_some_and(|pod| !ended(pod)) || change.old.is_none_or(ended) {
             return;
         }
@@ -183,7 +183,7 @@ impl Controller {
             return BTreeSet::new();
         }
         let uids = sets.iter().filter_map(|set| set.metadata.uid.clone());
-        let runs = |pod: &Arc<Pod>| !pod_rules::status::is_terminal(pod);
+        let runs = |pod: &Arc<PartialPod>| !pod_rules::status::is_terminal(pod);
         uids.filter(|uid| self.pods_by_owner.controlled(uid).iter().any(runs)).collect()
     }
 

@@ -23,11 +23,11 @@ use component::informer::{Change, Informer};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use pod_rules::labels;
+use pod_rules::partial::PartialPod;
 
 use crate::Informers;
 use crate::answers;
@@ -51,8 +51,8 @@ struct Controller {
     client: kube::Client,
     clock: Clock,
     budgets: Informer<PodDisruptionBudget>,
-    pods: Informer<Pod>,
-    pods_by_label: ByLabel<Pod>,
+    pods: Informer<PartialPod>,
+    pods_by_label: ByLabel<PartialPod>,
     replica_sets: Informer<ReplicaSet>,
     deployments: Informer<Deployment>,
     stateful_sets: Informer<StatefulSet>,
@@ -89,7 +89,7 @@ pub fn start(context: &Context, informers: &Informers) {
 fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
     wiring::wake_by(queue, &informers.pod_disruption_budgets);
     let (keys, budgets) = (queue.clone(), informers.pod_disruption_budgets.clone());
-    informers.pods.on_change(move |change: Change<'_, Pod>| {
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         let namespace = change.latest().metadata.namespace.as_deref().unwrap_or_default();
         for budget in budgets.in_namespace(namespace) {
             let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -145,7 +145,7 @@ impl Controller {
     }
 
     /// Who keeps the number of the pod's kind up: the Deployment, if one stands behind its ReplicaSet.
-    fn keeper(&self, pod: &Pod) -> Keeper {
+    fn keeper(&self, pod: &PartialPod) -> Keeper {
         let Some(owner) = claim::controller_of(&pod.metadata) else { return Keeper::Nobody };
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let key = |name: &str| ObjectKey::new(namespace.clone(), name.to_owned());

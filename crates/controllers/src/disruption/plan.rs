@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 /// How long an evicted pod may take until its deletion shows; then it counts as one that stays.
@@ -28,7 +28,7 @@ pub(crate) enum Keeper {
 /// A pod that the budget guards.
 #[derive(Clone, Debug)]
 pub(crate) struct Guarded {
-    pub pod: Arc<Pod>,
+    pub pod: Arc<PartialPod>,
     pub keeper: Keeper,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Plan {
     /// Pods whose number nobody keeps, although the budget is relative to it.
     pub unmanaged: bool,
     /// Pods that were to be deleted and were not.
-    pub not_deleted: Vec<Arc<Pod>>,
+    pub not_deleted: Vec<Arc<PartialPod>>,
     /// Why nothing is allowed for the time being.
     pub failure: Option<String>,
 }
@@ -139,7 +139,7 @@ fn resolve(value: &IntOrString, whole: i32) -> Result<i32, String> {
     }
 }
 
-type Disrupted = (BTreeMap<String, Time>, Option<Timestamp>, Vec<Arc<Pod>>);
+type Disrupted = (BTreeMap<String, Time>, Option<Timestamp>, Vec<Arc<PartialPod>>);
 
 /// The evictions that have been allowed and do not show yet, the next of them to give up, and those that are.
 fn disrupted(budget: &PodDisruptionBudget, pods: &[Guarded], now: Timestamp) -> Disrupted {

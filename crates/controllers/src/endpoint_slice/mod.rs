@@ -17,7 +17,8 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::Informer;
 use component::queue::Queue;
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
+use pod_rules::partial::PartialPod;
 
 use crate::expectations::NOT_SEEN;
 use crate::indices::ByLabel;
@@ -30,7 +31,7 @@ const WORKERS: usize = 4;
 
 struct Controller {
     services: Informer<Service>,
-    pods: ByLabel<Pod>,
+    pods: ByLabel<PartialPod>,
     slices: Keeper,
     nodes: Informer<Node>,
     events: Recorder,

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{
     Endpoint, EndpointConditions, EndpointHints, EndpointSlice, ForNode, ForZone,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
@@ -26,7 +27,7 @@ type Endpoints = BTreeMap<(String, String), Endpoint>;
 /// `Some(None)` if it does not say.
 pub(crate) fn plan(
     service: &Service,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<PartialPod>],
     slices: &[Arc<EndpointSlice>],
     zone_of: &dyn Fn(&str) -> Option<Option<String>>,
 ) -> Plan {
@@ -50,7 +51,7 @@ pub(crate) fn plan(
 /// The endpoints of one address family, grouped by their ports: pods may disagree on the number behind a name.
 fn desired(
     service: &Service,
-    pods: &[Arc<Pod>],
+    pods: &[Arc<PartialPod>],
     family: &str,
     zone_of: &dyn Fn(&str) -> Option<Option<String>>,
 ) -> BTreeMap<Ports, Endpoints> {
@@ -76,7 +77,7 @@ fn desired(
     groups
 }
 
-fn ports_of(service: &Service, pod: &Pod) -> Ports {
+fn ports_of(service: &Service, pod: &PartialPod) -> Ports {
     let mut ports: Ports = services::ports(service)
         .iter()
         .filter_map(|port| {
@@ -89,7 +90,7 @@ fn ports_of(service: &Service, pod: &Pod) -> Ports {
     ports
 }
 
-fn endpoint(service: &Service, pod: &Pod, family: &str, zone: Option<String>) -> Option<Endpoint> {
+fn endpoint(service: &Service, pod: &PartialPod, family: &str, zone: Option<String>) -> Option<Endpoint> {
     let of_family =
         services::addresses(pod).into_iter().filter(|address| services::family_of(address) == family);
     let addresses: Vec<String> = of_family.map(str::to_owned).collect();

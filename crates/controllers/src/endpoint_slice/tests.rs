@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use api_machinery::entropy::Entropy;
 use api_machinery::patch::merge;
-use k8s_openapi::api::core::v1::{Pod, Service};
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan::{self, CAPACITY};
@@ -23,7 +24,7 @@ fn service(changes: Value) -> Service {
     serde_json::from_value(merge::apply(&service, &changes)).expect("a Service")
 }
 
-fn pod(name: &str, address: &str, changes: Value) -> Arc<Pod> {
+fn pod(name: &str, address: &str, changes: Value) -> Arc<PartialPod> {
     let pod = json!({
         "metadata": {"name": name, "namespace": "n", "uid": name, "labels": {"app": "web"}},
         "spec": {"nodeName": "n1", "containers": [
@@ -37,7 +38,7 @@ fn pod(name: &str, address: &str, changes: Value) -> Arc<Pod> {
     Arc::new(serde_json::from_value(merge::apply(&pod, &changes)).expect("a pod"))
 }
 
-fn many(range: std::ops::Range<u8>) -> Vec<Arc<Pod>> {
+fn many(range: std::ops::Range<u8>) -> Vec<Arc<PartialPod>> {
     range.map(|number| pod(&format!("p{number:03}"), &format!("10.42.0.{number}"), json!({}))).collect()
 }
 
@@ -49,7 +50,7 @@ struct Store {
 }
 
 impl Store {
-    fn plan(&self, service: &Service, pods: &[Arc<Pod>]) -> Plan {
+    fn plan(&self, service: &Service, pods: &[Arc<PartialPod>]) -> Plan {
         let slices: Vec<_> = self.slices.values().cloned().collect();
         let zone_of = |node: &str| match node {
             "n1" => Some(Some("east".to_owned())),
@@ -61,7 +62,7 @@ impl Store {
     }
 
     /// Carries a plan out; returns how many slices were made, changed and removed.
-    fn follow(&mut self, service: &Service, pods: &[Arc<Pod>]) -> (usize, usize, usize) {
+    fn follow(&mut self, service: &Service, pods: &[Arc<PartialPod>]) -> (usize, usize, usize) {
         let plan = self.plan(service, pods);
         let counts = (plan.create.len(), plan.update.len(), plan.delete.len());
         for mut slice in plan.create {

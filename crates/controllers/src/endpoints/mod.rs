@@ -17,8 +17,9 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Endpoints, Pod, Service};
+use k8s_openapi::api::core::v1::{Endpoints, Service};
 use kube::api::{DeleteParams, PostParams, Preconditions};
+use pod_rules::partial::PartialPod;
 
 use crate::expectations::{Expectations, NOT_SEEN};
 use crate::indices::ByLabel;
@@ -30,7 +31,7 @@ const WORKERS: usize = 4;
 struct Controller {
     client: kube::Client,
     services: Informer<Service>,
-    pods: ByLabel<Pod>,
+    pods: ByLabel<PartialPod>,
     endpoints: Informer<Endpoints>,
     writes: Expectations,
     events: Recorder,

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Pod, Service};
+use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use crate::services;
@@ -24,7 +25,11 @@ type Ports = Vec<(String, String, i32, Option<String>)>;
 type Addresses = BTreeMap<(String, String), (EndpointAddress, bool)>;
 
 /// The object as it is to be, if it differs from the one that is there.
-pub(crate) fn plan(service: &Service, pods: &[Arc<Pod>], before: Option<&Endpoints>) -> Option<Endpoints> {
+pub(crate) fn plan(
+    service: &Service,
+    pods: &[Arc<PartialPod>],
+    before: Option<&Endpoints>,
+) -> Option<Endpoints> {
     let mut groups = grouped(service, pods);
     let truncated = truncate(&mut groups);
     let subsets: Vec<EndpointSubset> =
@@ -67,7 +72,7 @@ fn labels(service: &Service) -> BTreeMap<String, String> {
 }
 
 /// The pods' addresses by the ports that they offer. Pods that are being deleted count only if readiness does not.
-fn grouped(service: &Service, pods: &[Arc<Pod>]) -> BTreeMap<Ports, Addresses> {
+fn grouped(service: &Service, pods: &[Arc<PartialPod>]) -> BTreeMap<Ports, Addresses> {
     let family = services::families(service).first().copied().unwrap_or("IPv4");
     let anyhow = services::publishes_not_ready(service);
     let mut groups: BTreeMap<Ports, Addresses> = BTreeMap::new();
@@ -92,7 +97,7 @@ fn grouped(service: &Service, pods: &[Arc<Pod>]) -> BTreeMap<Ports, Addresses> {
     groups
 }
 
-fn ports_of(service: &Service, pod: &Pod) -> Ports {
+fn ports_of(service: &Service, pod: &PartialPod) -> Ports {
     let mut ports: Ports = services::ports(service)
         .iter()
         .filter_map(|port| {

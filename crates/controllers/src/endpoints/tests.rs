@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use api_machinery::patch::merge;
-use k8s_openapi::api::core::v1::{Endpoints, Pod, Service};
+use k8s_openapi::api::core::v1::{Endpoints, Service};
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan::{self, CAPACITY};
@@ -19,7 +20,7 @@ fn service(changes: Value) -> Service {
     serde_json::from_value(merge::apply(&service, &changes)).expect("a Service")
 }
 
-fn pod(name: &str, address: &str, changes: Value) -> Arc<Pod> {
+fn pod(name: &str, address: &str, changes: Value) -> Arc<PartialPod> {
     let pod = json!({
         "metadata": {"name": name, "namespace": "n", "uid": name, "labels": {"app": "web"}},
         "spec": {"nodeName": "n1", "containers": [
@@ -36,7 +37,7 @@ fn unready() -> Value {
     json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}})
 }
 
-fn made(service: &Service, pods: &[Arc<Pod>]) -> Endpoints {
+fn made(service: &Service, pods: &[Arc<PartialPod>]) -> Endpoints {
     let pods = crate::services::pods_of(service, pods);
     let made = plan::plan(service, &pods, None).expect("there is none yet");
     assert_eq!(plan::plan(service, &pods, Some(&made)), None, "what was written is not written again");

@@ -30,10 +30,10 @@ use futures::future::join_all;
 use jiff::SignedDuration;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::Pod;
 use kube::api::PostParams;
 use kube::core::Request;
 use pod_rules::labels::{self, Labels};
+use pod_rules::partial::PartialPod;
 
 use crate::expectations::Expectations;
 use crate::indices::ByLabel;
@@ -88,8 +88,8 @@ struct Controller {
     clock: Clock,
     settings: Settings,
     autoscalers: Informer<HorizontalPodAutoscaler>,
-    pods: Informer<Pod>,
-    pods_by_label: ByLabel<Pod>,
+    pods: Informer<PartialPod>,
+    pods_by_label: ByLabel<PartialPod>,
     metrics: Source,
     memories: Mutex<BTreeMap<ObjectKey, Memory>>,
     /// Writes of the autoscalers themselves.
@@ -254,7 +254,7 @@ impl Controller {
         self.memories().entry(key.clone()).or_default().history = history;
     }
 
-    fn pods_of(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<Pod>> {
+    fn pods_of(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<PartialPod>> {
         let exact = |key: &str| Some((key.to_owned(), selector.exact(key)?.to_owned()));
         let labels: Labels = selector.requirements().iter().filter_map(|one| exact(one.key())).collect();
         let candidates = self.pods_by_label.candidates(namespace, Some(&labels));
@@ -264,7 +264,12 @@ impl Controller {
     }
 
     /// The autoscalers whose targets have some of these pods, after noting which ones this one's has.
-    fn rivals(&self, key: &ObjectKey, selector: Option<&LabelSelector>, pods: &[Arc<Pod>]) -> Vec<ObjectKey> {
+    fn rivals(
+        &self,
+        key: &ObjectKey,
+        selector: Option<&LabelSelector>,
+        pods: &[Arc<PartialPod>],
+    ) -> Vec<ObjectKey> {
         let mut memories = self.memories();
         if let Some(selector) = selector {
             memories.entry(key.clone()).or_default().selector = Some(selector.clone());

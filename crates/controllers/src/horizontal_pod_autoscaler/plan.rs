@@ -13,8 +13,8 @@ use k8s_openapi::api::autoscaling::v2::{
     HPAScalingRules, HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition,
     HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pod_rules::partial::PartialPod;
 
 use super::Settings;
 use super::limits::{Bounds, History};
@@ -26,7 +26,7 @@ pub(crate) struct View<'a> {
     pub autoscaler: &'a HorizontalPodAutoscaler,
     pub scale: &'a Scale,
     /// Those that the target's selector selects.
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<PartialPod>],
     /// Autoscalers by whose targets some of the pods are selected, this one among them.
     pub rivals: &'a [ObjectKey],
     /// What was found out of each metric; nothing when nobody asked.

@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use api_machinery::quantity::Quantity;
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container, Pod};
-use pod_rules::resources::{List, is_pod_level, is_sidecar};
+use pod_rules::partial::PartialPod;
+use pod_rules::resources::{List, is_pod_level};
 use pod_rules::status;
+use pod_rules::view::{ContainerRole, ContainerView, PodView};
 
 use super::Settings;
 
@@ -117,7 +118,7 @@ pub(crate) struct Counted {
 impl Counted {
     /// Sorts the pods. `resource` is empty for metrics that are no resource's.
     pub(crate) fn of(
-        pods: &[Arc<Pod>],
+        pods: &[Arc<PartialPod>],
         readings: &Readings,
         resource: &str,
         settings: &Settings,
@@ -188,7 +189,7 @@ impl Counted {
 const NO_PODS: &str = "no pods returned by selector while calculating replica count";
 
 /// Whether what a pod uses of the CPU is still that of its start.
-fn is_starting(pod: &Pod, reading: &Reading, settings: &Settings, now: Timestamp) -> bool {
+fn is_starting(pod: &PartialPod, reading: &Reading, settings: &Settings, now: Timestamp) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let (Some(ready), Some(started)) = (status::condition(pod, "Ready"), started) else { return true };
     let waits = ready.status == "False";
@@ -205,7 +206,7 @@ fn is_starting(pod: &Pod, reading: &Reading, settings: &Settings, now: Timestamp
 pub(crate) fn for_total(
     current: i32,
     (total, aim): (i64, i64),
-    pods: &[Arc<Pod>],
+    pods: &[Arc<PartialPod>],
     tolerances: Tolerances,
 ) -> Result<i32, String> {
     let ratio = total as f64 / aim as f64;
@@ -234,7 +235,7 @@ pub(crate) fn for_share(current: i32, (total, aim): (i64, i64), tolerances: Tole
 
 /// What the pods request of a resource, or one container of each, by name in thousandths.
 pub(crate) fn requests(
-    pods: &[Arc<Pod>],
+    pods: &[Arc<PartialPod>],
     container: &str,
     resource: &str,
 ) -> Result<BTreeMap<String, i64>, String> {
@@ -245,12 +246,11 @@ pub(crate) fn requests(
     Ok(all)
 }
 
-fn requested(pod: &Pod, container: &str, resource: &str) -> Result<i64, String> {
+fn requested(pod: &PartialPod, container: &str, resource: &str) -> Result<i64, String> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let Some(spec) = &pod.spec else { return Ok(0) };
-    let sidecars = spec.init_containers.iter().flatten().filter(|container| is_sidecar(container));
-    let containers = || spec.containers.iter().chain(sidecars.clone());
-    let of = |one: &Container| millis(one.resources.as_ref().and_then(|all| all.requests.as_ref()), resource);
+    let containers = || pod.containers().filter(|container| container.role != ContainerRole::Init);
+    let of = |one: ContainerView<'_>| millis(one.requests, resource);
     if !container.is_empty() {
         let one = containers().find(|one| one.name == container);
         let one = one.ok_or_else(|| format!("container {container} not found in Pod {name}"))?;
@@ -264,7 +264,7 @@ fn requested(pod: &Pod, container: &str, resource: &str) -> Result<i64, String> 
             .or(sum)
             .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
     }
-    containers().map(|one| of(one).ok_or_else(|| missing(resource, &one.name, name))).sum()
+    containers().map(|one| of(one).ok_or_else(|| missing(resource, one.name, name))).sum()
 }
 
 fn missing(resource: &str, container: &str, pod: &str) -> String {

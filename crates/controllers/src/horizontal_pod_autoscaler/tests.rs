@@ -8,7 +8,7 @@ use component::ObjectKey;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::Settings;
@@ -25,7 +25,7 @@ fn at(seconds: i64) -> Timestamp {
 
 /// `a=500` is ready and uses so much, `b?` is ready and says nothing, `c!` waits to be started, `d-` is being deleted. All
 /// request 1000.
-fn pods(text: &str) -> (Vec<Arc<Pod>>, Readings) {
+fn pods(text: &str) -> (Vec<Arc<PartialPod>>, Readings) {
     let (mut pods, mut readings) = (Vec::new(), Readings::new());
     for word in text.split_whitespace() {
         let (name, rest) = word.split_at(1);
@@ -117,7 +117,7 @@ fn starting_costs_cpu_that_does_not_count() {
     ];
     for (started, ready, since, measured, counts) in table {
         let (pods, _) = pods("a=1000 z=1000");
-        let mut pod = Pod::clone(&pods[0]);
+        let mut pod = PartialPod::clone(&pods[0]);
         let status = json!({"phase": "Running", "startTime": rfc3339(at(-started)), "conditions": [
             {"type": "Ready", "status": if ready { "True" } else { "False" }, "lastTransitionTime": rfc3339(at(-since))}
         ]});

@@ -31,6 +31,7 @@ use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{Patch, PatchParams};
+use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
 
@@ -65,10 +66,10 @@ struct Controller {
     client: kube::Client,
     clock: Clock,
     jobs: Informer<Job>,
-    pods: Informer<Pod>,
-    pods_by_owner: ByOwner<Pod>,
+    pods: Informer<PartialPod>,
+    pods_by_owner: ByOwner<PartialPod>,
     /// Tracked pods by namespace and name of the Job that controls them, whether that is there or not.
-    tracked: Index<Pod>,
+    tracked: Index<PartialPod>,
     control: PodControl,
     /// Writes of the Jobs themselves.
     job_writes: Expectations,
@@ -103,7 +104,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
 }
 
-fn tracked(pods: &Informer<Pod>) -> Index<Pod> {
+fn tracked(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| {
         let owner = claim::controller_of(&pod.metadata);
         let job = owner.filter(|owner| owner.kind == "Job" && pod::is_tracked(pod));
@@ -143,7 +144,7 @@ impl Controller {
             return Ok(NOT_SEEN);
         }
         let claims = claim::sort(&job.metadata, &selector, &pods);
-        let wrote = |pod: &Pod| self.control.writes.wrote(key, pod);
+        let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
         let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let finalizer = Some(pod::FINALIZER);
         let owned = claim::settle_with(&jobs, &*job, &api, claims, finalizer, wrote).await?;
@@ -158,7 +159,7 @@ impl Controller {
         Ok(wait.map_or(Next::Done, Next::After))
     }
 
-    fn pods_api(&self, key: &ObjectKey) -> Api<Pod> {
+    fn pods_api(&self, key: &ObjectKey) -> Api<PartialPod> {
         Api::namespaced(self.client.clone(), &key.namespace)
     }
 
@@ -166,7 +167,7 @@ impl Controller {
     async fn let_go_of_strangers(&self, key: &ObjectKey, job: Option<&Job>) -> kube::Result<()> {
         let uid = job.and_then(|job| job.metadata.uid.as_deref());
         let tracked = self.tracked.get(&key.to_string());
-        let strange = |pod: &&Arc<Pod>| {
+        let strange = |pod: &&Arc<PartialPod>| {
             claim::controller_of(&pod.metadata).is_some_and(|owner| Some(owner.uid.as_str()) != uid)
         };
         self.let_go(key, tracked.iter().filter(strange)).await
@@ -176,7 +177,7 @@ impl Controller {
     async fn let_go<'a>(
         &self,
         key: &ObjectKey,
-        pods: impl Iterator<Item = &'a Arc<Pod>>,
+        pods: impl Iterator<Item = &'a Arc<PartialPod>>,
     ) -> kube::Result<()> {
         let api = self.pods_api(key);
         let patches = pods.filter(|pod| pod::is_tracked(pod)).map(|pod| async {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use super::conditions::{self, End};
@@ -33,11 +33,11 @@ pub(crate) struct Plan {
     /// What the status is to be; nothing below is done before it is.
     pub status: Option<JobStatus>,
     /// Pods that are counted: their finalizer goes.
-    pub release: Vec<Arc<Pod>>,
+    pub release: Vec<Arc<PartialPod>>,
     /// Pods that are too many: deleted without being counted.
-    pub discard: Vec<Arc<Pod>>,
+    pub discard: Vec<Arc<PartialPod>>,
     /// Pods that run although the Job is over: deleted, and counted like any other.
-    pub delete: Vec<Arc<Pod>>,
+    pub delete: Vec<Arc<PartialPod>>,
     pub create: Vec<Place>,
     /// When to look again.
     pub wake: Option<Timestamp>,
@@ -47,16 +47,16 @@ struct World<'a> {
     job: &'a Job,
     spec: &'a JobSpec,
     /// Neither ended nor being deleted.
-    active: Vec<Arc<Pod>>,
+    active: Vec<Arc<PartialPod>>,
     /// Being deleted, and not ended.
-    terminating: Vec<Arc<Pod>>,
-    pods: &'a [Arc<Pod>],
+    terminating: Vec<Arc<PartialPod>>,
+    pods: &'a [Arc<PartialPod>],
     tally: Tally,
     now: Timestamp,
 }
 
 /// Compares a Job with its pods.
-pub(crate) fn plan(job: &Job, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
+pub(crate) fn plan(job: &Job, pods: &[Arc<PartialPod>], now: Timestamp) -> Plan {
     let Some(spec) = job.spec.as_ref() else { return Plan::default() };
     let tracked = || pods.iter().filter(|pod| pod::is_tracked(pod)).cloned().collect();
     if spec.managed_by.as_deref().is_some_and(|manager| manager != OURS) {
@@ -148,8 +148,8 @@ impl World<'_> {
 
     /// Pods that ended and need no tracking any more. Where failures are limited by index, the last failed pod of one
     /// stays until another has taken over its count.
-    fn release(&self, over: bool) -> Vec<Arc<Pod>> {
-        let holds = |pod: &Pod| {
+    fn release(&self, over: bool) -> Vec<Arc<PartialPod>> {
+        let holds = |pod: &PartialPod| {
             let by_index = !over && self.spec.backoff_limit_per_index.is_some();
             let index = pod::index(pod).filter(|index| {
                 by_index && !self.tally.done.contains(index) && !self.tally.lost.contains(index)
@@ -164,7 +164,7 @@ impl World<'_> {
     }
 
     /// The pod of an index that failed last, among those that are tracked.
-    fn last_failed(&self, index: i32) -> Option<&Arc<Pod>> {
+    fn last_failed(&self, index: i32) -> Option<&Arc<PartialPod>> {
         let failed = self
             .tally
             .ended
@@ -212,16 +212,16 @@ impl World<'_> {
     }
 
     /// Active pods of indexes that another has, that are done or lost, or that are none.
-    fn misplaced(&self) -> Vec<Arc<Pod>> {
+    fn misplaced(&self) -> Vec<Arc<PartialPod>> {
         let Some(completions) = tally::indexed(self.job) else { return Vec::new() };
         let mut seen = Indexes::new();
-        let useless = |pod: &&Arc<Pod>| {
+        let useless = |pod: &&Arc<PartialPod>| {
             pod::index(pod).is_none_or(|index| {
                 let over = self.tally.done.contains(&index) || self.tally.lost.contains(&index);
                 index >= completions || over || !seen.insert(index)
             })
         };
-        let mut oldest: Vec<&Arc<Pod>> = self.active.iter().collect();
+        let mut oldest: Vec<&Arc<PartialPod>> = self.active.iter().collect();
         oldest.sort_by_key(|pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0));
         oldest.into_iter().filter(useless).cloned().collect()
     }
@@ -258,7 +258,7 @@ impl World<'_> {
     }
 
     /// What a pod that follows another one starts with.
-    fn failures_after(&self, last: Option<&Arc<Pod>>) -> Failures {
+    fn failures_after(&self, last: Option<&Arc<PartialPod>>) -> Failures {
         let Some(last) = last else { return Failures::default() };
         let before = Failures::of(last);
         match policy::judge(self.job, last) {
@@ -286,7 +286,7 @@ impl World<'_> {
     }
 
     /// The same for one index, by its last failed pod.
-    fn backoff_of(&self, last: &Pod) -> Option<Timestamp> {
+    fn backoff_of(&self, last: &PartialPod) -> Option<Timestamp> {
         let times = Failures::of(last).all().saturating_add(1);
         Some(after(pod::ended_at(last)?, times)).filter(|until| *until > self.now)
     }

@@ -2,10 +2,9 @@
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
-use k8s_openapi::api::core::v1::{
-    Container, ContainerStatus, EnvVar, EnvVarSource, ObjectFieldSelector, Pod,
-};
+use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
 
 use crate::claim;
@@ -19,16 +18,16 @@ const IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 const LONGEST_PREFIX: usize = 63 - 5;
 
 /// Whether a pod waits for being counted.
-pub(crate) fn is_tracked(pod: &Pod) -> bool {
+pub(crate) fn is_tracked(pod: &PartialPod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
 }
 
-fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
+fn annotation<'a>(pod: &'a PartialPod, key: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
 /// The index that a pod works for.
-pub(crate) fn index(pod: &Pod) -> Option<i32> {
+pub(crate) fn index(pod: &PartialPod) -> Option<i32> {
     annotation(pod, INDEX)?.parse().ok().filter(|index| *index >= 0)
 }
 
@@ -42,7 +41,7 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    pub(crate) fn of(pod: &Pod) -> Self {
+    pub(crate) fn of(pod: &PartialPod) -> Self {
         let number = |key| annotation(pod, key).and_then(|text| text.parse().ok()).unwrap_or(0);
         Self { counted: number(FAILURES), ignored: number(IGNORED) }
     }
@@ -53,7 +52,7 @@ impl Failures {
 }
 
 /// Containers of every kind that have a status.
-pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+pub(crate) fn containers(pod: &PartialPod) -> impl Iterator<Item = &PartialContainerStatus> {
     let status = pod.status.iter();
     status.flat_map(|status| {
         let init = status.init_container_statuses.iter().flatten();
@@ -62,13 +61,13 @@ pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 }
 
 /// How often the containers of a pod were started again.
-pub(crate) fn restarts(pod: &Pod) -> i32 {
+pub(crate) fn restarts(pod: &PartialPod) -> i32 {
     containers(pod).map(|container| container.restart_count).sum()
 }
 
 /// When a pod ended, as well as that is known.
-pub(crate) fn ended_at(pod: &Pod) -> Option<Timestamp> {
-    let ended = |container: &ContainerStatus| {
+pub(crate) fn ended_at(pod: &PartialPod) -> Option<Timestamp> {
+    let ended = |container: &PartialContainerStatus| {
         container.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref().map(|time| time.0)
     };
     let last = containers(pod).filter_map(ended).max();

@@ -4,7 +4,7 @@
 use k8s_openapi::api::batch::v1::{
     Job, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern, SuccessPolicyRule,
 };
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use super::indexes::{self, Indexes};
@@ -24,7 +24,7 @@ pub(crate) enum Verdict {
 }
 
 /// The verdict of the first rule that a failed pod matches.
-pub(crate) fn judge(job: &Job, failed: &Pod) -> Verdict {
+pub(crate) fn judge(job: &Job, failed: &PartialPod) -> Verdict {
     let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
     for (number, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
         let codes = rule.on_exit_codes.as_ref().and_then(|codes| exited(failed, codes));
@@ -40,13 +40,13 @@ pub(crate) fn judge(job: &Job, failed: &Pod) -> Verdict {
     Verdict::Count
 }
 
-fn place(pod: &Pod) -> String {
+fn place(pod: &PartialPod) -> String {
     let meta = &pod.metadata;
     format!("{}/{}", meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
 /// A container that ended as the rule says. Success is not a failure, whatever the rule says.
-fn exited(pod: &Pod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<String> {
+fn exited(pod: &PartialPod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<String> {
     let wanted = |name: &str| rule.container_name.as_deref().is_none_or(|wanted| wanted == name);
     let (name, code) =
         pod::containers(pod).filter(|container| wanted(&container.name)).find_map(|container| {
@@ -58,7 +58,7 @@ fn exited(pod: &Pod, rule: &PodFailurePolicyOnExitCodesRequirement) -> Option<St
     Some(format!("Container {name} for pod {} failed with exit code {code}", place(pod)))
 }
 
-fn has_condition(pod: &Pod, patterns: &[PodFailurePolicyOnPodConditionsPattern]) -> Option<String> {
+fn has_condition(pod: &PartialPod, patterns: &[PodFailurePolicyOnPodConditionsPattern]) -> Option<String> {
     let found = patterns.iter().find(|pattern| {
         let wanted = pattern.status.as_deref().unwrap_or("True");
         status::condition(pod, &pattern.type_).is_some_and(|condition| condition.status == wanted)

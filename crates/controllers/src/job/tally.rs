@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::batch::v1::{Job, UncountedTerminatedPods};
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use super::indexes::{self, Indexes};
@@ -28,7 +28,7 @@ pub(crate) struct Tally {
     /// The first failure that is one of the whole Job, and why.
     pub fatal: Option<String>,
     /// Pods that ended and are still tracked.
-    pub ended: Vec<Arc<Pod>>,
+    pub ended: Vec<Arc<PartialPod>>,
 }
 
 /// Whether a Job waits for deleted pods to end before it makes others.
@@ -40,7 +40,7 @@ pub(crate) fn waits_for_the_end(job: &Job) -> bool {
 }
 
 /// Whether a pod has failed. One that is being deleted may never come to say so.
-pub(crate) fn has_failed(job: &Job, pod: &Pod) -> bool {
+pub(crate) fn has_failed(job: &Job, pod: &PartialPod) -> bool {
     match status::phase(pod) {
         "Failed" => true,
         "Succeeded" => false,
@@ -56,7 +56,7 @@ pub(crate) fn indexed(job: &Job) -> Option<i32> {
 
 impl Tally {
     /// Counts on from what the status says.
-    pub(crate) fn of(job: &Job, pods: &[Arc<Pod>]) -> Self {
+    pub(crate) fn of(job: &Job, pods: &[Arc<PartialPod>]) -> Self {
         let told = job.status.clone().unwrap_or_default();
         let completions = indexed(job);
         let parse = |text: &Option<String>| {
@@ -72,7 +72,7 @@ impl Tally {
             ..Self::default()
         };
         let tracked = pods.iter().filter(|pod| pod::is_tracked(pod));
-        let tracked: BTreeMap<&str, &Arc<Pod>> =
+        let tracked: BTreeMap<&str, &Arc<PartialPod>> =
             tracked.map(|pod| (pod.metadata.uid.as_deref().unwrap_or_default(), pod)).collect();
         let before = told.uncounted_terminated_pods.unwrap_or_default();
         let settle = |uids: Option<Vec<String>>, count: &mut i32| -> Vec<String> {
@@ -98,7 +98,7 @@ impl Tally {
         &mut self,
         job: &Job,
         uid: &str,
-        pod: &Arc<Pod>,
+        pod: &Arc<PartialPod>,
         completions: Option<i32>,
         (succeeded, failed): (&mut Vec<String>, &mut Vec<String>),
     ) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::{Job, JobStatus};
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::indexes;
@@ -32,7 +32,7 @@ fn job(spec: &Value, status: &Value) -> Job {
 
 /// `a` runs; `as` has succeeded, `af` failed a minute ago, `af5` with exit code 5, `an` just now; `ad` is being deleted.
 /// A `!` behind it: it has no finalizer any more. `a@2` works for index 2.
-fn pods(text: &str) -> Vec<Arc<Pod>> {
+fn pods(text: &str) -> Vec<Arc<PartialPod>> {
     let pod = |word: &str| {
         let (word, untracked) = word.strip_suffix('!').map_or((word, false), |word| (word, true));
         let (word, index) = word.split_once('@').unwrap_or((word, ""));
@@ -74,12 +74,12 @@ fn planned(spec: &Value, status: &Value, text: &str) -> Plan {
 
 /// `+` makes a pod, `+2` one for index 2; `~a` is let go, `-a` discarded, `!a` deleted.
 fn told(plan: &Plan) -> String {
-    let name = |pod: &Arc<Pod>| pod.metadata.name.clone().expect("named");
+    let name = |pod: &Arc<PartialPod>| pod.metadata.name.clone().expect("named");
     let made = plan.create.iter().map(|place| match place {
         Some((index, _)) => format!("+{index}"),
         None => "+".to_owned(),
     });
-    let sign = |sign: &'static str, pods: &[Arc<Pod>]| {
+    let sign = |sign: &'static str, pods: &[Arc<PartialPod>]| {
         pods.iter().map(|pod| format!("{sign}{}", name(pod))).collect::<Vec<_>>()
     };
     let gone = [sign("~", &plan.release), sign("-", &plan.discard), sign("!", &plan.delete)].concat();

@@ -11,9 +11,10 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::Informer;
 use component::{Context, ObjectKey};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, node_name};
 use serde_json::json;
 
@@ -29,7 +30,7 @@ type Pending = (Option<String>, Timestamp);
 pub struct Evictor {
     context: Context,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     pending: Arc<Mutex<BTreeMap<ObjectKey, Pending>>>,
     recorder: Recorder,
 }
@@ -72,12 +73,12 @@ impl Evictor {
         self.evict(key, &pod, first_seen).await
     }
 
-    fn first_seen(&self, key: &ObjectKey, pod: &Pod) -> Option<Timestamp> {
+    fn first_seen(&self, key: &ObjectKey, pod: &PartialPod) -> Option<Timestamp> {
         let pending = self.pending();
         pending.get(key).filter(|(uid, _)| *uid == pod.metadata.uid).map(|(_, seen)| *seen)
     }
 
-    fn cancel(&self, key: &ObjectKey, pod: &Pod) {
+    fn cancel(&self, key: &ObjectKey, pod: &PartialPod) {
         let pending = self.pending().remove(key);
         if pending.is_some_and(|(uid, _)| uid == pod.metadata.uid) {
             let note = format!("Cancelling deletion of Pod {key}");
@@ -87,7 +88,7 @@ impl Evictor {
 
     /// Says why, then deletes. The node is asked for once more: a taint that is gone evicts nobody, even if our cache does
     /// not know yet.
-    async fn evict(&self, key: &ObjectKey, pod: &Pod, first_seen: Timestamp) -> kube::Result<Next> {
+    async fn evict(&self, key: &ObjectKey, pod: &PartialPod, first_seen: Timestamp) -> kube::Result<Next> {
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         let live = nodes.get_opt(node_name(pod)).await?;
         let taints = live.as_ref().map(plan::evicting).unwrap_or_default();
@@ -95,7 +96,7 @@ impl Evictor {
         if plan::eviction(pod, &taints, first_seen).is_none_or(|deadline| deadline > now) {
             return Ok(Next::Done);
         }
-        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let body = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"conditions": [{
             "type": "DisruptionTarget", "status": "True", "reason": "DeletionByTaintManager",
             "message": "Taint manager: deleting due to NoExecute taint", "lastTransitionTime": Time(now),

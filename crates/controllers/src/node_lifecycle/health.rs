@@ -16,9 +16,10 @@ use component::informer::{Index, Informer};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use kube::api::{Patch, PatchParams};
+use pod_rules::partial::PartialPod;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -44,8 +45,8 @@ struct Heard {
 pub struct Monitor {
     context: Context,
     nodes: Informer<Node>,
-    pods: Informer<Pod>,
-    by_node: Index<Pod>,
+    pods: Informer<PartialPod>,
+    by_node: Index<PartialPod>,
     heard: Arc<Mutex<BTreeMap<String, Heard>>>,
     /// The API server did not answer when it was last asked for a Lease.
     away: Arc<AtomicBool>,
@@ -275,7 +276,7 @@ impl Monitor {
         // Each as it is when its turn comes.
         let stale = keys.filter_map(|key| self.pods.get(&key).map(|pod| (key, pod)));
         for (key, pod) in stale.filter(|(_, pod)| plan::is_stale_ready(pod, node)) {
-            let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+            let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
             let body = json!({
                 "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
                 "status": {"conditions": [

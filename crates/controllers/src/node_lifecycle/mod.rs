@@ -19,7 +19,8 @@ use std::sync::Arc;
 use component::informer::Change;
 use component::queue::Queue;
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
+use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_ready, node_name};
 use pod_rules::taints::tolerations;
 
@@ -82,8 +83,8 @@ fn follow_leases(informers: &Informers, monitor: &Monitor, nodes: &Queue<String>
 
 fn follow_pods(informers: &Informers, nodes: &Queue<String>, pods: &Queue<ObjectKey>) {
     let (nodes, pods) = (nodes.clone(), pods.clone());
-    informers.pods.on_change(move |change: Change<'_, Pod>| {
-        fn concerns(pod: &Arc<Pod>) -> Option<impl PartialEq> {
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
+        fn concerns(pod: &Arc<PartialPod>) -> Option<impl PartialEq> {
             let node = Some(node_name(pod)).filter(|node| !node.is_empty())?;
             Some((&pod.metadata.uid, node, is_deleting(pod), tolerations(pod)))
         }

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use pod_rules::partial::PartialPod;
 use pod_rules::status::{condition as pod_condition, is_ready as pod_is_ready};
 use pod_rules::taints::{NO_EXECUTE, NO_SCHEDULE, toleration_deadline};
 
@@ -180,7 +181,7 @@ fn scheduling_keys(node: &Node) -> Vec<&'static str> {
 
 /// Whether a pod says that it is ready although its node is not. A pod that became ready after its node ceased to be is
 /// the kubelet's to judge: it lives, and would say so again.
-pub fn is_stale_ready(pod: &Pod, node: &Node) -> bool {
+pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
     let Some(trouble) = condition(node, "Ready").filter(|condition| condition.status != "True") else {
         return false;
     };
@@ -196,7 +197,7 @@ pub fn is_stale_ready(pod: &Pod, node: &Node) -> bool {
 
 /// When a pod must leave its node because of these taints; `None` is never. `first_seen` is when we saw that it has to
 /// leave at all: taints of people do not say when they were added. Those of ours do, which survives a restart.
-pub fn eviction(pod: &Pod, taints: &[Taint], first_seen: Timestamp) -> Option<Timestamp> {
+pub fn eviction(pod: &PartialPod, taints: &[Taint], first_seen: Timestamp) -> Option<Timestamp> {
     let scheduled =
         pod_condition(pod, "PodScheduled").and_then(|condition| condition.last_transition_time.as_ref());
     let arrived =

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -168,7 +169,7 @@ fn trouble_that_gets_worse_does_not_begin_anew() {
 
 #[test]
 fn pods_of_a_node_in_trouble_are_not_ready_unless_they_became_so_since() {
-    let pod = |ready: &str, since: i64| -> Pod {
+    let pod = |ready: &str, since: i64| -> PartialPod {
         parsed(json!({"status": {"conditions": [
             {"type": "Ready", "status": ready, "lastTransitionTime": at(since).to_string()}]}}))
     };
@@ -213,7 +214,7 @@ fn pods_leave_when_their_toleration_runs_out() {
         (vec![], vec![taint("unreachable", "NoSchedule")], 1, None),
     ];
     for (tolerations, taints, arrived, expected) in cases {
-        let pod: Pod =
+        let pod: PartialPod =
             parsed(json!({"spec": {"tolerations": tolerations, "containers": []}, "status": {"conditions": [
             {"type": "PodScheduled", "status": "True", "lastTransitionTime": at(arrived).to_string()}]}}));
         assert_eq!(plan::eviction(&pod, &taints, at(20)), expected.map(at), "{taints:?} {tolerations:?}");

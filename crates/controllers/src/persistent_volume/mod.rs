@@ -24,10 +24,11 @@ use component::events::{Recorder, reference};
 use component::informer::{Change, Index, Informer};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::PostParams;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use pod_rules::volumes;
 
@@ -64,7 +65,7 @@ struct Controller {
     volumes: Informer<PersistentVolume>,
     offers: Index<PersistentVolume>,
     classes: Informer<StorageClass>,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     /// The revisions of our last writes of claims and of volumes.
     written: (AtomicU64, AtomicU64),
     events: Recorder,

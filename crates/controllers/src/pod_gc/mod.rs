@@ -17,9 +17,10 @@ use component::controller::Next;
 use component::informer::{Change, Index, Informer};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_terminal, node_name};
 use serde_json::json;
 use tokio::time::Instant;
@@ -57,9 +58,9 @@ impl fmt::Display for Key {
 #[derive(Clone)]
 struct Collector {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     nodes: Informer<Node>,
-    by_node: Index<Pod>,
+    by_node: Index<PartialPod>,
     ended: Arc<Mutex<BTreeSet<plan::Ended>>>,
     /// When each node was first seen to be missing.
     missing: Arc<Mutex<BTreeMap<String, Instant>>>,
@@ -91,7 +92,7 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 impl Collector {
-    fn pod_changed(&self, change: &Change<'_, Pod>, queue: &Queue<Key>) {
+    fn pod_changed(&self, change: &Change<'_, PartialPod>, queue: &Queue<Key>) {
         let (before, after) =
             (change.old.and_then(|pod| plan::ended(pod)), change.new.and_then(|pod| plan::ended(pod)));
         if before != after {
@@ -105,7 +106,7 @@ impl Collector {
             }
         }
         let Some(pod) = change.new else { return };
-        let concerns = |pod: &Arc<Pod>| (is_deleting(pod), node_name(pod).to_owned());
+        let concerns = |pod: &Arc<PartialPod>| (is_deleting(pod), node_name(pod).to_owned());
         if change.old.map(concerns) == Some(concerns(pod)) {
             return;
         }
@@ -207,8 +208,8 @@ impl Collector {
 
     /// Marks a pod as failed unless it has ended by itself, and says why if there is something to say; then deletes it
     /// without grace, nobody being there who could use it.
-    async fn remove(&self, key: &ObjectKey, pod: &Pod, disrupted: Option<&str>) -> kube::Result<()> {
-        let api: Api<Pod> = Api::namespaced(self.context.client.clone(), &key.namespace);
+    async fn remove(&self, key: &ObjectKey, pod: &PartialPod, disrupted: Option<&str>) -> kube::Result<()> {
+        let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let mut preconditions = Preconditions {
             uid: pod.metadata.uid.clone(),
             resource_version: pod.metadata.resource_version.clone(),

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use component::ObjectKey;
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
+use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_terminal, node_name, phase};
 
 /// Pods that have ended and are kept (upstream's `--terminated-pod-gc-threshold`).
@@ -15,7 +16,7 @@ const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 pub type Ended = (bool, Timestamp, ObjectKey);
 
 /// Where a pod stands in that order; `None` if it has not ended, or goes already.
-pub fn ended(pod: &Pod) -> Option<Ended> {
+pub fn ended(pod: &PartialPod) -> Option<Ended> {
     if !is_terminal(pod) || is_deleting(pod) {
         return None;
     }
@@ -40,7 +41,7 @@ pub enum Forced {
 }
 
 /// Judges a pod that is being deleted by its node, if that exists.
-pub fn forced(pod: &Pod, node: Option<&Node>) -> Option<Forced> {
+pub fn forced(pod: &PartialPod, node: Option<&Node>) -> Option<Forced> {
     if !is_deleting(pod) {
         return None;
     }

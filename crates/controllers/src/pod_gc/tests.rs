@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use component::ObjectKey;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan::{self, Forced};
 
-fn pod(name: &str, value: Value) -> Pod {
+fn pod(name: &str, value: Value) -> PartialPod {
     let mut pod = json!({"metadata": {"namespace": "x", "name": name}, "spec": {"containers": []}});
     for part in ["metadata", "spec", "status"] {
         for (field, value) in value[part].as_object().into_iter().flatten() {

@@ -23,9 +23,10 @@ use component::informer::Informer;
 use component::queue::Queue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::{Pod, ReplicationController};
+use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::labels::{self, Labels};
+use pod_rules::partial::PartialPod;
 
 use crate::Informers;
 use crate::claim::{self, CannotAdopt};
@@ -57,8 +58,8 @@ struct Controller<K> {
     client: kube::Client,
     clock: Clock,
     sets: Informer<K>,
-    pods: Informer<Pod>,
-    pods_by_owner: ByOwner<Pod>,
+    pods: Informer<PartialPod>,
+    pods_by_owner: ByOwner<PartialPod>,
     sets_by_owner: ByOwner<K>,
     control: PodControl,
     /// Writes of the sets themselves.
@@ -113,7 +114,7 @@ impl<K: Set> Controller<K> {
         };
         let set = stored.view();
         let selector = labels::compile(Some(&set.spec.selector))?;
-        let pods_api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+        let pods_api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         self.control.writes.resolve(key, &pods_api, &selector.to_string(), uid).await?;
         let seen = self.pods.revision();
@@ -129,7 +130,7 @@ impl<K: Set> Controller<K> {
         }
         let claims = plan::claims(&set, &selector, &pods);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
-        let wrote = |pod: &Pod| self.control.writes.wrote(key, pod);
+        let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
         let owned = claim::settle(&sets, &*stored, &pods_api, claims, wrote).await?;
         let scale = plan::scale(&set, owned.clone(), || self.related(&set), self.clock.now());
         let scaled = self.scale(key, &stored, scale).await;
@@ -143,7 +144,7 @@ impl<K: Set> Controller<K> {
     }
 
     /// The pods of every set that has the same owner, this one's included.
-    fn related(&self, set: &ReplicaSet) -> Vec<Arc<Pod>> {
+    fn related(&self, set: &ReplicaSet) -> Vec<Arc<PartialPod>> {
         let uid = |meta: &ObjectMeta| meta.uid.clone().unwrap_or_default();
         let mut uids = BTreeSet::from([uid(&set.metadata)]);
         if let Some(owner) = claim::controller_of(&set.metadata) {

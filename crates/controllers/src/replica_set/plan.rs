@@ -9,6 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
+use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
 
 use crate::claim::{self, Claims};
@@ -22,14 +23,18 @@ const REPLICA_FAILURE: &str = "ReplicaFailure";
 
 /// Sorts the pods of the set's namespace. Pods that have ended or are ending are in no part: they are neither counted, nor
 /// adopted, nor released.
-pub(crate) fn claims(set: &ReplicaSet, selector: &LabelSelector, pods: &[Arc<Pod>]) -> Claims<Pod> {
+pub(crate) fn claims(
+    set: &ReplicaSet,
+    selector: &LabelSelector,
+    pods: &[Arc<PartialPod>],
+) -> Claims<PartialPod> {
     claim::sort(&set.metadata, selector, pods.iter().filter(|pod| status::is_active(pod)))
 }
 
 /// How many of the set's pods are being deleted and have not ended yet.
-pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<Pod>]) -> usize {
+pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<PartialPod>]) -> usize {
     let uid = set.metadata.uid.as_deref().unwrap_or_default();
-    let ending = |pod: &&Arc<Pod>| status::is_deleting(pod) && !status::is_terminal(pod);
+    let ending = |pod: &&Arc<PartialPod>| status::is_deleting(pod) && !status::is_terminal(pod);
     pods.iter().filter(ending).filter(|pod| claim::is_controlled_by(&pod.metadata, uid)).count()
 }
 
@@ -41,15 +46,15 @@ pub(crate) enum Scale {
     /// Make this many pods.
     Create(usize),
     /// Delete these, in this order.
-    Delete(Vec<Arc<Pod>>),
+    Delete(Vec<Arc<PartialPod>>),
 }
 
 /// Compares the set's size with its pods. `related` gives the pods of all sets of the same owner: of pods that are
 /// otherwise equal, those go first that share their node with most of them.
 pub(crate) fn scale(
     set: &ReplicaSet,
-    owned: Vec<Arc<Pod>>,
-    related: impl FnOnce() -> Vec<Arc<Pod>>,
+    owned: Vec<Arc<PartialPod>>,
+    related: impl FnOnce() -> Vec<Arc<PartialPod>>,
     now: Timestamp,
 ) -> Scale {
     if set.metadata.deletion_timestamp.is_some() {
@@ -80,10 +85,10 @@ pub(crate) fn replicas(set: &ReplicaSet) -> i32 {
 
 /// Sorts pods by how little is lost with them. `crowds` says how many related pods each node has.
 pub(crate) fn deletion_order(
-    mut pods: Vec<Arc<Pod>>,
+    mut pods: Vec<Arc<PartialPod>>,
     crowds: &BTreeMap<&str, usize>,
     now: Timestamp,
-) -> Vec<Arc<Pod>> {
+) -> Vec<Arc<PartialPod>> {
     pods.sort_by_cached_key(|pod| DeletionRank::of(pod, crowds, now));
     pods
 }
@@ -107,7 +112,7 @@ struct DeletionRank {
 type Magnitude = Option<u32>;
 
 impl DeletionRank {
-    fn of(pod: &Pod, crowds: &BTreeMap<&str, usize>, now: Timestamp) -> Self {
+    fn of(pod: &PartialPod, crowds: &BTreeMap<&str, usize>, now: Timestamp) -> Self {
         let node = status::node_name(pod);
         let cost = pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(DELETION_COST));
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -135,9 +140,9 @@ fn magnitude(since: Option<Timestamp>, now: Timestamp) -> Magnitude {
 }
 
 /// The most restarts of one container, and of one init container.
-fn restarts(pod: &Pod) -> (i32, i32) {
+fn restarts(pod: &PartialPod) -> (i32, i32) {
     let Some(status) = &pod.status else { return (0, 0) };
-    let most = |statuses: &Option<Vec<k8s_openapi::api::core::v1::ContainerStatus>>| {
+    let most = |statuses: &Option<Vec<PartialContainerStatus>>| {
         statuses.iter().flatten().map(|container| container.restart_count).max().unwrap_or(0)
     };
     (most(&status.container_statuses), most(&status.init_container_statuses))
@@ -169,18 +174,18 @@ fn template(set: &ReplicaSet) -> PodTemplateSpec {
 /// The set's status, from its active pods as they were before this pass.
 pub(crate) fn status_of(
     set: &ReplicaSet,
-    owned: &[Arc<Pod>],
+    owned: &[Arc<PartialPod>],
     terminating: usize,
     failure: Option<&Failure>,
     now: Timestamp,
 ) -> ReplicaSetStatus {
     let wait = min_ready_seconds(set);
     let labels = template(set).metadata.unwrap_or_default().labels.unwrap_or_default();
-    let labeled = |pod: &Arc<Pod>| {
+    let labeled = |pod: &Arc<PartialPod>| {
         let own = pod.metadata.labels.as_ref();
         labels.iter().all(|(key, value)| own.and_then(|own| own.get(key)) == Some(value))
     };
-    let count = |test: &dyn Fn(&Arc<Pod>) -> bool| {
+    let count = |test: &dyn Fn(&Arc<PartialPod>) -> bool| {
         number(owned.iter().filter(|pod| test(pod)).count()).filter(|n| *n > 0)
     };
     ReplicaSetStatus {
@@ -245,7 +250,7 @@ pub(crate) fn differs(old: Option<&ReplicaSetStatus>, new: &ReplicaSetStatus) ->
 /// How long until the next pod that is ready becomes available; `None` when none is on its way.
 pub(crate) fn until_available(
     set: &ReplicaSet,
-    owned: &[Arc<Pod>],
+    owned: &[Arc<PartialPod>],
     now: Timestamp,
 ) -> Option<SignedDuration> {
     let wait = min_ready_seconds(set);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
-use k8s_openapi::api::core::v1::Pod;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan::{self, Scale};
@@ -30,7 +30,7 @@ fn set(spec: Value) -> ReplicaSet {
 }
 
 /// A running pod of the set, ready for an hour, with some fields changed.
-fn pod(name: &str, changes: Value) -> Arc<Pod> {
+fn pod(name: &str, changes: Value) -> Arc<PartialPod> {
     let mut pod = json!({
         "metadata": {
             "name": name, "namespace": "n", "uid": name, "creationTimestamp": ago(7200),
@@ -180,8 +180,9 @@ fn whose_pods() {
         pod("ending", json!({"metadata": {"deletionTimestamp": ago(1)}})),
     ];
     let claims = plan::claims(&set, &selector, &pods);
-    let names =
-        |pods: &[Arc<Pod>]| pods.iter().filter_map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>();
+    let names = |pods: &[Arc<PartialPod>]| {
+        pods.iter().filter_map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>()
+    };
     assert_eq!(names(&claims.owned), ["owned"]);
     assert_eq!(names(&claims.adopt), ["orphan"]);
     assert_eq!(names(&claims.release), ["strayed"]);

@@ -13,9 +13,10 @@ use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Index, Informer};
 use component::queue::Queue;
 use component::{Api, Context, ObjectKey};
-use k8s_openapi::api::core::v1::{Pod, PodResourceClaim, PodResourceClaimStatus};
+use k8s_openapi::api::core::v1::{PodResourceClaim, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use pod_rules::partial::PartialPod;
 use pod_rules::resource_claims::{self, ClaimReference, FINALIZER};
 use pod_rules::status;
 use serde_json::json;
@@ -32,7 +33,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 struct Controller {
     client: kube::Client,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     claims: Informer<ResourceClaim>,
     claims_by_owner: ByOwner<ResourceClaim>,
     templates: Informer<ResourceClaimTemplate>,
@@ -55,11 +56,12 @@ enum Error {
 pub fn start(context: &Context, informers: &Informers) {
     let (pod_queue, claim_queue) = (Queue::new(), Queue::new());
     let (pods, claims) = (pod_queue.clone(), claim_queue.clone());
-    informers.pods.on_change(move |change: Change<'_, Pod>| {
+    informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if change.new.is_some_and(|pod| !resource_claims::entries(pod).is_empty()) {
             pods.add(ObjectKey::of(&**change.latest()));
         }
-        let is_gone = |old: &&Arc<Pod>| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid);
+        let is_gone =
+            |old: &&Arc<PartialPod>| change.new.is_none_or(|new| new.metadata.uid != old.metadata.uid);
         for pod in change.old.filter(is_gone).into_iter().chain(change.new.filter(|pod| plan::is_done(pod))) {
             resource_claims::names(pod).for_each(|name| claims.add(key_beside(pod, name)));
         }
@@ -102,7 +104,7 @@ pub fn start(context: &Context, informers: &Informers) {
 /// Queues the pods that refer to an object which changed.
 fn wake_users<K: component::api::Object>(
     queue: &Queue<ObjectKey>,
-    users: &Index<Pod>,
+    users: &Index<PartialPod>,
     objects: &Informer<K>,
 ) {
     let (queue, users) = (queue.clone(), users.clone());
@@ -114,7 +116,7 @@ fn wake_users<K: component::api::Object>(
 }
 
 /// The key of an object in the pod's namespace.
-fn key_beside(pod: &Pod, name: &str) -> ObjectKey {
+fn key_beside(pod: &PartialPod, name: &str) -> ObjectKey {
     ObjectKey::new(pod.metadata.namespace.as_deref().unwrap_or_default(), name)
 }
 
@@ -162,7 +164,7 @@ impl Controller {
                 "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
                 "status": {"resourceClaimStatuses": statuses},
             }));
-            let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+            let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
             return Ok(finalizers::written(
                 api.patch_status(&key.name, &PatchParams::default(), &patch).await,
             )?);
@@ -174,7 +176,11 @@ impl Controller {
     }
 
     /// Makes sure that an entry with a template has a claim. Returns the claim's name unless the pod's status is known to be right.
-    async fn ensure_claim(&self, pod: &Pod, entry: &PodResourceClaim) -> Result<Option<String>, Error> {
+    async fn ensure_claim(
+        &self,
+        pod: &PartialPod,
+        entry: &PodResourceClaim,
+    ) -> Result<Option<String>, Error> {
         let Some(template) = &entry.resource_claim_template_name else { return Ok(None) };
         let api = self.api(pod.metadata.namespace.as_deref().unwrap_or_default());
         let reference = ClaimReference::of(pod, entry);
@@ -218,7 +224,7 @@ impl Controller {
     }
 
     /// Reserves allocated claims for a pod that was bound without the scheduler.
-    async fn reserve(&self, pod: &Pod) -> kube::Result<()> {
+    async fn reserve(&self, pod: &PartialPod) -> kube::Result<()> {
         for reference in resource_claims::references(pod) {
             let Some(key) = reference.name().map(|name| key_beside(pod, name)) else { continue };
             let Some(claim) = self.claims.get(&key) else { continue };
@@ -240,7 +246,7 @@ impl Controller {
         let Some(cached) = self.claims.get(key) else { return Ok(Next::Done) };
         let (mut remaining, mut next) = (Vec::new(), Next::Done);
         for consumer in resource_claims::consumers(&cached) {
-            let is_it = |pod: &Pod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
+            let is_it = |pod: &PartialPod| pod.metadata.uid.as_ref() == Some(&consumer.uid);
             let pod = self.pods.get(&ObjectKey::new(key.namespace.as_str(), consumer.name.as_str()));
             let is_needed = match pod.filter(|pod| is_it(pod)) {
                 _ if !plan::is_pod(consumer) => true,
@@ -248,7 +254,7 @@ impl Controller {
                 // The cache may be behind the scheduler's.
                 None => {
                     next = Next::After(RECHECK_INTERVAL);
-                    let pods: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+                    let pods: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
                     pods.get_opt(&consumer.name).await?.is_some_and(|pod| is_it(&pod) && !plan::is_done(&pod))
                 }
             };

@@ -1,10 +1,10 @@
 //! What the resource claim controller writes, as pure functions of pods, claims and templates.
 
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     ResourceClaim, ResourceClaimConsumerReference, ResourceClaimStatus, ResourceClaimTemplate,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::partial::PartialPod;
 use pod_rules::{resource_claims, status};
 
 use crate::claim;
@@ -17,7 +17,7 @@ const MAX_PREFIX: usize = 57;
 const SUFFIX_CHARACTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// Whether the pod will never use its devices again.
-pub(super) fn is_done(pod: &Pod) -> bool {
+pub(super) fn is_done(pod: &PartialPod) -> bool {
     status::is_terminal(pod) || (status::is_deleting(pod) && status::node_name(pod).is_empty())
 }
 
@@ -27,7 +27,7 @@ pub(super) fn is_pod(consumer: &ResourceClaimConsumerReference) -> bool {
 }
 
 /// Whether the claim was generated for this entry of this pod.
-pub(super) fn is_generated_for(claim: &ResourceClaim, pod: &Pod, entry: &str) -> bool {
+pub(super) fn is_generated_for(claim: &ResourceClaim, pod: &PartialPod, entry: &str) -> bool {
     let annotation = claim.metadata.annotations.as_ref().and_then(|all| all.get(POD_CLAIM_NAME));
     annotation.is_some_and(|name| name == entry)
         && claim::controller_of(&claim.metadata)
@@ -37,7 +37,7 @@ pub(super) fn is_generated_for(claim: &ResourceClaim, pod: &Pod, entry: &str) ->
 /// The claim for an entry of a pod. Its name depends only on the pod, the entry and the number of name collisions so far, so
 /// repeating a create whose response was lost cannot produce a second claim.
 pub(super) fn generate(
-    pod: &Pod,
+    pod: &PartialPod,
     entry: &str,
     template: &ResourceClaimTemplate,
     collisions: u8,
@@ -118,7 +118,7 @@ mod tests {
         for (name, entry) in
             [("web", "gpu"), (&*long, &*long), (&*dotted, "c"), ("p", &*long), (&dotted[2..], "cc")]
         {
-            let pod: Pod = from_value(json!({"metadata": {"name": name, "uid": "u"}})).unwrap();
+            let pod: PartialPod = from_value(json!({"metadata": {"name": name, "uid": "u"}})).unwrap();
             let named = |collisions| {
                 generate(&pod, entry, &ResourceClaimTemplate::default(), collisions).metadata.name
             };

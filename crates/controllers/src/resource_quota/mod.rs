@@ -21,10 +21,11 @@ use component::queue::Queue;
 use component::{Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, ResourceQuota, Service};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, ResourceQuota, Service};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use kube::api::{ListParams, PostParams};
 use pod_rules::amounts::Amounts;
+use pod_rules::partial::PartialPod;
 use pod_rules::quota::{self, Kind, Quota};
 use serde::Serialize;
 use serde_json::Value;
@@ -49,7 +50,7 @@ const RESYNC: Duration = Duration::from_secs(300);
 #[derive(Clone)]
 struct Controller {
     context: Context,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     services: Informer<Service>,
     claims: Informer<PersistentVolumeClaim>,
     resource_claims: Informer<ResourceClaim>,
@@ -194,7 +195,7 @@ impl Controller {
         let wants = |kind: &Kind| quota.wanted.keys().any(|name| kind.counts(name));
         let (mut sum, mut recheck) = (Amounts::new(), None);
         if wants(&Kind::Pod) {
-            let pods = self.objects(&self.pods, namespace, revision).await?;
+            let pods = self.objects(&self.pods, namespace, revision, |pod| wire(&pod.serializable())).await?;
             let ends = pods.iter().filter_map(quota::given_up_at);
             let left = ends.filter_map(|at| Duration::try_from(at.duration_since(now)).ok());
             // From the first whole second after it.
@@ -202,16 +203,16 @@ impl Controller {
             sum.extend(quota.count(&Kind::Pod, pods.iter(), now));
         }
         if wants(&Kind::Service) {
-            let services = self.objects(&self.services, namespace, revision).await?;
+            let services = self.objects(&self.services, namespace, revision, wire).await?;
             sum.extend(quota.count(&Kind::Service, services.iter(), now));
         }
         if wants(&Kind::Claim) {
-            let claims = self.objects(&self.claims, namespace, revision).await?;
+            let claims = self.objects(&self.claims, namespace, revision, wire).await?;
             sum.extend(quota.count(&Kind::Claim, claims.iter(), now));
         }
         // An API server may not serve ResourceClaims; the quota's other resources are counted all the same.
         if wants(&Kind::ResourceClaim) && self.resources.get("resourceclaims.resource.k8s.io").is_some() {
-            let claims = self.objects(&self.resource_claims, namespace, revision).await?;
+            let claims = self.objects(&self.resource_claims, namespace, revision, wire).await?;
             sum.extend(quota.count(&Kind::ResourceClaim, claims.iter(), now));
         }
         for name in quota.wanted.keys() {
@@ -236,15 +237,16 @@ impl Controller {
         cache: &Informer<K>,
         namespace: &str,
         revision: u64,
+        to_json: fn(&K) -> kube::Result<Value>,
     ) -> kube::Result<Vec<Value>>
     where
-        K: Object + Serialize + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+        K: Object + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     {
         if tokio::time::timeout(PATIENCE, cache.reached(revision)).await.is_ok() {
-            return cache.in_namespace(namespace).iter().map(|object| wire(&**object)).collect();
+            return cache.in_namespace(namespace).iter().map(|object| to_json(object)).collect();
         }
         let api: Api<K> = Api::namespaced(self.context.client.clone(), namespace);
-        api.list(&ListParams::default()).await?.items.iter().map(wire).collect()
+        api.list(&ListParams::default()).await?.items.iter().map(to_json).collect()
     }
 
     /// How many objects of a kind there are in a namespace, none of those missing that were there at a revision.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Pod, ResourceQuota, ResourceQuotaStatus};
+use k8s_openapi::api::core::v1::{ResourceQuota, ResourceQuotaStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use pod_rules::amounts::Amounts;
+use pod_rules::partial::PartialPod;
 use pod_rules::quota::Quota;
 use pod_rules::status::{is_deleting, is_terminal};
 
@@ -22,7 +23,7 @@ fn amounts(map: &Option<BTreeMap<String, Quantity>>) -> Option<&BTreeMap<String,
 }
 
 /// Whether a pod may cost less, or soon will, after it has changed so. What it costs more has been charged.
-pub fn may_give_back(old: Option<&Pod>, new: Option<&Pod>) -> bool {
+pub fn may_give_back(old: Option<&PartialPod>, new: Option<&PartialPod>) -> bool {
     match (old, new) {
         (_, None) => true,
         (None, Some(_)) => false,

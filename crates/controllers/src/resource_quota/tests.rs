@@ -1,7 +1,8 @@
 //! What the status of a quota becomes, and what makes the controller look.
 
-use k8s_openapi::api::core::v1::{Pod, ResourceQuota};
+use k8s_openapi::api::core::v1::ResourceQuota;
 use pod_rules::amounts;
+use pod_rules::partial::PartialPod;
 use pod_rules::quota::Quota;
 use serde_json::{Value, json};
 
@@ -68,7 +69,7 @@ fn what_was_never_counted() {
 
 #[test]
 fn pods_that_give_back() {
-    let pod = |phase: &str, deleted: bool, generation: i64| -> Pod {
+    let pod = |phase: &str, deleted: bool, generation: i64| -> PartialPod {
         let mut metadata = json!({"generation": generation});
         if deleted {
             metadata["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();

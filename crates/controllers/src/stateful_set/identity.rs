@@ -5,6 +5,7 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use pod_rules::partial::PartialPod;
 
 use crate::claim;
 use crate::revisions::REVISION_LABEL;
@@ -28,7 +29,7 @@ pub(crate) fn first(set: &StatefulSet) -> i32 {
 }
 
 /// The revision that a pod was made from.
-pub(crate) fn revision(pod: &Pod) -> &str {
+pub(crate) fn revision(pod: &PartialPod) -> &str {
     let labels = pod.metadata.labels.as_ref();
     labels.and_then(|labels| labels.get(REVISION_LABEL)).map_or("", String::as_str)
 }

@@ -28,6 +28,7 @@ use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, PostParams};
+use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
 use crate::Informers;
@@ -61,9 +62,9 @@ struct Controller {
     client: kube::Client,
     clock: Clock,
     sets: Informer<StatefulSet>,
-    pods: Informer<Pod>,
+    pods: Informer<PartialPod>,
     claims: Informer<PersistentVolumeClaim>,
-    pods_by_owner: ByOwner<Pod>,
+    pods_by_owner: ByOwner<PartialPod>,
     archive: Archive,
     /// Writes of pods, by set.
     pod_writes: Expectations,
@@ -137,11 +138,11 @@ impl Controller {
         if !self.is_fresh(key, seen, &pods) {
             return Ok(NOT_SEEN);
         }
-        let member = |pod: &&Arc<Pod>| {
+        let member = |pod: &&Arc<PartialPod>| {
             identity::ordinal(&set, pod.metadata.name.as_deref().unwrap_or_default()).is_some()
         };
         let claims = claim::sort(&set.metadata, &selector, pods.iter().filter(member));
-        let wrote = |pod: &Pod| self.pod_writes.wrote(key, pod);
+        let wrote = |pod: &PartialPod| self.pod_writes.wrote(key, pod);
         let owned = claim::settle(&self.sets_api(key), &*set, &api, claims, wrote).await?;
         let Some((history, names)) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let plan = plan::plan(&set, &names, &owned, self.clock.now());
@@ -167,7 +168,7 @@ impl Controller {
     }
 
     /// Whether the caches show all that was written for this set.
-    fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<Pod>]) -> bool {
+    fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {
         let alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
         };
@@ -256,10 +257,10 @@ impl Controller {
         }
     }
 
-    async fn delete(&self, key: &ObjectKey, set: &StatefulSet, pod: &Pod) -> Result<(), Error> {
+    async fn delete(&self, key: &ObjectKey, set: &StatefulSet, pod: &PartialPod) -> Result<(), Error> {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let what = format!("delete Pod {name} in StatefulSet {}", identity::name(set));
-        let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+        let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         match self.pod_writes.delete(key, &api, pod, DeleteParams::default()).await {
             Ok(()) => {
                 self.tell(set, "SuccessfulDelete", format!("{what} successful"));

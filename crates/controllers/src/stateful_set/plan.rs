@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use super::identity;
@@ -27,11 +27,11 @@ pub(crate) enum Action {
     /// Make the pod with this number from the revision of this name, its claims first.
     Create(i32, String),
     /// Delete a pod.
-    Delete(Arc<Pod>),
+    Delete(Arc<PartialPod>),
     /// See to it that the claims of this pod, which stays, are there and belong to whom they should.
-    Keep(i32, Arc<Pod>),
+    Keep(i32, Arc<PartialPod>),
     /// Apply the retention policy to the PVCs of a pod that is to be scaled away.
-    Condemn(i32, Arc<Pod>),
+    Condemn(i32, Arc<PartialPod>),
 }
 
 /// What one pass does.
@@ -48,16 +48,21 @@ struct World<'a> {
     revisions: &'a Revisions,
     now: Timestamp,
     /// The pods that are to be, by number.
-    slots: BTreeMap<i32, Option<Arc<Pod>>>,
+    slots: BTreeMap<i32, Option<Arc<PartialPod>>>,
     /// Those that are not, by number.
-    condemned: BTreeMap<i32, Arc<Pod>>,
+    condemned: BTreeMap<i32, Arc<PartialPod>>,
 }
 
 /// Compares the set with its pods.
-pub(crate) fn plan(set: &StatefulSet, revisions: &Revisions, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
+pub(crate) fn plan(
+    set: &StatefulSet,
+    revisions: &Revisions,
+    pods: &[Arc<PartialPod>],
+    now: Timestamp,
+) -> Plan {
     let first = identity::first(set);
     let wanted = set.spec.replicas.unwrap_or(1).max(0);
-    let mut slots: BTreeMap<i32, Option<Arc<Pod>>> =
+    let mut slots: BTreeMap<i32, Option<Arc<PartialPod>>> =
         (first..first.saturating_add(wanted)).map(|ordinal| (ordinal, None)).collect();
     let mut condemned = BTreeMap::new();
     for pod in pods {
@@ -129,7 +134,7 @@ impl World<'_> {
         if strategy.and_then(|strategy| strategy.type_.as_deref()) == Some("OnDelete") {
             return;
         }
-        let down = |pod: &Option<Arc<Pod>>| pod.as_ref().is_none_or(|pod| !self.is_healthy(pod));
+        let down = |pod: &Option<Arc<PartialPod>>| pod.as_ref().is_none_or(|pod| !self.is_healthy(pod));
         let missing = self.slots.values().filter(|slot| down(slot)).count();
         let mut budget = self.max_unavailable().saturating_sub(missing);
         let from = identity::first(self.set).saturating_add(self.partition().unwrap_or(0));
@@ -183,18 +188,18 @@ impl World<'_> {
     }
 
     /// Runs, is ready, has been for long enough, and stays.
-    fn is_healthy(&self, pod: &Pod) -> bool {
+    fn is_healthy(&self, pod: &PartialPod) -> bool {
         is_running(pod) && self.is_available(pod) && !status::is_deleting(pod)
     }
 
-    fn is_available(&self, pod: &Pod) -> bool {
+    fn is_available(&self, pod: &PartialPod) -> bool {
         status::is_available(pod, self.set.spec.min_ready_seconds.unwrap_or(0), self.now)
     }
 
     fn status(&self) -> StatefulSetStatus {
         let Revisions { current, update, collisions } = self.revisions;
         let pods = || self.slots.values().flatten().chain(self.condemned.values());
-        let count = |test: &dyn Fn(&Pod) -> bool| {
+        let count = |test: &dyn Fn(&PartialPod) -> bool| {
             i32::try_from(pods().filter(|pod| test(pod)).count()).unwrap_or(i32::MAX)
         };
         let of =
@@ -229,7 +234,7 @@ impl World<'_> {
     }
 }
 
-fn is_running(pod: &Pod) -> bool {
+fn is_running(pod: &PartialPod) -> bool {
     status::phase(pod) == "Running" && status::is_ready(pod)
 }
 

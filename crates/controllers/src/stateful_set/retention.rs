@@ -1,8 +1,9 @@
 //! The owner references that a StatefulSet's `persistentVolumeClaimRetentionPolicy` puts on its PVCs. Pure.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use pod_rules::partial::PartialPod;
 
 use super::identity;
 use crate::claim;
@@ -13,7 +14,7 @@ pub(crate) struct Replica<'a> {
     pub set: &'a StatefulSet,
     pub ordinal: i32,
     /// `None` before the pod is created.
-    pub pod: Option<&'a Pod>,
+    pub pod: Option<&'a PartialPod>,
     /// Whether the ordinal is outside the set's range, so that the pod is being scaled away.
     pub condemned: bool,
 }

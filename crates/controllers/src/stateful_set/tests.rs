@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::identity;
@@ -31,7 +32,7 @@ fn set(spec: &Value) -> StatefulSet {
 }
 
 /// `0` is a healthy pod of the new revision; `0o` of the old one, `0u` unready, `0d` being deleted, `0f` failed.
-fn pods(text: &str) -> Vec<Arc<Pod>> {
+fn pods(text: &str) -> Vec<Arc<PartialPod>> {
     let pod = |word: &str| {
         let digits = word.trim_end_matches(char::is_alphabetic);
         let marks = &word[digits.len()..];
@@ -58,7 +59,7 @@ fn planned(set: &StatefulSet, text: &str) -> Plan {
 
 /// `+0new` makes, `-db-0` deletes; that pods are kept is not told.
 fn told(plan: &Plan) -> String {
-    let name = |pod: &Pod| pod.metadata.name.clone().expect("named");
+    let name = |pod: &PartialPod| pod.metadata.name.clone().expect("named");
     let words = plan.actions.iter().filter_map(|action| match action {
         Action::Create(ordinal, revision) => Some(format!("+{ordinal}{revision}")),
         Action::Delete(pod) => Some(format!("-{}", name(pod))),
@@ -171,7 +172,8 @@ fn claims_go_with_whom_they_should() {
         let policy = json!({"whenDeleted": deleted, "whenScaled": scaled});
         let set = set(&json!({"persistentVolumeClaimRetentionPolicy": policy}));
         let claim = identity::claims(&set, 2).remove(0).object;
-        let mut pod = identity::pod(&set, &set.spec.template, "new", 2);
+        let mut pod =
+            PartialPod::try_from(&identity::pod(&set, &set.spec.template, "new", 2)).expect("a pod");
         pod.metadata.uid = Some("pod".to_owned());
         let replica = Replica { set: &set, ordinal: 2, pod: Some(&pod), condemned: leaving };
         let owners = replica.owners(&claim);

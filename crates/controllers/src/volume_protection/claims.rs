@@ -7,8 +7,9 @@ use component::controller::Next;
 use component::informer::{Index, Informer, UNREADABLE_RECHECK};
 use component::queue::Queue;
 use component::{Context, ObjectKey};
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::{ListParams, PostParams};
+use pod_rules::partial::PartialPod;
 
 use super::{WORKERS, plan};
 use crate::Informers;
@@ -22,8 +23,8 @@ const PATIENCE: Duration = Duration::from_millis(50);
 struct Controller {
     client: kube::Client,
     claims: Informer<PersistentVolumeClaim>,
-    pods: Informer<Pod>,
-    by_claim: Index<Pod>,
+    pods: Informer<PartialPod>,
+    by_claim: Index<PartialPod>,
 }
 
 /// Starts the controller.
@@ -57,7 +58,7 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// Pods by the claims that they name.
-pub(crate) fn index(pods: &Informer<Pod>) -> Index<Pod> {
+pub(crate) fn index(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| plan::named(pod).iter().map(ToString::to_string).collect())
 }
 
@@ -89,7 +90,7 @@ impl Controller {
         if tokio::time::timeout(PATIENCE, reached).await.is_ok() {
             return Ok(cached());
         }
-        let api: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+        let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         Ok(api.list(&ListParams::default()).await?.items.iter().any(|pod| plan::uses(pod, claim)))
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use component::ObjectKey;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 use pod_rules::volumes;
 
@@ -16,7 +17,7 @@ pub const VOLUME: &str = "kubernetes.io/pv-protection";
 
 /// The claims that a pod names, if it has a node: a kubelet starts no pod on a claim that is being deleted, so one without a
 /// node holds nothing. One that has ended still does, until it is deleted.
-pub fn named(pod: &Pod) -> BTreeSet<ObjectKey> {
+pub fn named(pod: &PartialPod) -> BTreeSet<ObjectKey> {
     if node_name(pod).is_empty() {
         return BTreeSet::new();
     }
@@ -25,7 +26,7 @@ pub fn named(pod: &Pod) -> BTreeSet<ObjectKey> {
 }
 
 /// Whether a pod uses a claim. A claim under the name of an ephemeral volume's may be somebody else's.
-pub fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+pub fn uses(pod: &PartialPod, claim: &PersistentVolumeClaim) -> bool {
     let (meta, name) = (&pod.metadata, claim.metadata.name.as_ref());
     let has_node = meta.namespace == claim.metadata.namespace && !node_name(pod).is_empty();
     let is_it = |used: volumes::Use| {

@@ -1,6 +1,7 @@
 //! When a finalizer comes and goes, and who uses a claim.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan::{self, CLAIM, VOLUME};
@@ -49,7 +50,7 @@ fn a_pod_with_a_node_uses_the_claims_that_it_names() {
         (&ephemeral, "n", "Running", "a", None, false),
     ];
     for (volumes, node, phase, namespace, owners, want) in table {
-        let pod: Pod = parsed(json!({
+        let pod: PartialPod = parsed(json!({
             "metadata": {"name": "p", "namespace": "a", "uid": "1"}, "status": {"phase": phase},
             "spec": {"nodeName": node, "containers": [], "volumes": volumes},
         }));

@@ -7,12 +7,12 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use component::informer::{Informer, Selection};
 use component::{Api, Context, ObjectKey, discovery};
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{
     DeviceClass, DeviceTaintRule, ResourceClaim, ResourceClaimStatus, ResourceSlice,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::PostParams;
+use pod_rules::partial::PartialPod;
 use pod_rules::resource_claims::{self, FINALIZER};
 use pod_rules::status;
 use tokio::sync::Mutex;
@@ -162,7 +162,7 @@ pub(crate) struct Reserved {
 
 impl ClaimWriter {
     /// Allocates claims and reserves them for a pod, stopping at the first failure.
-    pub async fn reserve(&self, pod: &Pod, reservations: &[Reservation]) -> Reserved {
+    pub async fn reserve(&self, pod: &PartialPod, reservations: &[Reservation]) -> Reserved {
         let mut reserved = Reserved { writes: Vec::new(), pending: Vec::new(), result: Ok(()) };
         for reservation in reservations {
             let (key, mut outcome) = (ObjectKey::of(&*reservation.claim), WriteOutcome::NotWritten);
@@ -186,7 +186,7 @@ impl ClaimWriter {
     async fn reserve_one(
         &self,
         key: &ObjectKey,
-        pod: &Pod,
+        pod: &PartialPod,
         reservation: &Reservation,
         outcome: &mut WriteOutcome,
     ) -> Result<ResourceClaim, Error> {
@@ -221,7 +221,7 @@ impl ClaimWriter {
     /// Waits until the binding conditions of the claims are met. The pod gives up a claim whose conditions fail or time out.
     pub async fn await_binding_conditions(
         &self,
-        pod: &Pod,
+        pod: &PartialPod,
         mut pending: Vec<ResourceClaim>,
     ) -> Result<(), Error> {
         while !pending.is_empty() {
@@ -247,11 +247,11 @@ impl ClaimWriter {
     }
 
     /// Removes an unschedulable pod's reservation, and deallocates the claim if no other consumer is left.
-    pub async fn release(&self, pod: &Pod, claim: &ResourceClaim) -> Result<(), Error> {
+    pub async fn release(&self, pod: &PartialPod, claim: &ResourceClaim) -> Result<(), Error> {
         let key = ObjectKey::of(claim);
         let write = async {
             // A binding whose response was lost may have succeeded.
-            let pods: Api<Pod> = Api::namespaced(self.client.clone(), &key.namespace);
+            let pods: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
             if !status::node_name(&pods.get(&ObjectKey::of(pod).name).await?).is_empty() {
                 return Ok(());
             }
@@ -276,7 +276,7 @@ impl ClaimWriter {
 async fn write_reservation(
     api: &Api<ResourceClaim>,
     mut claim: ResourceClaim,
-    pod: &Pod,
+    pod: &PartialPod,
     reservation: &Reservation,
     outcome: &mut WriteOutcome,
 ) -> kube::Result<ResourceClaim> {

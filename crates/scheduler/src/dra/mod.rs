@@ -19,11 +19,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use component::ObjectKey;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice,
 };
 use pod_rules::affinity;
+use pod_rules::partial::PartialPod;
 use pod_rules::resource_claims::{self, ClaimReference, MAX_CONSUMERS};
 use tokio::time::Instant;
 
@@ -88,17 +89,17 @@ impl Changes {
     }
 
     /// Whether a pod should be tried again.
-    pub fn affect(&self, pod: &Pod) -> bool {
+    pub fn affect(&self, pod: &PartialPod) -> bool {
         resource_claims::names(pod).any(|name| self.devices || self.claims.contains(&claim_key(pod, name)))
     }
 }
 
-fn claim_key(pod: &Pod, name: &str) -> ObjectKey {
+fn claim_key(pod: &PartialPod, name: &str) -> ObjectKey {
     ObjectKey::new(pod.metadata.namespace.as_deref().unwrap_or_default(), name)
 }
 
 /// Whether the pod waits for the resource claim controller to generate a ResourceClaim.
-pub fn awaits_generated_claim(pod: &Pod) -> bool {
+pub fn awaits_generated_claim(pod: &PartialPod) -> bool {
     resource_claims::references(pod).any(|reference| reference == ClaimReference::Pending)
 }
 
@@ -114,7 +115,7 @@ struct PodClaims {
 }
 
 /// A pod and its claims, or why no node can run it.
-type Evaluated = (Arc<Pod>, Result<PodClaims, String>);
+type Evaluated = (Arc<PartialPod>, Result<PodClaims, String>);
 
 /// ResourceClaims, DeviceClasses, ResourceSlices and DeviceTaintRules.
 #[derive(Debug, Default)]
@@ -190,17 +191,17 @@ impl DynamicResources {
     }
 
     /// Why no node can run the pod, if its claims alone say so.
-    pub fn refusal(&self, pod: &Arc<Pod>) -> Option<String> {
+    pub fn refusal(&self, pod: &Arc<PartialPod>) -> Option<String> {
         self.with_claims(pod, |_| ()).err()
     }
 
     /// Why this node cannot provide the pod's devices. Only meaningful without a [`DynamicResources::refusal`].
-    pub fn shortfall(&self, pod: &Arc<Pod>, node: &Arc<Node>) -> Option<Shortfall> {
+    pub fn shortfall(&self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> Option<Shortfall> {
         self.with_claims(pod, |claims| self.on_node(claims, node).err()).ok()?
     }
 
     /// The higher, the earlier the `firstAvailable` subrequests that the node can satisfy.
-    pub fn preference(&self, pod: &Arc<Pod>, node: &Arc<Node>) -> usize {
+    pub fn preference(&self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> usize {
         let selections = self.with_claims(pod, |claims| self.on_node(claims, node).unwrap_or_default());
         let mut selections = selections.unwrap_or_default();
         selections.dedup_by_key(|selection| selection.request);
@@ -209,7 +210,7 @@ impl DynamicResources {
 
     /// Takes the devices for a pod on a node that passed the filter. The outcome of writing each new allocation must be
     /// passed to [`DynamicResources::finish`].
-    pub fn assume(&mut self, pod: &Arc<Pod>, node: &Arc<Node>) -> Vec<Reservation> {
+    pub fn assume(&mut self, pod: &Arc<PartialPod>, node: &Arc<Node>) -> Vec<Reservation> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let reservations = self.with_claims(pod, |claims| {
             let selections = self.on_node(claims, node).expect("the filter accepted this node");
@@ -238,21 +239,25 @@ impl DynamicResources {
     }
 
     /// The ResourceClaim, if the unschedulable pod should give it up so that it can be allocated elsewhere.
-    pub fn releasable(&self, pod: &Pod, key: &ObjectKey) -> Option<Arc<ResourceClaim>> {
+    pub fn releasable(&self, pod: &PartialPod, key: &ObjectKey) -> Option<Arc<ResourceClaim>> {
         let is_releasable = |claim: &&Arc<ResourceClaim>| {
             resource_claims::consumers(claim).is_empty() || resource_claims::is_reserved_for(claim, pod)
         };
         self.claims.get(key).filter(is_releasable).cloned()
     }
 
-    fn with_claims<T>(&self, pod: &Arc<Pod>, read: impl FnOnce(&mut PodClaims) -> T) -> Result<T, String> {
+    fn with_claims<T>(
+        &self,
+        pod: &Arc<PartialPod>,
+        read: impl FnOnce(&mut PodClaims) -> T,
+    ) -> Result<T, String> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         last.take_if(|(known, _)| !Arc::ptr_eq(known, pod));
         let (_, claims) = last.get_or_insert_with(|| (pod.clone(), self.resolve(pod)));
         claims.as_mut().map(read).map_err(|reason| reason.clone())
     }
 
-    fn resolve(&self, pod: &Pod) -> Result<PodClaims, String> {
+    fn resolve(&self, pod: &PartialPod) -> Result<PodClaims, String> {
         let (mut claims, mut seen) = (PodClaims::default(), BTreeSet::new());
         for entry in resource_claims::entries(pod) {
             let reference = ClaimReference::of(pod, entry);

@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use component::ObjectKey;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, TopologySelectorTerm};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::StorageClass;
+use pod_rules::partial::PartialPod;
 use pod_rules::volumes::{self, annotation};
 
 use crate::demand::Demand;
@@ -26,7 +27,7 @@ pub struct Claim {
 }
 
 /// The claims that a pod uses.
-pub fn claims(pod: &Pod) -> Vec<Claim> {
+pub fn claims(pod: &PartialPod) -> Vec<Claim> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let claim =
         |used: volumes::Use| Claim { key: ObjectKey::new(namespace, used.claim), ephemeral: used.ephemeral };

@@ -43,7 +43,7 @@ fn put_node(api: &Api, name: &str, over: &Value) {
 }
 
 fn put_pod(api: &Api, name: &str, over: &Value) {
-    api.put("pods", name, serde_json::to_value(&*pod(name, over)).expect("JSON"));
+    api.put("pods", name, serde_json::to_value(pod(name, over).serializable()).expect("JSON"));
 }
 
 fn on<'a>(state: &'a State, pod: &str) -> &'a str {

@@ -16,7 +16,8 @@ mod volumes;
 use std::sync::Arc;
 
 use component::ObjectKey;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
+use pod_rules::partial::PartialPod;
 use scheduler::columns::Columns;
 use scheduler::demand::{Demand, Usage};
 use scheduler::profile::Profile;
@@ -50,7 +51,7 @@ fn node(name: &str, over: &Value) -> Arc<Node> {
 }
 
 /// A pod that asks for nothing, changed by `over`.
-fn pod(name: &str, over: &Value) -> Arc<Pod> {
+fn pod(name: &str, over: &Value) -> Arc<PartialPod> {
     let mut pod = json!({
         "metadata": {"name": name, "namespace": "default", "uid": format!("uid-{name}"), "resourceVersion": "1",
                      "creationTimestamp": "2026-01-01T00:00:00Z"},
@@ -66,7 +67,7 @@ fn asking(requests: Value) -> Value {
 }
 
 /// What a pod asks for by the usual rules.
-fn asked(pod: Arc<Pod>) -> Demand {
+fn asked(pod: Arc<PartialPod>) -> Demand {
     Demand::of(pod, Arc::new(Profile::new("default-scheduler")))
 }
 

@@ -16,10 +16,10 @@ const RECENT: usize = 256;
 const REST: Duration = Duration::from_secs(5);
 
 /// How objects of a kind become text and the same objects again.
-pub(crate) struct Packing<K> {
+pub struct Packing<K> {
     /// An object without a text stays decoded.
-    pub(crate) pack: fn(&K) -> Option<Arc<String>>,
-    pub(crate) unpack: fn(&str) -> K,
+    pub pack: fn(&K) -> Option<Arc<String>>,
+    pub unpack: fn(&str) -> K,
 }
 
 /// One state of one object.

@@ -158,7 +158,7 @@ impl Decode for () {
     }
 }
 
-pub(crate) type Decoder<K> = fn(&str) -> serde_json::Result<K>;
+type Decoder<K> = fn(&str) -> serde_json::Result<K>;
 
 /// Decodes an informer's object, or takes it from another informer of this process that holds the same text.
 fn shared<K: Object>(json: &str) -> serde_json::Result<Received<K>> {

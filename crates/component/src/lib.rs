@@ -8,6 +8,7 @@ mod busy;
 mod cache;
 pub mod clients;
 pub mod connect;
+mod context;
 pub mod controller;
 pub mod discovery;
 pub mod events;
@@ -30,25 +31,6 @@ mod token_file;
 pub mod tunnel;
 mod undecodable;
 
-use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-
 pub use api::Api;
+pub use context::Context;
 pub use key::ObjectKey;
-
-/// What a component is handed to live on; nothing is ambient.
-#[derive(Clone)]
-pub struct Context {
-    /// The API, as the component's own identity.
-    pub client: kube::Client,
-    /// The time, real or simulated.
-    pub clock: Clock,
-    /// Chance, seeded in simulations.
-    pub entropy: Entropy,
-    /// Owner of every task that the component starts.
-    pub tasks: TaskTracker,
-    /// Cancelled when the component shall end.
-    pub shutdown: CancellationToken,
-}

@@ -8,7 +8,6 @@ use serde::de::Error as _;
 use serde_json::{Map, Value};
 
 use crate::ObjectKey;
-use crate::api::{Decoder, Object};
 
 /// An object of a list or a watch event.
 pub(crate) type Received<K> = Result<Arc<K>, Undecodable>;
@@ -37,7 +36,7 @@ struct Identity {
 }
 
 /// Classifies the result of decoding `json`. Fails only if the text does not even name an object.
-pub(crate) fn classify<K: Object>(
+pub(crate) fn classify<K: kube::Resource>(
     json: &str,
     decoded: serde_json::Result<Arc<K>>,
 ) -> serde_json::Result<Received<K>> {
@@ -59,7 +58,10 @@ fn identity(json: &str) -> serde_json::Result<Identity> {
 }
 
 /// Decodes an object, tolerating what upstream accepts and k8s-openapi does not.
-pub(crate) fn decode_leniently<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<K> {
+pub(crate) fn decode_leniently<K>(
+    json: &str,
+    decode: fn(&str) -> serde_json::Result<K>,
+) -> serde_json::Result<K> {
     decode(json).or_else(|error| decode(&adapted(json).ok_or(error)?)).map_err(without_values)
 }
 

@@ -1,15 +1,18 @@
 //! Objects by what controllers ask for: their node, the owner that controls them, their labels. With these a pass looks at
 //! what concerns its key and not at all of a namespace.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_machinery::selector::LabelSelector;
+use component::ObjectKey;
 use component::api::Object;
 use component::informer::{Index, Informer};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::labels::Labels;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
+use pod_rules::volumes;
 
 use crate::claim;
 
@@ -18,6 +21,21 @@ pub(crate) fn by_node(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| {
         Some(node_name(pod)).filter(|node| !node.is_empty()).map(str::to_owned).into_iter().collect()
     })
+}
+
+/// Pods by the claims that they name.
+pub(crate) fn by_pvc(pods: &Informer<PartialPod>) -> Index<PartialPod> {
+    pods.index(|pod| protected_pvcs(pod).iter().map(ToString::to_string).collect())
+}
+
+/// The claims that a pod names, if it has a node: a kubelet starts no pod on a claim that is being deleted, so one without a
+/// node holds nothing. One that has ended still does, until it is deleted.
+pub(crate) fn protected_pvcs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
+    if node_name(pod).is_empty() {
+        return BTreeSet::new();
+    }
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
 }
 
 /// Objects by the uid of the owner that controls them, and those that nobody controls by their namespace and labels.

@@ -28,10 +28,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass, VolumeAttachment, V
 use pod_rules::partial::PartialPod;
 
 use crate::any_kind::AnyInformer;
-use crate::bootstrap_tokens;
 use crate::indices::{self, ByLabel, ByOwner};
-use crate::service_account_token;
-use crate::volume_protection;
 
 /// The namespace of the leases by which nodes say that they live.
 pub(crate) const NODE_LEASES: &str = "kube-node-lease";
@@ -39,6 +36,11 @@ pub(crate) const NODE_LEASES: &str = "kube-node-lease";
 pub(crate) const ROOT_CA: &str = "kube-root-ca.crt";
 /// The ConfigMap by which nodes that join learn which cluster it is.
 pub(crate) const CLUSTER_INFO: &str = "cluster-info";
+/// The type of bootstrap token Secrets.
+pub const BOOTSTRAP_TOKEN_TYPE: &str = "bootstrap.kubernetes.io/token";
+/// The namespace of bootstrap token Secrets.
+pub const BOOTSTRAP_TOKEN_NAMESPACE: &str = "kube-system";
+const SERVICE_ACCOUNT_TOKEN_TYPE: &str = "kubernetes.io/service-account-token";
 
 /// The shared caches.
 #[derive(Clone)]
@@ -100,10 +102,10 @@ impl Informers {
         let leases = Api::<Lease>::namespaced(context.client.clone(), NODE_LEASES);
         let root_ca = Selection { fields: Some(format!("metadata.name={ROOT_CA}")), labels: None };
         let info = Selection { fields: Some(format!("metadata.name={CLUSTER_INFO}")), labels: None };
-        let tokens = Selection { fields: Some(format!("type={}", bootstrap_tokens::TYPE)), labels: None };
-        let of_accounts = format!("type={}", service_account_token::TYPE);
+        let tokens = Selection { fields: Some(format!("type={BOOTSTRAP_TOKEN_TYPE}")), labels: None };
+        let of_accounts = format!("type={SERVICE_ACCOUNT_TOKEN_TYPE}");
         let account_tokens = Selection { fields: Some(of_accounts), labels: None };
-        let secrets = Api::namespaced(context.client.clone(), bootstrap_tokens::NAMESPACE);
+        let secrets = Api::namespaced(context.client.clone(), BOOTSTRAP_TOKEN_NAMESPACE);
         let pods = everywhere(context, Selection::default());
         let replica_sets = everywhere(context, Selection::default());
         let replication_controllers = everywhere(context, Selection::default());
@@ -113,7 +115,7 @@ impl Informers {
             pods_by_node: indices::by_node(&pods),
             pods_by_owner: ByOwner::of(&pods),
             pods_by_label: ByLabel::of(&pods),
-            pods_by_claim: volume_protection::claims::index(&pods),
+            pods_by_claim: indices::by_pvc(&pods),
             pods,
             replica_sets_by_owner: ByOwner::of(&replica_sets),
             replica_sets,

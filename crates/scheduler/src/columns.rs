@@ -17,29 +17,9 @@ use crate::dra::DynamicResources;
 use crate::fit::{self, Fit};
 use crate::images::Images;
 use crate::kept::Kept;
+use crate::resources::NodeResources;
 use crate::suitability::{self, Suitability};
 use crate::volumes::Volumes;
-
-/// One resource on all nodes.
-#[derive(Debug, Default)]
-pub struct Column {
-    /// What pods can have of it.
-    pub allocatable: Vec<i64>,
-    /// What pods asked for.
-    pub requested: Vec<i64>,
-}
-
-impl Column {
-    fn grow(&mut self, slots: usize) {
-        self.allocatable.resize(slots, 0);
-        self.requested.resize(slots, 0);
-    }
-
-    /// What is left on a node.
-    pub fn free(&self, slot: usize) -> i64 {
-        self.allocatable[slot].saturating_sub(self.requested[slot])
-    }
-}
 
 /// A pod on a node.
 #[derive(Debug)]
@@ -61,20 +41,8 @@ pub struct Columns {
     names: Vec<String>,
     nodes: Vec<Option<Arc<Node>>>,
     present: usize,
-    /// CPU in thousandths.
-    pub cpu: Column,
-    /// Memory in bytes.
-    pub memory: Column,
-    /// Ephemeral storage in bytes.
-    pub ephemeral: Column,
-    /// Every other resource by name.
-    pub extended: BTreeMap<String, Column>,
-    /// How many pods nodes take, and have.
-    pub pod_count: Column,
-    /// CPU and memory that pods count as in comparisons.
-    pub counted_cpu: Vec<i64>,
-    /// As [`Columns::counted_cpu`].
-    pub counted_memory: Vec<i64>,
+    /// Allocatable and requested resources.
+    pub resources: NodeResources,
     ports: Vec<Vec<HostPort>>,
     priorities: Vec<BTreeMap<i32, usize>>,
     pods: BTreeMap<Arc<ObjectKey>, Box<Placed>>,
@@ -154,11 +122,8 @@ impl Columns {
         let (slots, nodes) = (self.slots(), &self.nodes);
         let suits = |slot: usize| nodes[slot].as_ref().map(|node| Suitability::of(node, demand));
         self.suitabilities.learn(demand, suitability::Asked::by(&demand.pod), slots, suits);
-        let mut fits = std::mem::take(&mut self.fits);
-        fits.learn(demand, fit::Asked::by(demand), slots, |slot| {
-            self.node(slot).map(|_| Fit::of(self, slot, demand))
-        });
-        self.fits = fits;
+        let fits = |slot: usize| nodes[slot].as_ref().map(|_| Fit::of(&self.resources, slot, demand));
+        self.fits.learn(demand, fit::Asked::by(demand), slots, fits);
     }
 
     /// The taints of a node that is there.
@@ -183,7 +148,7 @@ impl Columns {
     /// For the slot of a node, a part of how a pod would fit there.
     pub fn fit<R>(&self, demand: &Demand, part: impl Fn(&Fit) -> R) -> impl Fn(usize) -> R {
         let known = self.fits.about(demand);
-        move |slot| known.read(slot, || Fit::of(self, slot, demand), &part)
+        move |slot| known.read(slot, || Fit::of(&self.resources, slot, demand), &part)
     }
 
     /// What was known about a node for some pod is not true any more.
@@ -223,14 +188,7 @@ impl Columns {
         self.ports.resize(slots, Vec::new());
         self.priorities.resize(slots, BTreeMap::new());
         self.pods_on.resize(slots, BTreeSet::new());
-        self.counted_cpu.resize(slots, 0);
-        self.counted_memory.resize(slots, 0);
-        for column in [&mut self.cpu, &mut self.memory, &mut self.ephemeral, &mut self.pod_count] {
-            column.grow(slots);
-        }
-        for column in self.extended.values_mut() {
-            column.grow(slots);
-        }
+        self.resources.grow(slots);
         name.clone_into(&mut self.names[slot]);
         self.index.insert(name.to_owned(), slot);
         slot
@@ -238,7 +196,7 @@ impl Columns {
 
     /// Gives a slot back that has neither a node nor pods.
     fn vacate(&mut self, slot: usize) {
-        if self.nodes[slot].is_none() && self.pod_count.requested[slot] == 0 {
+        if self.nodes[slot].is_none() && self.resources.pod_count.requested[slot] == 0 {
             self.index.remove(&self.names[slot]);
             self.names[slot].clear();
             self.vacant.push(slot);
@@ -253,17 +211,7 @@ impl Columns {
             *known = node;
             return None;
         }
-        let allocatable = resources::allocatable(&node);
-        self.cpu.allocatable[slot] = allocatable.milli_cpu;
-        self.memory.allocatable[slot] = allocatable.memory;
-        self.ephemeral.allocatable[slot] = allocatable.ephemeral_storage;
-        self.pod_count.allocatable[slot] = resources::allowed_pods(&node);
-        for column in self.extended.values_mut() {
-            column.allocatable[slot] = 0;
-        }
-        for (resource, amount) in allocatable.extended {
-            self.extended_column(&resource).allocatable[slot] = amount;
-        }
+        self.resources.set_node(slot, Some(&node));
         self.crowd.set_node(slot, Some(&node));
         self.forget(slot);
         let before = self.nodes[slot].replace(node);
@@ -282,18 +230,8 @@ impl Columns {
         }
         self.crowd.set_node(slot, None);
         self.forget(slot);
-        let fixed = [&mut self.cpu, &mut self.memory, &mut self.ephemeral, &mut self.pod_count];
-        for column in fixed.into_iter().chain(self.extended.values_mut()) {
-            column.allocatable[slot] = 0;
-        }
+        self.resources.set_node(slot, None);
         self.vacate(slot);
-    }
-
-    fn extended_column(&mut self, resource: &str) -> &mut Column {
-        let slots = self.nodes.len();
-        let column = self.extended.entry(resource.to_owned()).or_default();
-        column.grow(slots);
-        column
     }
 
     /// A pod is on a node, or shall be (`assumed`). Returns the slot that it left or takes less of than before.
@@ -346,35 +284,12 @@ impl Columns {
         Some(slot)
     }
 
-    /// Drops the column of a resource that no node has and no pod asked for: names come from users.
-    fn forget_unused(&mut self, resource: &str, slot: usize) {
-        let unused = self.extended.get(resource).is_some_and(|column| {
-            column.requested[slot] == 0
-                && column.requested.iter().chain(&column.allocatable).all(|amount| *amount == 0)
-        });
-        if unused {
-            self.extended.remove(resource);
-        }
-    }
-
     /// Adds (`sign` 1) or takes away (-1) what a pod takes.
     fn count(&mut self, slot: usize, usage: &Usage, sign: i64) {
-        let add = |total: &mut i64, amount: i64| *total = total.saturating_add(amount.saturating_mul(sign));
         self.fits.forget(slot);
         self.volumes.count(&usage.claims, sign);
         self.crowd.count(slot, &usage.identity, usage.relations.as_ref(), sign);
-        add(&mut self.pod_count.requested[slot], 1);
-        add(&mut self.cpu.requested[slot], usage.requests.milli_cpu);
-        add(&mut self.memory.requested[slot], usage.requests.memory);
-        add(&mut self.ephemeral.requested[slot], usage.requests.ephemeral_storage);
-        add(&mut self.counted_cpu[slot], usage.counted_cpu);
-        add(&mut self.counted_memory[slot], usage.counted_memory);
-        for (resource, amount) in usage.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
-            add(&mut self.extended_column(resource).requested[slot], *amount);
-            if sign < 0 {
-                self.forget_unused(resource, slot);
-            }
-        }
+        self.resources.count(slot, usage, sign);
     }
 }
 

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use crate::columns::Columns;
 use crate::demand::Demand;
 use crate::dra::Shortfall;
-use crate::filter::{Reject, sift};
+use crate::filter::sift;
 use crate::neighbours::Neighbours;
 use crate::preempt::Attempt;
+use crate::reject::Reject;
 use crate::score;
 
 /// Where a pod goes.

@@ -2,16 +2,33 @@
 
 use std::sync::Arc;
 
+use component::ObjectKey;
 use jiff::Timestamp;
 use pod_rules::partial::PartialPod;
 use pod_rules::ports::{HostPort, host_ports};
 use pod_rules::resources::{self, Resources};
-use pod_rules::{affinity, resource_claims, taints};
+use pod_rules::{affinity, resource_claims, taints, volumes};
 
 use crate::images;
 use crate::profile::{Plugin, Profile};
 use crate::relations::{Identity, Relations, Spread};
-use crate::volumes::{self, Claim};
+
+/// A claim that a pod uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// Its name.
+    pub key: ObjectKey,
+    /// Whether it is made for the pod.
+    pub ephemeral: bool,
+}
+
+/// The claims that a pod uses.
+fn claims(pod: &PartialPod) -> Vec<Claim> {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let claim =
+        |used: volumes::Use| Claim { key: ObjectKey::new(namespace, used.claim), ephemeral: used.ephemeral };
+    volumes::uses(pod).into_iter().map(claim).collect()
+}
 
 /// What a pod takes from the node that it is on.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +65,7 @@ impl Usage {
             ports: host_ports(pod),
             priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0),
             created: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
-            claims: volumes::claims(pod),
+            claims: claims(pod),
             relations: Relations::of(pod, &identity),
             identity: Arc::new(identity),
         }

@@ -5,10 +5,9 @@ use std::borrow::Cow;
 
 use pod_rules::resources::Resources;
 
-use crate::columns::{Column, Columns};
 use crate::demand::Demand;
-use crate::profile::Strategy;
-use crate::score::POINTS;
+use crate::profile::{POINTS, Strategy};
+use crate::resources::{Column, NodeResources};
 
 /// Fractions are counted in millionths.
 const WHOLE: i64 = 1_000_000;
@@ -41,8 +40,8 @@ impl Asked {
 
 impl Fit {
     /// Finds it out.
-    pub fn of(columns: &Columns, slot: usize, demand: &Demand) -> Fit {
-        let question = Question { columns, slot, demand };
+    pub fn of(resources: &NodeResources, slot: usize, demand: &Demand) -> Fit {
+        let question = Question { resources, slot, demand };
         Fit { shortage: question.shortage(), room: question.room(), balance: question.balance() }
     }
 }
@@ -87,15 +86,15 @@ impl Shortage {
 
 /// One node and one pod.
 struct Question<'a> {
-    columns: &'a Columns,
+    resources: &'a NodeResources,
     slot: usize,
     demand: &'a Demand,
 }
 
 impl Question<'_> {
     fn shortage(&self) -> Shortage {
-        let Question { columns, slot, demand } = *self;
-        let mut shortage = Shortage { pods: columns.pod_count.free(slot) < 1, ..Shortage::default() };
+        let Question { resources, slot, demand } = *self;
+        let mut shortage = Shortage { pods: resources.pod_count.free(slot) < 1, ..Shortage::default() };
         let requests = &demand.usage.requests;
         let mut lacks = |column: Option<&Column>, amount: i64| {
             let (free, all) = column.map_or((0, 0), |column| (column.free(slot), column.allocatable[slot]));
@@ -103,12 +102,12 @@ impl Question<'_> {
             shortage.hopeless |= short && amount > all;
             short
         };
-        let cpu = lacks(Some(&columns.cpu), requests.milli_cpu);
-        let memory = lacks(Some(&columns.memory), requests.memory);
-        let ephemeral = lacks(Some(&columns.ephemeral), requests.ephemeral_storage);
+        let cpu = lacks(Some(&resources.cpu), requests.milli_cpu);
+        let memory = lacks(Some(&resources.memory), requests.memory);
+        let ephemeral = lacks(Some(&resources.ephemeral), requests.ephemeral_storage);
         let mut extended = Vec::new();
         for (position, (name, amount)) in requests.extended.iter().enumerate() {
-            if !demand.profile.ignores(name) && lacks(columns.extended.get(name), *amount) {
+            if !demand.profile.ignores(name) && lacks(resources.extended.get(name), *amount) {
                 extended.push(position);
             }
         }
@@ -118,19 +117,19 @@ impl Question<'_> {
     /// What a node has of a resource, and what is taken of it with the pod. `counted`: pods that ask for no CPU or memory
     /// count as if they did. `None` if it is not about this resource.
     fn taken(&self, resource: &str, counted: bool) -> Option<(i64, i64)> {
-        let (columns, slot, usage) = (self.columns, self.slot, &self.demand.usage);
+        let (resources, slot, usage) = (self.resources, self.slot, &self.demand.usage);
         let requests = &usage.requests;
         let (column, taken, asked) = match resource {
-            "cpu" if counted => (&columns.cpu, columns.counted_cpu[slot], usage.counted_cpu),
-            "memory" if counted => (&columns.memory, columns.counted_memory[slot], usage.counted_memory),
-            "cpu" => (&columns.cpu, columns.cpu.requested[slot], requests.milli_cpu),
-            "memory" => (&columns.memory, columns.memory.requested[slot], requests.memory),
+            "cpu" if counted => (&resources.cpu, resources.counted_cpu[slot], usage.counted_cpu),
+            "memory" if counted => (&resources.memory, resources.counted_memory[slot], usage.counted_memory),
+            "cpu" => (&resources.cpu, resources.cpu.requested[slot], requests.milli_cpu),
+            "memory" => (&resources.memory, resources.memory.requested[slot], requests.memory),
             "ephemeral-storage" => {
-                (&columns.ephemeral, columns.ephemeral.requested[slot], requests.ephemeral_storage)
+                (&resources.ephemeral, resources.ephemeral.requested[slot], requests.ephemeral_storage)
             }
             other => {
                 let asked = requests.extended.get(other).copied().filter(|asked| *asked > 0)?;
-                let column = columns.extended.get(other)?;
+                let column = resources.extended.get(other)?;
                 (column, column.requested[slot], asked)
             }
         };

@@ -7,22 +7,8 @@ use pod_rules::{affinity, taints};
 use crate::columns::Columns;
 use crate::crowd::{Slots, Topology};
 use crate::demand::Demand;
+use crate::reject::Against;
 use crate::relations::{Identity, Spread, Term};
-
-/// What stands against a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Against {
-    /// The label by which the pod is spread is missing.
-    SpreadLabel,
-    /// There would be too many of the pod's kind.
-    Spread,
-    /// The pods that it must be near to are not.
-    Near,
-    /// Pods that it must not be near to are.
-    Apart,
-    /// Pods that must not be near to it are.
-    OthersApart,
-}
 
 /// Numbers by the values of a label.
 struct ByValue<'a> {

@@ -14,10 +14,10 @@ use pod_rules::labels::{self, Labels};
 use api_machinery::selector::LabelSelector;
 
 use crate::columns::Columns;
-use crate::decide::Refusal;
 use crate::demand::{Demand, Usage};
-use crate::filter::{Reject, first_reject};
+use crate::filter::first_reject;
 use crate::neighbours::Neighbours;
+use crate::reject::Reject;
 
 /// What a disruption budget allows now.
 #[derive(Clone, Debug)]
@@ -78,7 +78,7 @@ type Cost = (usize, i32, i64, usize, Reverse<Option<Timestamp>>);
 pub fn attempt(
     columns: &mut Columns,
     demand: &Demand,
-    refusal: &Refusal,
+    rejections: &[(usize, Reject)],
     budgets: &Budgets,
     nominated: Option<usize>,
 ) -> Attempt {
@@ -99,7 +99,7 @@ pub fn attempt(
         return Attempt::NotEligible("not eligible due to a terminating pod on the nominated node.");
     }
     let (mut outcomes, mut best, mut tried): (Vec<String>, Option<Candidate>, usize) = (Vec::new(), None, 0);
-    for (slot, reject) in &refusal.nodes {
+    for (slot, reject) in rejections {
         if !reject.depends_on_pods() {
             outcomes.push("Preemption is not helpful for scheduling".to_owned());
         } else if columns.lowest_priority(*slot).is_none_or(|lowest| lowest >= priority) {

@@ -302,7 +302,7 @@ impl Scheduler {
             Decision::Assign(best) => Err(best),
             Decision::Refuse(refusal) => {
                 let columns = &mut self.columns;
-                let attempt = preempt::attempt(columns, &demand, &refusal, &self.budgets, promised);
+                let attempt = preempt::attempt(columns, &demand, &refusal.nodes, &self.budgets, promised);
                 Ok((refusal, attempt))
             }
         };

@@ -4,10 +4,7 @@
 use crate::columns::Columns;
 use crate::demand::Demand;
 use crate::neighbours::Neighbours;
-use crate::profile::Plugin;
-
-/// The most that an aspect gives.
-pub const POINTS: i64 = 100;
+use crate::profile::{POINTS, Plugin};
 
 /// Which of these nodes?
 struct Question<'a> {

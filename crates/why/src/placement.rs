@@ -11,9 +11,8 @@ use pod_rules::{status, taints};
 use scheduler::columns::Columns;
 use scheduler::decide;
 use scheduler::demand::{Demand, Usage};
-use scheduler::filter::Reject;
-use scheduler::neighbours::Against;
 use scheduler::profile::{NAME, Profile};
+use scheduler::reject::{Against, Reject};
 
 use crate::{Cause, World, resource_claims};
 
@@ -221,18 +220,18 @@ fn short(columns: &Columns, slots: &[usize], demand: &Demand) -> Vec<String> {
     let milli = |amount: i64| format!("{}m", amount.max(0));
     let plain = |amount: i64| amount.max(0).to_string();
     let mut all: Vec<(String, i64, i64, Said<'_>)> = vec![
-        ("cpu".to_owned(), requests.milli_cpu, most(&|slot| columns.cpu.free(slot)), &milli),
-        ("memory".to_owned(), requests.memory, most(&|slot| columns.memory.free(slot)), &bytes),
+        ("cpu".to_owned(), requests.milli_cpu, most(&|slot| columns.resources.cpu.free(slot)), &milli),
+        ("memory".to_owned(), requests.memory, most(&|slot| columns.resources.memory.free(slot)), &bytes),
         (
             "ephemeral-storage".to_owned(),
             requests.ephemeral_storage,
-            most(&|slot| columns.ephemeral.free(slot)),
+            most(&|slot| columns.resources.ephemeral.free(slot)),
             &bytes,
         ),
-        ("pods".to_owned(), 1, most(&|slot| columns.pod_count.free(slot)), &plain),
+        ("pods".to_owned(), 1, most(&|slot| columns.resources.pod_count.free(slot)), &plain),
     ];
     for (name, amount) in &requests.extended {
-        let free = |slot| columns.extended.get(name).map_or(0, |column| column.free(slot));
+        let free = |slot| columns.resources.extended.get(name).map_or(0, |column| column.free(slot));
         all.push((name.clone(), *amount, most(&free), &plain));
     }
     let short = all.into_iter().filter(|(_, asked, free, _)| *asked > 0 && asked > free);

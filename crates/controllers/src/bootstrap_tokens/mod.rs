@@ -9,10 +9,7 @@ mod tests;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 
-/// The type of the Secrets.
-pub const TYPE: &str = "bootstrap.kubernetes.io/token";
-/// Where they are.
-pub const NAMESPACE: &str = "kube-system";
+pub use crate::informers::{BOOTSTRAP_TOKEN_NAMESPACE as NAMESPACE, BOOTSTRAP_TOKEN_TYPE as TYPE};
 
 /// An entry of a Secret as text.
 fn entry<'a>(secret: &'a Secret, key: &str) -> &'a str {

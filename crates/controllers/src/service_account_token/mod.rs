@@ -27,9 +27,6 @@ use crate::wiring::{self, Cache};
 use plan::Action;
 pub use signer::{Signer, SignerError};
 
-/// The type of these Secrets.
-pub(crate) const TYPE: &str = "kubernetes.io/service-account-token";
-/// Secrets that are looked at side by side.
 const WORKERS: usize = 5;
 
 #[derive(Clone)]

@@ -14,6 +14,7 @@ use pod_rules::partial::PartialPod;
 use super::{WORKERS, plan};
 use crate::Informers;
 use crate::finalizers::{self, Step, written};
+use crate::indices::protected_pvcs;
 use crate::wiring::{self, Cache};
 
 /// How long the cache of pods may take to show what there was when the claim was deleted, before they are asked for directly.
@@ -34,11 +35,11 @@ pub fn start(context: &Context, informers: &Informers) {
     let keys = queue.clone();
     informers.pods.on_change(move |change| {
         let Some(old) = change.old else { return };
-        let same = change
-            .new
-            .is_some_and(|new| new.metadata.uid == old.metadata.uid && plan::named(new) == plan::named(old));
+        let same = change.new.is_some_and(|new| {
+            new.metadata.uid == old.metadata.uid && protected_pvcs(new) == protected_pvcs(old)
+        });
         if !same {
-            plan::named(old).into_iter().for_each(|claim| keys.add(claim));
+            protected_pvcs(old).into_iter().for_each(|claim| keys.add(claim));
         }
     });
     let controller = Controller {
@@ -55,11 +56,6 @@ pub fn start(context: &Context, informers: &Informers) {
         controller,
         |controller, key| async move { controller.reconcile(&key).await },
     );
-}
-
-/// Pods by the claims that they name.
-pub(crate) fn index(pods: &Informer<PartialPod>) -> Index<PartialPod> {
-    pods.index(|pod| plan::named(pod).iter().map(ToString::to_string).collect())
 }
 
 impl Controller {

@@ -15,16 +15,6 @@ pub const CLASS: &str = "kubernetes.io/vac-protection";
 /// Holds a PersistentVolume.
 pub const VOLUME: &str = "kubernetes.io/pv-protection";
 
-/// The claims that a pod names, if it has a node: a kubelet starts no pod on a claim that is being deleted, so one without a
-/// node holds nothing. One that has ended still does, until it is deleted.
-pub fn named(pod: &PartialPod) -> BTreeSet<ObjectKey> {
-    if node_name(pod).is_empty() {
-        return BTreeSet::new();
-    }
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
-}
-
 /// Whether a pod uses a claim. A claim under the name of an ephemeral volume's may be somebody else's.
 pub fn uses(pod: &PartialPod, claim: &PersistentVolumeClaim) -> bool {
     let (meta, name) = (&pod.metadata, claim.metadata.name.as_ref());

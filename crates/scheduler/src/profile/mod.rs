@@ -18,6 +18,8 @@ use crate::relations::Spread;
 
 /// The name by which pods ask for this scheduler if they do not say another.
 pub const NAME: &str = "default-scheduler";
+/// The highest score that one plugin gives a node.
+pub const POINTS: i64 = 100;
 
 /// Parts of a decision that have a name upstream. Those that only say no, or only give points, are in one list with those that do
 /// both.

@@ -11,28 +11,10 @@ use std::sync::Arc;
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, TopologySelectorTerm};
 use k8s_openapi::api::storage::v1::StorageClass;
-use pod_rules::partial::PartialPod;
 use pod_rules::volumes::{self, annotation};
 
-use crate::demand::Demand;
+use crate::demand::{Claim, Demand};
 use crate::profile::Plugin;
-
-/// A claim that a pod uses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
-    /// Its name.
-    pub key: ObjectKey,
-    /// Whether it is made for the pod.
-    pub ephemeral: bool,
-}
-
-/// The claims that a pod uses.
-pub fn claims(pod: &PartialPod) -> Vec<Claim> {
-    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let claim =
-        |used: volumes::Use| Claim { key: ObjectKey::new(namespace, used.claim), ephemeral: used.ephemeral };
-    volumes::uses(pod).into_iter().map(claim).collect()
-}
 
 /// What speaks against a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -96,7 +96,7 @@ fn message(nodes: &[(&str, Value)], pod: &Value) -> String {
     match decide(&columns, &demand) {
         Decision::Assign(slots) => panic!("fits {slots:?}"),
         Decision::Refuse(refusal) => {
-            let attempt = preempt::attempt(&mut columns, &demand, &refusal, &Budgets::new(), None);
+            let attempt = preempt::attempt(&mut columns, &demand, &refusal.nodes, &Budgets::new(), None);
             refusal.message(&demand, &attempt)
         }
     }

@@ -25,7 +25,7 @@ fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> Strin
     columns.learn(&demand);
     let before = format!("{columns:?}");
     let Decision::Refuse(refusal) = decide(&columns, &demand) else { return "fits".to_owned() };
-    let found = match attempt(&mut columns, &demand, &refusal, budgets, None) {
+    let found = match attempt(&mut columns, &demand, &refusal.nodes, budgets, None) {
         Attempt::Victims(_, victims) => {
             victims.iter().map(|victim| victim.key.name.clone()).collect::<Vec<_>>().join(" ")
         }

@@ -1,0 +1,161 @@
+//! The controller manager: its configuration, and the table that starts each enabled controller.
+
+use component::Context;
+use component::service_account::Accounts;
+
+use crate::informers::Informers;
+use crate::resources::Resources;
+use crate::selection::Selection;
+use crate::{
+    attach_detach, bootstrap_tokens, certificates, cluster_role_aggregation, cron_job, daemon_set,
+    deployment, device_taint_eviction, disruption, endpoint_slice, endpoint_slice_mirroring, endpoints,
+    ephemeral_volume, garbage_collector, horizontal_pod_autoscaler, job, local_path, namespace, node_ipam,
+    node_lifecycle, persistent_volume, pod_gc, replica_set, resource_claim, resource_quota, root_ca,
+    selection, service_account, service_account_token, service_cidr, stateful_set, storage_migration,
+    ttl_after_finished, volume_protection,
+};
+
+/// What the controllers need to know of the cluster.
+#[derive(Clone, Debug, Default)]
+pub struct Config {
+    /// The cluster's certificate authority in PEM, published into every namespace.
+    pub root_ca: String,
+    /// The pod ranges that nodes get a part of; without them, somebody else gives nodes theirs.
+    pub node_ranges: Option<node_ipam::Allocations>,
+    /// What signs approved certificates; without it, somebody else does.
+    pub signer: Option<component::reload::Reloading<std::sync::Arc<certificates::Authority>>>,
+    /// The API servers, whose names are never approved for a node.
+    pub api_servers: certificates::ApiServers,
+    /// What signs the tokens that Secrets hold; without it the API server does.
+    pub token_signer: Option<std::sync::Arc<service_account_token::Signer>>,
+    /// The server's address as nodes that join see it, such as `https://192.0.2.1:6443`; without it, `cluster-info` is
+    /// somebody else's to make.
+    pub server: Option<String>,
+    /// Which controllers run.
+    pub controllers: Selection,
+    /// How long nodes may be silent, and how fast they are emptied then.
+    pub node_lifecycle: node_lifecycle::Policy,
+    /// How targets of autoscalers are sized.
+    pub autoscaling: horizontal_pod_autoscaler::Settings,
+    /// Whether claims get folders of nodes for volumes, where a class says so.
+    pub local_path: bool,
+    /// Lets each controller act as a service account of its own; without it all act as whoever reads for them.
+    pub accounts: Option<Accounts>,
+}
+
+impl Config {
+    /// What a controller lives on, by its name, if it is to run.
+    fn of(&self, context: &Context, name: &str) -> Option<Context> {
+        let mut own = context.clone();
+        if let Some(accounts) = &self.accounts {
+            own.client = accounts.client(selection::account(name));
+        }
+        self.controllers.has(name).then_some(own)
+    }
+}
+
+/// Starts the controllers on one shared cache per kind, and runs until `context.shutdown`.
+pub async fn run(context: Context, config: Config) {
+    let informers = Informers::start(&context);
+    let on = |name: &str| config.of(&context, name);
+    type Start = fn(&Context, &Informers);
+    let simple: [(&str, Start); 26] = [
+        ("replicaset-controller", replica_set::start),
+        ("replicationcontroller-controller", replica_set::start_replication),
+        ("daemonset-controller", daemon_set::start),
+        ("job-controller", job::start),
+        ("cronjob-controller", cron_job::start),
+        ("ttl-after-finished-controller", ttl_after_finished::start),
+        ("deployment-controller", deployment::start),
+        ("statefulset-controller", stateful_set::start),
+        ("disruption-controller", disruption::start),
+        ("endpointslice-controller", endpoint_slice::start),
+        ("endpointslice-mirroring-controller", endpoint_slice_mirroring::start),
+        ("endpoints-controller", endpoints::start),
+        ("pod-garbage-collector-controller", pod_gc::start),
+        ("clusterrole-aggregation-controller", cluster_role_aggregation::start),
+        ("serviceaccount-controller", service_account::start),
+        ("certificatesigningrequest-cleaner-controller", certificates::cleaner::start),
+        ("podcertificaterequest-cleaner-controller", certificates::cleaner::start_for_pods),
+        ("token-cleaner-controller", bootstrap_tokens::cleaner::start),
+        ("persistentvolume-binder-controller", persistent_volume::start),
+        ("persistentvolume-attach-detach-controller", attach_detach::start),
+        ("ephemeral-volume-controller", ephemeral_volume::start),
+        ("device-taint-eviction-controller", device_taint_eviction::start),
+        ("resourceclaim-controller", resource_claim::start),
+        ("persistentvolumeclaim-protection-controller", volume_protection::claims::start),
+        ("persistentvolume-protection-controller", volume_protection::volumes::start),
+        ("volumeattributesclass-protection-controller", volume_protection::classes::start),
+    ];
+    for (name, start) in simple {
+        if let Some(context) = on(name) {
+            start(&context, &informers);
+        }
+    }
+    start_for_all_kinds(&context, &informers, &config);
+    if let (Some(allocations), Some(context)) = (&config.node_ranges, on("node-ipam-controller")) {
+        node_ipam::start(&context, &informers, allocations.clone());
+    }
+    if let Some(context) = on("node-lifecycle-controller") {
+        node_lifecycle::start(&context, &informers, &config.node_lifecycle);
+    }
+    if config.local_path {
+        local_path::start(&context, &informers);
+    }
+    if let Some(context) = on("root-ca-certificate-publisher-controller") {
+        root_ca::start(&context, &informers, &config.root_ca);
+    }
+    // As upstream, whoever reads for all controllers asks for these tokens: no account of its own may.
+    if config.controllers.has("serviceaccount-token-controller") {
+        service_account_token::start(&context, &informers, &config.root_ca, config.token_signer.clone());
+    }
+    let signs = on("certificatesigningrequest-signing-controller");
+    if let Some(context) = on("certificatesigningrequest-approving-controller") {
+        let own_signer = config.signer.is_some() && signs.is_some();
+        certificates::approver::start(&context, &informers, config.api_servers.clone(), own_signer);
+    }
+    if let (Some(authority), Some(context)) = (&config.signer, signs) {
+        certificates::signer::start(&context, &informers, authority.clone());
+    }
+    if let Some(context) = on("bootstrap-signer-controller") {
+        let server = config.server.as_deref();
+        let kubeconfig =
+            server.map(|server| bootstrap_tokens::cluster_info::kubeconfig(server, &config.root_ca));
+        bootstrap_tokens::cluster_info::start(&context, &informers, kubeconfig);
+    }
+    context.shutdown.cancelled().await;
+}
+
+/// Starts those that look at objects of every kind, on one list of the kinds.
+fn start_for_all_kinds(context: &Context, informers: &Informers, config: &Config) {
+    type Start = fn(&Context, &Informers, &Resources, &Config);
+    let all: [(&str, Start); 6] = [
+        ("garbage-collector-controller", |context, _, resources, _| {
+            garbage_collector::start(context, resources);
+        }),
+        ("horizontal-pod-autoscaler-controller", |context, informers, resources, config| {
+            horizontal_pod_autoscaler::start(context, informers, resources, config.autoscaling.clone());
+        }),
+        ("namespace-controller", |context, informers, resources, _| {
+            namespace::start(context, informers, resources);
+        }),
+        ("resourcequota-controller", |context, informers, resources, _| {
+            resource_quota::start(context, informers, resources);
+        }),
+        ("service-cidr-controller", |context, informers, resources, _| {
+            service_cidr::start(context, informers, resources);
+        }),
+        ("storage-version-migrator-controller", |context, _, resources, _| {
+            storage_migration::start(context, resources);
+        }),
+    ];
+    let wanted: Vec<(Context, Start)> =
+        all.into_iter().filter_map(|(name, start)| Some((config.of(context, name)?, start))).collect();
+    if wanted.is_empty() {
+        return;
+    }
+    let resources = Resources::start(context, informers);
+    for (context, start) in wanted {
+        start(&context, informers, &resources, config);
+    }
+}

@@ -1,0 +1,111 @@
+//! Allocatable and requested resources of all nodes, in columns: one array per resource, indexed by the node's slot.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Node;
+use pod_rules::resources;
+
+use crate::demand::Usage;
+
+/// One resource on all nodes.
+#[derive(Debug, Default)]
+pub struct Column {
+    /// What pods can have of it.
+    pub allocatable: Vec<i64>,
+    /// What pods asked for.
+    pub requested: Vec<i64>,
+}
+
+impl Column {
+    fn grow(&mut self, slots: usize) {
+        self.allocatable.resize(slots, 0);
+        self.requested.resize(slots, 0);
+    }
+
+    /// What is left on a node.
+    pub fn free(&self, slot: usize) -> i64 {
+        self.allocatable[slot].saturating_sub(self.requested[slot])
+    }
+}
+
+/// One column per resource.
+#[derive(Debug, Default)]
+pub struct NodeResources {
+    /// CPU in thousandths.
+    pub cpu: Column,
+    /// Memory in bytes.
+    pub memory: Column,
+    /// Ephemeral storage in bytes.
+    pub ephemeral: Column,
+    /// Every other resource by name.
+    pub extended: BTreeMap<String, Column>,
+    /// How many pods nodes take, and have.
+    pub pod_count: Column,
+    /// CPU and memory that pods count as in comparisons.
+    pub counted_cpu: Vec<i64>,
+    /// As [`Self::counted_cpu`].
+    pub counted_memory: Vec<i64>,
+}
+
+impl NodeResources {
+    pub(crate) fn grow(&mut self, slots: usize) {
+        self.counted_cpu.resize(slots, 0);
+        self.counted_memory.resize(slots, 0);
+        for column in [&mut self.cpu, &mut self.memory, &mut self.ephemeral, &mut self.pod_count] {
+            column.grow(slots);
+        }
+        for column in self.extended.values_mut() {
+            column.grow(slots);
+        }
+    }
+
+    /// Sets the allocatable amounts of a slot: zero without a node.
+    pub(crate) fn set_node(&mut self, slot: usize, node: Option<&Node>) {
+        let allocatable = node.map(resources::allocatable).unwrap_or_default();
+        self.cpu.allocatable[slot] = allocatable.milli_cpu;
+        self.memory.allocatable[slot] = allocatable.memory;
+        self.ephemeral.allocatable[slot] = allocatable.ephemeral_storage;
+        self.pod_count.allocatable[slot] = node.map_or(0, resources::allowed_pods);
+        for column in self.extended.values_mut() {
+            column.allocatable[slot] = 0;
+        }
+        for (resource, amount) in allocatable.extended {
+            self.extended_column(&resource).allocatable[slot] = amount;
+        }
+    }
+
+    /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
+    pub(crate) fn count(&mut self, slot: usize, usage: &Usage, sign: i64) {
+        let add = |total: &mut i64, amount: i64| *total = total.saturating_add(amount.saturating_mul(sign));
+        add(&mut self.pod_count.requested[slot], 1);
+        add(&mut self.cpu.requested[slot], usage.requests.milli_cpu);
+        add(&mut self.memory.requested[slot], usage.requests.memory);
+        add(&mut self.ephemeral.requested[slot], usage.requests.ephemeral_storage);
+        add(&mut self.counted_cpu[slot], usage.counted_cpu);
+        add(&mut self.counted_memory[slot], usage.counted_memory);
+        for (resource, amount) in usage.requests.extended.iter().filter(|(_, amount)| **amount != 0) {
+            add(&mut self.extended_column(resource).requested[slot], *amount);
+            if sign < 0 {
+                self.forget_unused(resource, slot);
+            }
+        }
+    }
+
+    fn extended_column(&mut self, resource: &str) -> &mut Column {
+        let slots = self.counted_cpu.len();
+        let column = self.extended.entry(resource.to_owned()).or_default();
+        column.grow(slots);
+        column
+    }
+
+    /// Drops the column of a resource that no node has and no pod asked for: names come from users.
+    fn forget_unused(&mut self, resource: &str, slot: usize) {
+        let unused = self.extended.get(resource).is_some_and(|column| {
+            column.requested[slot] == 0
+                && column.requested.iter().chain(&column.allocatable).all(|amount| *amount == 0)
+        });
+        if unused {
+            self.extended.remove(resource);
+        }
+    }
+}

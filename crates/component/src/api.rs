@@ -1,10 +1,9 @@
-//! Requests for the objects of one kind, as `kube::Api` offers them, but decoded by code that exists once in the program.
+//! A typed API client like `kube::Api`, whose decoding code exists once in the binary.
 //!
-//! Decoding typed objects is the largest part of a client. Generic as it is in `kube`, every crate that names a kind gets
-//! a copy of its own, and three per kind: for answers, for lists and for watches. Here a kind is decoded by one plain
-//! function of this crate, [`Decode::decode`]; lists and watches are taken apart by code that knows no kind, and hand it
-//! each object's text. Deliberately absent: kinds that are only known at run time (those stay with `kube::Api`), except
-//! by their metadata.
+//! Decoding is most of a client's code. `kube` instantiates it in every crate that names a kind, three times per kind:
+//! for responses, lists and watches. Here each kind has one non-generic [`Decode::decode`], and untyped code splits
+//! lists and watch streams into objects. Kinds known only at run time use `kube::Api`, or this module for their
+//! metadata.
 
 use std::borrow::Cow;
 use std::fmt::Debug;
@@ -24,11 +23,10 @@ use crate::packing::Packing;
 use crate::pool;
 use crate::undecodable::{self, Received};
 
-/// The longest event of a watch that is taken, in bytes: an object of the largest size that servers store, with its
-/// envelope, several times over.
-const EVENT_LIMIT: usize = 16 << 20;
+/// The largest watch event, in bytes: several times the largest object that servers store.
+const MAX_EVENT_BYTES: usize = 16 << 20;
 
-/// What this program decodes from the API.
+/// A type that is decoded from API responses.
 pub trait Decode: Sized {
     /// How informers store idle objects of this type as text; `None` keeps them decoded.
     const PACKING: Option<Packing<Self>> = None;
@@ -36,7 +34,7 @@ pub trait Decode: Sized {
     /// Decodes JSON text.
     ///
     /// # Errors
-    /// It is not such an object.
+    /// The text is not such an object.
     fn decode(json: &str) -> serde_json::Result<Self>;
 
     /// Decodes for a cache. Decoding leaves spare capacity in every list, a quarter of a pod's size; a clone has none.
@@ -55,14 +53,14 @@ pub trait Decode: Sized {
 pub trait Object: kube::Resource + Decode + Clone + Debug + Send + Sync + 'static {}
 impl<K: kube::Resource + Decode + Clone + Debug + Send + Sync + 'static> Object for K {}
 
-/// Kinds are decoded here and nowhere else. Add a kind when a component begins to read it. Who owns which fields is left
-/// out: no component asks, it is as large as the rest of most objects, and a write that does not say keeps it.
+/// Implements [`Decode`] for each kind that a component reads. `managedFields` are dropped: no component reads them,
+/// they double the size of most objects, and a write without them preserves them.
 macro_rules! decoded_here {
     ($($group:ident :: $version:ident { $($kind:ident),* $(,)? })*) => {$($(
         impl Decode for k8s_openapi::api::$group::$version::$kind {
             fn decode(json: &str) -> serde_json::Result<Self> {
                 let mut object: Self =
-                    undecodable::decode_leniently(&unowned(json), |json| serde_json::from_str(json))?;
+                    undecodable::decode_leniently(&without_managed_fields(json), |json| serde_json::from_str(json))?;
                 object.metadata.managed_fields = None;
                 Ok(object)
             }
@@ -70,8 +68,8 @@ macro_rules! decoded_here {
     )*)*};
 }
 
-/// An object without the owners of its fields, if its metadata comes first: passing over them is much quicker than decoding.
-fn unowned(json: &str) -> Cow<'_, str> {
+/// Blanks `managedFields` if the metadata comes first: skipping them is much faster than decoding them.
+fn without_managed_fields(json: &str) -> Cow<'_, str> {
     #[derive(Deserialize)]
     struct Metadata<'a> {
         #[serde(borrow, rename = "managedFields")]
@@ -151,7 +149,7 @@ impl Decode for PartialObjectMeta<DynamicObject> {
     }
 }
 
-/// An answer that nobody reads.
+/// A response that is ignored.
 impl Decode for () {
     fn decode(_: &str) -> serde_json::Result<Self> {
         Ok(())
@@ -165,7 +163,7 @@ fn shared<K: Object>(json: &str) -> serde_json::Result<Received<K>> {
     undecodable::classify(json, pool::shared(json, K::decode_compact))
 }
 
-/// Decodes one object from the API's answer.
+/// Decodes one object from a response.
 fn decode<K: Decode>(json: &str) -> Result<K> {
     K::decode(json).map_err(Error::SerdeError)
 }
@@ -183,7 +181,7 @@ pub(crate) fn built(
 /// One page of objects.
 #[derive(Debug)]
 pub struct List<K> {
-    /// Its revision, and where it goes on.
+    /// The resourceVersion and continue token.
     pub metadata: ListMeta,
     /// The objects.
     pub items: Vec<K>,
@@ -236,7 +234,7 @@ fn event<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<WatchEvent<K>>
             EventType::Error => WatchEvent::Error(serde_json::from_str(object)?),
         })
     };
-    // As every server writes events, the object need not be read to find its end.
+    // Fast path for the field order that all servers use: the object is not scanned twice.
     if let Some((kind, rest)) = json.strip_prefix("{\"type\":").and_then(|rest| rest.split_once(','))
         && let Some(object) = rest.strip_prefix("\"object\":").and_then(|rest| rest.strip_suffix('}'))
         && let Ok(event) = serde_json::from_str(kind).and_then(|kind| of(kind, object))
@@ -280,10 +278,10 @@ impl<K: Object> Api<K> {
         decode(&self.client.request_text(request).await?)
     }
 
-    /// One object.
+    /// Gets an object.
     ///
     /// # Errors
-    /// As all requests here: the server's refusal, a failed connection, or an answer that is not such an object.
+    /// As for all requests: an error status, a failed connection, or a response that does not decode.
     pub async fn get(&self, name: &str) -> Result<K> {
         self.send(built(self.request.get(name, &GetParams::default()))?).await
     }
@@ -308,10 +306,10 @@ impl<K: Object> Api<K> {
         self.send(built(self.request.list(parameters))?).await
     }
 
-    /// Follows what happens to objects after the revision `from`.
+    /// Watches from the resourceVersion `from`.
     ///
     /// # Errors
-    /// As [`Api::get`]; later ones come as items, and end the stream.
+    /// As [`Api::get`]. Later errors are stream items, and end the stream.
     pub async fn watch(
         &self,
         parameters: &WatchParams,
@@ -320,7 +318,7 @@ impl<K: Object> Api<K> {
         events(&self.client, built(self.request.watch(parameters, from))?, K::decode).await
     }
 
-    /// Creates an object, for those who do not ask how it is stored.
+    /// Creates an object without decoding the response.
     ///
     /// # Errors
     /// As [`Api::get`].
@@ -379,7 +377,7 @@ impl<K: Object> Api<K> {
         self.replace_subresource("status", name, parameters, object).await
     }
 
-    /// Sends something to the subresource of an object; returns its answer.
+    /// Posts to a subresource and decodes the response.
     ///
     /// # Errors
     /// As [`Api::get`].
@@ -420,7 +418,7 @@ impl<K: Object> Api<K> {
         self.send(built(self.request.patch_subresource("status", name, parameters, patch))?).await
     }
 
-    /// Deletes an object, or begins to.
+    /// Deletes an object, or starts its graceful deletion.
     ///
     /// # Errors
     /// As [`Api::get`].
@@ -429,22 +427,22 @@ impl<K: Object> Api<K> {
     }
 }
 
-/// Where an informer's objects come from, and how much of them. Others in this process may hold the same.
-pub(crate) struct Source<K> {
+/// The list and watch requests of an informer, for whole objects or their metadata.
+pub(crate) struct ListWatch<K> {
     client: Client,
     request: Request,
     only_metadata: bool,
     kind: PhantomData<fn() -> K>,
 }
 
-impl Source<PartialObjectMeta<DynamicObject>> {
+impl ListWatch<PartialObjectMeta<DynamicObject>> {
     pub(crate) fn metadata(api: kube::Api<DynamicObject>) -> Self {
         let request = Request::new(api.resource_url());
         Self { client: api.into_client(), request, only_metadata: true, kind: PhantomData }
     }
 }
 
-impl<K: Object> Source<K> {
+impl<K: Object> ListWatch<K> {
     pub(crate) fn whole(api: Api<K>) -> Self {
         Self { client: api.client, request: api.request, only_metadata: false, kind: PhantomData }
     }
@@ -482,7 +480,7 @@ async fn events<K: Send + 'static>(
     Ok(lines.map(move |line| event(line?.trim_end(), decode).map_err(Error::SerdeError)).boxed())
 }
 
-/// The lines of an answer, as they come.
+/// Streams the lines of a response.
 async fn lines(
     client: &Client,
     request: http::Request<Vec<u8>>,
@@ -490,10 +488,10 @@ async fn lines(
     let body = Box::pin(client.request_stream(request).await?);
     let lines = stream::try_unfold(body, |mut body| async move {
         let mut line = String::new();
-        (&mut body).take(EVENT_LIMIT as u64).read_line(&mut line).await.map_err(Error::ReadEvents)?;
+        (&mut body).take(MAX_EVENT_BYTES as u64).read_line(&mut line).await.map_err(Error::ReadEvents)?;
         match line.len() {
             0 => Ok(None),
-            EVENT_LIMIT => Err(Error::LinesCodecMaxLineLengthExceeded),
+            MAX_EVENT_BYTES => Err(Error::LinesCodecMaxLineLengthExceeded),
             _ => Ok(Some((line, body))),
         }
     });
@@ -556,7 +554,7 @@ mod tests {
                 r#"{{"metadata":{{"labels":{{"managedFields":"é"}},"managedFields":{owners}}},"managedFields":[]}}"#
             )
         };
-        assert_eq!(unowned(&text("[{}]")), text("null"));
-        assert_eq!(unowned(OBJECT), OBJECT);
+        assert_eq!(without_managed_fields(&text("[{}]")), text("null"));
+        assert_eq!(without_managed_fields(OBJECT), OBJECT);
     }
 }

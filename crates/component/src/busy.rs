@@ -1,7 +1,7 @@
-//! Comes again when a server has too much to do and says when, as client-go does. Nothing has been done of a request that was
-//! answered with 429, so any may be sent again.
+//! Retries requests that get a 429 with `Retry-After`, as client-go does. Such a request had no effect, so any method
+//! may be retried.
 //!
-//! Deliberately absent: other failures. What a server may have done, or when it will be back, only the caller can judge.
+//! Other failures are not retried: only the caller knows whether that is safe.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use http::header::RETRY_AFTER;
 use http::{Request, Response, StatusCode};
 use kube::client::Body;
 
-/// How often a request is sent at most.
-const ATTEMPTS: usize = 10;
-/// The longest pause that a server can ask for.
-const LONGEST: Duration = Duration::from_secs(30);
+/// The most attempts of one request.
+const MAX_ATTEMPTS: usize = 10;
+/// The longest `Retry-After` that is honoured.
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// Sends a request until the server has time for it.
+/// Sends a request, retrying while it is throttled.
 pub(crate) async fn patiently<B, E, F>(
     mut request: Request<Body>,
     send: impl Fn(Request<Body>) -> F,
@@ -22,7 +22,7 @@ pub(crate) async fn patiently<B, E, F>(
 where
     F: Future<Output = Result<Response<B>, E>>,
 {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..MAX_ATTEMPTS {
         let copy = copy(&request);
         let response = send(request).await?;
         match (pause(&response), copy) {
@@ -36,7 +36,7 @@ where
     send(request).await
 }
 
-/// The same request, if its body does not come bit by bit.
+/// Clones a request, unless its body is a stream.
 fn copy(request: &Request<Body>) -> Option<Request<Body>> {
     let mut copy = Request::new(request.body().try_clone()?);
     *copy.method_mut() = request.method().clone();
@@ -46,11 +46,11 @@ fn copy(request: &Request<Body>) -> Option<Request<Body>> {
     Some(copy)
 }
 
-/// When to come again, if that is what the server says.
+/// The `Retry-After` of a throttled response.
 fn pause<B>(response: &Response<B>) -> Option<Duration> {
     let busy = response.status() == StatusCode::TOO_MANY_REQUESTS;
     let seconds = response.headers().get(RETRY_AFTER).filter(|_| busy)?.to_str().ok()?.parse().ok()?;
-    Some(Duration::from_secs(seconds).min(LONGEST))
+    Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
 }
 
 #[cfg(test)]
@@ -61,7 +61,8 @@ mod tests {
 
     use super::*;
 
-    /// Asks a server that is busy so many times; gives the last answer, how often it was asked, and how long that took.
+    /// Sends to a server that throttles `busy` times. Returns the last status, the number of attempts and the elapsed
+    /// time.
     async fn ask(busy: usize, code: u16, after: &str) -> (u16, usize, u64) {
         let (asked, began) = (Cell::new(0), Instant::now());
         let request =
@@ -86,6 +87,6 @@ mod tests {
         assert_eq!(ask(3, 429, "2").await, (201, 4, 6));
         assert_eq!(ask(1, 429, "soon").await, (429, 1, 0));
         assert_eq!(ask(1, 503, "1").await, (503, 1, 0));
-        assert_eq!(ask(100, 429, "99999999999").await, (429, ATTEMPTS, 270), "not for ever");
+        assert_eq!(ask(100, 429, "99999999999").await, (429, MAX_ATTEMPTS, 270), "not for ever");
     }
 }

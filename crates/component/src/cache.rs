@@ -1,27 +1,25 @@
-//! What an informer holds: objects by key, and indices over them that change in the same moment, so that whoever finds a
-//! revision seen finds it in every index as well.
-//!
-//! Deliberately absent: locks and delivery, which are the informer's.
+//! An informer's store: objects by key, and indices that are updated in the same step, so a revision that was seen is
+//! visible in every index. The informer does the locking and calls the handlers.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use crate::ObjectKey;
-use crate::packing::{Held, Shelf};
+use crate::packing::{Packer, Stored};
 
 /// One allocation of a key serves the cache and all its indices.
-type Objects<K> = BTreeMap<Arc<ObjectKey>, Arc<Held<K>>>;
+type Objects<K> = BTreeMap<Arc<ObjectKey>, Arc<Stored<K>>>;
 type Values<K> = Box<dyn Fn(&K) -> Vec<String> + Send + Sync>;
 
-/// Objects by what they say of themselves.
+/// One index: objects by their index values.
 struct Entries<K> {
     values: Values<K>,
     objects: BTreeMap<String, Objects<K>>,
 }
 
 impl<K> Entries<K> {
-    fn change(&mut self, key: &Arc<ObjectKey>, old: Option<&K>, new: Option<&Arc<Held<K>>>) {
+    fn change(&mut self, key: &Arc<ObjectKey>, old: Option<&K>, new: Option<&Arc<Stored<K>>>) {
         let [before, mut now] = [old, new.map(|new| new.get()).as_deref()]
             .map(|object| object.map(|object| (self.values)(object)).unwrap_or_default());
         now.sort_unstable();
@@ -42,27 +40,27 @@ impl<K> Entries<K> {
 pub(crate) struct Cache<K> {
     objects: Objects<K>,
     indices: Vec<Entries<K>>,
-    shelf: Arc<Shelf<K>>,
+    packer: Arc<Packer<K>>,
 }
 
 impl<K> Cache<K> {
-    pub(crate) fn new(shelf: Arc<Shelf<K>>) -> Self {
-        Self { objects: BTreeMap::new(), indices: Vec::new(), shelf }
+    pub(crate) fn new(packer: Arc<Packer<K>>) -> Self {
+        Self { objects: BTreeMap::new(), indices: Vec::new(), packer }
     }
 
-    /// The objects from a key on, for as long as their keys are of interest.
+    /// The objects from a key on, while `within` holds.
     pub(crate) fn range(&self, from: ObjectKey, within: impl Fn(&ObjectKey) -> bool) -> Vec<Arc<K>> {
         let objects = self.objects.range::<ObjectKey, _>(from..).take_while(|(key, _)| within(key));
-        objects.map(|(_, held)| self.shelf.take_out(held)).collect()
+        objects.map(|(_, held)| self.packer.get_and_keep(held)).collect()
     }
 
     pub(crate) fn objects(&self) -> &Objects<K> {
         &self.objects
     }
 
-    /// Puts an object in or takes it out; returns what was there.
+    /// Inserts or removes an object, and returns its previous state.
     pub(crate) fn store(&mut self, key: ObjectKey, new: Option<Arc<K>>) -> Option<Arc<K>> {
-        let new = new.map(|object| self.shelf.hold(object));
+        let new = new.map(|object| self.packer.hold(object));
         let entry = self.objects.entry(Arc::new(key));
         let key = entry.key().clone();
         let old = match (entry, new.clone()) {
@@ -79,7 +77,7 @@ impl<K> Cache<K> {
         old
     }
 
-    /// Keeps one more index from now on; returns its number.
+    /// Adds an index and returns its number.
     pub(crate) fn index(&mut self, values: Values<K>) -> usize {
         let mut entries = Entries { values, objects: BTreeMap::new() };
         for (key, object) in &self.objects {
@@ -92,7 +90,7 @@ impl<K> Cache<K> {
     /// The objects that an index has under a value, in the order of their keys.
     pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<K>> {
         let objects = self.indices[index].objects.get(value);
-        objects.into_iter().flat_map(BTreeMap::values).map(|held| self.shelf.take_out(held)).collect()
+        objects.into_iter().flat_map(BTreeMap::values).map(|held| self.packer.get_and_keep(held)).collect()
     }
 
     /// How many objects an index has under a value.
@@ -111,7 +109,7 @@ mod tests {
 
     #[test]
     fn an_index_follows_what_comes_changes_and_goes() {
-        let mut cache: Cache<Vec<&'static str>> = Cache::new(Arc::new(Shelf::new(None)));
+        let mut cache: Cache<Vec<&'static str>> = Cache::new(Arc::new(Packer::new(None)));
         let (a, b) = (ObjectKey::new("x", "a"), ObjectKey::new("x", "b"));
         cache.store(b.clone(), Some(Arc::new(vec!["n1"])));
         let index = cache.index(Box::new(|words| words.iter().map(|word| (*word).to_owned()).collect()));

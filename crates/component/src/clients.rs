@@ -1,5 +1,5 @@
-//! Who the clients of a component's own server are by their certificates: users, or front proxies that say in headers for whom
-//! they ask.
+//! Client certificate authentication for a component's own server: users, and front proxies that name the user in
+//! headers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,39 +13,39 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-/// The headers of a front proxy, by their usual names.
+/// The conventional request headers of a front proxy.
 const USER: &str = "x-remote-user";
 const UID: &str = "x-remote-uid";
 const GROUP: &str = "x-remote-group";
 const EXTRA: &str = "x-remote-extra-";
 const AUTHENTICATED: &str = "system:authenticated";
 
-/// Whose certificates are believed.
+/// The CAs that are trusted for client certificates.
 #[derive(Clone, Debug, Default)]
 pub struct Clients {
     users: Option<Arc<dyn ClientCertVerifier>>,
     front_proxies: Option<Arc<dyn ClientCertVerifier>>,
-    /// Either, for the handshake.
+    /// Both sets of CAs, for the handshake.
     all: Option<Arc<dyn ClientCertVerifier>>,
 }
 
-/// What a client has proved.
+/// The identity that a client's certificate proves.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Client {
-    /// Nothing.
+    /// None.
     #[default]
     Unknown,
-    /// To be this user.
+    /// This user.
     User(UserInfo),
-    /// That it may say who asks.
+    /// A front proxy, which may name the user in headers.
     FrontProxy,
 }
 
 impl Clients {
-    /// Those whose certificates these authorities have signed, each in PEM.
+    /// Trusts these PEM CA bundles.
     ///
     /// # Errors
-    /// There is no certificate of an authority in one of them.
+    /// A bundle has no CA certificate.
     pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<Clients, String> {
         let certificates = |pem: Option<&[u8]>| {
             let found =
@@ -61,12 +61,12 @@ impl Clients {
         })
     }
 
-    /// What handshakes are checked with; without it no certificate is asked for.
+    /// The verifier for handshakes. Without CAs it requests no certificate.
     pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
         self.all.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth)
     }
 
-    /// Whose certificate this is.
+    /// Authenticates a certificate chain.
     pub(crate) fn of(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Client {
         let Some((own, others)) = chain.split_first() else { return Client::Unknown };
         let signed = |by: &Option<Arc<dyn ClientCertVerifier>>| {
@@ -92,7 +92,7 @@ fn verifier(authorities: Vec<CertificateDer<'static>>) -> Result<Arc<dyn ClientC
 }
 
 impl Client {
-    /// Who asks with these headers, as far as certificates say.
+    /// The user of a request with these headers, if a certificate establishes one.
     pub(crate) fn user(&self, headers: &HeaderMap) -> Option<UserInfo> {
         match self {
             Client::Unknown => None,
@@ -124,7 +124,7 @@ fn vouched_for(headers: &HeaderMap) -> Option<UserInfo> {
     })
 }
 
-/// Who a verified certificate is of: its common name, in the groups that are its organizations.
+/// The user of a verified certificate: the common name, with the organizations as groups.
 pub fn holder(certificate: &CertificateDer<'_>) -> UserInfo {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else {
         return UserInfo::default();
@@ -145,7 +145,7 @@ mod tests {
 
     use super::*;
 
-    /// An authority, and a certificate of hers for somebody.
+    /// A CA, and a client certificate that it signed.
     fn authority(name: &str) -> (String, CertificateDer<'static>) {
         let (key, own) = (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
         let mut params = CertificateParams::default();

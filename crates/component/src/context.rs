@@ -5,17 +5,17 @@ use api_machinery::entropy::Entropy;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What a component is handed to live on; nothing is ambient.
+/// The dependencies of a component. It uses no global state.
 #[derive(Clone)]
 pub struct Context {
-    /// The API, as the component's own identity.
+    /// The API client, with the component's own identity.
     pub client: kube::Client,
     /// The time, real or simulated.
     pub clock: Clock,
-    /// Chance, seeded in simulations.
+    /// Randomness, seeded in simulations.
     pub entropy: Entropy,
     /// Owner of every task that the component starts.
     pub tasks: TaskTracker,
-    /// Cancelled when the component shall end.
+    /// Cancelled when the component must stop.
     pub shutdown: CancellationToken,
 }

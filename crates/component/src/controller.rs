@@ -1,5 +1,5 @@
-//! The loop of every controller: take a key, reconcile, queue again as told. An error is logged here, once, and the key
-//! comes back later.
+//! The worker loop of every controller: take a key from the workqueue, reconcile it, and requeue it as the result says.
+//! An error is logged here, once, and the key is retried with backoff.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -10,9 +10,9 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::queue::Queue;
+use crate::workqueue::WorkQueue;
 
-/// When a key that was reconciled is looked at again.
+/// When a reconciled key is reconciled again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
     /// When something changes.
@@ -37,7 +37,7 @@ pub fn run<T, R, F, E>(
     tasks: &TaskTracker,
     shutdown: CancellationToken,
     name: &'static str,
-    queue: Queue<T>,
+    queue: WorkQueue<T>,
     workers: usize,
     reconcile: R,
 ) where
@@ -62,7 +62,7 @@ pub fn run<T, R, F, E>(
 
 type Reconcile<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<Next, String>> + Send + Sync>;
 
-async fn work<T: Ord + Clone + Display>(name: &'static str, queue: Queue<T>, reconcile: Reconcile<T>) {
+async fn work<T: Ord + Clone + Display>(name: &'static str, queue: WorkQueue<T>, reconcile: Reconcile<T>) {
     while let Some(key) = queue.get().await {
         match reconcile(key.clone()).await {
             Ok(next) => {
@@ -72,7 +72,12 @@ async fn work<T: Ord + Clone + Display>(name: &'static str, queue: Queue<T>, rec
                 }
             }
             Err(error) => {
-                tracing::info!(controller = name, %key, %error, "not reconciled; trying again");
+                // A single failure is usually a conflict with a stale cache, which the retry resolves.
+                if queue.is_retry(&key) {
+                    tracing::warn!(controller = name, %key, %error, "failed to reconcile again; retrying");
+                } else {
+                    tracing::info!(controller = name, %key, %error, "failed to reconcile; retrying");
+                }
                 queue.add_rate_limited(key.clone());
             }
         }

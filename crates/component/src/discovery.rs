@@ -13,8 +13,8 @@ pub async fn is_served(client: &kube::Client, api_version: &str, plural: &str) -
         match tokio::time::timeout(REQUEST_TIMEOUT, client.list_api_group_resources(api_version)).await {
             Ok(Ok(list)) => return list.resources.iter().any(|resource| resource.name == plural),
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => return false,
-            Ok(Err(error)) => tracing::info!(%error, api_version, "discovery failed; retrying"),
-            Err(_) => tracing::info!(api_version, "discovery timed out; retrying"),
+            Ok(Err(error)) => tracing::warn!(%error, api_version, "API discovery failed; retrying"),
+            Err(_) => tracing::warn!(api_version, "API discovery timed out; retrying"),
         }
         backoff.wait().await;
     }

@@ -1,6 +1,6 @@
-//! Events: what happened to an object, for people to read. Repeats of one event raise its count instead of making
-//! another, and so do many that differ in their notes alone. Best effort by design: the queue is bounded, an event that
-//! cannot be written is logged and dropped, and nothing may depend on one.
+//! The event recorder. Repeats of an event increase its count, and many events that differ only in their message are
+//! combined. Recording is best effort: the queue is bounded, an event that cannot be written is logged and dropped, and
+//! nothing may depend on one.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -17,20 +17,20 @@ use tokio::sync::mpsc;
 
 use crate::Context;
 
-/// Events that wait to be written.
-const WAITING: usize = 1000;
-/// Events that are written side by side: one after the other, each would wait for the disk by itself.
-const AT_ONCE: usize = 256;
-/// So many notes about one topic within [`LATELY`] are events of their own; further ones are combined, as client-go does.
-const SIMILAR: usize = 9;
-const LATELY: SignedDuration = SignedDuration::from_mins(10);
-const COMBINED: &str = "(combined from similar events): ";
-/// Topics whose repeats are recognised; the oldest are forgotten.
-const REMEMBERED: usize = 4096;
-/// Longest note that the API takes.
-const NOTE: usize = 1024;
+/// The most events that wait to be written.
+const MAX_QUEUED: usize = 1000;
+/// The most concurrent writes. Sequential writes would each wait for their own fsync.
+const MAX_CONCURRENT_WRITES: usize = 256;
+/// The most distinct messages about one topic within [`AGGREGATION_WINDOW`]. Further ones are combined, as client-go does.
+const MAX_SIMILAR: usize = 9;
+const AGGREGATION_WINDOW: SignedDuration = SignedDuration::from_mins(10);
+const COMBINED_PREFIX: &str = "(combined from similar events): ";
+/// The most topics whose repeats are recognised; the oldest are forgotten.
+const MAX_TOPICS: usize = 4096;
+/// The longest message that the API accepts.
+const MAX_MESSAGE_LEN: usize = 1024;
 
-/// Whether an event is good news.
+/// An event's `type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EventType {
     /// Information.
@@ -57,21 +57,21 @@ struct Record {
 }
 
 impl Record {
-    /// The same for events that differ in nothing but their notes.
+    /// Equal for events that differ only in their message.
     fn topic(&self) -> u64 {
         let ObjectReference { kind, namespace, name, uid, field_path, .. } = &self.object;
         digest((kind, namespace, name, uid, field_path, self.kind.name(), &self.reason))
     }
 }
 
-/// Stands for texts that need only be recognised.
+/// A hash of texts that only need to be recognised.
 fn digest(texts: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(texts)
 }
 
 fn shortened(mut note: String) -> String {
-    if note.len() > NOTE {
-        note.truncate(note.floor_char_boundary(NOTE - 3));
+    if note.len() > MAX_MESSAGE_LEN {
+        note.truncate(note.floor_char_boundary(MAX_MESSAGE_LEN - 3));
         note.push_str("...");
     }
     note
@@ -85,9 +85,9 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// A recorder whose events say that they come from `component` (and from the node `host`, if it is one's).
+    /// A recorder whose events have the source `component` and, for node components, `host`.
     pub fn new(context: &Context, component: &str, host: Option<String>) -> Self {
-        let (sender, receiver) = mpsc::channel(WAITING);
+        let (sender, receiver) = mpsc::channel(MAX_QUEUED);
         let writer = Writer {
             client: context.client.clone(),
             entropy: context.entropy.clone(),
@@ -105,7 +105,7 @@ impl Recorder {
         let (note, at) = (shortened(note.into()), self.clock.now());
         let record = Box::new(Record { object: object.clone(), kind, reason: reason.to_owned(), note, at });
         if let Err(error) = self.records.try_send(record) {
-            tracing::warn!(%error, reason, "an event was dropped");
+            tracing::warn!(%error, reason, "dropped an event");
         }
     }
 }
@@ -124,7 +124,7 @@ pub fn reference<K: kube::Resource<DynamicType = ()>>(object: &K) -> ObjectRefer
     }
 }
 
-/// The name of an event about an object, which may leave no room for more, or have a name that no event may have.
+/// An event's name. The object's name is hashed if it is too long or not valid in an event name.
 fn event_name(object: &str, stamp: u64) -> String {
     let name = format!("{object}.{stamp:016x}");
     if is_dns1123_subdomain(&name).is_empty() {
@@ -137,30 +137,30 @@ fn event_name(object: &str, stamp: u64) -> String {
 /// One Event object.
 #[derive(Clone, Copy)]
 struct Series {
-    /// The digest of its note; `None` for the one that combines.
+    /// The hash of its message; `None` for the combined event.
     note: Option<u64>,
-    /// The end of its name. Later ones have higher ones: kubectl shows events of one second in the order of their names.
+    /// The suffix of its name. It increases, because kubectl sorts events of the same second by name.
     stamp: u64,
     count: i32,
     first: Timestamp,
     last: Timestamp,
 }
 
-/// What has been said. Pure, but for chance.
+/// Deduplicates and aggregates events. Pure except for random numbers.
 #[derive(Default)]
-struct Memory {
+struct Correlator {
     topics: BTreeMap<u64, Vec<Series>>,
     stamp: u64,
 }
 
-impl Memory {
+impl Correlator {
     /// Counts a record in the series that it belongs to.
     fn count(&mut self, record: &Record, entropy: &Entropy) -> Series {
         self.forget_oldest();
         let all = self.topics.entry(record.topic()).or_default();
         let mut note = Some(digest(&record.note));
-        if !all.iter().any(|series| series.note == note) && all.len() >= SIMILAR {
-            if all.iter().any(|series| record.at.duration_since(series.last) <= LATELY) {
+        if !all.iter().any(|series| series.note == note) && all.len() >= MAX_SIMILAR {
+            if all.iter().any(|series| record.at.duration_since(series.last) <= AGGREGATION_WINDOW) {
                 note = None;
             } else {
                 all.clear();
@@ -170,7 +170,7 @@ impl Memory {
             (series.count, series.last) = (series.count.saturating_add(1), record.at);
             return *series;
         }
-        // Chance keeps apart what several components say in one millisecond.
+        // The random part separates events of several components in one millisecond.
         let stamp = record.at.as_millisecond().unsigned_abs() << 20 | entropy.below(1 << 20);
         self.stamp = stamp.max(self.stamp + 1);
         all.reserve_exact(1);
@@ -178,11 +178,11 @@ impl Memory {
     }
 
     fn forget_oldest(&mut self) {
-        if self.topics.len() > REMEMBERED {
+        if self.topics.len() > MAX_TOPICS {
             let age = |all: &Vec<Series>| all.iter().map(|series| (series.last, series.stamp)).max();
             let mut ages: Vec<_> = self.topics.values().map(age).collect();
             ages.sort_unstable();
-            self.topics.retain(|_, all| age(all) >= ages[REMEMBERED / 2]);
+            self.topics.retain(|_, all| age(all) >= ages[MAX_TOPICS / 2]);
         }
     }
 }
@@ -195,26 +195,26 @@ struct Writer {
 
 impl Writer {
     async fn run(self, mut records: mpsc::Receiver<Box<Record>>) {
-        let (mut memory, mut taken) = (Memory::default(), Vec::new());
-        while records.recv_many(&mut taken, AT_ONCE).await > 0 {
-            // A series is written once, with the last that there is to say of it.
-            let (known, mut due) = (memory.stamp, BTreeMap::new());
+        let (mut correlator, mut taken) = (Correlator::default(), Vec::new());
+        while records.recv_many(&mut taken, MAX_CONCURRENT_WRITES).await > 0 {
+            // Each series is written once, with its latest record.
+            let (known, mut due) = (correlator.stamp, BTreeMap::new());
             for record in taken.drain(..) {
-                let series = memory.count(&record, &self.entropy);
+                let series = correlator.count(&record, &self.entropy);
                 due.insert(series.stamp, (series, record));
             }
             let writes =
                 due.into_values().map(|(series, record)| self.write(series, *record, series.stamp <= known));
             for error in join_all(writes).await.into_iter().filter_map(Result::err) {
-                // Nobody can act on it, and an event about an event would not end.
-                tracing::debug!(%error, "an event was not written");
+                // Events are best effort, and an event about this failure would recurse.
+                tracing::debug!(%error, "failed to write an event");
             }
         }
     }
 
     async fn write(&self, series: Series, record: Record, known: bool) -> kube::Result<()> {
         let Record { object, kind, reason, note, .. } = record;
-        let note = if series.note.is_some() { note } else { shortened(format!("{COMBINED}{note}")) };
+        let note = if series.note.is_some() { note } else { shortened(format!("{COMBINED_PREFIX}{note}")) };
         let api: Api<Event> =
             Api::namespaced(self.client.clone(), object.namespace.as_deref().unwrap_or("default"));
         let name = event_name(object.name.as_deref().unwrap_or("object"), series.stamp);
@@ -259,16 +259,16 @@ mod tests {
 
     #[test]
     fn repeats_are_counted_and_many_similar_events_combined() {
-        let (mut memory, entropy) = (Memory::default(), Entropy::seeded(1));
+        let (mut correlator, entropy) = (Correlator::default(), Entropy::seeded(1));
         let mut say = |reason: &str, note: usize, minute: i64| {
             let at = Timestamp::UNIX_EPOCH + SignedDuration::from_mins(minute);
             let (object, reason) = (ObjectReference::default(), reason.to_owned());
-            memory.count(
+            correlator.count(
                 &Record { object, kind: EventType::Normal, reason, note: note.to_string(), at },
                 &entropy,
             )
         };
-        let own: Vec<Series> = (0..SIMILAR).map(|note| say("Created", note, 0)).collect();
+        let own: Vec<Series> = (0..MAX_SIMILAR).map(|note| say("Created", note, 0)).collect();
         assert!(own.is_sorted_by(|a, b| a.stamp < b.stamp), "names tell the order");
         for (reason, note, minute, combined, count) in [
             ("Created", 0, 1, false, 2),
@@ -280,9 +280,9 @@ mod tests {
             let series = say(reason, note, minute);
             assert_eq!((series.note.is_none(), series.count), (combined, count), "{note}");
         }
-        for reason in 0..2 * REMEMBERED {
+        for reason in 0..2 * MAX_TOPICS {
             say(&reason.to_string(), 0, 14);
         }
-        assert!(memory.topics.len() <= REMEMBERED + 1);
+        assert!(correlator.topics.len() <= MAX_TOPICS + 1);
     }
 }

@@ -1,6 +1,5 @@
-//! "Never act on a view older than your own last write": remembers, per key, the resourceVersion of the last write, and
-//! says whether the cache has caught up. A reconciler that is told no returns [`crate::controller::Next::Done`]: the
-//! change that it waits for queues the key again.
+//! Read-your-writes for reconcilers: remembers the resourceVersion of the last write per key, and tells whether the
+//! cache has caught up. If it has not, return [`crate::controller::Next::Done`]: the awaited change requeues the key.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,7 +21,7 @@ impl<T: Ord> Freshness<T> {
         self.written.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a write: the resourceVersion in the server's answer.
+    /// Records the resourceVersion in the response to a write.
     pub fn note(&self, key: T, version: Option<&str>) {
         let Some(revision) = version.and_then(|version| version.parse::<u64>().ok()) else { return };
         let mut written = self.written();
@@ -43,7 +42,7 @@ impl<T: Ord> Freshness<T> {
         }
     }
 
-    /// The key is gone for good.
+    /// Forgets a deleted key.
     pub fn forget(&self, key: &T) {
         self.written().remove(key);
     }

@@ -1,5 +1,5 @@
-//! A certificate with its key that may be replaced while it is in use: by servers for the next handshake, by clients for the
-//! next connection. Who gets a new one, and when, is for others to say.
+//! A TLS certificate and key that can be rotated while in use: servers use the new one from the next handshake, clients
+//! from the next connection. Renewal is up to the caller.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,24 +13,24 @@ use tokio::sync::watch;
 
 use crate::reload::Reloading;
 
-/// Why a certificate and a key are no identity.
+/// Why a certificate and key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// A file cannot be read.
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, std::io::Error),
-    /// They cannot be read.
-    #[error("not a certificate and a key in PEM: {0}")]
-    Pem(#[from] rustls_pki_types::pem::Error),
+    /// They are not valid PEM.
+    #[error("invalid PEM certificate or key: {0}")]
+    Pem(rustls_pki_types::pem::Error),
     /// There is no certificate.
-    #[error("no certificate in PEM")]
+    #[error("the PEM data contains no certificate")]
     Empty,
-    /// TLS has no use for them.
+    /// rustls rejects them.
     #[error("TLS: {0}")]
-    Tls(#[from] rustls::Error),
+    Tls(rustls::Error),
 }
 
-/// The certificate of the moment; none before there is one.
+/// The current certificate and key, if there are any yet.
 #[derive(Default)]
 pub struct Identity {
     current: watch::Sender<(u64, Option<Arc<CertifiedKey>>)>,
@@ -44,7 +44,7 @@ impl std::fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// An identity that has its certificate, in PEM.
+    /// An identity from a PEM certificate and key.
     pub fn from_pem(certificate: &[u8], key: &[u8]) -> Result<Arc<Identity>, IdentityError> {
         let identity = Identity::default();
         identity.replace(certificate, key)?;
@@ -63,7 +63,7 @@ impl Identity {
         Ok(Arc::new(Identity { current: watch::Sender::new((1, Some(files.get()))), files: Some(files) }))
     }
 
-    /// Takes another certificate and key, in PEM, for what begins from now on.
+    /// Replaces the PEM certificate and key for new handshakes.
     pub fn replace(&self, certificate: &[u8], key: &[u8]) -> Result<(), IdentityError> {
         self.set(certified_key(certificate, key)?);
         Ok(())
@@ -99,12 +99,15 @@ impl Identity {
 
 /// Parses a certificate chain and checks that the key belongs to it.
 fn certified_key(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, IdentityError> {
-    let chain = CertificateDer::pem_slice_iter(certificate).collect::<Result<Vec<_>, _>>()?;
+    let chain = CertificateDer::pem_slice_iter(certificate)
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(IdentityError::Pem)?;
     if chain.is_empty() {
         return Err(IdentityError::Empty);
     }
-    let key = PrivateKeyDer::from_pem_slice(key)?;
-    Ok(Arc::new(CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())?))
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(IdentityError::Pem)?;
+    let provider = rustls::crypto::ring::default_provider();
+    CertifiedKey::from_der(chain, key, &provider).map(Arc::new).map_err(IdentityError::Tls)
 }
 
 impl ResolvesServerCert for Identity {

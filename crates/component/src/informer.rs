@@ -1,11 +1,11 @@
-//! A shared cache of one kind that follows the API: list, then watch from there; after a gap (410) list again and deliver
-//! the difference. Objects are decoded once and shared; order is that of keys, never of hashing.
+//! A shared cache of one kind: list, then watch; when the watch expires (410), list again and deliver the difference.
+//! Objects are decoded once and shared, and always iterated in key order.
 //!
-//! While the API server is away the last view stays. Handlers see every object that comes, changes or goes, but not every
-//! state in between: reconcile from the cache, not from the change.
+//! While the API server is unreachable the cache keeps its contents. Handlers see every object that is added, changed
+//! or deleted, but not every intermediate state: reconcile from the cache, not from the change.
 //!
-//! An object that does not decode is logged and keeps its last decoded state. If it has none, [`Informer::get`] does not
-//! find it: check [`Informer::is_unreadable`] before cleaning up after an object that seems deleted.
+//! An object that does not decode is logged and keeps its last decoded state. If it has none, [`Informer::get`] does
+//! not find it: check [`Informer::is_unreadable`] before cleaning up after an object that seems deleted.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -23,12 +23,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::ObjectKey;
-use crate::api::{Api, Object, Source};
+use crate::api::{Api, ListWatch, Object};
 use crate::cache::Cache;
-use crate::packing::Shelf;
+use crate::packing::Packer;
 use crate::undecodable::{Received, Undecodable};
 
-/// Which objects of the kind are followed. The default is all of them.
+/// The selectors of an informer. The default selects all objects.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
     /// Label selector, in string form.
@@ -59,11 +59,11 @@ type Handler<K> = Box<dyn Fn(Change<'_, K>) + Send + Sync>;
 pub const UNREADABLE_RECHECK: Duration = Duration::from_secs(10);
 
 /// Items in one page of a list.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// Seconds after which the server ends a watch, which is then resumed.
-const WATCH_SECONDS: u32 = 290;
-const BACKOFF_FIRST: Duration = Duration::from_millis(100);
-const BACKOFF_LAST: Duration = Duration::from_secs(10);
+const WATCH_TIMEOUT_SECONDS: u32 = 290;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 /// A shared, cheaply cloned handle of the cache.
 pub struct Informer<K> {
@@ -76,7 +76,7 @@ impl<K> Clone for Informer<K> {
     }
 }
 
-/// The objects of a cache by what they say of themselves, such as their node. Cheaply cloned.
+/// An index of an informer's objects, such as pods by node. Cheaply cloned.
 pub struct Index<K> {
     shared: Arc<Shared<K>>,
     number: usize,
@@ -118,51 +118,51 @@ impl Informer<PartialPod> {
         api: Api<PartialPod>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, Source::whole(api), selection)
+        Self::spawn(tasks, shutdown, ListWatch::whole(api), selection)
     }
 }
 
 impl Informer<PartialObjectMeta<DynamicObject>> {
-    /// Follows any kind by the metadata of its objects alone.
+    /// Starts an informer for the metadata of any kind.
     pub fn start_metadata(
         tasks: &TaskTracker,
         shutdown: CancellationToken,
         api: kube::Api<DynamicObject>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, Source::metadata(api), selection)
+        Self::spawn(tasks, shutdown, ListWatch::metadata(api), selection)
     }
 }
 
 impl<K: Object> Informer<K> {
-    /// Follows a kind until shutdown, on a task of `tasks`.
+    /// Starts an informer that runs on `tasks` until shutdown.
     pub fn start(
         tasks: &TaskTracker,
         shutdown: CancellationToken,
         api: Api<K>,
         selection: Selection,
     ) -> Self {
-        Self::spawn(tasks, shutdown, Source::whole(api), selection)
+        Self::spawn(tasks, shutdown, ListWatch::whole(api), selection)
     }
 
     fn spawn(
         tasks: &TaskTracker,
         shutdown: CancellationToken,
-        source: Source<K>,
+        source: ListWatch<K>,
         selection: Selection,
     ) -> Self {
-        let shelf = Arc::new(Shelf::new(K::PACKING));
+        let packer = Arc::new(Packer::new(K::PACKING));
         let shared = Arc::new(Shared {
-            cache: RwLock::new(Cache::new(shelf.clone())),
+            cache: RwLock::new(Cache::new(packer.clone())),
             handlers: Mutex::default(),
             unreadable: watch::Sender::default(),
             synced: watch::Sender::new(false),
             revision: watch::Sender::new(0),
         });
-        let follower = Follower { shared: shared.clone(), source, selection };
-        // Boxed, so that not every kind gets a copy of the machinery of tasks.
+        let reflector = Reflector { shared: shared.clone(), source, selection };
+        // Boxed, so that the task code is not instantiated per kind.
         let work: BoxFuture<'static, ()> = Box::pin(async move {
-            tokio::join!(Box::pin(follower.run()), shelf.tidy());
+            tokio::join!(Box::pin(reflector.run()), packer.sweep());
         });
         tasks.spawn(shutdown.run_until_cancelled_owned(work));
         Self { shared }
@@ -234,8 +234,7 @@ impl<K: Object> Informer<K> {
         self.len() == 0
     }
 
-    /// Keeps the objects sorted by what `values` says of each, from now on. Indices change together with the cache: what
-    /// [`Informer::revision`] says was seen is in them.
+    /// Adds an index by `values`. Indices are updated with the cache, so they are as fresh as [`Informer::revision`].
     pub fn index(&self, values: impl Fn(&K) -> Vec<String> + Send + Sync + 'static) -> Index<K> {
         let number = self.shared.cache_mut().index(Box::new(values));
         Index { shared: self.shared.clone(), number }
@@ -290,7 +289,7 @@ impl<K: Object> Shared<K> {
         }
     }
 
-    /// The cache becomes what a list said; what is gone, new or different is delivered.
+    /// Replaces the cache with a list, and delivers the additions, updates and deletions.
     fn replace(&self, items: Vec<Received<K>>, revision: u64) {
         let handlers = self.handlers();
         let mut gone = self.cache().objects().clone();
@@ -324,8 +323,8 @@ impl<K: Object> Shared<K> {
         }
     }
 
-    /// Notes a revision: after what it brought is stored, so that whoever finds it seen finds that too, and before it is
-    /// delivered, so that a reconciler woken by a change finds it seen.
+    /// Records a revision. Call it after storing the change, so that a reader who sees the revision sees the change,
+    /// and before delivering it, so that a woken reconciler sees the revision.
     fn see(&self, revision: u64) {
         self.revision.send_if_modified(|seen| {
             let newer = revision > *seen;
@@ -349,45 +348,45 @@ fn revision(version: Option<&str>) -> u64 {
     version.and_then(|version| version.parse().ok()).unwrap_or(0)
 }
 
-struct Follower<K> {
+struct Reflector<K> {
     shared: Arc<Shared<K>>,
-    source: Source<K>,
+    source: ListWatch<K>,
     selection: Selection,
 }
 
-/// Why following stopped.
-enum Gap {
-    /// The server no longer has the changes that we miss: list again.
+/// Why a watch ended.
+enum WatchEnd {
+    /// The resourceVersion is too old: list again.
     Expired,
-    /// The connection, or the server, failed: go on from where we were.
+    /// The connection or the server failed: resume the watch.
     Failed(kube::Error),
-    /// The server ended the watch in good order.
+    /// The server closed it normally.
     Ended,
 }
 
-impl<K: Object> Follower<K> {
+impl<K: Object> Reflector<K> {
     async fn run(self) {
-        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_LAST);
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         // A successful list does not reset this one: its watch may expire at once again.
         let mut relist = backoff.clone();
         loop {
             let mut version = self.list_until_done(&mut backoff).await;
             loop {
                 let began = Instant::now();
-                let gap = self.watch(&mut version).await;
-                match gap {
-                    Gap::Expired => break relist.wait().await,
-                    Gap::Ended if began.elapsed() > Duration::from_secs(1) => {}
-                    Gap::Ended => backoff.wait().await,
+                let watch_end = self.watch(&mut version).await;
+                match watch_end {
+                    WatchEnd::Expired => break relist.wait().await,
+                    WatchEnd::Ended if began.elapsed() > Duration::from_secs(1) => {}
+                    WatchEnd::Ended => backoff.wait().await,
                     // Resuming would meet the same event again.
-                    Gap::Failed(
+                    WatchEnd::Failed(
                         error @ (kube::Error::SerdeError(_) | kube::Error::LinesCodecMaxLineLengthExceeded),
                     ) => {
                         tracing::error!(kind = std::any::type_name::<K>(), %error, "invalid watch event; listing again");
                         backoff.wait().await;
                         break;
                     }
-                    Gap::Failed(error) => {
+                    WatchEnd::Failed(error) => {
                         tracing::debug!(kind = std::any::type_name::<K>(), %error, "watch failed; resuming");
                         backoff.wait().await;
                     }
@@ -405,7 +404,7 @@ impl<K: Object> Follower<K> {
                     return version;
                 }
                 Err(error) => {
-                    tracing::warn!(kind = std::any::type_name::<K>(), %error, "list failed; trying again");
+                    tracing::warn!(kind = std::any::type_name::<K>(), %error, "list failed; retrying");
                     backoff.wait().await;
                 }
             }
@@ -414,7 +413,7 @@ impl<K: Object> Follower<K> {
 
     /// Lists page by page and replaces the cache; returns the resourceVersion to watch from.
     async fn list(&self) -> kube::Result<String> {
-        let mut parameters = ListParams::default().limit(PAGE);
+        let mut parameters = ListParams::default().limit(PAGE_SIZE);
         parameters.label_selector.clone_from(&self.selection.labels);
         parameters.field_selector.clone_from(&self.selection.fields);
         let mut items = Vec::new();
@@ -432,14 +431,14 @@ impl<K: Object> Follower<K> {
         }
     }
 
-    /// Follows changes from `version`, which moves along.
-    async fn watch(&self, version: &mut String) -> Gap {
-        let mut parameters = WatchParams::default().timeout(WATCH_SECONDS);
+    /// Watches from `version`, and advances it.
+    async fn watch(&self, version: &mut String) -> WatchEnd {
+        let mut parameters = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
         parameters.label_selector.clone_from(&self.selection.labels);
         parameters.field_selector.clone_from(&self.selection.fields);
         let mut events = match self.source.watch(&parameters, version).await {
             Ok(events) => events,
-            Err(error) => return gap(error),
+            Err(error) => return watch_end(error),
         };
         loop {
             match events.try_next().await {
@@ -463,15 +462,15 @@ impl<K: Object> Follower<K> {
                     let seen = advance(version, Some(&bookmark.metadata.resource_version));
                     self.shared.see(seen);
                 }
-                Ok(Some(WatchEvent::Error(status))) => return gap(kube::Error::Api(status)),
-                Ok(None) => return Gap::Ended,
-                Err(error) => return gap(error),
+                Ok(Some(WatchEvent::Error(status))) => return watch_end(kube::Error::Api(status)),
+                Ok(None) => return WatchEnd::Ended,
+                Err(error) => return watch_end(error),
             }
         }
     }
 }
 
-/// Moves the version to watch from along; returns it as a number.
+/// Advances the version to watch from, and returns it as a number.
 fn advance(version: &mut String, to: Option<&str>) -> u64 {
     if let Some(to) = to.filter(|to| !to.is_empty()) {
         to.clone_into(version);
@@ -479,9 +478,9 @@ fn advance(version: &mut String, to: Option<&str>) -> u64 {
     revision(Some(version))
 }
 
-fn gap(error: kube::Error) -> Gap {
+fn watch_end(error: kube::Error) -> WatchEnd {
     match &error {
-        kube::Error::Api(status) if status.code == 410 => Gap::Expired,
-        _ => Gap::Failed(error),
+        kube::Error::Api(status) if status.code == 410 => WatchEnd::Expired,
+        _ => WatchEnd::Failed(error),
     }
 }

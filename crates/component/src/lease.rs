@@ -1,8 +1,8 @@
-//! Leader election by a Lease: of several instances of a component one leads, and another takes over when it no longer
-//! renews, or at once when it was told to end and gave the Lease up. Only locally observed time decides whether a holder
-//! is gone: clocks of machines may differ.
+//! Leader election with a Lease. Another candidate takes over when the leader stops renewing, or at once when the
+//! leader releases the Lease at shutdown. Expiry is measured in locally observed time, because clocks differ between
+//! machines.
 //!
-//! Deliberately absent: deleting Leases. One that nobody holds stays, and keeps its count of transitions.
+//! Leases are never deleted: one without a holder keeps its count of transitions.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use tokio_util::task::TaskTracker;
 
 use crate::Context;
 
-/// How long a Lease is good, and how it is kept.
+/// The lease duration, renew deadline and retry period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Candidates take a Lease over when it was not renewed for this long.
     pub duration: Duration,
-    /// A leader that could not renew for this long leads no more.
+    /// A leader that cannot renew for this long stops leading.
     pub renew_deadline: Duration,
     /// Between attempts to acquire or renew.
     pub retry: Duration,
@@ -39,28 +39,28 @@ impl Default for Timing {
     }
 }
 
-/// Attempts of candidates are spread by up to this part of the time between them.
+/// The most that a retry period is extended at random, as a fraction.
 const JITTER: f64 = 0.2;
 
-/// Two leaders at a time would be possible.
+/// A timing that would allow two leaders at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TimingError {
-    /// The old leader would go on when a new one leads already.
+    /// The old leader would continue after a new one has started.
     #[error("the lease duration must be greater than the renew deadline")]
     Duration,
     /// The deadline would come before the second attempt.
     #[error("the renew deadline must be greater than 1.2 times the retry period")]
     Deadline,
-    /// There would be no pause, or no lease.
+    /// A value is zero.
     #[error("lease duration (whole seconds), renew deadline and retry period must be greater than zero")]
     Zero,
 }
 
 impl Timing {
-    /// Refuses what would not elect one leader.
+    /// Validates the timing.
     ///
     /// # Errors
-    /// Says which two times do not fit.
+    /// Names the values that conflict.
     pub fn checked(self) -> Result<Timing, TimingError> {
         if self.duration.as_secs() == 0 || self.renew_deadline.is_zero() || self.retry.is_zero() {
             return Err(TimingError::Zero);
@@ -82,22 +82,22 @@ pub struct Candidate {
     name: String,
     identity: String,
     timing: Timing,
-    /// What the Lease said when it last changed, and when that was seen.
+    /// The Lease's spec at its last change, and when that was observed.
     observed: Option<(LeaseSpec, Instant)>,
     /// The Lease as this candidate wrote it last, while it holds it.
     written: Option<Lease>,
-    /// The last attempt failed, which was said.
+    /// Whether the last attempt failed and was logged.
     failing: bool,
 }
 
-/// What came of an attempt to hold a Lease.
+/// The result of an attempt to acquire or renew a Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
     /// This candidate holds it.
     Held,
-    /// Somebody else does, for all that is known until this time.
+    /// Another candidate holds it, until this time unless it renews.
     Others(Instant),
-    /// Nothing was learned: the API is away, or somebody else was faster.
+    /// The API server is unreachable, or the write conflicted.
     Unknown,
 }
 
@@ -109,7 +109,7 @@ impl Candidate {
         Self { context, api, name, identity, timing, observed: None, written: None, failing: false }
     }
 
-    /// With other times than the usual ones.
+    /// Overrides the default timing.
     #[must_use]
     pub fn timing(self, timing: Timing) -> Self {
         Self { timing, ..self }
@@ -118,8 +118,8 @@ impl Candidate {
     /// Waits until this candidate leads; `None` after the shutdown.
     pub async fn lead(mut self) -> Option<Leadership> {
         let (shutdown, lease) = (self.context.shutdown.clone(), self.name.clone());
-        tracing::info!(lease, identity = self.identity, "waiting to lead");
-        // What was begun is finished: who is told to end in the middle of it may hold the Lease, which is then given up.
+        tracing::info!(lease, identity = self.identity, "waiting to acquire the leader lease");
+        // An attempt is never cancelled: it may have acquired the Lease, which must then be released.
         while self.attempt().await != Attempt::Held {
             shutdown.run_until_cancelled(tokio::time::sleep(self.jittered())).await?;
         }
@@ -139,9 +139,9 @@ impl Candidate {
         Some(Leadership { leading, lost, finished, renewal })
     }
 
-    /// Renews until told to finish, and says whether the Lease is held then: it is not when it could not be renewed before
-    /// its deadline. That counts from before the last good attempt, and no attempt lasts beyond it: whoever takes over
-    /// counts from then at the earliest.
+    /// Renews until `finished`, and returns whether the Lease is still held. It is lost if it cannot be renewed within
+    /// the deadline. The deadline counts from the start of the last successful attempt, the earliest time that a
+    /// successor counts from, and no attempt outlasts it.
     async fn renew_until_lost(&mut self, finished: &CancellationToken) -> bool {
         let mut renewed = Instant::now();
         loop {
@@ -151,12 +151,12 @@ impl Candidate {
                 Err(_) => break,
             }
         }
-        tracing::error!(lease = self.name, identity = self.identity, "leadership was lost");
+        tracing::error!(lease = self.name, identity = self.identity, "lost the leader lease");
         false
     }
 
-    /// Renews the Lease once, however many attempts it takes; says when the good one began. `None` if told to finish between
-    /// two attempts.
+    /// Retries until the Lease is renewed, and returns when the successful attempt started. `None` if `finished` is
+    /// cancelled between attempts.
     async fn renew(&mut self, finished: &CancellationToken) -> Option<Instant> {
         loop {
             finished.run_until_cancelled(tokio::time::sleep(self.timing.retry)).await?;
@@ -167,13 +167,12 @@ impl Candidate {
         }
     }
 
-    /// Between one and one and a fifth of the retry time, so that candidates do not keep step.
+    /// The retry period plus up to a fifth, so that candidates do not run in lockstep.
     pub fn jittered(&self) -> Duration {
         self.timing.retry.mul_f64(1.0 + JITTER * self.context.entropy.unit_f64())
     }
 
-    /// Acquires or renews, once. For those who decide themselves what the answer means to them; [`Candidate::lead`] is for
-    /// all others.
+    /// One attempt to acquire or renew. Most callers want [`Candidate::lead`].
     pub async fn attempt(&mut self) -> Attempt {
         match tokio::time::timeout(self.timing.renew_deadline, self.try_hold()).await {
             Ok(Ok(attempt)) => {
@@ -183,20 +182,20 @@ impl Candidate {
             Ok(Err(kube::Error::Api(status))) if status.code == 409 => Attempt::Unknown,
             Ok(Err(error)) => {
                 if !std::mem::replace(&mut self.failing, true) {
-                    tracing::warn!(lease = self.name, %error, "the lease could not be written; trying again");
+                    tracing::warn!(lease = self.name, %error, "failed to update the lease; retrying");
                 }
                 Attempt::Unknown
             }
             Err(_) => {
-                // Who is silent for so long is not told either that the Lease is given up.
+                // An API server that does not respond would not take a release either.
                 self.written = None;
                 Attempt::Unknown
             }
         }
     }
 
-    /// Gives the Lease up, so that others need not wait for it to run out: it has no holder any more, if it still is as this
-    /// candidate wrote it. Not while an attempt is under way.
+    /// Clears the holder if the Lease is unchanged since our last write, so that other candidates need not wait for it
+    /// to expire. Must not run during an attempt.
     pub async fn release(&mut self) {
         let Some(mut lease) = self.written.take() else { return };
         let now = MicroTime(self.context.clock.now());
@@ -212,12 +211,12 @@ impl Candidate {
         let releasing = self.api.replace(&self.name, &parameters, &lease);
         match tokio::time::timeout(self.timing.renew_deadline, releasing).await {
             Ok(Ok(_)) => {
-                tracing::info!(lease = self.name, identity = self.identity, "the lease was given up")
+                tracing::info!(lease = self.name, identity = self.identity, "released the lease")
             }
             Ok(Err(error)) => {
-                tracing::info!(lease = self.name, %error, "the lease was not given up; it runs out")
+                tracing::warn!(lease = self.name, %error, "failed to release the lease; it will expire")
             }
-            Err(_) => tracing::info!(lease = self.name, "the lease was not given up; it runs out"),
+            Err(_) => tracing::info!(lease = self.name, "failed to release the lease; it will expire"),
         }
     }
 
@@ -265,18 +264,17 @@ impl Candidate {
     }
 }
 
-/// A Lease that is held, and renewed all the while. Dropped, it is renewed no more and runs out, as that of a leader that
-/// dies.
+/// A held Lease, renewed in the background. If dropped, the Lease expires as if the leader had crashed.
 pub struct Leadership {
     leading: CancellationToken,
     lost: CancellationToken,
     finished: CancellationToken,
-    /// Ends with the candidate if it is told to finish, with nothing if leadership was lost.
+    /// Returns the candidate when asked to finish, or `None` if leadership was lost.
     renewal: JoinSet<Option<Candidate>>,
 }
 
 impl Leadership {
-    /// Cancelled when the leader must end: at the shutdown, and when leadership is lost, since another may lead already.
+    /// Cancelled when the leader must stop: at shutdown, or when leadership is lost and another may lead already.
     pub fn token(&self) -> CancellationToken {
         self.leading.clone()
     }
@@ -286,7 +284,7 @@ impl Leadership {
         self.lost.cancelled().await;
     }
 
-    /// Runs a component as the leader, until its context ends and all that it started has ended.
+    /// Runs a component as the leader, until its context is cancelled and all its tasks have finished.
     pub async fn run<F: Future<Output = ()>>(&self, context: &Context, component: impl FnOnce(Context) -> F) {
         let tasks = TaskTracker::new();
         component(Context { tasks: tasks.clone(), shutdown: self.token(), ..context.clone() }).await;
@@ -294,7 +292,7 @@ impl Leadership {
         tasks.wait().await;
     }
 
-    /// Gives the Lease up, unless it was lost. Nothing may be done any more that only a leader may do.
+    /// Releases the Lease, unless it was lost. All leader work must have stopped.
     pub async fn release(mut self) {
         self.leading.cancel();
         self.finished.cancel();
@@ -305,8 +303,8 @@ impl Leadership {
     }
 }
 
-/// Runs a component of the control plane for as long as this instance, `identity`, leads as `name`, and again when it leads
-/// again, until the shutdown. Another leads at once after it.
+/// Runs a control-plane component whenever `identity` holds the Lease `name`, until shutdown. The Lease is then
+/// released, so another instance takes over at once.
 pub async fn run_while_leading<F: Future<Output = ()>>(
     context: Context,
     name: &str,

@@ -1,7 +1,7 @@
-//! What every control loop shares: a cache that follows the API (informer), a queue of keys, the loop itself, events,
-//! leader election, the connection to an API server, and the small server that says how a component is.
+//! The client-side runtime that all components share: informers, workqueues, the controller loop, events, leader
+//! election, API server connections, and the health and metrics server.
 //!
-//! Deliberately absent: what a kind means (which ones there are to decode is listed in `api`), and any way around the API.
+//! It knows how to decode kinds (see `api`) but not what they mean, and reaches the cluster only through the API.
 
 pub mod api;
 mod busy;
@@ -23,14 +23,15 @@ pub mod metadata_api;
 pub mod options;
 mod packing;
 mod pool;
-pub mod queue;
 pub mod reload;
 pub mod reviews;
 pub mod service_account;
 mod token_file;
 pub mod tunnel;
 mod undecodable;
+pub mod workqueue;
 
 pub use api::Api;
 pub use context::Context;
 pub use key::ObjectKey;
+pub use workqueue as queue; // COMPAT

@@ -1,8 +1,8 @@
-//! Objects at rest are kept as text. A decoded pod is several times its JSON, nearly all of it fields that are not set, and most
-//! pods of a cluster neither change nor are looked at for hours.
+//! Stores idle objects as JSON text. A decoded pod is several times the size of its JSON, mostly for unset fields, and
+//! most pods are neither changed nor read for hours.
 //!
-//! Decoded are those that have just changed, and those that somebody goes through: he will again with the next change of any of
-//! them. Deliberately absent: any difference for who reads, but in time.
+//! Objects stay decoded after a recent change, and while they are read through lists or indices, because the next
+//! change of any of them causes another such read. Readers notice no difference except in time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -10,25 +10,25 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-/// So many of the last changes stay decoded: a new pod changes again and again.
-const RECENT: usize = 256;
-/// What nobody has gone through for this long is put away.
-const REST: Duration = Duration::from_secs(5);
+/// The number of latest changes that stay decoded: a new pod changes many times.
+const MAX_RECENT: usize = 256;
+/// An object that was not listed for this long is packed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How objects of a kind become text and the same objects again.
+/// Converts objects of one type to text and back.
 pub struct Packing<K> {
-    /// An object without a text stays decoded.
+    /// Returns `None` for an object that must stay decoded.
     pub pack: fn(&K) -> Option<Arc<String>>,
     pub unpack: fn(&str) -> K,
 }
 
-/// One state of one object.
-pub(crate) struct Held<K>(Mutex<Form<K>>);
+/// One revision of an object, decoded or packed.
+pub(crate) struct Stored<K>(Mutex<Form<K>>);
 
 enum Form<K> {
     Decoded {
         object: Arc<K>,
-        /// Whether somebody has gone through it since the last round.
+        /// Whether it was listed since the last sweep.
         wanted: bool,
     },
     Text(Arc<String>, fn(&str) -> K),
@@ -43,8 +43,8 @@ impl<K> Form<K> {
     }
 }
 
-impl<K> Held<K> {
-    /// The object, for one look.
+impl<K> Stored<K> {
+    /// Returns the object without keeping it decoded.
     pub(crate) fn get(&self) -> Arc<K> {
         lock(&self.0).object()
     }
@@ -54,71 +54,71 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Decides in which form the objects of one cache are.
-pub(crate) struct Shelf<K> {
+/// Decides which objects of one cache are packed.
+pub(crate) struct Packer<K> {
     /// Without one, all stay decoded.
     packing: Option<Packing<K>>,
-    recent: Mutex<VecDeque<Weak<Held<K>>>>,
+    recent: Mutex<VecDeque<Weak<Stored<K>>>>,
     /// Those that are decoded although they are not recent.
-    in_use: Mutex<Vec<Weak<Held<K>>>>,
-    untidy: Notify,
+    in_use: Mutex<Vec<Weak<Stored<K>>>>,
+    sweep_needed: Notify,
 }
 
-impl<K> Shelf<K> {
+impl<K> Packer<K> {
     pub(crate) fn new(packing: Option<Packing<K>>) -> Self {
-        Self { packing, recent: Mutex::default(), in_use: Mutex::default(), untidy: Notify::new() }
+        Self { packing, recent: Mutex::default(), in_use: Mutex::default(), sweep_needed: Notify::new() }
     }
 
-    /// Holds an object that has just changed.
-    pub(crate) fn hold(&self, object: Arc<K>) -> Arc<Held<K>> {
-        let held = Arc::new(Held(Mutex::new(Form::Decoded { object, wanted: false })));
+    /// Stores an object that has just changed.
+    pub(crate) fn hold(&self, object: Arc<K>) -> Arc<Stored<K>> {
+        let held = Arc::new(Stored(Mutex::new(Form::Decoded { object, wanted: false })));
         if self.packing.is_some() {
             let mut recent = lock(&self.recent);
-            let surplus = recent.len().saturating_sub(RECENT - 1);
-            recent.drain(..surplus).for_each(|oldest| self.put_away(&oldest));
+            let surplus = recent.len().saturating_sub(MAX_RECENT - 1);
+            recent.drain(..surplus).for_each(|oldest| self.pack_if_idle(&oldest));
             recent.push_back(Arc::downgrade(&held));
         }
         held
     }
 
-    /// One of many objects that somebody goes through.
-    pub(crate) fn take_out(&self, held: &Arc<Held<K>>) -> Arc<K> {
+    /// Returns an object for a list or an index lookup, and keeps it decoded.
+    pub(crate) fn get_and_keep(&self, held: &Arc<Stored<K>>) -> Arc<K> {
         let mut form = lock(&held.0);
         let object = form.object();
         match &mut *form {
             Form::Decoded { wanted, .. } => *wanted = true,
             Form::Text(..) => {
                 *form = Form::Decoded { object: object.clone(), wanted: true };
-                self.look_again(held);
+                self.schedule_sweep(held);
             }
         }
         object
     }
 
-    fn put_away(&self, held: &Weak<Held<K>>) {
+    fn pack_if_idle(&self, held: &Weak<Stored<K>>) {
         let (Some(packing), Some(held)) = (&self.packing, held.upgrade()) else { return };
         let mut form = lock(&held.0);
         let Form::Decoded { object, wanted } = &mut *form else { return };
         if std::mem::take(wanted) {
-            self.look_again(&held);
+            self.schedule_sweep(&held);
         } else if let Some(text) = (packing.pack)(object) {
             *form = Form::Text(text, packing.unpack);
         }
     }
 
-    fn look_again(&self, held: &Arc<Held<K>>) {
+    fn schedule_sweep(&self, held: &Arc<Stored<K>>) {
         lock(&self.in_use).push(Arc::downgrade(held));
-        self.untidy.notify_one();
+        self.sweep_needed.notify_one();
     }
 
-    /// Puts away what is not used any more, for ever.
-    pub(crate) async fn tidy(&self) {
+    /// Packs idle objects. Never returns.
+    pub(crate) async fn sweep(&self) {
         loop {
-            self.untidy.notified().await;
-            tokio::time::sleep(REST).await;
+            self.sweep_needed.notified().await;
+            tokio::time::sleep(IDLE_TIMEOUT).await;
             let in_use = std::mem::take(&mut *lock(&self.in_use));
             for held in in_use {
-                self.put_away(&held);
+                self.pack_if_idle(&held);
                 tokio::task::consume_budget().await;
             }
         }
@@ -131,25 +131,28 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_what_is_recent_or_gone_through_stays_decoded() {
-        let shelf = Shelf::new(Some(Packing {
+        let packer = Packer::new(Some(Packing {
             pack: |number: &usize| Some(Arc::new(number.to_string())),
             unpack: |text| text.parse().expect("a number"),
         }));
-        let all: Vec<_> = (0..2 * RECENT).map(|number| shelf.hold(Arc::new(number))).collect();
+        let all: Vec<_> = (0..2 * MAX_RECENT).map(|number| packer.hold(Arc::new(number))).collect();
         let decoded = || all.iter().filter(|held| matches!(*lock(&held.0), Form::Decoded { .. })).count();
         let story = async {
-            assert!(all.iter().map(|held| *held.get()).eq(0..2 * RECENT));
-            assert_eq!(decoded(), RECENT, "one look changes nothing");
-            let first = shelf.take_out(&all[7]);
+            assert!(all.iter().map(|held| *held.get()).eq(0..2 * MAX_RECENT));
+            assert_eq!(decoded(), MAX_RECENT, "one look changes nothing");
+            let first = packer.get_and_keep(&all[7]);
             for _ in 0..10 {
-                tokio::time::sleep(REST / 2).await;
-                assert!(Arc::ptr_eq(&first, &shelf.take_out(&all[7])), "decoded once while it is in use");
+                tokio::time::sleep(IDLE_TIMEOUT / 2).await;
+                assert!(
+                    Arc::ptr_eq(&first, &packer.get_and_keep(&all[7])),
+                    "decoded once while it is in use"
+                );
             }
-            tokio::time::sleep(3 * REST).await;
-            assert_eq!((decoded(), *all[7].get()), (RECENT, 7));
+            tokio::time::sleep(3 * IDLE_TIMEOUT).await;
+            assert_eq!((decoded(), *all[7].get()), (MAX_RECENT, 7));
         };
         tokio::select! {
-            () = shelf.tidy() => unreachable!("it has no end"),
+            () = packer.sweep() => unreachable!("it has no end"),
             () = story => {}
         }
     }

@@ -1,8 +1,7 @@
-//! Objects that several informers of one process hold. The scheduler and the controllers follow the same pods, each under its
-//! own name, and are told of the same revisions in the same words: what the same text says is decoded and kept once.
+//! Shares decoded objects between the informers of one process. The scheduler and the controllers watch the same pods
+//! with separate identities and receive identical JSON, which is decoded and stored once.
 //!
-//! Deliberately absent: any knowledge of objects. Texts are told apart by their digests, so two that are not equal are never
-//! taken for each other, whoever wrote them.
+//! Entries are keyed by the SHA-256 digest of the text, so different texts are never confused, whoever wrote them.
 
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
@@ -10,18 +9,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use ring::digest::{SHA256, digest};
 
-/// A way to decode, and the digest of a text.
+/// The decoder, and the digest of the text.
 type Key = (TypeId, [u8; 32]);
 
-/// Entries whose objects are gone are looked for when there are more entries than this.
-const FEW: usize = 64;
+/// Dead entries are not swept while the pool is smaller than this.
+const MIN_SWEEP_SIZE: usize = 64;
 
-static POOL: Mutex<Pool> = Mutex::new(Pool { known: BTreeMap::new(), crowded: FEW });
+static POOL: Mutex<Pool> = Mutex::new(Pool { known: BTreeMap::new(), sweep_at: MIN_SWEEP_SIZE });
 
 struct Pool {
     known: BTreeMap<Key, Weak<dyn Any + Send + Sync>>,
-    /// So many entries are worth a look at which are gone.
-    crowded: usize,
+    /// The size at which dead entries are swept.
+    sweep_at: usize,
 }
 
 impl Pool {
@@ -30,17 +29,17 @@ impl Pool {
     }
 
     fn insert<K: Send + Sync + 'static>(&mut self, key: Key, object: K) -> Arc<K> {
-        // Somebody may have been faster.
+        // Another informer may have inserted it meanwhile.
         if let Some(object) = self.get(&key) {
             return object;
         }
         let object = Arc::new(object);
         let weak: Weak<K> = Arc::downgrade(&object);
         self.known.insert(key, weak);
-        // An entry keeps the room of its object, though not what that held: a sixteenth too many are kept at most.
-        if self.known.len() > self.crowded {
+        // A dead entry keeps its object's own allocation alive, so at most a sixteenth too many are kept.
+        if self.known.len() > self.sweep_at {
             self.known.retain(|_, object| object.strong_count() > 0);
-            self.crowded = FEW + self.known.len() / 16 * 17;
+            self.sweep_at = MIN_SWEEP_SIZE + self.known.len() / 16 * 17;
         }
         object
     }
@@ -50,7 +49,7 @@ fn pool() -> MutexGuard<'static, Pool> {
     POOL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What `decode` makes of a text, or what it made of it for somebody who still holds that.
+/// Decodes a text, or returns the result of an earlier call that is still in use.
 pub(crate) fn shared<K: Send + Sync + 'static, E, D: FnOnce(&str) -> Result<K, E> + 'static>(
     text: &str,
     decode: D,
@@ -83,9 +82,9 @@ mod tests {
 
     #[test]
     fn what_nobody_holds_is_forgotten() {
-        for number in 0..10 * FEW {
+        for number in 0..10 * MIN_SWEEP_SIZE {
             assert_eq!(*word(&format!("only {number}")), format!("only {number}"));
         }
-        assert!(pool().known.len() <= 4 * FEW);
+        assert!(pool().known.len() <= 4 * MIN_SWEEP_SIZE);
     }
 }

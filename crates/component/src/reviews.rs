@@ -1,5 +1,5 @@
-//! Who somebody is and what they may do, for components that serve others themselves: the API server knows, and is asked
-//! with the component's own identity. Nothing is remembered here.
+//! Delegated authentication and authorization: TokenReviews and SubjectAccessReviews, sent with the component's own
+//! identity. Results are not cached.
 
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
 use k8s_openapi::api::authorization::v1::{
@@ -10,19 +10,19 @@ use kube::api::PostParams;
 
 use crate::Api;
 
-/// What somebody wants to do.
+/// The attributes of a request to authorize.
 #[derive(Clone, Debug)]
 pub enum Wanted {
-    /// Something with a path that is no resource's.
+    /// A non-resource URL.
     Path(NonResourceAttributes),
-    /// Something with a resource.
+    /// A resource.
     Resource(Box<ResourceAttributes>),
 }
 
-/// Whose bearer token it is; `None` when it is nobody's.
+/// Authenticates a bearer token; `None` if it is invalid.
 ///
 /// # Errors
-/// The API server cannot be asked.
+/// The TokenReview request failed.
 pub async fn whose(client: &kube::Client, token: &str) -> kube::Result<Option<UserInfo>> {
     let review = TokenReview {
         metadata: ObjectMeta::default(),
@@ -34,10 +34,10 @@ pub async fn whose(client: &kube::Client, token: &str) -> kube::Result<Option<Us
     Ok(known.user.filter(|_| known.authenticated == Some(true)))
 }
 
-/// Whether somebody may do this.
+/// Whether a user is authorized.
 ///
 /// # Errors
-/// The API server cannot be asked.
+/// The SubjectAccessReview request failed.
 pub async fn may(client: &kube::Client, user: &UserInfo, wanted: Wanted) -> kube::Result<bool> {
     let (path, resource) = match wanted {
         Wanted::Path(path) => (Some(path), None),

@@ -1,4 +1,4 @@
-//! The token in a file, as pods have it of their service account. Whoever keeps the file replaces the token before it ends.
+//! A bearer token in a file, such as a projected service account token, which is rotated before it expires.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use http::header::HeaderValue;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a token is used before the file is looked at again; client-go has the same.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+/// How long a token is used before the file is read again, as in client-go.
+const REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A file with a bearer token.
 pub(crate) struct TokenFile {
@@ -21,20 +21,20 @@ impl TokenFile {
         Self { path, held: Mutex::default() }
     }
 
-    /// The value of the header that proves who asks.
+    /// The value of the `Authorization` header.
     pub(crate) async fn authorization(&self) -> kube::Result<HeaderValue> {
         let mut held = self.held.lock().await;
         if let Some((header, read)) = &*held
-            && read.elapsed() < LOOK_AGAIN
+            && read.elapsed() < REREAD_INTERVAL
         {
             return Ok(header.clone());
         }
         let wrong = |why: String| kube::Error::Service(format!("{}: {why}", self.path.display()).into());
         let text = tokio::fs::read_to_string(&self.path).await.map_err(|error| wrong(error.to_string()))?;
         let token = Some(text.trim()).filter(|token| !token.is_empty());
-        let token = token.ok_or_else(|| wrong("there is no token".to_owned()))?;
+        let token = token.ok_or_else(|| wrong("the token file is empty".to_owned()))?;
         let mut header = HeaderValue::try_from(format!("Bearer {token}"))
-            .map_err(|_| wrong("the token is not text".to_owned()))?;
+            .map_err(|_| wrong("the token is not a valid header value".to_owned()))?;
         header.set_sensitive(true);
         *held = Some((header.clone(), Instant::now()));
         Ok(header)

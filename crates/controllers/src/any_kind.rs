@@ -1,5 +1,5 @@
-//! A cache of objects of which only the metadata is looked at, whatever else it holds. So a kind that some controller follows
-//! anyway is not followed and kept a second time for those that look at all kinds.
+//! Type-erased informers that expose only metadata. Controllers that watch every kind reuse a typed informer this way
+//! instead of caching its objects twice.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl<K: Object> AnyObject for K {
     }
 }
 
-/// Is told of changes, as with [`Informer::on_change`].
+/// An event handler, as for [`Informer::on_change`].
 pub type Handler = Box<dyn Fn(Change<'_, dyn AnyObject>) + Send + Sync>;
 
 /// An informer of any kind.

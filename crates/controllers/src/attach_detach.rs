@@ -1,8 +1,8 @@
-//! Volumes of drivers are attached to the nodes whose pods need them: there is a VolumeAttachment for each, which the driver's
-//! own attacher carries out.
+//! The attach-detach controller: keeps a VolumeAttachment for each CSI volume on each node whose pods need it. The
+//! driver's attacher performs the attachment.
 //!
-//! Reads pods, claims, PersistentVolumes, nodes, CSIDrivers and VolumeAttachments, writes VolumeAttachments. A driver without a
-//! CSIDriver has somebody else who attaches.
+//! Reads pods, PVCs, PVs, nodes, CSIDrivers and VolumeAttachments, and writes VolumeAttachments. Drivers without a
+//! CSIDriver object are left to another controller.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use api_machinery::clock::Clock;
 use component::controller::Next;
 use component::freshness::Freshness;
 use component::informer::{Change, Index, Informer, UNREADABLE_RECHECK};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
@@ -25,13 +25,13 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{attachments, status, volumes};
 
 use crate::Informers;
-use crate::answers::{is_already_exists, is_not_found};
+use crate::api_errors::{is_already_exists, is_not_found};
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 4;
-/// A node that has not been ready for so long is not waited for: what it says that it has mounted is detached.
-const PATIENCE: Duration = Duration::from_secs(360);
-/// Somebody has seen to it that the node is off.
+/// Volumes are force-detached from a node that has not been ready for this long, even if it reports them as mounted.
+const FORCE_DETACH_TIMEOUT: Duration = Duration::from_secs(360);
+/// The taint by which an administrator confirms that a node is shut down.
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 struct Controller {
@@ -48,7 +48,7 @@ struct Controller {
 
 /// Starts the controller. Keys are those of PersistentVolumes.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     wake(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -78,8 +78,8 @@ pub fn start(context: &Context, informers: &Informers) {
     );
 }
 
-fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
-    wiring::wake_by(queue, &informers.persistent_volumes);
+fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+    wiring::enqueue_on_change(queue, &informers.persistent_volumes);
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         bound_to(change.latest()).into_iter().for_each(|volume| keys.add(volume));
@@ -98,7 +98,7 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
     });
     let (keys, all) = (queue.clone(), informers.volume_attachments.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let says = |node: &Arc<Node>| (attachments::in_use(node).to_vec(), given_up_at(node));
+        let says = |node: &Arc<Node>| (attachments::in_use(node).to_vec(), force_detach_at(node));
         if change.old.map(says) != change.new.map(says) {
             let name = change.latest().metadata.name.clone().unwrap_or_default();
             all.list()
@@ -115,7 +115,7 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
     });
 }
 
-/// The claims that a pod needs on its node.
+/// The PVCs that a pod needs on its node.
 fn needs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
     if status::node_name(pod).is_empty() || status::is_terminal(pod) {
         return BTreeSet::new();
@@ -132,14 +132,14 @@ fn attached(attachment: &VolumeAttachment) -> ObjectKey {
     ObjectKey::new("", attachment.spec.source.persistent_volume_name.clone().unwrap_or_default())
 }
 
-/// The driver of a volume, and what the driver calls it.
+/// A PV's CSI driver and volume handle.
 fn source(volume: &PersistentVolume) -> Option<(&str, &str)> {
     let source = volume.spec.as_ref()?.csi.as_ref()?;
     Some((&source.driver, &source.volume_handle))
 }
 
-/// From when on a node's word about what it has mounted does not count, if it is in trouble.
-fn given_up_at(node: &Node) -> Option<Timestamp> {
+/// When an unhealthy node's `volumesInUse` stops blocking detachment.
+fn force_detach_at(node: &Node) -> Option<Timestamp> {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     if taints.into_iter().any(|taint| taint.key == OUT_OF_SERVICE) {
         return Some(Timestamp::UNIX_EPOCH);
@@ -147,7 +147,7 @@ fn given_up_at(node: &Node) -> Option<Timestamp> {
     let conditions = node.status.as_ref()?.conditions.as_ref()?;
     let ready =
         conditions.iter().find(|condition| condition.type_ == "Ready" && condition.status != "True")?;
-    ready.last_transition_time.as_ref().map(|since| since.0 + PATIENCE)
+    ready.last_transition_time.as_ref().map(|since| since.0 + FORCE_DETACH_TIMEOUT)
 }
 
 impl Controller {
@@ -205,7 +205,7 @@ impl Controller {
         Ok(next)
     }
 
-    /// The nodes whose pods need a volume through the claim that it is bound to.
+    /// The nodes whose pods use the PVC that a PV is bound to.
     fn needed(&self, key: &ObjectKey, volume: &PersistentVolume) -> BTreeSet<String> {
         let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
         let claim = ObjectKey::new(claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
@@ -217,12 +217,12 @@ impl Controller {
         using.map(|pod| status::node_name(pod).to_owned()).collect()
     }
 
-    /// The nodes that still have it mounted, and when one of them may be given up.
+    /// The nodes that still have the PV mounted, and when the first of them may be force-detached.
     fn mounted(&self, there: &[Arc<VolumeAttachment>], volume: &String) -> (BTreeSet<String>, Next) {
         let (mut mounted, mut next, now) = (BTreeSet::new(), Next::Done, self.clock.now());
         for name in there.iter().map(|one| &one.spec.node_name) {
             let Some(node) = self.nodes.get(&ObjectKey::new("", name.as_str())) else { continue };
-            let end = given_up_at(&node);
+            let end = force_detach_at(&node);
             if !attachments::in_use(&node).contains(volume) || end.is_some_and(|end| end <= now) {
                 continue;
             }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Index, Informer, Selection};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey, discovery};
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::{
@@ -55,9 +55,9 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
         Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
     let rules: Informer<DeviceTaintRule> =
         Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-    let (claim_queue, rule_queue) = (Queue::new(), Queue::new());
-    wiring::wake_by(&claim_queue, &claims);
-    wiring::wake_by(&rule_queue, &rules);
+    let (claim_queue, rule_queue) = (WorkQueue::new(), WorkQueue::new());
+    wiring::enqueue_on_change(&claim_queue, &claims);
+    wiring::enqueue_on_change(&rule_queue, &rules);
     let queue = claim_queue.clone();
     pods.on_change(move |change: Change<'_, PartialPod>| {
         let pod = change.latest();

@@ -1,8 +1,8 @@
-//! Makes the claims of volumes that live as long as their pod: named after pod and volume, owned by the pod, and so collected
-//! with it.
+//! The ephemeral volume controller: creates the PVC of each generic ephemeral volume, named after pod and volume. The
+//! pod owns it, so it is garbage-collected with the pod.
 //!
-//! Reads pods and PersistentVolumeClaims, writes claims and events. Woken by pods that have such volumes, and when a claim
-//! goes that one of them needs.
+//! Reads pods and PVCs, and writes PVCs and events. Triggered by pods with such volumes, and by the deletion of a PVC
+//! that one needs.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -19,8 +19,8 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{status, volumes};
 
 use crate::Informers;
-use crate::answers;
-use crate::claim;
+use crate::api_errors;
+use crate::controller_ref;
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 4;
@@ -32,19 +32,19 @@ struct Controller {
     events: Recorder,
 }
 
-/// Why a pod has not all of its claims.
+/// Why a pod's PVCs could not be created.
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("{}", answers::message(.0))]
+    #[error("{}", api_errors::message(.0))]
     Api(#[from] kube::Error),
-    /// Somebody else's claim has the name. Nothing changes before that claim goes, which wakes the pod.
+    /// A PVC with another owner has the name. Its deletion requeues the pod.
     #[error("{0}")]
     Foreign(String),
 }
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     let keys = queue.clone();
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if let Some(pod) = change.new.filter(|pod| templates(pod).next().is_some()) {
@@ -78,7 +78,7 @@ pub fn start(context: &Context, informers: &Informers) {
     );
 }
 
-/// The volumes of a pod that have a template for a claim.
+/// The generic ephemeral volumes of a pod, with their PVC templates.
 fn templates(pod: &PartialPod) -> impl Iterator<Item = (&str, &PersistentVolumeClaimTemplate)> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(|volume| {
@@ -86,7 +86,7 @@ fn templates(pod: &PartialPod) -> impl Iterator<Item = (&str, &PersistentVolumeC
     })
 }
 
-/// The claim for a volume of a pod.
+/// The PVC for a volume of a pod.
 fn claim_for(
     pod: &PartialPod,
     volume: &str,
@@ -98,7 +98,7 @@ fn claim_for(
         namespace: pod.metadata.namespace.clone(),
         labels: from.labels,
         annotations: from.annotations,
-        owner_references: Some(vec![claim::owner_reference(pod)]),
+        owner_references: Some(vec![controller_ref::owner_reference(pod)]),
         ..ObjectMeta::default()
     };
     PersistentVolumeClaim { metadata, spec: Some(template.spec.clone()), status: None }
@@ -131,9 +131,9 @@ impl Controller {
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         match api.create(&PostParams::default(), wanted).await {
             Ok(_) => Ok(()),
-            Err(error) if answers::namespace_terminates(&error) => Ok(()),
-            // Made by us, and not seen yet; or by somebody else.
-            Err(error) if answers::is_already_exists(&error) => match api.get_opt(&key.name).await? {
+            Err(error) if api_errors::namespace_terminates(&error) => Ok(()),
+            // Created by us and not yet observed, or by another client.
+            Err(error) if api_errors::is_already_exists(&error) => match api.get_opt(&key.name).await? {
                 Some(known) => volumes::made_for(pod, &known).map_err(Error::Foreign),
                 None => Err(Error::Api(error)),
             },

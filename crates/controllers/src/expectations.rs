@@ -1,12 +1,12 @@
-//! "Never act on a view older than your own last write", for keys that stand for many objects: what was created or changed
-//! is seen when the cache has reached its revision, what was deleted when it is gone from the cache or marked there.
+//! Controller expectations: a reconciler never acts on a cache that is older than its own last write. A create or
+//! update is observed when the cache reaches its revision; a delete, when the object is missing or terminating in the
+//! cache.
 //!
-//! A write whose answer was lost may have been carried out. Its key is in doubt until the API has been read again, after the
-//! failure, and is then waited for as if the answer had come ([`Expectations::resolve`]). Deliberately absent: requests
-//! that the server carries out only after that read; and changes, which say what they are based on and are refused when
-//! they are made twice.
+//! A write whose response was lost may have taken effect. [`Expectations::resolve`] then reads the API and waits for
+//! the result as if the response had arrived. Not covered: requests that the server executes only after that read; and
+//! updates, whose resourceVersion precondition rejects a repeat.
 //!
-//! Kept in memory only: a controller that starts anew lists first, and so sees what its predecessor wrote.
+//! Expectations are in memory only: a restarted controller lists first, and so sees its predecessor's writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,27 +20,27 @@ use component::freshness::Freshness;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use serde::Serialize;
 
-use crate::answers;
-use crate::claim;
+use crate::api_errors;
+use crate::controller_ref;
 
-/// The change that is waited for queues the key. Only one that fell into a gap of the watch (made and gone again
-/// meanwhile) does not; then this is when the key comes back.
-pub(crate) const NOT_SEEN: Next = Next::After(Duration::from_secs(30));
+/// The fallback requeue while waiting for expectations. The awaited change normally queues the key, unless the object
+/// was created and deleted within a gap of the watch.
+pub(crate) const AWAIT_CACHE: Next = Next::After(Duration::from_secs(30));
 
-/// What a reconciler wrote and has not seen yet, per key.
+/// A reconciler's unobserved writes, per key.
 #[derive(Debug, Default)]
 pub(crate) struct Expectations {
     written: Freshness<ObjectKey>,
     deleted: Mutex<BTreeMap<ObjectKey, BTreeSet<String>>>,
-    doubts: Mutex<BTreeMap<ObjectKey, Doubt>>,
+    unknown: Mutex<BTreeMap<ObjectKey, UnknownWrites>>,
 }
 
 /// Writes whose outcome is unknown.
 #[derive(Clone, Debug, Default)]
-struct Doubt {
-    /// Something may have been created.
+struct UnknownWrites {
+    /// An object may have been created.
     created: bool,
-    /// Names and uids of what may have been deleted.
+    /// The names and UIDs of objects that may have been deleted.
     deleted: BTreeMap<String, String>,
 }
 
@@ -49,12 +49,12 @@ impl Expectations {
         self.deleted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn doubts(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Doubt>> {
-        self.doubts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unknown(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, UnknownWrites>> {
+        self.unknown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates an object for the key. Whether something was made that the server did not answer for is looked up before
-    /// the next pass, by [`Expectations::resolve`].
+    /// Creates an object for the key. If the response is lost, [`Expectations::resolve`] looks it up before the next
+    /// reconcile.
     pub(crate) async fn create<K>(&self, key: &ObjectKey, api: &Api<K>, object: &K) -> kube::Result<K>
     where
         K: Object + Serialize,
@@ -62,16 +62,15 @@ impl Expectations {
         let created = api.create(&PostParams::default(), object).await;
         match &created {
             Ok(object) => self.wrote(key, object),
-            Err(error) if answers::outcome_is_unknown(error) => {
-                self.doubts().entry(key.clone()).or_default().created = true;
+            Err(error) if api_errors::outcome_is_unknown(error) => {
+                self.unknown().entry(key.clone()).or_default().created = true;
             }
             Err(_) => {}
         }
         created
     }
 
-    /// Deletes this very object and no namesake; that it is gone already is as good. A lost answer is looked up as that of
-    /// a creation is.
+    /// Deletes an object with a UID precondition; a 404 is a success. A lost response is resolved as for a create.
     pub(crate) async fn delete<K>(
         &self,
         key: &ObjectKey,
@@ -87,10 +86,10 @@ impl Expectations {
         parameters.preconditions.get_or_insert_default().uid = Some(uid.clone());
         match api.delete(name, &parameters).await {
             Ok(_) => {}
-            Err(error) if answers::is_not_found(&error) => {}
+            Err(error) if api_errors::is_not_found(&error) => {}
             Err(error) => {
-                if answers::outcome_is_unknown(&error) {
-                    self.doubts().entry(key.clone()).or_default().deleted.insert(name.to_owned(), uid);
+                if api_errors::outcome_is_unknown(&error) {
+                    self.unknown().entry(key.clone()).or_default().deleted.insert(name.to_owned(), uid);
                 }
                 return Err(error);
             }
@@ -99,9 +98,8 @@ impl Expectations {
         Ok(())
     }
 
-    /// Writes the status of the key's own object, unless that is gone, and says whether it did. When it has changed
-    /// meanwhile, nothing is written: the view that the pass acted on is old, and [`Expectations::met`] waits for what is
-    /// there now.
+    /// Writes the status of the key's own object, and returns whether it did. After a conflict the cache is stale, and
+    /// [`Expectations::met`] waits for the current revision.
     pub(crate) async fn write_status<K>(
         &self,
         key: &ObjectKey,
@@ -113,8 +111,8 @@ impl Expectations {
     {
         match api.replace_status(&key.name, &PostParams::default(), changed).await {
             Ok(written) => self.wrote(key, &written),
-            Err(error) if answers::is_not_found(&error) => return Ok(false),
-            Err(error) if answers::is_conflict(&error) => {
+            Err(error) if api_errors::is_not_found(&error) => return Ok(false),
+            Err(error) if api_errors::is_conflict(&error) => {
                 if let Some(live) = api.get_opt(&key.name).await? {
                     self.wrote(key, &live);
                 }
@@ -125,9 +123,9 @@ impl Expectations {
         Ok(true)
     }
 
-    /// Reads what became of the key's writes whose answers were lost, for [`Expectations::met`] to wait for it. `owner` is
-    /// the uid of the key's object and `selector` selects the labels of what it creates. The key stays in doubt when the
-    /// API cannot be read.
+    /// Reads the outcome of the key's writes whose responses were lost, for [`Expectations::met`] to wait for. `owner`
+    /// is the UID of the key's object, and `selector` matches the objects that it creates. If the reads fail, the
+    /// outcome stays unknown.
     pub(crate) async fn resolve<K>(
         &self,
         key: &ObjectKey,
@@ -138,35 +136,36 @@ impl Expectations {
     where
         K: Object,
     {
-        let Some(doubt) = self.doubts().get(key).cloned() else { return Ok(()) };
+        let Some(writes) = self.unknown().get(key).cloned() else { return Ok(()) };
         // Neither read names a resourceVersion, so both show all that was written before them.
-        for (name, uid) in doubt.deleted {
+        for (name, uid) in writes.deleted {
             match api.get_opt(&name).await? {
                 Some(object) if object.meta().uid.as_ref() == Some(&uid) => self.wrote(key, &object),
                 Some(_) | None => self.deleted_uid(key, uid),
             }
         }
-        if doubt.created {
+        if writes.created {
             let live = api.list(&ListParams::default().labels(selector)).await?;
-            let mine = live.items.iter().filter(|object| claim::is_controlled_by(object.meta(), owner));
+            let mine =
+                live.items.iter().filter(|object| controller_ref::is_controlled_by(object.meta(), owner));
             mine.for_each(|object| self.wrote(key, object));
         }
-        self.doubts().remove(key);
+        self.unknown().remove(key);
         Ok(())
     }
 
-    /// Notes an object that was created or changed, as the server answered.
+    /// Records the response to a create or update.
     pub(crate) fn wrote<K: kube::Resource>(&self, key: &ObjectKey, object: &K) {
         self.written.note(key.clone(), object.meta().resource_version.as_deref());
     }
 
-    /// Notes that the object with this uid was deleted.
+    /// Records the deletion of the object with this UID.
     pub(crate) fn deleted_uid(&self, key: &ObjectKey, uid: impl Into<String>) {
         self.deleted().entry(key.clone()).or_default().insert(uid.into());
     }
 
-    /// Whether a cache that has seen `revision` shows all that was written. `alive` is asked whether the cache still
-    /// shows an object of this uid as not deleted; ask it of objects that were read after `revision`.
+    /// Whether a cache at `revision` shows all writes. `alive` tells whether the cache still has a UID as not deleted;
+    /// it must use objects that were read after `revision`.
     pub(crate) fn met(&self, key: &ObjectKey, revision: u64, alive: impl Fn(&str) -> bool) -> bool {
         let mut deleted = self.deleted();
         let gone = deleted.get_mut(key).is_none_or(|uids| {
@@ -180,11 +179,11 @@ impl Expectations {
         self.written.ready(key, revision) && gone
     }
 
-    /// The key is gone for good.
+    /// Forgets a deleted key.
     pub(crate) fn forget(&self, key: &ObjectKey) {
         self.written.forget(key);
         self.deleted().remove(key);
-        self.doubts().remove(key);
+        self.unknown().remove(key);
     }
 }
 
@@ -215,7 +214,7 @@ mod tests {
         assert!(expectations.met(&key, 0, |_| true));
     }
 
-    /// Its object has revision 9, and nobody's is the one that is written.
+    /// A server whose object has revision 9, and that rejects every write with a conflict.
     fn changed_meanwhile() -> kube::Client {
         let service = tower::service_fn(async |request: Request<Body>| {
             let (code, body) = match *request.method() {

@@ -1,9 +1,9 @@
-//! A controller's own finalizer: when it comes to an object and when it may go, whatever it is there for.
+//! Adds and removes a controller's own finalizer.
 
 use component::controller::Next;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 
 /// What to do about an object's finalizer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub enum Step {
     Remove,
 }
 
-/// What an object is in need of.
+/// The step that an object needs.
 pub fn step(metadata: &ObjectMeta, finalizer: &str) -> Step {
     let held = metadata.finalizers.iter().flatten().any(|one| one == finalizer);
     match (metadata.deletion_timestamp.is_some(), held) {
@@ -35,7 +35,7 @@ pub fn changed(metadata: &ObjectMeta, finalizer: &str, step: Step) -> ObjectMeta
     ObjectMeta { finalizers: Some(finalizers), ..metadata.clone() }
 }
 
-/// What is left to do after a write on top of what was seen: if that has changed meanwhile, the change queues the key again.
+/// The result of a conditional write. After a conflict, the change that caused it requeues the key.
 pub fn written<K>(answer: kube::Result<K>) -> kube::Result<Next> {
     match answer {
         Ok(_) => Ok(Next::Done),

@@ -1,5 +1,4 @@
-//! Objects by what controllers ask for: their node, the owner that controls them, their labels. With these a pass looks at
-//! what concerns its key and not at all of a namespace.
+//! Informer indices by node, controller, label and PVC, so that a reconcile never scans a whole namespace.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 use pod_rules::volumes;
 
-use crate::claim;
+use crate::controller_ref;
 
 /// Pods by the name of their node; those without one are not in it.
 pub(crate) fn by_node(pods: &Informer<PartialPod>) -> Index<PartialPod> {
@@ -23,13 +22,13 @@ pub(crate) fn by_node(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     })
 }
 
-/// Pods by the claims that they name.
+/// Pods by the PVCs that they protect.
 pub(crate) fn by_pvc(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| protected_pvcs(pod).iter().map(ToString::to_string).collect())
 }
 
-/// The claims that a pod names, if it has a node: a kubelet starts no pod on a claim that is being deleted, so one without a
-/// node holds nothing. One that has ended still does, until it is deleted.
+/// The PVCs of a scheduled pod, even a terminal one. An unscheduled pod protects none: a kubelet starts no pod on a
+/// terminating PVC.
 pub(crate) fn protected_pvcs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
     if node_name(pod).is_empty() {
         return BTreeSet::new();
@@ -38,7 +37,7 @@ pub(crate) fn protected_pvcs(pod: &PartialPod) -> BTreeSet<ObjectKey> {
     volumes::uses(pod).into_iter().map(|used| ObjectKey::new(namespace, used.claim)).collect()
 }
 
-/// Objects by the uid of the owner that controls them, and those that nobody controls by their namespace and labels.
+/// Objects by the UID of their controller; orphans by namespace and labels.
 pub struct ByOwner<K>(Index<K>);
 
 impl<K> Clone for ByOwner<K> {
@@ -53,11 +52,11 @@ fn orphans_of(namespace: &str) -> String {
 }
 
 impl<K: Object> ByOwner<K> {
-    /// Sorts what an informer holds.
+    /// Adds the index to an informer.
     pub(crate) fn of(objects: &Informer<K>) -> Self {
         Self(objects.index(|object| {
             let meta = object.meta();
-            match claim::controller_of(meta) {
+            match controller_ref::controller_of(meta) {
                 Some(owner) => vec![owner.uid.clone()],
                 None => labels_of(meta)
                     .chain([orphans_of(meta.namespace.as_deref().unwrap_or_default())])
@@ -71,7 +70,7 @@ impl<K: Object> ByOwner<K> {
         self.0.get(uid)
     }
 
-    /// What an owner controls, and what nobody does and its selector may select: all that is or might become its own.
+    /// An owner's dependents, and the orphans that its selector may match.
     pub(crate) fn claimable(&self, owner: &ObjectMeta, selector: &LabelSelector) -> Vec<Arc<K>> {
         let namespace = owner.namespace.as_deref().unwrap_or_default();
         let keys = selector.requirements().iter().map(|requirement| requirement.key());
@@ -102,13 +101,13 @@ fn labels_of(meta: &ObjectMeta) -> impl Iterator<Item = String> {
 }
 
 impl<K: Object> ByLabel<K> {
-    /// Sorts what an informer holds.
+    /// Adds the index to an informer.
     pub(crate) fn of(objects: &Informer<K>) -> Self {
         Self(objects.index(|object| labels_of(object.meta()).collect()))
     }
 
-    /// Objects among which are all of the namespace that have these labels: those with the rarest of them. `None` if there
-    /// is no label to go by.
+    /// A superset of the namespace's objects with these labels: those with the rarest of them. `None` without any
+    /// label.
     pub(crate) fn candidates(&self, namespace: &str, labels: Option<&Labels>) -> Option<Vec<Arc<K>>> {
         let values = labels.into_iter().flatten().map(|(key, value)| labelled(namespace, key, value));
         let rarest = values.min_by_key(|value| self.0.count(value))?;

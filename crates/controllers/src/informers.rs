@@ -1,6 +1,6 @@
-//! One cache per kind, shared by all controllers that read it.
+//! The shared informers: one per kind, for all controllers.
 //!
-//! A kind that no controller reads is not followed, and of a kind only what they read: leases of nodes, not of leaders.
+//! Only objects that some controller reads are watched, such as node Leases but not leader Leases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,11 +30,11 @@ use pod_rules::partial::PartialPod;
 use crate::any_kind::AnyInformer;
 use crate::indices::{self, ByLabel, ByOwner};
 
-/// The namespace of the leases by which nodes say that they live.
+/// The namespace of node heartbeat Leases.
 pub(crate) const NODE_LEASES: &str = "kube-node-lease";
 /// The ConfigMap that holds the cluster's certificate authority in each namespace.
 pub(crate) const ROOT_CA: &str = "kube-root-ca.crt";
-/// The ConfigMap by which nodes that join learn which cluster it is.
+/// The ConfigMap from which joining nodes discover the cluster.
 pub(crate) const CLUSTER_INFO: &str = "cluster-info";
 /// The type of bootstrap token Secrets.
 pub const BOOTSTRAP_TOKEN_TYPE: &str = "bootstrap.kubernetes.io/token";
@@ -76,7 +76,7 @@ pub struct Informers {
     pub endpoint_slices: Informer<EndpointSlice>,
     pub endpoints: Informer<Endpoints>,
     pub nodes: Informer<Node>,
-    /// Those of nodes.
+    /// Node Leases only.
     pub node_leases: Informer<Lease>,
     pub namespaces: Informer<Namespace>,
     pub service_accounts: Informer<ServiceAccount>,
@@ -97,7 +97,7 @@ pub struct Informers {
 }
 
 impl Informers {
-    /// Starts following every kind, as the context's identity.
+    /// Starts all informers with the context's client.
     pub fn start(context: &Context) -> Self {
         let leases = Api::<Lease>::namespaced(context.client.clone(), NODE_LEASES);
         let root_ca = Selection { fields: Some(format!("metadata.name={ROOT_CA}")), labels: None };
@@ -162,7 +162,7 @@ impl Informers {
         }
     }
 
-    /// The caches that have every object of a kind of which there are many, by the kind's name in discovery.
+    /// The unfiltered informers of high-volume kinds, by their discovery name.
     pub(crate) fn numerous(&self) -> BTreeMap<&'static str, Arc<dyn AnyInformer>> {
         let all: [(_, Arc<dyn AnyInformer>); _] = [
             ("nodes", Arc::new(self.nodes.clone())),

@@ -1,7 +1,7 @@
-//! The controllers: each follows the API, decides what is missing, and writes that. One folder a controller: `mod.rs` says
-//! what it reads, what it writes and how it is woken; `plan.rs` decides and is pure; `tests.rs` are tables of cases.
+//! kube-controller-manager. A controller has a directory: `mod.rs` has its informers, triggers and writes; `plan.rs`
+//! decides and is pure; `tests.rs` has tables of cases.
 //!
-//! Deliberately absent: calls between controllers (they meet at the API), and leader election: whoever calls [`run`] leads.
+//! Controllers never call each other: they meet at the API. The caller of [`run`] does the leader election.
 
 pub mod attach_detach;
 pub mod bootstrap_tokens;
@@ -38,9 +38,9 @@ pub mod storage_migration;
 pub mod ttl_after_finished;
 pub mod volume_protection;
 
-mod answers;
 pub mod any_kind;
-mod claim;
+mod api_errors;
+mod controller_ref;
 mod expectations;
 mod finalizers;
 mod indices;

@@ -15,36 +15,36 @@ use crate::{
     ttl_after_finished, volume_protection,
 };
 
-/// What the controllers need to know of the cluster.
+/// The configuration of all controllers.
 #[derive(Clone, Debug, Default)]
 pub struct Config {
     /// The cluster's certificate authority in PEM, published into every namespace.
     pub root_ca: String,
-    /// The pod ranges that nodes get a part of; without them, somebody else gives nodes theirs.
+    /// The cluster CIDRs from which nodes get pod CIDRs; `None` disables node IPAM.
     pub node_ranges: Option<node_ipam::Allocations>,
-    /// What signs approved certificates; without it, somebody else does.
+    /// The CA that signs approved CSRs; `None` disables the signer.
     pub signer: Option<component::reload::Reloading<std::sync::Arc<certificates::Authority>>>,
     /// The API servers, whose names are never approved for a node.
     pub api_servers: certificates::ApiServers,
-    /// What signs the tokens that Secrets hold; without it the API server does.
+    /// The key for service account tokens in Secrets; without it they are requested from the API server.
     pub token_signer: Option<std::sync::Arc<service_account_token::Signer>>,
-    /// The server's address as nodes that join see it, such as `https://192.0.2.1:6443`; without it, `cluster-info` is
-    /// somebody else's to make.
+    /// The server's address for joining nodes, such as `https://192.0.2.1:6443`; without it, `cluster-info` is not
+    /// created.
     pub server: Option<String>,
     /// Which controllers run.
     pub controllers: Selection,
-    /// How long nodes may be silent, and how fast they are emptied then.
+    /// The node grace periods and eviction rates.
     pub node_lifecycle: node_lifecycle::Policy,
-    /// How targets of autoscalers are sized.
+    /// The HPA settings.
     pub autoscaling: horizontal_pod_autoscaler::Settings,
-    /// Whether claims get folders of nodes for volumes, where a class says so.
+    /// Whether the local-path provisioner runs.
     pub local_path: bool,
-    /// Lets each controller act as a service account of its own; without it all act as whoever reads for them.
+    /// Gives each controller its own service account; without it all use the informers' client.
     pub accounts: Option<Accounts>,
 }
 
 impl Config {
-    /// What a controller lives on, by its name, if it is to run.
+    /// The context for the named controller, if it is enabled.
     fn of(&self, context: &Context, name: &str) -> Option<Context> {
         let mut own = context.clone();
         if let Some(accounts) = &self.accounts {
@@ -105,7 +105,7 @@ pub async fn run(context: Context, config: Config) {
     if let Some(context) = on("root-ca-certificate-publisher-controller") {
         root_ca::start(&context, &informers, &config.root_ca);
     }
-    // As upstream, whoever reads for all controllers asks for these tokens: no account of its own may.
+    // As upstream, this one uses the shared client: no controller's service account may request these tokens.
     if config.controllers.has("serviceaccount-token-controller") {
         service_account_token::start(&context, &informers, &config.root_ca, config.token_signer.clone());
     }
@@ -126,7 +126,7 @@ pub async fn run(context: Context, config: Config) {
     context.shutdown.cancelled().await;
 }
 
-/// Starts those that look at objects of every kind, on one list of the kinds.
+/// Starts the controllers that need discovery, sharing one [`Resources`].
 fn start_for_all_kinds(context: &Context, informers: &Informers, config: &Config) {
     type Start = fn(&Context, &Informers, &Resources, &Config);
     let all: [(&str, Start); 6] = [

@@ -1,4 +1,4 @@
-//! Making and deleting the pods of an owner: in batches, told as events, and waited for before the owner is looked at again.
+//! Creates and deletes an owner's pods, in batches, recording events and expectations.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::api::DeleteParams;
 use pod_rules::partial::PartialPod;
 
-use crate::answers;
+use crate::api_errors;
 use crate::expectations::Expectations;
 
-/// What kept a pass from making or deleting all that it should.
+/// Why some pods were not created or deleted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}: {message}")]
 pub(crate) struct Failure {
@@ -31,14 +31,14 @@ pub(crate) struct PodControl {
 }
 
 impl PodControl {
-    /// `component` is who events are from.
+    /// `component` is the event source.
     pub(crate) fn new(context: &Context, component: &'static str) -> Self {
         let events = Recorder::new(context, component, None);
         Self { client: context.client.clone(), events, writes: Expectations::default() }
     }
 
-    /// Makes pods in batches that double: what the API refuses is refused once, not hundreds of times. In a namespace that
-    /// is being deleted, none are made and nothing is wrong.
+    /// Creates pods in batches of doubling size (slow start), so that a rejected template fails once rather than
+    /// hundreds of times. In a terminating namespace it creates none and succeeds.
     pub(crate) async fn create(
         &self,
         key: &ObjectKey,
@@ -57,9 +57,9 @@ impl PodControl {
                         let note = format!("Created pod: {}", pod.metadata.name.unwrap_or_default());
                         self.events.event(owner, EventType::Normal, "SuccessfulCreate", note);
                     }
-                    Err(error) if answers::namespace_terminates(&error) => pointless = true,
+                    Err(error) if api_errors::namespace_terminates(&error) => pointless = true,
                     Err(error) => {
-                        let message = answers::message(&error);
+                        let message = api_errors::message(&error);
                         let note = format!("Error creating: {message}");
                         self.events.event(owner, EventType::Warning, "FailedCreate", note);
                         failed = failed.or(Some(message));
@@ -77,7 +77,7 @@ impl PodControl {
         Ok(())
     }
 
-    /// Deletes these very pods, all of them side by side.
+    /// Deletes these pods concurrently.
     pub(crate) async fn delete(
         &self,
         key: &ObjectKey,
@@ -96,7 +96,7 @@ impl PodControl {
                     self.events.event(owner, EventType::Normal, "SuccessfulDelete", note);
                 }
                 Err(error) => {
-                    let message = answers::message(&error);
+                    let message = api_errors::message(&error);
                     let note = format!("Error deleting: {message}");
                     self.events.event(owner, EventType::Warning, "FailedDelete", note);
                     failed = failed.or(Some(message));

@@ -1,7 +1,7 @@
-//! Every kind of object that can be deleted, found by discovery, and followed by metadata alone where it can be watched.
-//! The garbage collector and the namespace controller read it; the objects' other fields are not fetched for them.
+//! Discovers every deletable resource, and runs a metadata-only informer for each that can be watched. The garbage
+//! collector and the namespace controller use them.
 //!
-//! Definitions of custom resources and aggregated servers come and go; discovery is asked again whenever one has changed.
+//! Discovery runs again whenever a CRD or an APIService changes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,23 +22,23 @@ use tokio_util::sync::CancellationToken;
 use crate::any_kind::AnyInformer;
 use crate::informers::Informers;
 
-/// Definitions come in bundles: so long after the first of them, all are looked at together.
-const GATHER: Duration = Duration::from_millis(500);
-/// How soon discovery is tried again, at first and at last.
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_LAST: Duration = Duration::from_secs(10);
+/// CRDs arrive in bundles: discovery waits this long after the first change.
+const DEBOUNCE: Duration = Duration::from_millis(500);
+/// The initial and maximum backoff of discovery.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 /// An object, by its metadata.
 pub type Metadata = PartialObjectMeta<DynamicObject>;
 
-/// What says which custom resources there are, as [`Discovered::name`] has it.
-const DEFINITIONS: &str = "customresourcedefinitions.apiextensions.k8s.io";
-/// What says which other servers there are, and whether they answer. Those of definitions and built-in kinds have a label.
-const SERVERS: &str = "apiservices.apiregistration.k8s.io";
+/// The CRD resource, named as by [`Discovered::name`].
+const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
+/// The APIService resource. Those of CRDs and built-in kinds have a label.
+const API_SERVICES: &str = "apiservices.apiregistration.k8s.io";
 const OWN_SERVER: &str = "kube-aggregator.kubernetes.io/automanaged";
 
-/// Kinds that come and go by the thousand, own nothing and are owned by nothing.
-const NOT_FOLLOWED: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
+/// High-volume resources that neither own objects nor have owners.
+const NOT_WATCHED: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
 
 /// One kind as discovery describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub struct Discovered {
     pub api: ApiResource,
     /// Whether its objects live in namespaces.
     pub namespaced: bool,
-    /// What can be done with it.
+    /// Its verbs.
     pub verbs: BTreeSet<String>,
 }
 
@@ -56,12 +56,12 @@ pub struct Discovered {
 pub struct Discovery {
     /// Each kind once, in its group's preferred version where it has it; by group and plural.
     pub kinds: Vec<Discovered>,
-    /// Group versions that the server could not describe just now.
+    /// Group versions whose discovery failed.
     pub missing: Vec<String>,
 }
 
 impl Discovered {
-    /// Whether all of these can be done.
+    /// Whether it supports all of these verbs.
     pub fn supports(&self, verbs: &[&str]) -> bool {
         verbs.iter().all(|verb| self.verbs.contains(*verb))
     }
@@ -84,14 +84,14 @@ impl Discovered {
         self.access(client, namespace).into()
     }
 
-    /// Whether its objects are followed.
+    /// Whether it gets an informer.
     fn is_followed(&self) -> bool {
         let name = (self.api.group.as_str(), self.api.plural.as_str());
-        self.supports(&["delete", "list", "watch"]) && !NOT_FOLLOWED.contains(&name)
+        self.supports(&["delete", "list", "watch"]) && !NOT_WATCHED.contains(&name)
     }
 }
 
-/// Asks the API server which kinds there are.
+/// Runs API discovery.
 pub async fn discover(client: &kube::Client) -> kube::Result<Discovery> {
     let core = client.list_core_api_versions_aggregated().await?;
     let others = client.list_api_groups_aggregated().await?;
@@ -143,7 +143,7 @@ fn discovered(
     }
 }
 
-/// An object of a followed kind.
+/// An object of a watched kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Item {
     /// Its kind, as [`Discovered::name`] has it.
@@ -158,25 +158,25 @@ impl fmt::Display for Item {
     }
 }
 
-/// A kind and the metadata of its objects.
-pub struct Followed {
+/// A kind and its metadata informer.
+pub struct WatchedKind {
     /// As [`Discovered::name`] has it.
     pub name: Arc<str>,
-    /// What discovery says of it.
+    /// Its discovery entry.
     pub kind: Discovered,
     /// Its objects.
     pub objects: Arc<dyn AnyInformer>,
-    /// Ends following it.
+    /// Stops its informer.
     stop: CancellationToken,
 }
 
-type Listener = Arc<dyn Fn(&Arc<Followed>) + Send + Sync>;
+type Listener = Arc<dyn Fn(&Arc<WatchedKind>) + Send + Sync>;
 
-/// All followed kinds. More can be added at any time.
+/// The informers of all discovered kinds. Kinds may be added at any time.
 #[derive(Clone)]
 pub struct Resources {
     context: Context,
-    /// What is followed anyway.
+    /// The typed informers that are reused.
     shared: Arc<BTreeMap<&'static str, Arc<dyn AnyInformer>>>,
     state: Arc<RwLock<State>>,
     discovered: Arc<watch::Sender<bool>>,
@@ -184,12 +184,12 @@ pub struct Resources {
 
 #[derive(Default)]
 struct State {
-    kinds: BTreeMap<Arc<str>, Arc<Followed>>,
+    kinds: BTreeMap<Arc<str>, Arc<WatchedKind>>,
     listeners: Vec<Listener>,
 }
 
 impl Resources {
-    /// Follows all kinds that there are, once the API server has told them, and those that come later.
+    /// Starts discovery, and informers for all present and future kinds.
     pub fn start(context: &Context, informers: &Informers) -> Self {
         let shared = Arc::new(informers.numerous());
         let discovered = Arc::new(watch::Sender::new(false));
@@ -205,7 +205,7 @@ impl Resources {
         self.discover_until_done().await;
         self.discovered.send_replace(true);
         let (bell, mut changes) = watch::channel(());
-        for telling in [DEFINITIONS, SERVERS].into_iter().filter_map(|name| self.get(name)) {
+        for telling in [CRDS, API_SERVICES].into_iter().filter_map(|name| self.get(name)) {
             let bell = bell.clone();
             telling.objects.on_change(Box::new(move |change| {
                 let labels = change.latest().metadata().labels.as_ref();
@@ -216,19 +216,19 @@ impl Resources {
         }
         drop(bell);
         while changes.changed().await.is_ok() {
-            tokio::time::sleep(GATHER).await;
+            tokio::time::sleep(DEBOUNCE).await;
             changes.mark_unchanged();
             self.discover_until_done().await;
         }
     }
 
     async fn discover_until_done(&self) {
-        let mut backoff = Backoff::new(RETRY_FIRST, RETRY_LAST);
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             match discover(&self.context.client).await {
                 Ok(found) => return self.follow(found),
                 Err(error) => {
-                    tracing::warn!(%error, "no discovery; trying again");
+                    tracing::warn!(%error, "API discovery failed; retrying");
                     backoff.wait().await;
                 }
             }
@@ -239,7 +239,7 @@ impl Resources {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Follows every kind of `found` that can be followed and is not yet, and no longer what is gone or not as it was.
+    /// Starts informers for new kinds, and stops those of removed or changed kinds.
     fn follow(&self, found: Discovery) {
         let Discovery { kinds, missing } = found;
         let is_missing = |kind: &Discovered| {
@@ -273,20 +273,20 @@ impl Resources {
         }
     }
 
-    fn start_kind(&self, name: Arc<str>, kind: Discovered) -> Followed {
+    fn start_kind(&self, name: Arc<str>, kind: Discovered) -> WatchedKind {
         let all = Api::all_with(self.context.client.clone(), &kind.api);
         let (tasks, stop) = (&self.context.tasks, self.context.shutdown.child_token());
         let objects = match self.shared.get(&*name) {
             Some(shared) => shared.clone(),
             None => Arc::new(Informer::start_metadata(tasks, stop.clone(), all, Selection::default())),
         };
-        Followed { name, kind, objects, stop }
+        WatchedKind { name, kind, objects, stop }
     }
 
-    /// Calls `listener` once for every kind that is followed, now or later.
-    pub fn on_kind(&self, listener: impl Fn(&Arc<Followed>) + Send + Sync + 'static) {
+    /// Calls `listener` once for every watched kind, present or future.
+    pub fn on_kind(&self, listener: impl Fn(&Arc<WatchedKind>) + Send + Sync + 'static) {
         let listener: Listener = Arc::new(listener);
-        let known: Vec<Arc<Followed>> = {
+        let known: Vec<Arc<WatchedKind>> = {
             let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
             state.listeners.push(listener.clone());
             state.kinds.values().cloned().collect()
@@ -296,26 +296,26 @@ impl Resources {
         }
     }
 
-    /// One followed kind.
-    pub fn get(&self, name: &str) -> Option<Arc<Followed>> {
+    /// Looks up a watched kind by name.
+    pub fn get(&self, name: &str) -> Option<Arc<WatchedKind>> {
         self.state().kinds.get(name).cloned()
     }
 
-    /// The followed kind that an owner reference names. Its version does not matter.
-    pub fn of_kind(&self, api_version: &str, kind: &str) -> Option<Arc<Followed>> {
+    /// The watched kind that an owner reference names, in any version.
+    pub fn of_kind(&self, api_version: &str, kind: &str) -> Option<Arc<WatchedKind>> {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         let state = self.state();
         let mut kinds = state.kinds.values();
         kinds.find(|known| known.kind.api.group == group && known.kind.api.kind == kind).cloned()
     }
 
-    /// Returns when the kinds are known and the objects of every one of them have been listed.
+    /// Waits until discovery has succeeded and all its informers have synced.
     pub async fn synced(&self) {
         let mut discovered = self.discovered.subscribe();
         if discovered.wait_for(|discovered| *discovered).await.is_err() {
             unreachable!("this handle keeps the sender");
         }
-        let kinds: Vec<Arc<Followed>> = self.state().kinds.values().cloned().collect();
+        let kinds: Vec<Arc<WatchedKind>> = self.state().kinds.values().cloned().collect();
         for followed in kinds {
             followed.objects.synced().await;
         }

@@ -1,7 +1,7 @@
-//! What a controller's pod template was, kept as ControllerRevisions: `kubectl rollout history` and `undo` read them, and a
-//! pod names the one that it was made from in a label.
+//! The history of a workload's pod template, as ControllerRevisions. `kubectl rollout history` and `undo` read them,
+//! and each pod names its revision in a label.
 //!
-//! Choosing and naming are pure; [`Archive`] writes them.
+//! Choosing and naming are pure; [`RevisionStore`] writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use kube::api::{DeleteParams, PostParams};
 use serde_json::{Value, json};
 
 use crate::Informers;
-use crate::answers;
-use crate::claim::{self, CannotAdopt};
+use crate::api_errors;
+use crate::controller_ref::{self, CannotAdopt};
 use crate::deployment;
 use crate::expectations::Expectations;
 use crate::indices::ByOwner;
@@ -41,7 +41,7 @@ pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec>
     PodTemplateSpec::decode(&template.to_string()).ok()
 }
 
-/// What is to be done so that the newest revision holds the owner's template.
+/// The write that makes the newest revision hold the owner's template.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Newest {
     /// Nothing: this one does.
@@ -105,18 +105,18 @@ pub(crate) struct History {
     pub newest: Arc<ControllerRevision>,
 }
 
-/// What came of making the newest revision hold the template.
+/// The result of syncing the newest revision.
 #[derive(Debug)]
-pub(crate) enum Kept {
+pub(crate) enum Synced {
     History(History),
-    /// The name of the new one is taken by something else: the owner is to count that, and it is tried with another name.
+    /// The new revision's name is taken: the owner increments its collision count and retries.
     Collision,
     /// The namespace is being deleted.
     Ending,
 }
 
 /// The revisions of all owners of one kind.
-pub(crate) struct Archive {
+pub(crate) struct RevisionStore {
     client: kube::Client,
     revisions: Informer<ControllerRevision>,
     by_owner: ByOwner<ControllerRevision>,
@@ -126,7 +126,7 @@ pub(crate) struct Archive {
     hash_label: &'static str,
 }
 
-impl Archive {
+impl RevisionStore {
     pub(crate) fn new(context: &Context, informers: &Informers, hash_label: &'static str) -> Self {
         Self {
             client: context.client.clone(),
@@ -142,7 +142,7 @@ impl Archive {
         self.writes.met(key, self.revisions.revision(), |_| false)
     }
 
-    /// The owner is gone for good.
+    /// Forgets a deleted owner.
     pub(crate) fn forget(&self, key: &ObjectKey) {
         self.writes.forget(key);
     }
@@ -155,18 +155,18 @@ impl Archive {
         selector: &LabelSelector,
         template: &PodTemplateSpec,
         collisions: i32,
-    ) -> Result<Kept, CannotAdopt>
+    ) -> Result<Synced, CannotAdopt>
     where
         O: Object + kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
     {
         let api: Api<ControllerRevision> = Api::namespaced(self.client.clone(), &key.namespace);
         let known = self.by_owner.claimable(owner.meta(), selector);
-        let claims = claim::sort(owner.meta(), selector, &known);
+        let claims = controller_ref::sort(owner.meta(), selector, &known);
         let wrote = |revision: &ControllerRevision| self.writes.wrote(key, revision);
         let owners = Api::namespaced(self.client.clone(), &key.namespace);
-        let mut all = claim::settle(&owners, owner, &api, claims, wrote).await?;
+        let mut all = controller_ref::settle(&owners, owner, &api, claims, wrote).await?;
         sort(&mut all);
-        let reference = claim::owner_reference(owner);
+        let reference = controller_ref::owner_reference(owner);
         let newest = match newest(owner.meta(), reference, template, &all, collisions, self.hash_label) {
             Newest::Is(newest) => newest,
             Newest::Renumber(revision, number) => {
@@ -187,7 +187,7 @@ impl Archive {
                 Err(without) => return Ok(without),
             },
         };
-        Ok(Kept::History(History { all, newest }))
+        Ok(Synced::History(History { all, newest }))
     }
 
     /// Creates a revision, or finds that an earlier pass did.
@@ -197,7 +197,7 @@ impl Archive {
         owner: &ObjectMeta,
         api: &Api<ControllerRevision>,
         made: &ControllerRevision,
-    ) -> kube::Result<Result<Arc<ControllerRevision>, Kept>> {
+    ) -> kube::Result<Result<Arc<ControllerRevision>, Synced>> {
         let error = match api.create(&PostParams::default(), made).await {
             Ok(created) => {
                 self.writes.wrote(key, &created);
@@ -205,20 +205,22 @@ impl Archive {
             }
             Err(error) => error,
         };
-        if answers::namespace_terminates(&error) {
-            return Ok(Err(Kept::Ending));
+        if api_errors::namespace_terminates(&error) {
+            return Ok(Err(Synced::Ending));
         }
-        if !answers::is_already_exists(&error) {
+        if !api_errors::is_already_exists(&error) {
             return Err(error);
         }
         let name = made.metadata.name.as_deref().unwrap_or_default();
         let Some(live) = api.get_opt(name).await? else { return Err(error) };
         let uid = owner.uid.as_deref().unwrap_or_default();
-        if claim::is_controlled_by(&live.metadata, uid) && self::template(&live) == self::template(made) {
+        if controller_ref::is_controlled_by(&live.metadata, uid)
+            && self::template(&live) == self::template(made)
+        {
             self.writes.wrote(key, &live);
             return Ok(Ok(Arc::new(live)));
         }
-        Ok(Err(Kept::Collision))
+        Ok(Err(Synced::Collision))
     }
 
     /// Deletes revisions beyond the limit that are not used.
@@ -233,7 +235,7 @@ impl Archive {
         for revision in forgettable(&history.all, used, limit) {
             let name = revision.metadata.name.as_deref().unwrap_or_default();
             match api.delete(name, &DeleteParams::default()).await {
-                Err(error) if !answers::is_not_found(&error) => return Err(error),
+                Err(error) if !api_errors::is_not_found(&error) => return Err(error),
                 Ok(_) | Err(_) => {}
             }
         }
@@ -241,7 +243,7 @@ impl Archive {
     }
 }
 
-/// The revisions that nobody needs any more, oldest first: beyond `limit` of those that are not `used`.
+/// The unused revisions beyond `limit`, oldest first.
 pub(crate) fn forgettable(
     revisions: &[Arc<ControllerRevision>],
     used: &BTreeSet<String>,

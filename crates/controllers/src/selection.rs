@@ -1,6 +1,6 @@
 //! Which controllers run (`--controllers`), by upstream's names.
 
-/// Every controller: its name, and the short one that it had before.
+/// Every controller's name and its older alias.
 const KNOWN: [(&str, &str); 39] = [
     ("bootstrap-signer-controller", "bootstrapsigner"),
     ("certificatesigningrequest-approving-controller", "csrapproving"),
@@ -90,10 +90,10 @@ impl Default for Selection {
 }
 
 impl Selection {
-    /// From words: `*` is all, `name` one of them, `-name` all but that. The first word about a controller counts.
+    /// Parses the flag: `*` enables all, `name` one, and `-name` disables one. The first entry for a controller wins.
     ///
     /// # Errors
-    /// A name that no controller has.
+    /// An unknown controller name.
     pub fn new(words: &[String]) -> Result<Self, UnknownController> {
         let canonical = |word: &String| {
             let (sign, name) = word.strip_prefix('-').map_or(("", word.as_str()), |name| ("-", name));

@@ -1,11 +1,11 @@
-//! Which pods stand behind a Service, and what each of them offers: shared by the two controllers that publish endpoints.
+//! The pods behind a Service and their addresses and ports, shared by the Endpoints and EndpointSlice controllers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use component::ObjectKey;
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
@@ -16,11 +16,11 @@ use crate::Informers;
 use crate::indices::ByLabel;
 use crate::wiring;
 
-/// Marks what belongs to a Service without an address of its own.
+/// The label on the endpoints of a headless Service.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// The labels that a Service's pods have; `None` if somebody else names its endpoints, or it has none.
+/// The Service's selector; `None` if its endpoints are not derived from pods.
 pub(crate) fn selector(service: &Service) -> Option<&BTreeMap<String, String>> {
     let spec = service.spec.as_ref()?;
     let external = spec.type_.as_deref() == Some("ExternalName");
@@ -33,13 +33,13 @@ fn selects(service: &Service, pod: &PartialPod) -> bool {
     selector(service).is_some_and(|selector| selector.iter().all(|(key, value)| has(key) == Some(value)))
 }
 
-/// The pods among which are all of the Service's.
+/// A superset of the Service's pods.
 pub(crate) fn candidates(service: &Service, pods: &ByLabel<PartialPod>) -> Vec<Arc<PartialPod>> {
     let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
     pods.candidates(namespace, selector(service)).unwrap_or_default()
 }
 
-/// The Service's pods: those that have an address and have not ended.
+/// The Service's pods that have an address and are not terminal.
 pub(crate) fn pods_of(service: &Service, pods: &[Arc<PartialPod>]) -> Vec<Arc<PartialPod>> {
     let behind = |pod: &&Arc<PartialPod>| {
         !status::is_terminal(pod) && !addresses(pod).is_empty() && selects(service, pod)
@@ -71,13 +71,13 @@ pub(crate) fn families(service: &Service) -> Vec<&str> {
     }
 }
 
-/// Whether the Service has no address of its own.
+/// Whether the Service is headless.
 pub(crate) fn is_headless(service: &Service) -> bool {
     let address = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref());
     matches!(address, None | Some("" | "None"))
 }
 
-/// Whether pods count that are not ready.
+/// `spec.publishNotReadyAddresses`.
 pub(crate) fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) == Some(true)
 }
@@ -110,14 +110,14 @@ pub(crate) fn target_port(pod: &PartialPod, port: &ServicePort) -> Option<i32> {
     matching.next().map(|offered| offered.container_port)
 }
 
-/// The name by which the pod is found below the Service's, if it is to be found by one.
+/// The pod's hostname, if its subdomain is this Service.
 pub(crate) fn hostname(service: &Service, pod: &PartialPod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     let below = spec.subdomain.is_some() && spec.subdomain == service.metadata.name;
     spec.hostname.clone().filter(|hostname| below && !hostname.is_empty())
 }
 
-/// Says which pod an endpoint is.
+/// An endpoint's `targetRef`.
 pub(crate) fn reference(pod: &PartialPod) -> ObjectReference {
     ObjectReference {
         kind: Some("Pod".to_owned()),
@@ -128,14 +128,14 @@ pub(crate) fn reference(pod: &PartialPod) -> ObjectReference {
     }
 }
 
-/// The zone that a node says it is in.
+/// A node's zone label.
 pub(crate) fn zone(node: &Node) -> Option<&str> {
     node.metadata.labels.as_ref()?.get(ZONE_LABEL).map(String::as_str)
 }
 
-/// Queues every Service that changes, or whose pods change in what endpoints say of them.
-pub(crate) fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
-    wiring::wake_by(queue, &informers.services);
+/// Queues a Service when it changes, or when its pods change in a way that affects endpoints.
+pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+    wiring::enqueue_on_change(queue, &informers.services);
     let (keys, services) = (queue.clone(), informers.services.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if let (Some(old), Some(new)) = (change.old, change.new)
@@ -154,13 +154,13 @@ pub(crate) fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
     });
 }
 
-/// Queues the Services of a node's pods when the node comes, goes, or turns out to be in another zone.
-pub(crate) fn wake_by_nodes(queue: &Queue<ObjectKey>, informers: &Informers) {
+/// Queues the Services of a node's pods when the node is added, deleted or changes its zone.
+pub(crate) fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let (keys, services, pods) = (queue.clone(), informers.services.clone(), informers.pods.clone());
     let by_node = informers.pods_by_node.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let known = |node: Option<&Arc<Node>>| node.map(|node| zone(node).map(str::to_owned));
-        // Before the first list of pods and Services is there, no Service has been looked at yet.
+        // No Service is reconciled before pods and Services have synced.
         let early = !pods.has_synced() || !services.has_synced();
         if early || known(change.old) == known(change.new) {
             return;
@@ -172,7 +172,7 @@ pub(crate) fn wake_by_nodes(queue: &Queue<ObjectKey>, informers: &Informers) {
     });
 }
 
-fn queue_services_of(keys: &Queue<ObjectKey>, services: &Informer<Service>, pod: &PartialPod) {
+fn queue_services_of(keys: &WorkQueue<ObjectKey>, services: &Informer<Service>, pod: &PartialPod) {
     for service in services.in_namespace(pod.metadata.namespace.as_deref().unwrap_or_default()) {
         if selects(&service, pod) {
             keys.add(ObjectKey::of(&*service));

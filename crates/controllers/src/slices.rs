@@ -1,10 +1,9 @@
-//! EndpointSlices as the two controllers write them that keep some: labels, comparable ports, and the way from a plan to the
-//! API and back.
+//! Reads and writes EndpointSlices, for the EndpointSlice and mirroring controllers.
 
 use std::sync::Arc;
 
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Api, ObjectKey};
 use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
 use kube::api::{DeleteParams, PostParams};
@@ -14,10 +13,10 @@ use crate::services;
 
 /// Names the Service of a slice.
 pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
-/// Names who keeps a slice.
+/// Names the controller that manages a slice.
 pub(crate) const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
 
-/// What to write, in this order: an endpoint that moves is never missing meanwhile.
+/// The writes for a Service, in this order, so that an endpoint that moves is never missing.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Plan {
     pub create: Vec<EndpointSlice>,
@@ -28,15 +27,15 @@ pub(crate) struct Plan {
 /// The ports of a slice in comparable form: name, protocol, number, application protocol.
 pub(crate) type Ports = Vec<(String, String, Option<i32>, Option<String>)>;
 
-/// The Service of a slice, if `manager` keeps it.
+/// The Service of a slice that `manager` manages.
 fn service_of<'a>(slice: &'a EndpointSlice, manager: &str) -> Option<&'a str> {
     let labels = slice.metadata.labels.as_ref()?;
     let kept = labels.get(MANAGER_LABEL).is_some_and(|known| known == manager);
     labels.get(SERVICE_LABEL).filter(|_| kept).map(String::as_str)
 }
 
-/// Queues the Services whose slices change that `manager` keeps, or that are no longer its own.
-pub(crate) fn wake(queue: &Queue<ObjectKey>, slices: &Informer<EndpointSlice>, manager: &'static str) {
+/// Queues the Service of each changed slice that `manager` manages or managed.
+pub(crate) fn wake(queue: &WorkQueue<ObjectKey>, slices: &Informer<EndpointSlice>, manager: &'static str) {
     let keys = queue.clone();
     slices.on_change(move |change: Change<'_, EndpointSlice>| {
         for slice in [change.old, change.new].into_iter().flatten() {
@@ -71,8 +70,8 @@ pub(crate) fn written(ports: &Ports) -> Option<Vec<EndpointPort>> {
     (!ports.is_empty()).then(|| ports.iter().map(port).collect())
 }
 
-/// The slices that one controller keeps.
-pub(crate) struct Keeper {
+/// The EndpointSlices of one manager.
+pub(crate) struct ManagedSlices {
     client: kube::Client,
     slices: Informer<EndpointSlice>,
     manager: &'static str,
@@ -80,8 +79,8 @@ pub(crate) struct Keeper {
     writes: Expectations,
 }
 
-impl Keeper {
-    /// Nothing was written yet in the name of `manager`.
+impl ManagedSlices {
+    /// Starts without expectations.
     pub(crate) fn new(
         client: &kube::Client,
         slices: &Informer<EndpointSlice>,
@@ -90,13 +89,12 @@ impl Keeper {
         Self { client: client.clone(), slices: slices.clone(), manager, writes: Expectations::default() }
     }
 
-    /// The Service is gone for good.
+    /// Forgets a deleted Service.
     pub(crate) fn forget(&self, service: &ObjectKey) {
         self.writes.forget(service);
     }
 
-    /// The slices of a Service; `None` as long as the cache does not show all that was written of them. `owner` is the uid of
-    /// what controls them.
+    /// The slices of a Service; `None` while expectations are unmet. `owner` is the UID of their controller.
     pub(crate) async fn slices_of(
         &self,
         service: &ObjectKey,
@@ -116,7 +114,7 @@ impl Keeper {
     }
 
     /// Writes what is planned for a Service.
-    pub(crate) async fn carry_out(&self, service: &ObjectKey, plan: Plan) -> kube::Result<()> {
+    pub(crate) async fn apply(&self, service: &ObjectKey, plan: Plan) -> kube::Result<()> {
         let api: Api<EndpointSlice> = Api::namespaced(self.client.clone(), &service.namespace);
         for slice in &plan.create {
             self.writes.create(service, &api, slice).await?;

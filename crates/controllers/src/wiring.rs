@@ -1,5 +1,5 @@
-//! How a controller's loop is put together: what wakes it by the kinds that it keeps, and the caches that must be complete
-//! before its first decision.
+//! Wires a controller: the event handlers that queue its keys, and the informers that must sync before its workers
+//! start.
 
 use std::fmt::Display;
 use std::future::Future;
@@ -7,17 +7,17 @@ use std::future::Future;
 use component::api::Object;
 use component::controller::{self, Next};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use pod_rules::labels::Labels;
 
-use crate::claim;
+use crate::controller_ref;
 use crate::resources::Resources;
 
-/// What has to have been listed before the first decision.
+/// A cache that must sync before the first reconcile.
 pub(crate) trait Cache {
-    /// Returns when it has.
+    /// Waits until it has synced.
     fn complete(&self) -> BoxFuture<'static, ()>;
 }
 
@@ -35,10 +35,10 @@ impl Cache for Resources {
     }
 }
 
-/// Reconciles the queue's keys, so many side by side, from the moment when the caches are complete until the context ends.
+/// Runs a controller's workers from when the caches have synced until shutdown.
 pub(crate) fn run<C, T, F, E>(
     context: &Context,
-    (name, queue, workers): (&'static str, Queue<T>, usize),
+    (name, queue, workers): (&'static str, WorkQueue<T>, usize),
     caches: &[&dyn Cache],
     controller: C,
     reconcile: impl Fn(C, T) -> F + Send + Sync + 'static,
@@ -60,15 +60,14 @@ pub(crate) fn run<C, T, F, E>(
 }
 
 /// Queues every object of a kind that changes.
-pub(crate) fn wake_by<K: Object>(queue: &Queue<ObjectKey>, objects: &Informer<K>) {
+pub(crate) fn enqueue_on_change<K: Object>(queue: &WorkQueue<ObjectKey>, objects: &Informer<K>) {
     let keys = queue.clone();
     objects.on_change(move |change: Change<'_, K>| keys.add(ObjectKey::of(&**change.latest())));
 }
 
-/// Queues the owner, of the kind `O`, that controls a dependent which changes; or, if nobody controls it, every owner that
-/// might adopt it.
-pub(crate) fn wake_by_dependents<O, D>(
-    queue: &Queue<ObjectKey>,
+/// Queues the controller, of kind `O`, of a changed dependent; for an orphan, every owner that might adopt it.
+pub(crate) fn enqueue_owners<O, D>(
+    queue: &WorkQueue<ObjectKey>,
     owners: &Informer<O>,
     dependents: &Informer<D>,
     selects: fn(&O, Option<&Labels>) -> bool,
@@ -81,7 +80,7 @@ pub(crate) fn wake_by_dependents<O, D>(
         for dependent in [change.old, change.new].into_iter().flatten() {
             let meta = dependent.meta();
             let namespace = meta.namespace.clone().unwrap_or_default();
-            match claim::controller_of(meta) {
+            match controller_ref::controller_of(meta) {
                 Some(owner) if owner.kind == O::kind(&()) => {
                     keys.add(ObjectKey::new(namespace, owner.name.clone()));
                 }

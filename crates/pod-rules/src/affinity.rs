@@ -1,4 +1,4 @@
-//! Which nodes a pod may and would like to run on: `nodeSelector` and node affinity. Affinity between pods is not here.
+//! `nodeSelector` and node affinity, required and preferred. Inter-pod affinity is in the scheduler.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ pub fn preference(pod: &impl PodView, node: &Node) -> i64 {
     node_affinity(pod).map_or(0, |affinity| preferred(affinity, node))
 }
 
-/// The same of an affinity.
+/// The same for a `NodeAffinity`.
 pub fn preferred(affinity: &NodeAffinity, node: &Node) -> i64 {
     let terms = affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
     terms
@@ -39,7 +39,7 @@ pub fn preferred(affinity: &NodeAffinity, node: &Node) -> i64 {
         .sum()
 }
 
-/// Whether the pod has preferences among nodes at all.
+/// Whether the pod has preferred node affinity.
 pub fn has_preference(pod: &impl PodView) -> bool {
     node_affinity(pod)
         .and_then(|affinity| affinity.preferred_during_scheduling_ignored_during_execution.as_ref())

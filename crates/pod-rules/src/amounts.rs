@@ -1,6 +1,6 @@
-//! Exact amounts of resources, read off objects as they are on the wire: what quotas and limit ranges count in.
+//! Exact resource quantities, read from JSON objects, for ResourceQuotas and LimitRanges.
 //!
-//! Unlike [`crate::resources`] nothing is rounded to a node's units, and amounts keep the notation that they were written in.
+//! Unlike [`crate::resources`], nothing is rounded to a node's units, and quantities keep their notation.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use serde_json::Value;
 
 use crate::resources::is_pod_level;
 
-/// Amounts by the name of what there is that much of.
+/// Quantities by resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// The amounts of a list. What is no quantity is left out: the API does not let it in.
+/// Parses a resource list. Invalid quantities, which the API server rejects, are skipped.
 pub fn read(list: Option<&Value>) -> Amounts {
     let entries = list.and_then(Value::as_object).into_iter().flatten();
     entries.filter_map(|(name, value)| Some((name.clone(), Quantity::from_json(value)?))).collect()
 }
 
-/// The amounts as objects have them.
+/// Formats a resource list.
 pub fn write(amounts: &Amounts) -> Value {
     amounts.iter().map(|(name, amount)| (name.clone(), Value::from(amount.to_string()))).collect()
 }
@@ -31,7 +31,7 @@ pub fn add(to: &mut Amounts, more: &Amounts) {
     }
 }
 
-/// Raises amounts to others where those are more.
+/// Takes the maximum of two lists, resource by resource.
 pub fn raise(to: &mut Amounts, other: &Amounts) {
     for (name, amount) in other {
         let most = to.entry(name.clone()).or_insert(*amount);
@@ -41,12 +41,12 @@ pub fn raise(to: &mut Amounts, other: &Amounts) {
     }
 }
 
-/// What of a pod's resources is summed up.
+/// Requests or limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// What is asked for.
+    /// `resources.requests`.
     Requests,
-    /// What is allowed at most.
+    /// `resources.limits`.
     Limits,
 }
 
@@ -68,9 +68,9 @@ fn items<'a>(holder: &'a Value, field: &str) -> impl Iterator<Item = &'a Value> 
     holder.get(field).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// What a pod as a whole asks for or is limited to: containers at once, init containers one after the other, sidecars beside
-/// both, pod-level amounts instead of the sums, and overhead. While a container is being resized, the larger of what it has
-/// and what it shall have counts; what its node can never give does not.
+/// A pod's effective requests or limits: containers run together, init containers in sequence and sidecars beside both;
+/// pod-level amounts replace the sums; overhead is added. During a resize the larger of the desired and the actual
+/// amount counts, unless the resize is infeasible.
 pub fn of_pod(pod: &Value, side: Side) -> Amounts {
     let Some(spec) = pod.get("spec") else { return Amounts::new() };
     let mut running = Amounts::new();
@@ -94,7 +94,7 @@ pub fn of_pod(pod: &Value, side: Side) -> Amounts {
     running.extend(side.of(spec).into_iter().filter(|(name, _)| is_pod_level(name)));
     let mut overhead = read(spec.get("overhead"));
     if side == Side::Limits {
-        // What is not limited stays so.
+        // Overhead does not limit an unlimited resource.
         overhead.retain(|name, _| running.get(name).is_some_and(|limit| !limit.is_zero()));
     }
     add(&mut running, &overhead);

@@ -1,5 +1,5 @@
-//! VolumeAttachments: what they and volumes are called, and which there should be. Whoever wants one, whoever carries it out
-//! and whoever waits for it must agree.
+//! The names of VolumeAttachments and attached volumes, and which attachments should exist. The attach-detach
+//! controller, the attacher and the kubelet must agree on these.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use sha2::{Digest, Sha256};
 
-/// How a node's status names a volume of a driver's.
+/// The name of a CSI volume in a node's status.
 pub fn volume(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
@@ -18,33 +18,33 @@ pub fn name(driver: &str, handle: &str, node: &str) -> String {
     format!("csi-{}", digest(&[handle, driver, node]))
 }
 
-/// A name for what these words say together, in hexadecimal digits.
+/// The hexadecimal digest of the concatenated words.
 pub fn digest(words: &[&str]) -> String {
     Sha256::digest(words.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// What a node says that it has mounted.
+/// The node's `status.volumesInUse`.
 pub fn in_use(node: &Node) -> &[String] {
     node.status.as_ref().and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default()
 }
 
-/// Which attachments are missing, by their nodes, and which are too many, by their names.
+/// The VolumeAttachments to create and delete for one volume.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
-    /// To be made.
+pub struct AttachmentChanges {
+    /// Node names.
     pub create: Vec<String>,
-    /// To be deleted.
+    /// VolumeAttachment names.
     pub delete: Vec<String>,
 }
 
-/// An attachment goes when neither a pod needs it nor the node still has the volume mounted. Unless several nodes may have it at
-/// a time, the next gets it when the last attachment is gone.
+/// An attachment is deleted when no pod needs it and the node has unmounted the volume. Unless the volume allows
+/// multi-attach, the next node gets it only after the last attachment is deleted.
 pub fn wanted(
     nodes: &BTreeSet<String>,
     there: &[Arc<VolumeAttachment>],
     mounted: &BTreeSet<String>,
     by_many: bool,
-) -> Wanted {
+) -> AttachmentChanges {
     let needed = |node: &String| nodes.contains(node) || mounted.contains(node);
     let delete = there
         .iter()
@@ -53,7 +53,7 @@ pub fn wanted(
         .collect();
     let missing = nodes.iter().filter(|node| !there.iter().any(|one| one.spec.node_name == **node));
     let most = if by_many { nodes.len() } else { usize::from(there.is_empty()) };
-    Wanted { create: missing.take(most).cloned().collect(), delete }
+    AttachmentChanges { create: missing.take(most).cloned().collect(), delete }
 }
 
 #[cfg(test)]
@@ -71,7 +71,7 @@ mod tests {
             |names: &[&str]| -> BTreeSet<String> { names.iter().map(|name| (*name).to_owned()).collect() };
         let plan = |nodes: &[&str], attached: &[&str], mounted: &[&str], by_many: bool| {
             let attached: Vec<_> = attached.iter().map(|node| there(node)).collect();
-            let Wanted { create, delete } = wanted(&set(nodes), &attached, &set(mounted), by_many);
+            let AttachmentChanges { create, delete } = wanted(&set(nodes), &attached, &set(mounted), by_many);
             (create.join(" "), delete.join(" "))
         };
         let is = |create: &str, delete: &str| (create.to_owned(), delete.to_owned());

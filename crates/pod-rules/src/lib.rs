@@ -1,7 +1,7 @@
-//! Rules about pods and nodes that several components share: pure functions over the typed objects, and for
-//! what the API server needs too (`amounts`, `quota`) over objects as they are on the wire.
+//! Rules about pods and nodes that several components share. They are pure functions over typed objects, or over JSON
+//! where the API server needs them too (`amounts`, `quota`).
 //!
-//! Deliberately absent: the API, caches, time that is not handed in, and anything that only one component needs.
+//! Nothing here uses the API, a cache or a clock. A rule that only one component needs belongs to that component.
 
 pub mod affinity;
 pub mod amounts;

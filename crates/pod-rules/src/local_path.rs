@@ -1,32 +1,32 @@
-//! How the provisioner of local folders and the kubelets that have them speak: by annotations of the Node, which both may
-//! write and both follow already.
+//! The protocol between the local-path provisioner and kubelets. It uses Node annotations, which both may write and
+//! both already watch.
 //!
-//! A kubelet says where its folders are. The provisioner then promises folders below it in PersistentVolumes, and the kubelet
-//! makes each when the first pod mounts it. To have one removed, the provisioner writes that wish; the kubelet answers when
-//! nothing is left; then the PersistentVolume goes, and the annotation after it.
+//! A kubelet publishes its base directory. The provisioner creates PVs with paths below it, and the kubelet creates
+//! each directory at its first mount. To delete one, the provisioner annotates the request and the kubelet confirms the
+//! removal; then the PV is deleted, and the annotation after it.
 
 use k8s_openapi::api::core::v1::Node;
 
-/// The provisioner, by the name that k3s's clusters know it by.
+/// The provisioner's name, the same as in k3s.
 pub const PROVISIONER: &str = "rancher.io/local-path";
-/// The annotation that says where a node has its folders.
+/// The Node annotation with the base directory.
 pub const FOLDER: &str = "local-path.skiff.dev/folder";
-/// Annotations with this prefix name volumes whose folders shall go.
+/// The prefix of Node annotations that request the removal of a volume's directory.
 const REMOVAL: &str = "remove.local-path.skiff.dev/";
 const WANTED: &str = "wanted";
 const DONE: &str = "done";
 
-/// How far the removal of a volume's folder is.
+/// The state of the removal of a volume's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// The kubelet has been asked for it.
+    /// Requested by the provisioner.
     Wanted,
-    /// Nothing is left.
+    /// Confirmed by the kubelet.
     Done,
 }
 
 impl Removal {
-    /// As it is written.
+    /// The annotation's value.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Wanted => WANTED,
@@ -35,12 +35,12 @@ impl Removal {
     }
 }
 
-/// The annotation about the removal of a volume's folder.
+/// The annotation key for the removal of a volume's directory.
 pub fn removal_key(volume: &str) -> String {
     format!("{REMOVAL}{volume}")
 }
 
-/// Volumes whose folders a node removes or has removed.
+/// The removals that are requested or confirmed on a node.
 pub fn removals(node: &Node) -> impl Iterator<Item = (&str, Removal)> {
     let annotations = node.metadata.annotations.iter().flatten();
     annotations.filter_map(|(key, value)| {
@@ -49,17 +49,17 @@ pub fn removals(node: &Node) -> impl Iterator<Item = (&str, Removal)> {
     })
 }
 
-/// Where a node has its folders.
+/// A node's base directory.
 pub fn folder(node: &Node) -> Option<&str> {
     node.metadata.annotations.as_ref()?.get(FOLDER).map(String::as_str)
 }
 
-/// The name of a volume's folder, for people to find it.
+/// The name of a volume's directory. It includes the PVC's name so that users can find it.
 pub fn folder_name(volume: &str, namespace: &str, claim: &str) -> String {
     format!("{volume}_{namespace}_{claim}")
 }
 
-/// Whether a folder is a volume's. No name in the API has an underscore.
+/// Whether a directory belongs to a volume. API names contain no underscore.
 pub fn is_folder_of(folder: &str, volume: &str) -> bool {
     !volume.is_empty() && folder.split_once('_').is_some_and(|(name, _)| name == volume)
 }

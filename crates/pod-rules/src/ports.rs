@@ -1,4 +1,4 @@
-//! Ports of the node that a pod takes for itself. Whether a port is free is decided by whoever knows the node's pods.
+//! The host ports of a pod, and conflicts between them. The caller tracks which ports of a node are in use.
 
 use crate::view::{ContainerRole, PodView};
 

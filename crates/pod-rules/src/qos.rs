@@ -1,18 +1,18 @@
-//! The class of service that a pod gets when a node runs short: from what its containers ask for and are limited to.
+//! A pod's QoS class, from its requests and limits.
 
 use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 
-/// Quality of service. Later ones are given up first.
+/// A QoS class. Later variants are evicted first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QosClass {
-    /// Everything that is used was asked for.
+    /// Every container has CPU and memory limits equal to its requests.
     Guaranteed,
-    /// Something was asked for.
+    /// Some requests or limits.
     Burstable,
-    /// Nothing was asked for.
+    /// No requests or limits.
     BestEffort,
 }
 

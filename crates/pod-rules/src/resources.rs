@@ -1,5 +1,5 @@
-//! What a pod asks of a node: containers at once, init containers one after the other, sidecars beside both, overhead,
-//! and pod-level requests that replace the sum. Reads what is asked and what was granted, not what is used.
+//! A pod's effective requests: containers run together, init containers in sequence and sidecars beside both; pod-level
+//! requests replace the sum; overhead is added. Actual usage plays no part.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 use crate::status::condition;
 use crate::view::{self, ContainerRole, ContainerView, PodView};
 
-/// CPU in thousandths that a container without a request counts as when nodes are compared.
+/// The millicores that scoring assumes for a container without a CPU request.
 pub const DEFAULT_MILLI_CPU: i64 = 100;
-/// Memory in bytes that a container without a request counts as when nodes are compared.
+/// The bytes that scoring assumes for a container without a memory request.
 pub const DEFAULT_MEMORY: i64 = 200 * 1024 * 1024;
 
-/// Amounts of what nodes have and pods ask for.
+/// Allocatable or requested amounts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Resources {
-    /// CPU in thousandths.
+    /// CPU in millicores.
     pub milli_cpu: i64,
     /// Memory in bytes.
     pub memory: i64,
@@ -28,18 +28,17 @@ pub struct Resources {
     pub extended: BTreeMap<String, i64>,
 }
 
-/// A list of resources as objects have it.
+/// A `ResourceList`.
 pub type List = BTreeMap<String, Text>;
 
-/// The amount behind a quantity, by the unit its resource is counted in. What is no quantity counts as nothing: the API
-/// does not let it in.
+/// A quantity in its resource's unit. Invalid quantities, which the API server rejects, count as zero.
 fn amount(name: &str, text: &Text) -> i64 {
     let quantity = Quantity::parse(&text.0).unwrap_or(Quantity::ZERO);
     if name == "cpu" { quantity.millis() } else { quantity.units() }
 }
 
 impl Resources {
-    /// The amounts of a list. `pods` is no resource that a pod asks for; see [`allowed_pods`].
+    /// Parses a list, ignoring `pods`; see [`allowed_pods`].
     pub fn of(list: Option<&List>) -> Resources {
         let mut resources = Resources::default();
         for (name, text) in list.into_iter().flatten().filter(|(name, _)| *name != "pods") {
@@ -72,7 +71,7 @@ impl Resources {
         self.merge(other, i64::saturating_add);
     }
 
-    /// Takes other amounts away; less than nothing is possible, so that adding them again restores what was.
+    /// Subtracts other amounts. The result may be negative, so that adding them again restores it.
     pub fn subtract(&mut self, other: &Resources) {
         self.merge(other, i64::saturating_sub);
     }
@@ -82,7 +81,7 @@ impl Resources {
         self.merge(other, i64::max);
     }
 
-    /// Whether nothing is asked for.
+    /// Whether all amounts are zero.
     pub fn is_zero(&self) -> bool {
         self.milli_cpu == 0
             && self.memory == 0
@@ -91,31 +90,31 @@ impl Resources {
     }
 }
 
-/// What pods can have of a node.
+/// The node's `status.allocatable`.
 pub fn allocatable(node: &Node) -> Resources {
     Resources::of(node.status.as_ref().and_then(|status| status.allocatable.as_ref()))
 }
 
-/// How many pods a node takes.
+/// The node's pod capacity.
 pub fn allowed_pods(node: &Node) -> i64 {
     let list = node.status.as_ref().and_then(|status| status.allocatable.as_ref());
     list.and_then(|list| list.get("pods")).map_or(0, |text| amount("pods", text))
 }
 
-/// What the pod takes of its node: what it asks for, or what its containers have where that is more. A pod that is being
-/// made smaller holds what it had until its kubelet has taken it; one that its node cannot make larger stays as it is.
+/// The pod's effective requests. During a resize the larger of the desired and the allocated or actual amount counts;
+/// an infeasible resize does not count.
 pub fn requests(pod: &impl PodView) -> Resources {
     total(pod.containers(), pod.resources(), pod.overhead(), |container| held(pod, container))
 }
 
-/// What the spec alone asks for.
+/// The effective requests of a spec, ignoring any resize status.
 pub fn spec_requests(spec: &PodSpec) -> Resources {
     total(view::spec_containers(spec), spec.resources.as_ref(), spec.overhead.as_ref(), |container| {
         Resources::of(container.requests)
     })
 }
 
-/// What the pod counts as when nodes are compared: a container without a request for CPU or memory is given a small one.
+/// As [`requests`], with the scoring defaults for containers without a CPU or memory request.
 pub fn nonzero_requests(pod: &impl PodView) -> Resources {
     total(pod.containers(), pod.resources(), pod.overhead(), |container| {
         let mut resources = held(pod, container);
@@ -142,7 +141,7 @@ fn held(pod: &impl PodView, container: ContainerView<'_>) -> Resources {
     held
 }
 
-/// Whether the pod's node said that it can never give the pod what it asks for now.
+/// Whether the kubelet reported the pending resize as infeasible.
 pub fn is_infeasible(pod: &impl PodView) -> bool {
     condition(pod, "PodResizePending").is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"))
 }
@@ -181,12 +180,12 @@ fn total<'a>(
     running
 }
 
-/// Whether a resource belongs to somebody: `example.com/gpu`.
+/// Whether it is an extended resource, such as `example.com/gpu`.
 pub fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/") && !name.starts_with("requests.")
 }
 
-/// Whether a resource can be asked for by the pod as a whole.
+/// Whether a resource can be requested at pod level.
 pub fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
 }

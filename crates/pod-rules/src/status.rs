@@ -1,4 +1,4 @@
-//! What a pod's status says: ready, available, at its end. Does not say whether the status itself is still true.
+//! Readiness, availability and phase, as the pod's status reports them. The status may be stale.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PodCondition;
@@ -44,7 +44,7 @@ pub fn is_available(pod: &impl PodView, min_ready_seconds: i32, now: Timestamp) 
     available_at(pod, min_ready_seconds).is_some_and(|at| at <= now)
 }
 
-/// Whether all containers have ended and none will start again.
+/// Whether the phase is `Succeeded` or `Failed`.
 pub fn is_terminal(pod: &impl PodView) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
@@ -54,7 +54,7 @@ pub fn is_deleting(pod: &impl PodView) -> bool {
     pod.metadata().deletion_timestamp.is_some()
 }
 
-/// Whether the pod counts as one that runs or will run: neither at its end nor being deleted.
+/// Whether the pod is neither terminal nor being deleted.
 pub fn is_active(pod: &impl PodView) -> bool {
     !is_terminal(pod) && !is_deleting(pod)
 }

@@ -1,14 +1,14 @@
-//! Taints of nodes and the tolerations of pods. Who adds taints, and who evicts, is decided elsewhere.
+//! Matches tolerations against taints. Tainting and eviction are in the controllers.
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
 use crate::view::PodView;
 
-/// Keeps pods away that are not there yet.
+/// Prevents scheduling.
 pub const NO_SCHEDULE: &str = "NoSchedule";
-/// Keeps pods away where that is possible.
+/// Avoids scheduling where possible.
 pub const PREFER_NO_SCHEDULE: &str = "PreferNoSchedule";
-/// Keeps pods away and evicts those that are there.
+/// Prevents scheduling and evicts running pods.
 pub const NO_EXECUTE: &str = "NoExecute";
 
 /// The pod's tolerations.

@@ -1,8 +1,6 @@
-//! What pods, claims and volumes say about each other: which claims a pod uses, which volume is for a claim, and where it
-//! can be reached from.
+//! Rules for pods, PVCs and PVs: which PVCs a pod uses, which PV matches a PVC, and which nodes can reach it.
 //!
-//! Deliberately absent: who writes the binding down. The controller does it for claims that need no node, the scheduler for
-//! those that wait for the node of their first pod.
+//! The PV controller writes immediate bindings, and the scheduler those that wait for the first consumer.
 
 use std::sync::Arc;
 
@@ -14,51 +12,51 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::view::{PodView, VolumeView};
 use crate::{affinity, labels};
 
-/// The claim's side of a binding is complete.
+/// PVC annotation: the binding is complete.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// The binding was no user's wish: it is undone when the other side is gone.
+/// The binding was not made by a user, so it is undone when the other side is deleted.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Who made a volume.
+/// PV annotation: its provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// The node that the scheduler chose for the first pod of a claim.
+/// PVC annotation: the node that the scheduler chose for its first pod.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Who is to make a volume for a claim.
+/// PVC annotation: the provisioner that should create its PV.
 pub const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// The provisioner of classes whose volumes somebody makes by hand.
+/// The provisioner of StorageClasses whose PVs are created manually.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
-/// A claim that a pod uses, in the pod's namespace.
+/// A PVC that a pod uses, in the pod's namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Use {
-    /// Name of the claim.
+pub struct PvcUse {
+    /// The PVC's name.
     pub claim: String,
-    /// Whether the claim is made for the pod and goes with it.
+    /// Whether it belongs to a generic ephemeral volume.
     pub ephemeral: bool,
 }
 
-/// The claims that a pod uses.
-pub fn uses(pod: &impl PodView) -> Vec<Use> {
+/// The PVCs that a pod uses.
+pub fn uses(pod: &impl PodView) -> Vec<PvcUse> {
     let pod_name = pod.metadata().name.as_deref().unwrap_or_default();
     let claim = |volume: VolumeView<'_>| match volume.claim_name {
-        Some(name) => Some(Use { claim: name.to_owned(), ephemeral: false }),
-        None => {
-            volume.is_ephemeral.then(|| Use { claim: ephemeral_name(pod_name, volume.name), ephemeral: true })
-        }
+        Some(name) => Some(PvcUse { claim: name.to_owned(), ephemeral: false }),
+        None => volume
+            .is_ephemeral
+            .then(|| PvcUse { claim: ephemeral_name(pod_name, volume.name), ephemeral: true }),
     };
     pod.volumes().filter_map(claim).collect()
 }
 
-/// The name of the claim that is made for a volume of a pod.
+/// The name of the PVC of a generic ephemeral volume.
 pub fn ephemeral_name(pod: &str, volume: &str) -> String {
     format!("{pod}-{volume}")
 }
 
-/// Whether a claim was made for this very pod; what is wrong otherwise, in upstream's words.
+/// Checks that the pod owns an ephemeral volume's PVC.
 ///
 /// # Errors
-/// Somebody else's claim has the name.
+/// Upstream's message for a PVC with another owner.
 pub fn made_for(pod: &impl PodView, claim: &PersistentVolumeClaim) -> Result<(), String> {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     if owners.any(|owner| owner.controller == Some(true) && Some(&owner.uid) == pod.metadata().uid.as_ref()) {
@@ -80,19 +78,19 @@ pub fn annotation<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-/// The class that a claim asks for; empty for none.
+/// A PVC's StorageClass; empty for none.
 pub fn class_of_claim(claim: &PersistentVolumeClaim) -> &str {
     let named = || claim.spec.as_ref()?.storage_class_name.as_deref();
     annotation(&claim.metadata, CLASS).or_else(named).unwrap_or_default()
 }
 
-/// The class that a volume is of; empty for none.
+/// A PV's StorageClass; empty for none.
 pub fn class_of_volume(volume: &PersistentVolume) -> &str {
     let named = || volume.spec.as_ref()?.storage_class_name.as_deref();
     annotation(&volume.metadata, CLASS).or_else(named).unwrap_or_default()
 }
 
-/// The volume that a claim names.
+/// The PVC's `spec.volumeName`.
 pub fn volume_name(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())
 }
@@ -102,12 +100,12 @@ pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && annotation(&claim.metadata, BIND_COMPLETED).is_some()
 }
 
-/// Whether claims of a class wait for the node of their first pod.
+/// Whether the binding mode is `WaitForFirstConsumer`.
 pub fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
-/// Whether a volume was promised to this claim, whoever did that.
+/// Whether the PV's `claimRef` names this PVC.
 pub fn is_promised(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(to) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
     let uid = to.uid.as_deref().unwrap_or_default();
@@ -116,7 +114,7 @@ pub fn is_promised(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> 
         && (uid.is_empty() || claim.metadata.uid.as_deref() == Some(uid))
 }
 
-/// The volume, promised to a claim.
+/// A copy of the PV, pre-bound to a PVC.
 pub fn promise(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> PersistentVolume {
     let mut changed = volume.clone();
     let spec = changed.spec.get_or_insert_default();
@@ -136,7 +134,7 @@ pub fn promise(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Pers
     changed
 }
 
-/// Under what a volume is found by those who look for one: the claim that it is promised to, else its class.
+/// The index value of a PV: the PVC that it is pre-bound to, else its StorageClass.
 pub fn offer_of(volume: &PersistentVolume) -> String {
     match volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) {
         Some(to) => {
@@ -146,7 +144,7 @@ pub fn offer_of(volume: &PersistentVolume) -> String {
     }
 }
 
-/// Under what the volumes are found that may be a claim's.
+/// The index values of the PVs that may match a PVC.
 pub fn offers_for(claim: &PersistentVolumeClaim) -> [String; 2] {
     let meta = &claim.metadata;
     let (namespace, name) =
@@ -169,12 +167,12 @@ pub fn reaches(node: &Node, volume: &PersistentVolume) -> bool {
     required.is_none_or(|selector| affinity::matches_selector(selector, node))
 }
 
-/// What a volume has.
+/// A PV's capacity.
 pub fn capacity(volume: &PersistentVolume) -> Option<Quantity> {
     storage(volume.spec.as_ref()?.capacity.as_ref())
 }
 
-/// What a claim asks for.
+/// A PVC's requested size.
 pub fn requested(claim: &PersistentVolumeClaim) -> Option<Quantity> {
     storage(claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref())
 }
@@ -183,13 +181,13 @@ fn storage(amounts: Option<&crate::resources::List>) -> Option<Quantity> {
     Quantity::parse(&amounts?.get("storage")?.0).ok()
 }
 
-/// Whether a claim asks to be the only pod's.
+/// Whether a PVC's access mode is `ReadWriteOncePod`.
 pub fn is_exclusive(claim: &PersistentVolumeClaim) -> bool {
     let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_ref());
     modes.into_iter().flatten().any(|mode| mode == "ReadWriteOncePod")
 }
 
-/// Why a volume cannot be a claim's although both say so, in upstream's words.
+/// Upstream's message for a pre-bound PV that does not satisfy its PVC.
 pub fn mismatch(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<&'static str> {
     if capacity(volume) < requested(claim) {
         Some("requested PV is too small")
@@ -228,8 +226,8 @@ fn has_modes(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
     wants.iter().all(|mode| has.contains(mode))
 }
 
-/// The volume that a claim is best bound to: the one that was promised to it, else the smallest that fits. With a node, only
-/// those that it reaches; without one, a claim that `waits` for its node gets nothing but what it was promised.
+/// The best PV for a PVC: the one pre-bound to it, else the smallest that fits. With a node, only PVs that it can
+/// reach; without one, a PVC that `waits` for its first consumer gets only a pre-bound PV.
 pub fn best_match<'a>(
     claim: &PersistentVolumeClaim,
     volumes: impl IntoIterator<Item = &'a Arc<PersistentVolume>>,

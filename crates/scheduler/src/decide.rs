@@ -1,61 +1,61 @@
-//! One decision: the best nodes for a pod, or why there is none. Every node is looked at, and of each that said no the first
-//! filter that did so is kept.
+//! One scheduling cycle: the best nodes for a pod, or why there is none. Every node is evaluated, and the first filter
+//! that rejects it is recorded.
 
 use std::collections::BTreeMap;
 
-use crate::columns::Columns;
-use crate::demand::Demand;
+use crate::cache::SchedulerCache;
 use crate::dra::Shortfall;
-use crate::filter::sift;
-use crate::neighbours::Neighbours;
-use crate::preempt::Attempt;
+use crate::filter::feasible_nodes;
+use crate::inter_pod::InterPodState;
+use crate::pod_info::PendingPod;
+use crate::preempt::Preemption;
 use crate::reject::Reject;
 use crate::score;
 
-/// Where a pod goes.
+/// The result of a scheduling cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// To one of these slots, which are equally good.
+    /// The best slots, all with the same score.
     Assign(Vec<usize>),
-    /// Nowhere.
-    Refuse(Refusal),
+    /// The pod is unschedulable.
+    Refuse(FitError),
 }
 
-/// Why a pod goes nowhere.
+/// Why a pod is unschedulable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Refusal {
-    /// Slot of every node, and the first filter that said no there.
+pub struct FitError {
+    /// The slot of every node, and the first filter that rejected it.
     pub nodes: Vec<(usize, Reject)>,
 }
 
-/// Decides about a pod, of which [`Columns::learn`] was told.
-pub fn decide(columns: &Columns, demand: &Demand) -> Decision {
-    decide_with(columns, demand, None)
+/// Filters and scores nodes for a pod. Call [`SchedulerCache::learn`] first.
+pub fn decide(cache: &SchedulerCache, pending: &PendingPod) -> Decision {
+    decide_with(cache, pending, None)
 }
 
-/// As [`decide`], for a pod to which the node in a slot was promised: it goes there if it can.
-pub fn decide_with(columns: &Columns, demand: &Demand, promised: Option<usize>) -> Decision {
-    let around = Neighbours::of(columns, demand);
-    let feasible = sift(columns, 0..columns.slots(), demand, &around, |_, _| {});
+/// As [`decide`], but a feasible nominated node wins.
+pub fn decide_with(cache: &SchedulerCache, pending: &PendingPod, promised: Option<usize>) -> Decision {
+    let inter_pod = InterPodState::of(cache, pending);
+    let feasible = feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |_, _| {});
     if feasible.is_empty() {
-        return Decision::Refuse(Refusal { nodes: refusals(columns, demand) });
+        return Decision::Refuse(FitError { nodes: refusals(cache, pending) });
     }
     if let Some(promised) = promised.filter(|slot| feasible.contains(slot)) {
         return Decision::Assign(vec![promised]);
     }
-    Decision::Assign(score::best(columns, demand, &around, &feasible))
+    Decision::Assign(score::best(cache, pending, &inter_pod, &feasible))
 }
 
-/// The nodes that cannot run a pod and why, also where others can.
-pub fn refusals(columns: &Columns, demand: &Demand) -> Vec<(usize, Reject)> {
-    let around = Neighbours::of(columns, demand);
+/// The nodes that cannot run a pod and why, even if others can.
+pub fn refusals(cache: &SchedulerCache, pending: &PendingPod) -> Vec<(usize, Reject)> {
+    let inter_pod = InterPodState::of(cache, pending);
     let mut refused = Vec::new();
-    sift(columns, 0..columns.slots(), demand, &around, |slot, reject| refused.push((slot, reject)));
+    feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |slot, reject| refused.push((slot, reject)));
     refused.sort_by_key(|(slot, _)| *slot);
     refused
 }
 
-impl Refusal {
+impl FitError {
     /// Why the nodes that passed all other filters cannot provide the pod's devices.
     pub fn shortfalls(&self) -> impl Iterator<Item = &Shortfall> {
         self.nodes.iter().filter_map(|(_, reject)| match reject {
@@ -64,16 +64,16 @@ impl Refusal {
         })
     }
 
-    /// What the event and the condition say.
-    pub fn message(&self, demand: &Demand, preemption: &Attempt) -> String {
+    /// The message of the `FailedScheduling` event and the `PodScheduled` condition.
+    pub fn message(&self, pending: &PendingPod, preemption: &Preemption) -> String {
         if self.nodes.is_empty() {
             return "no nodes available to schedule pods".to_owned();
         }
         let filters = match self.nodes.first() {
-            // That is no node's fault.
+            // The reason is the same for all nodes.
             Some((_, Reject::Claims(why))) => why.clone(),
             _ => {
-                let reasons = self.nodes.iter().flat_map(|(_, reject)| reject.reasons(demand));
+                let reasons = self.nodes.iter().flat_map(|(_, reject)| reject.reasons(pending));
                 histogram(reasons.map(std::borrow::Cow::into_owned))
             }
         };
@@ -82,14 +82,14 @@ impl Refusal {
         let reached_devices = self.shortfalls().next().is_some();
         let claims = if reached_devices { "still not schedulable" } else { "no new claims to deallocate" };
         message.push_str(&match preemption {
-            Attempt::Victims(..) => return message,
-            Attempt::Off => format!(" {claims}"),
-            Attempt::NotEligible(_) | Attempt::Hopeless(_) => format!(" {claims}, preemption: "),
+            Preemption::Victims(..) => return message,
+            Preemption::Off => format!(" {claims}"),
+            Preemption::NotEligible(_) | Preemption::Hopeless(_) => format!(" {claims}, preemption: "),
         });
         match preemption {
-            Attempt::Victims(..) | Attempt::Off => {}
-            Attempt::NotEligible(why) => message.push_str(why),
-            Attempt::Hopeless(outcomes) => {
+            Preemption::Victims(..) | Preemption::Off => {}
+            Preemption::NotEligible(why) => message.push_str(why),
+            Preemption::Hopeless(outcomes) => {
                 let outcomes = histogram(outcomes.iter().cloned());
                 message.push_str(&format!("0/{total} nodes are available: {outcomes}."));
             }
@@ -98,7 +98,7 @@ impl Refusal {
     }
 }
 
-/// How often each text occurs, as upstream lists it: sorted with the number in front, as text.
+/// Counts each text as upstream does: the count first, sorted as text.
 fn histogram(texts: impl IntoIterator<Item = String>) -> String {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     for text in texts {

@@ -1,116 +1,120 @@
-//! Whether a pod can run on a node, and if not, why: the first filter that says no, in upstream's order and words.
+//! The filter phase: finds the feasible nodes for a pod, running the filters in upstream's order.
 
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::ports;
 
-use crate::columns::Columns;
-use crate::demand::Demand;
+use crate::cache::SchedulerCache;
 use crate::dra::Shortfall;
-use crate::neighbours::Neighbours;
+use crate::inter_pod::InterPodState;
+use crate::node_match::node_reject;
+use crate::pod_info::PendingPod;
 use crate::profile::Plugin;
 use crate::reject::Reject;
-use crate::suitability::node_reject;
 
-/// The first filter that says no to the pod, which has these pods around it, on the node in this slot; `None` if it can run
-/// there, or there is no node.
+/// The first filter that rejects the node in this slot; `None` if it is feasible or the slot has no node.
 pub fn first_reject(
-    columns: &Columns,
+    cache: &SchedulerCache,
     slot: usize,
-    demand: &Demand,
-    around: &Neighbours<'_>,
+    pending: &PendingPod,
+    inter_pod: &InterPodState<'_>,
 ) -> Option<Reject> {
     let mut first = None;
-    sift(columns, [slot], demand, around, |_, reject| first = Some(reject));
+    feasible_nodes(cache, [slot], pending, inter_pod, |_, reject| first = Some(reject));
     first
 }
 
-/// Those of some slots whose nodes can run the pod. Of the other nodes, `refused` is told the first filter that said no.
+/// Returns the feasible slots. For each other node, calls `refused` with the first filter that rejected it.
 ///
-/// Filter by filter and not node by node: most filters have nothing to say about most pods, which is then asked once.
-pub fn sift(
-    columns: &Columns,
+/// Runs filter by filter instead of node by node: most filters do not apply to most pods, which is then checked once.
+pub fn feasible_nodes(
+    cache: &SchedulerCache,
     slots: impl IntoIterator<Item = usize>,
-    demand: &Demand,
-    around: &Neighbours<'_>,
+    pending: &PendingPod,
+    inter_pod: &InterPodState<'_>,
     refused: impl FnMut(usize, Reject),
 ) -> Vec<usize> {
-    let mut sieve = Sieve { left: Vec::from_iter(slots), refused };
-    sieve.left.retain(|slot| columns.node(*slot).is_some());
-    let asks = |filter| demand.profile.asks(filter);
-    if let Some(why) = columns.volumes().refusal(demand) {
-        sieve.pass(|_| Some(Reject::Claims(why.clone())));
+    let mut chain = FilterChain { left: Vec::from_iter(slots), refused };
+    chain.left.retain(|slot| cache.node(*slot).is_some());
+    let has_filter = |filter| pending.profile.has_filter(filter);
+    if let Some(why) = cache.volumes().refusal(pending) {
+        chain.pass(|_| Some(Reject::Claims(why.clone())));
     }
-    if demand.claims_devices
-        && let Some(why) = columns.dra.refusal(&demand.pod)
+    if pending.claims_devices
+        && let Some(why) = cache.dra.refusal(&pending.pod)
     {
-        sieve.pass(|_| Some(Reject::Claims(why.clone())));
+        chain.pass(|_| Some(Reject::Claims(why.clone())));
     }
-    sieve.pass(columns.suitability(demand, |node| node.reject.clone()));
-    let ports = &demand.usage.ports;
-    if !ports.is_empty() && asks(Plugin::NodePorts) {
-        sieve.pass(|slot| ports::conflict(ports, columns.ports(slot)).then_some(Reject::Ports));
+    chain.pass(cache.node_match(pending, |node| node.reject.clone()));
+    let ports = &pending.usage.ports;
+    if !ports.is_empty() && has_filter(Plugin::NodePorts) {
+        chain.pass(|slot| ports::conflict(ports, cache.ports(slot)).then_some(Reject::Ports));
     }
-    if asks(Plugin::NodeResourcesFit) {
-        sieve.pass(
-            columns.fit(demand, |fit| fit.shortage.any().then(|| Reject::Resources(fit.shortage.clone()))),
+    if has_filter(Plugin::NodeResourcesFit) {
+        chain.pass(
+            cache.fit(pending, |fit| fit.shortage.any().then(|| Reject::Resources(fit.shortage.clone()))),
         );
     }
-    if !demand.usage.claims.is_empty() {
-        sieve.pass(|slot| {
-            let conflict = columns.volumes().choose(demand, columns.node(slot)?).err()?;
-            asks(conflict.filter()).then_some(Reject::Volumes(conflict))
+    if !pending.usage.claims.is_empty() {
+        chain.pass(|slot| {
+            let conflict = cache.volumes().choose(pending, cache.node(slot)?).err()?;
+            has_filter(conflict.filter()).then_some(Reject::Volumes(conflict))
         });
     }
-    if around.has_spread() && asks(Plugin::PodTopologySpread) {
-        sieve.pass(|slot| around.against_spread(slot).map(Reject::Pods));
+    if inter_pod.has_spread() && has_filter(Plugin::PodTopologySpread) {
+        chain.pass(|slot| inter_pod.against_spread(slot).map(Reject::Pods));
     }
-    if around.has_affinity() && asks(Plugin::InterPodAffinity) {
-        sieve.pass(|slot| around.against_affinity(slot).map(Reject::Pods));
+    if inter_pod.has_affinity() && has_filter(Plugin::InterPodAffinity) {
+        chain.pass(|slot| inter_pod.against_affinity(slot).map(Reject::Pods));
     }
-    if demand.claims_devices {
-        let shortfall = |slot: usize| columns.dra.shortfall(&demand.pod, columns.node(slot)?);
-        let error = sieve
+    if pending.claims_devices {
+        let shortfall = |slot: usize| cache.dra.shortfall(&pending.pod, cache.node(slot)?);
+        let error = chain
             .left
             .iter()
             .filter_map(|slot| shortfall(*slot))
             .find(|one| matches!(one, Shortfall::Error(_)));
-        sieve.pass(|slot| error.clone().or_else(|| shortfall(slot)).map(Reject::Devices));
+        chain.pass(|slot| error.clone().or_else(|| shortfall(slot)).map(Reject::Devices));
     }
-    sieve.left
+    chain.left
 }
 
-/// The slots that no filter has refused so far.
-struct Sieve<F> {
+/// The slots that no filter has rejected so far.
+struct FilterChain<F> {
     left: Vec<usize>,
     refused: F,
 }
 
-impl<F: FnMut(usize, Reject)> Sieve<F> {
+impl<F: FnMut(usize, Reject)> FilterChain<F> {
     fn pass(&mut self, filter: impl Fn(usize) -> Option<Reject>) {
         self.left.retain(|slot| filter(*slot).map(|reject| (self.refused)(*slot, reject)).is_none());
     }
 }
 
-/// What a change of a node means for a pod that was refused.
+/// Whether a cluster event makes an unschedulable pod worth retrying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Help {
-    /// Nothing.
+pub enum QueueingHint {
+    /// It does not.
     None,
-    /// The filter that said no says yes, and a later one no: there is something new to say.
-    News,
-    /// The pod can run there.
-    Room,
+    /// A later filter now rejects the node, so the pod's condition is out of date.
+    NewReason,
+    /// The pod may fit now.
+    Fits,
 }
 
-/// What it means for a pod that the node in a slot changed from `before`, or has more room (`None`). What the pods around
-/// mean is only looked at when it is decided.
-pub fn help(columns: &Columns, slot: usize, before: Option<&Node>, demand: &Demand) -> Help {
-    match first_reject(columns, slot, demand, &Neighbours::default()) {
-        None if columns.node(slot).is_some() => Help::Room,
-        None => Help::None,
-        Some(now) => match before.and_then(|before| node_reject(before, demand)) {
-            Some(before) if before.order() < now.order() => Help::News,
-            _ => Help::None,
+/// The hint for a node that changed from `before`, or freed capacity (`None`). Inter-pod constraints are left to the
+/// next scheduling cycle.
+pub fn help(
+    cache: &SchedulerCache,
+    slot: usize,
+    before: Option<&Node>,
+    pending: &PendingPod,
+) -> QueueingHint {
+    match first_reject(cache, slot, pending, &InterPodState::default()) {
+        None if cache.node(slot).is_some() => QueueingHint::Fits,
+        None => QueueingHint::None,
+        Some(now) => match before.and_then(|before| node_reject(before, pending)) {
+            Some(before) if before.order() < now.order() => QueueingHint::NewReason,
+            _ => QueueingHint::None,
         },
     }
 }

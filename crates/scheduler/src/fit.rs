@@ -1,55 +1,59 @@
-//! What a pod would leave of a node: whether there is enough for it, and how well the node would be used. Each answer is about
-//! one node alone, by what the pods on it take.
+//! The NodeResourcesFit and NodeResourcesBalancedAllocation plugins. Each result depends on one node's requested
+//! resources only.
 
 use std::borrow::Cow;
 
 use pod_rules::resources::Resources;
 
-use crate::demand::Demand;
-use crate::profile::{POINTS, Strategy};
+use crate::pod_info::PendingPod;
+use crate::profile::{MAX_SCORE, Strategy};
 use crate::resources::{Column, NodeResources};
 
 /// Fractions are counted in millionths.
-const WHOLE: i64 = 1_000_000;
+const MILLION: i64 = 1_000_000;
 
-/// How a pod would fit on a node.
+/// The resource filter's result and the resource scores for one pod on one node.
 #[derive(Clone, Debug)]
 pub struct Fit {
-    /// What there is too little of.
+    /// The insufficient resources.
     pub shortage: Shortage,
-    /// Points for how much would be left, or used, as the profile wants it.
-    pub room: i64,
-    /// Points for using resources evenly.
+    /// The score by the profile's scoring strategy.
+    pub allocation: i64,
+    /// The score for balanced allocation.
     pub balance: i64,
 }
 
-/// What of a pod this depends on.
+/// The inputs of a [`Fit`] that come from the pod.
 #[derive(Debug, PartialEq)]
-pub struct Asked {
+pub struct FitKey {
     requests: Resources,
     counted: (i64, i64),
 }
 
-impl Asked {
-    /// Reads it off a pod.
-    pub fn by(demand: &Demand) -> Asked {
-        let usage = &demand.usage;
-        Asked { requests: usage.requests.clone(), counted: (usage.counted_cpu, usage.counted_memory) }
+impl FitKey {
+    /// Extracts them.
+    pub fn by(pending: &PendingPod) -> FitKey {
+        let usage = &pending.usage;
+        FitKey { requests: usage.requests.clone(), counted: (usage.counted_cpu, usage.counted_memory) }
     }
 }
 
 impl Fit {
-    /// Finds it out.
-    pub fn of(resources: &NodeResources, slot: usize, demand: &Demand) -> Fit {
-        let question = Question { resources, slot, demand };
-        Fit { shortage: question.shortage(), room: question.room(), balance: question.balance() }
+    /// Evaluates a pod on a node.
+    pub fn of(resources: &NodeResources, slot: usize, pending: &PendingPod) -> Fit {
+        let evaluation = Evaluation { resources, slot, pending };
+        Fit {
+            shortage: evaluation.shortage(),
+            allocation: evaluation.allocation(),
+            balance: evaluation.balance(),
+        }
     }
 }
 
-/// What a node has too little of.
+/// The resources that are insufficient on a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shortage {
-    /// Room for another pod.
+    /// Pod capacity.
     pub pods: bool,
     /// CPU.
     pub cpu: bool,
@@ -57,15 +61,15 @@ pub struct Shortage {
     pub memory: bool,
     /// Ephemeral storage.
     pub ephemeral: bool,
-    /// Other resources, by their position among those that the pod asks for.
+    /// Extended resources, by their position in the pod's requests.
     pub extended: Vec<usize>,
-    /// Whether more is asked for than the node would have without any pod.
+    /// Whether a request exceeds the node's allocatable, so preemption cannot help.
     pub hopeless: bool,
 }
 
 impl Shortage {
-    /// Upstream's words for each.
-    pub fn reasons<'a>(&self, demand: &'a Demand) -> Vec<Cow<'a, str>> {
+    /// Upstream's message for each resource.
+    pub fn reasons<'a>(&self, pending: &'a PendingPod) -> Vec<Cow<'a, str>> {
         let fixed = [
             (self.pods, "Too many pods"),
             (self.cpu, "Insufficient cpu"),
@@ -73,29 +77,29 @@ impl Shortage {
             (self.ephemeral, "Insufficient ephemeral-storage"),
         ];
         let fixed = fixed.into_iter().filter(|(short, _)| *short).map(|(_, text)| Cow::Borrowed(text));
-        let names = demand.usage.requests.extended.keys().enumerate();
+        let names = pending.usage.requests.extended.keys().enumerate();
         let others = names.filter(|(position, _)| self.extended.contains(position));
         fixed.chain(others.map(|(_, name)| Cow::Owned(format!("Insufficient {name}")))).collect()
     }
 
-    /// Whether there is too little of anything.
+    /// Whether any resource is insufficient.
     pub fn any(&self) -> bool {
         self.pods || self.cpu || self.memory || self.ephemeral || !self.extended.is_empty()
     }
 }
 
 /// One node and one pod.
-struct Question<'a> {
+struct Evaluation<'a> {
     resources: &'a NodeResources,
     slot: usize,
-    demand: &'a Demand,
+    pending: &'a PendingPod,
 }
 
-impl Question<'_> {
+impl Evaluation<'_> {
     fn shortage(&self) -> Shortage {
-        let Question { resources, slot, demand } = *self;
+        let Evaluation { resources, slot, pending } = *self;
         let mut shortage = Shortage { pods: resources.pod_count.free(slot) < 1, ..Shortage::default() };
-        let requests = &demand.usage.requests;
+        let requests = &pending.usage.requests;
         let mut lacks = |column: Option<&Column>, amount: i64| {
             let (free, all) = column.map_or((0, 0), |column| (column.free(slot), column.allocatable[slot]));
             let short = amount > 0 && amount > free;
@@ -107,19 +111,19 @@ impl Question<'_> {
         let ephemeral = lacks(Some(&resources.ephemeral), requests.ephemeral_storage);
         let mut extended = Vec::new();
         for (position, (name, amount)) in requests.extended.iter().enumerate() {
-            if !demand.profile.ignores(name) && lacks(resources.extended.get(name), *amount) {
+            if !pending.profile.ignores(name) && lacks(resources.extended.get(name), *amount) {
                 extended.push(position);
             }
         }
         Shortage { cpu, memory, ephemeral, extended, ..shortage }
     }
 
-    /// What a node has of a resource, and what is taken of it with the pod. `counted`: pods that ask for no CPU or memory
-    /// count as if they did. `None` if it is not about this resource.
+    /// The allocatable amount of a resource, and the requested amount including the pod. `counted` applies the default
+    /// CPU and memory requests. `None` if the resource is not scored.
     fn taken(&self, resource: &str, counted: bool) -> Option<(i64, i64)> {
-        let (resources, slot, usage) = (self.resources, self.slot, &self.demand.usage);
+        let (resources, slot, usage) = (self.resources, self.slot, &self.pending.usage);
         let requests = &usage.requests;
-        let (column, taken, asked) = match resource {
+        let (column, taken, requested) = match resource {
             "cpu" if counted => (&resources.cpu, resources.counted_cpu[slot], usage.counted_cpu),
             "memory" if counted => (&resources.memory, resources.counted_memory[slot], usage.counted_memory),
             "cpu" => (&resources.cpu, resources.cpu.requested[slot], requests.milli_cpu),
@@ -128,21 +132,21 @@ impl Question<'_> {
                 (&resources.ephemeral, resources.ephemeral.requested[slot], requests.ephemeral_storage)
             }
             other => {
-                let asked = requests.extended.get(other).copied().filter(|asked| *asked > 0)?;
+                let requested = requests.extended.get(other).copied().filter(|requested| *requested > 0)?;
                 let column = resources.extended.get(other)?;
-                (column, column.requested[slot], asked)
+                (column, column.requested[slot], requested)
             }
         };
         let all = column.allocatable[slot];
-        (all > 0).then(|| (all, taken.saturating_add(asked)))
+        (all > 0).then(|| (all, taken.saturating_add(requested)))
     }
 
-    fn room(&self) -> i64 {
-        let profile = &self.demand.profile;
+    fn allocation(&self) -> i64 {
+        let profile = &self.pending.profile;
         let points = |all: i64, taken: i64| match &profile.strategy {
-            Strategy::LeastAllocated => (WHOLE - fraction(taken, all)) * POINTS / WHOLE,
-            Strategy::MostAllocated => fraction(taken, all) * POINTS / WHOLE,
-            Strategy::Ratio(shape) => along(shape, fraction(taken, all) * 100 / WHOLE),
+            Strategy::LeastAllocated => (MILLION - fraction(taken, all)) * MAX_SCORE / MILLION,
+            Strategy::MostAllocated => fraction(taken, all) * MAX_SCORE / MILLION,
+            Strategy::Ratio(shape) => along(shape, fraction(taken, all) * 100 / MILLION),
         };
         let (mut sum, mut weights) = (0, 0);
         for one in &profile.resources {
@@ -155,26 +159,26 @@ impl Question<'_> {
     }
 
     fn balance(&self) -> i64 {
-        let balanced = &self.demand.profile.balanced;
+        let balanced = &self.pending.profile.balanced;
         let taken = balanced.iter().filter_map(|resource| self.taken(resource, false));
-        (WHOLE - deviation(taken.map(|(all, taken)| fraction(taken, all)))) * POINTS / WHOLE
+        (MILLION - deviation(taken.map(|(all, taken)| fraction(taken, all)))) * MAX_SCORE / MILLION
     }
 }
 
-/// A part of a whole in millionths, at most all of it.
+/// `part / whole` in millionths, capped at one.
 fn fraction(part: i64, whole: i64) -> i64 {
     let (part, whole) = (part.max(0), whole.max(1));
-    match part.checked_mul(WHOLE) {
-        Some(parts) => (parts / whole).min(WHOLE),
-        // Exact, and many times slower: it happens from some terabytes on.
+    match part.checked_mul(MILLION) {
+        Some(parts) => (parts / whole).min(MILLION),
+        // Exact but much slower. Only reached from a few terabytes on.
         None => {
-            let fraction = i128::from(part) * i128::from(WHOLE) / i128::from(whole);
-            i64::try_from(fraction).unwrap_or(WHOLE).min(WHOLE)
+            let fraction = i128::from(part) * i128::from(MILLION) / i128::from(whole);
+            i64::try_from(fraction).unwrap_or(MILLION).min(MILLION)
         }
     }
 }
 
-/// The value at `x` of lines between points with rising `x`.
+/// Linear interpolation at `x` between points sorted by `x`.
 fn along(points: &[(i64, i64)], x: i64) -> i64 {
     let after = points.iter().position(|(at, _)| x <= *at);
     match after {

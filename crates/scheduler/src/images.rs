@@ -1,15 +1,15 @@
-//! Which images nodes have already, so that a pod had best go where its own are. An image counts the more, the larger it is and
-//! the more nodes have it: else all would go to the one that pulled it first.
+//! The ImageLocality plugin. An image's score grows with its size and with the share of nodes that have it; otherwise
+//! all pods would go to the node that pulled it first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ContainerImage, Node};
 use pod_rules::partial::PartialPod;
 
-/// Less than this is as good as nothing, in bytes.
-const LEAST: i64 = 23 << 20;
-/// More than this for each container is as good as this.
-const MOST: i64 = 1000 << 20;
+/// Sums below this many bytes score zero.
+const MIN_BYTES: i64 = 23 << 20;
+/// Sums above this many bytes per container get the full score.
+const MAX_BYTES_PER_CONTAINER: i64 = 1000 << 20;
 
 #[derive(Debug, Default)]
 struct Image {
@@ -40,7 +40,7 @@ fn listed(node: Option<&Node>) -> &[ContainerImage] {
 }
 
 impl Images {
-    /// A node came, changed or went.
+    /// Adds, updates or removes a node.
     pub fn change(&mut self, slot: usize, before: Option<&Node>, now: Option<&Node>) {
         let (before, now) = (listed(before), listed(now));
         if before == now {
@@ -63,8 +63,8 @@ impl Images {
         }
     }
 
-    /// 0 to 100 points for each of these slots by what it has of these images, when there are so many nodes; `None` if that
-    /// makes no difference.
+    /// The score (0 to 100) of each slot for these images, in a cluster of `nodes` nodes; `None` if it makes no
+    /// difference.
     pub fn points(&self, images: &[String], slots: &[usize], nodes: usize) -> Option<Vec<i64>> {
         let known: Vec<&Image> = images.iter().filter_map(|name| self.0.get(name)).collect();
         if known.iter().all(|image| image.slots.len() == nodes) {
@@ -75,11 +75,11 @@ impl Images {
             let having = i64::try_from(image.slots.len()).unwrap_or(i64::MAX);
             image.size.saturating_mul(having) / nodes
         };
-        let most = MOST * i64::try_from(images.len()).unwrap_or(1);
+        let most = MAX_BYTES_PER_CONTAINER * i64::try_from(images.len()).unwrap_or(1);
         let points = |slot: &usize| {
             let sum: i64 =
                 known.iter().filter(|image| image.slots.contains(slot)).map(|image| worth(image)).sum();
-            100 * (sum.clamp(LEAST, most) - LEAST) / (most - LEAST)
+            100 * (sum.clamp(MIN_BYTES, most) - MIN_BYTES) / (most - MIN_BYTES)
         };
         Some(slots.iter().map(points).collect())
     }

@@ -1,30 +1,32 @@
-//! Assigns pods to nodes. Deciding is pure: [`columns`] hold what nodes have and pods take, [`filter`] says where a pod can run,
-//! by what nodes themselves mean for it ([`suitability`]), what they have left ([`fit`]) and the pods around ([`neighbours`]),
-//! each [`kept`] for the next pod that asks the same; [`score`] says where it had best run, [`decide`] keeps the reasons, [`volumes`] what its claims mean, [`preempt`] finds who makes room,
-//! [`queue`] says whose turn it is, and [`scheduler`] ties them together, by the rules of a [`profile`]. [`dra`] allocates devices.
-//! Only [`run`] talks to the API.
+//! kube-scheduler: assigns pods to nodes. Only [`run`] and the `bind` modules talk to the API; everything else is pure.
+//!
+//! - [`scheduler`] takes the next pod from the scheduling [`queue`] and runs a cycle with the plugins of its
+//!   [`profile`].
+//! - [`decide`] runs [`filter`] and [`score`] over the [`cache`]; [`preempt`] finds victims if no node is feasible.
+//! - Plugins: [`node_match`] (taints, node affinity), [`fit`] (resources), [`inter_pod`] (affinity, topology spread),
+//!   [`images`], [`volumes`] and [`dra`].
 
-pub mod columns;
-pub mod crowd;
+pub mod cache;
+pub mod constraints;
 pub mod decide;
-pub mod demand;
 pub mod dra;
 pub mod filter;
 pub mod fit;
 pub mod images;
-pub mod kept;
-pub mod neighbours;
+pub mod inter_pod;
+pub mod memo;
+pub mod node_match;
 pub mod options;
+pub mod pod_info;
 pub mod preempt;
 pub mod profile;
 pub mod queue;
 pub mod reject;
-pub mod relations;
 pub mod resources;
 mod run;
 pub mod scheduler;
 pub mod score;
-pub mod suitability;
+pub mod topology_index;
 pub mod volumes;
 
 pub use run::run;

@@ -1,8 +1,7 @@
-//! Which pods of lower priority make room for one that found none: on which node, and no more of them than it takes. The
-//! pods are taken out of the columns to see what happens, and put back.
+//! The DefaultPreemption plugin: chooses a node and a minimal set of lower-priority victims, by removing pods from the
+//! cache, running the filters and restoring them. Deleting the victims is up to the caller.
 //!
-//! Deliberately absent: deleting them, and making the pod fit at any price: who breaks a disruption budget is chosen last,
-//! but may be chosen, as upstream does.
+//! As upstream, a victim whose eviction violates a PodDisruptionBudget is chosen last, but may be chosen.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,27 +12,27 @@ use pod_rules::labels::{self, Labels};
 
 use api_machinery::selector::LabelSelector;
 
-use crate::columns::Columns;
-use crate::demand::{Demand, Usage};
+use crate::cache::SchedulerCache;
 use crate::filter::first_reject;
-use crate::neighbours::Neighbours;
+use crate::inter_pod::InterPodState;
+use crate::pod_info::{PendingPod, PodInfo};
 use crate::reject::Reject;
 
-/// What a disruption budget allows now.
+/// The state of a PodDisruptionBudget.
 #[derive(Clone, Debug)]
 pub struct Budget {
     /// The pods of its namespace that it protects.
     pub selector: LabelSelector,
-    /// How many of them may go.
+    /// `status.disruptionsAllowed`.
     pub allowed: i32,
-    /// Names of pods that are on their way out already and counted.
+    /// The names in `status.disruptedPods`, which are already counted.
     pub leaving: Vec<String>,
 }
 
 /// All budgets, by their namespace and name.
 pub type Budgets = BTreeMap<ObjectKey, Budget>;
 
-/// A pod that goes.
+/// A pod to preempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Victim {
     /// The pod.
@@ -42,153 +41,153 @@ pub struct Victim {
     pub uid: String,
 }
 
-/// What came of the attempt.
+/// The result of a preemption attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Attempt {
-    /// The pod's profile knows no preemption.
+pub enum Preemption {
+    /// The pod's profile disables preemption.
     Off,
-    /// It was not made, and why.
+    /// The pod may not preempt, and why.
     NotEligible(&'static str),
-    /// Nobody's going would help; what upstream says of each node.
+    /// Preemption helps on no node; upstream's message for each.
     Hopeless(Vec<String>),
-    /// These pods of the node in this slot shall go.
+    /// The slot of the chosen node, and the pods to preempt there.
     Victims(usize, Vec<Victim>),
 }
 
-/// A pod that could go.
-struct Lesser {
+/// A lower-priority pod that could be preempted.
+struct VictimCandidate {
     victim: Victim,
-    usage: Usage,
+    usage: PodInfo,
     assumed: bool,
     created: Option<Timestamp>,
 }
 
-/// Pods of one node whose going is enough, and what is to be said against it; the less, the better.
+/// A node, its victims, and the cost of preempting them.
 struct Candidate {
     slot: usize,
     cost: Cost,
     victims: Vec<Victim>,
 }
 
-/// Budgets that are broken; the highest priority; the sum of priorities; how many; the youngest of the most important ones
-/// goes first.
+/// Lower is better: violated budgets, highest priority, sum of priorities, number of victims, age of the
+/// highest-priority ones.
 type Cost = (usize, i32, i64, usize, Reverse<Option<Timestamp>>);
 
-/// Looks for pods that could make room. `nominated` is the node that was promised to the pod before.
+/// Looks for victims. `nominated` is the pod's currently nominated node.
 pub fn attempt(
-    columns: &mut Columns,
-    demand: &Demand,
+    cache: &mut SchedulerCache,
+    pending: &PendingPod,
     rejections: &[(usize, Reject)],
     budgets: &Budgets,
     nominated: Option<usize>,
-) -> Attempt {
-    if !demand.profile.preempts {
-        return Attempt::Off;
+) -> Preemption {
+    if !pending.profile.preempts {
+        return Preemption::Off;
     }
-    let (part, least) = demand.profile.candidates;
-    let most = (columns.present() * part / 100).max(least);
-    let policy = demand.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref());
+    let (part, least) = pending.profile.candidates;
+    let most = (cache.present() * part / 100).max(least);
+    let policy = pending.pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref());
     if policy == Some("Never") {
-        return Attempt::NotEligible("not eligible due to preemptionPolicy=Never.");
+        return Preemption::NotEligible("not eligible due to preemptionPolicy=Never.");
     }
-    let priority = demand.usage.priority;
-    let makes_room = |slot| {
-        columns.pods_on(slot).any(|(_, pod)| pod.usage.identity.deleting && pod.usage.priority < priority)
+    let priority = pending.usage.priority;
+    let is_freeing = |slot| {
+        cache.pods_on(slot).any(|(_, pod)| pod.usage.identity.deleting && pod.usage.priority < priority)
     };
-    if nominated.is_some_and(makes_room) {
-        return Attempt::NotEligible("not eligible due to a terminating pod on the nominated node.");
+    if nominated.is_some_and(is_freeing) {
+        return Preemption::NotEligible("not eligible due to a terminating pod on the nominated node.");
     }
     let (mut outcomes, mut best, mut tried): (Vec<String>, Option<Candidate>, usize) = (Vec::new(), None, 0);
     for (slot, reject) in rejections {
         if !reject.depends_on_pods() {
             outcomes.push("Preemption is not helpful for scheduling".to_owned());
-        } else if columns.lowest_priority(*slot).is_none_or(|lowest| lowest >= priority) {
+        } else if cache.lowest_priority(*slot).is_none_or(|lowest| lowest >= priority) {
             outcomes.push("No preemption victims found for incoming pod".to_owned());
         } else if tried < most {
             tried += 1;
-            match on_node(columns, *slot, demand, budgets) {
+            match on_node(cache, *slot, pending, budgets) {
                 Ok(found) if best.as_ref().is_none_or(|best| found.cost < best.cost) => best = Some(found),
                 Ok(_) => {}
                 Err(reject) => {
-                    outcomes.extend(reject.reasons(demand).into_iter().map(|reason| reason.into_owned()));
+                    outcomes.extend(reject.reasons(pending).into_iter().map(|reason| reason.into_owned()));
                 }
             }
         }
     }
     match best {
-        Some(best) => Attempt::Victims(best.slot, best.victims),
-        None => Attempt::Hopeless(outcomes),
+        Some(best) => Preemption::Victims(best.slot, best.victims),
+        None => Preemption::Hopeless(outcomes),
     }
 }
 
-/// The fewest and least important pods of a node that have to go; or what stands against it even if all went.
+/// The minimal victims on a node, or the filter that rejects it even without any lower-priority pod.
 fn on_node(
-    columns: &mut Columns,
+    cache: &mut SchedulerCache,
     slot: usize,
-    demand: &Demand,
+    pending: &PendingPod,
     budgets: &Budgets,
 ) -> Result<Candidate, Reject> {
-    let mut lesser: Vec<Lesser> = columns
+    let mut lower: Vec<VictimCandidate> = cache
         .pods_on(slot)
-        .filter(|(_, pod)| pod.usage.priority < demand.usage.priority)
-        .map(|(key, pod)| Lesser {
+        .filter(|(_, pod)| pod.usage.priority < pending.usage.priority)
+        .map(|(key, pod)| VictimCandidate {
             victim: Victim { key: key.clone(), uid: pod.uid.clone() },
             usage: pod.usage.clone(),
             assumed: pod.assumed,
             created: pod.usage.created,
         })
         .collect();
-    // The most important first, of equals the oldest.
-    lesser.sort_by(|a, b| {
-        let rank = |one: &Lesser| (Reverse(one.usage.priority), one.created, one.victim.key.clone());
+    // Highest priority first, then the oldest.
+    lower.sort_by(|a, b| {
+        let rank = |one: &VictimCandidate| (Reverse(one.usage.priority), one.created, one.victim.key.clone());
         rank(a).cmp(&rank(b))
     });
-    let node = columns.name(slot).to_owned();
-    for one in &lesser {
-        columns.remove_pod(&one.victim.key);
+    let node = cache.name(slot).to_owned();
+    for one in &lower {
+        cache.remove_pod(&one.victim.key);
     }
-    let outcome = match rejected(columns, slot, demand) {
+    let outcome = match rejected(cache, slot, pending) {
         Some(reject) => Err(reject),
-        None => Ok(spare(columns, slot, demand, &lesser, budgets)),
+        None => Ok(reprieve(cache, slot, pending, &lower, budgets)),
     };
-    for one in &lesser {
-        columns.place(&one.victim.key, &one.victim.uid, &node, one.usage.clone(), one.assumed);
+    for one in &lower {
+        cache.place(&one.victim.key, &one.victim.uid, &node, one.usage.clone(), one.assumed);
     }
     outcome
 }
 
-fn rejected(columns: &Columns, slot: usize, demand: &Demand) -> Option<Reject> {
-    first_reject(columns, slot, demand, &Neighbours::of(columns, demand))
+fn rejected(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> Option<Reject> {
+    first_reject(cache, slot, pending, &InterPodState::of(cache, pending))
 }
 
-/// Of pods that have all been taken away, brings back as many as leave room: first those whose budgets would be broken.
-fn spare(
-    columns: &mut Columns,
+/// Reprieves as many removed pods as still leave the node feasible, first those whose eviction would violate a budget.
+fn reprieve(
+    cache: &mut SchedulerCache,
     slot: usize,
-    demand: &Demand,
-    lesser: &[Lesser],
+    pending: &PendingPod,
+    lower: &[VictimCandidate],
     budgets: &Budgets,
 ) -> Candidate {
     let mut left = budgets.clone();
-    let (precious, others): (Vec<&Lesser>, Vec<&Lesser>) =
-        lesser.iter().partition(|one| breaks(&mut left, &one.victim.key, &one.usage.identity.labels));
-    let node = columns.name(slot).to_owned();
-    let mut gone: Vec<&Lesser> = Vec::new();
+    let (violating, others): (Vec<&VictimCandidate>, Vec<&VictimCandidate>) =
+        lower.iter().partition(|one| breaks(&mut left, &one.victim.key, &one.usage.identity.labels));
+    let node = cache.name(slot).to_owned();
+    let mut gone: Vec<&VictimCandidate> = Vec::new();
     let mut broken = 0;
-    for (one, is_precious) in
-        precious.iter().map(|one| (one, true)).chain(others.iter().map(|one| (one, false)))
+    for (one, violates) in
+        violating.iter().map(|one| (one, true)).chain(others.iter().map(|one| (one, false)))
     {
-        columns.place(&one.victim.key, &one.victim.uid, &node, one.usage.clone(), one.assumed);
-        if rejected(columns, slot, demand).is_some() {
-            columns.remove_pod(&one.victim.key);
+        cache.place(&one.victim.key, &one.victim.uid, &node, one.usage.clone(), one.assumed);
+        if rejected(cache, slot, pending).is_some() {
+            cache.remove_pod(&one.victim.key);
             gone.push(one);
-            broken += usize::from(is_precious);
+            broken += usize::from(violates);
         }
     }
     gone.sort_by_key(|one| (Reverse(one.usage.priority), one.created));
     let highest = gone.iter().map(|one| one.usage.priority).max().unwrap_or(i32::MIN);
     let oldest = gone.iter().filter(|one| one.usage.priority == highest).filter_map(|one| one.created).min();
-    // Counted from the lowest priority that there is: fewer pods are always cheaper.
+    // Offset by the lowest possible priority, so that fewer victims are always cheaper.
     let sum = gone.iter().map(|one| i64::from(one.usage.priority) - i64::from(i32::MIN)).sum();
     Candidate {
         slot,
@@ -197,7 +196,7 @@ fn spare(
     }
 }
 
-/// Whether a pod's going breaks a budget, after those that were asked about before it.
+/// Charges a pod's eviction to its budgets, and returns whether one is violated.
 fn breaks(budgets: &mut Budgets, pod: &ObjectKey, labels: &Labels) -> bool {
     let mut broken = false;
     for (key, budget) in budgets.iter_mut() {

@@ -1,7 +1,7 @@
-//! Pods that wait for a node. Active ones are next, the highest priority first, then the oldest. One that was refused is
-//! unschedulable until something happens that helps it, or for five minutes; one that failed, or was woken soon after it was
-//! refused, backs off, longer each time; if there is room for it and no other pod is active, it need not
-//! wait so long. One that is being bound or reported is taken: nobody else gets it.
+//! The scheduling queue. Active pods are ordered by priority, then age. An unschedulable pod waits for a cluster event
+//! that may help it, or five minutes. A pod that failed, or was requeued soon after an attempt, backs off
+//! exponentially; it is taken early if it fits and no pod is active. A pod that is being bound or reported is in flight
+//! (taken).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,42 +12,42 @@ use component::ObjectKey;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use crate::demand::Demand;
-use crate::filter::Help;
+use crate::filter::QueueingHint;
+use crate::pod_info::PendingPod;
 
-/// A refused pod is tried again after this time, whatever happens.
-const FLUSH: Duration = Duration::from_secs(300);
+/// An unschedulable pod is retried after this time even without an event.
+const MAX_UNSCHEDULABLE_DURATION: Duration = Duration::from_secs(300);
 
 /// Order of the active pods.
 type Rank = (Reverse<i32>, Timestamp, u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum SubQueue {
     Active,
     Backoff(Instant),
     /// Until then at the latest.
     Unschedulable(Instant),
-    /// What happened meanwhile that helps it.
-    Taken(Help),
+    /// In flight, with the strongest hint since it was taken.
+    Taken(QueueingHint),
 }
 
 #[derive(Debug)]
 struct Entry {
-    demand: Arc<Demand>,
+    pending: Arc<PendingPod>,
     rank: Rank,
-    place: Place,
+    place: SubQueue,
     attempts: u32,
     attempted: Option<Instant>,
-    /// Whether the last attempt ended with an error, not a refusal.
+    /// Whether the last attempt failed with an error rather than being unschedulable.
     failed: bool,
 }
 
-/// How long a pod backs off at first, and at most.
+/// The initial and maximum backoff of a pod.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
-    /// After the first attempt; it doubles with each.
+    /// After the first attempt. It doubles with each further one.
     pub first: Duration,
-    /// After many.
+    /// The maximum.
     pub last: Duration,
 }
 
@@ -58,7 +58,7 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// When a pod has backed off long enough.
+    /// When a pod's backoff expires.
     fn ends(self, entry: &Entry, now: Instant) -> Instant {
         let doublings = entry.attempts.saturating_sub(1).min(16);
         let delay = retry::Backoff::new(self.first, self.last).delay(doublings);
@@ -66,15 +66,15 @@ impl Backoff {
     }
 }
 
-/// All pods that wait.
+/// All pending pods.
 #[derive(Debug, Default)]
 pub struct Queue {
     pods: BTreeMap<ObjectKey, Entry>,
     active: BTreeMap<Rank, ObjectKey>,
-    /// Those that back off and those that are unschedulable, by when they become active.
+    /// Pods in backoff, by when they become active.
     backoff: BTreeSet<(Instant, ObjectKey)>,
     unschedulable: BTreeSet<(Instant, ObjectKey)>,
-    /// Those that back off although there was room for them when they were woken.
+    /// Pods in backoff that fit a node when they were requeued.
     early: BTreeMap<Rank, ObjectKey>,
     taken: BTreeSet<ObjectKey>,
     arrivals: u64,
@@ -82,47 +82,48 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Nobody waits yet.
+    /// An empty queue.
     pub fn new(times: Backoff) -> Queue {
         Queue { times, ..Queue::default() }
     }
 
-    /// A pod came, or changed. What a change may help is tried again.
-    pub fn offer(&mut self, key: ObjectKey, demand: Arc<Demand>, now: Instant) {
-        let same = |known: &Entry| known.demand.uid() == demand.uid();
+    /// Adds or updates a pod, and retries it if the update may help.
+    pub fn offer(&mut self, key: ObjectKey, pending: Arc<PendingPod>, now: Instant) {
+        let same = |known: &Entry| known.pending.uid() == pending.uid();
         if !self.pods.get(&key).is_some_and(same) {
             self.remove(&key);
-            self.insert(key, demand);
+            self.insert(key, pending);
             return;
         }
         let Some(entry) = self.pods.get_mut(&key) else { return };
-        let changed = entry.demand.differs(&demand.pod);
-        let priority = Reverse(demand.usage.priority);
-        entry.demand = demand;
+        let changed = entry.pending.differs(&pending.pod);
+        let priority = Reverse(pending.usage.priority);
+        entry.pending = pending;
         if changed {
             let (place, old) = (entry.place, entry.rank);
             entry.rank.0 = priority;
             let rank = entry.rank;
-            if place == Place::Active {
+            if place == SubQueue::Active {
                 self.active.remove(&old);
                 self.active.insert(rank, key.clone());
             }
             self.early.remove(&old);
-            self.wake_one(&key, now, Help::Room);
+            self.wake_one(&key, now, QueueingHint::Fits);
         }
     }
 
-    fn insert(&mut self, key: ObjectKey, demand: Arc<Demand>) {
+    fn insert(&mut self, key: ObjectKey, pending: Arc<PendingPod>) {
         self.arrivals += 1;
         let created =
-            demand.pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
-        let rank = (Reverse(demand.usage.priority), created, self.arrivals);
+            pending.pod.metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0);
+        let rank = (Reverse(pending.usage.priority), created, self.arrivals);
         self.active.insert(rank, key.clone());
-        let entry = Entry { demand, rank, place: Place::Active, attempts: 0, attempted: None, failed: false };
+        let entry =
+            Entry { pending, rank, place: SubQueue::Active, attempts: 0, attempted: None, failed: false };
         self.pods.insert(key, entry);
     }
 
-    /// A pod is gone, or needs no node any more.
+    /// Removes a pod that was deleted or bound.
     pub fn remove(&mut self, key: &ObjectKey) {
         if self.pods.contains_key(key) {
             self.leave(key);
@@ -130,117 +131,117 @@ impl Queue {
         }
     }
 
-    /// Takes a pod out of the list that it is in.
+    /// Removes a pod from its sub-queue.
     fn leave(&mut self, key: &ObjectKey) {
         let Some(entry) = self.pods.get(key) else { return };
         match entry.place {
-            Place::Active => drop(self.active.remove(&entry.rank)),
-            Place::Backoff(due) => {
+            SubQueue::Active => drop(self.active.remove(&entry.rank)),
+            SubQueue::Backoff(due) => {
                 self.backoff.remove(&(due, key.clone()));
                 self.early.remove(&entry.rank);
             }
-            Place::Unschedulable(due) => drop(self.unschedulable.remove(&(due, key.clone()))),
-            Place::Taken(_) => drop(self.taken.remove(key)),
+            SubQueue::Unschedulable(due) => drop(self.unschedulable.remove(&(due, key.clone()))),
+            SubQueue::Taken(_) => drop(self.taken.remove(key)),
         }
     }
 
-    fn enter(&mut self, key: &ObjectKey, place: Place) {
+    fn enter(&mut self, key: &ObjectKey, place: SubQueue) {
         self.leave(key);
         let Some(entry) = self.pods.get_mut(key) else { return };
         entry.place = place;
         match place {
-            Place::Active => drop(self.active.insert(entry.rank, key.clone())),
-            Place::Backoff(due) => drop(self.backoff.insert((due, key.clone()))),
-            Place::Unschedulable(due) => drop(self.unschedulable.insert((due, key.clone()))),
-            Place::Taken(_) => drop(self.taken.insert(key.clone())),
+            SubQueue::Active => drop(self.active.insert(entry.rank, key.clone())),
+            SubQueue::Backoff(due) => drop(self.backoff.insert((due, key.clone()))),
+            SubQueue::Unschedulable(due) => drop(self.unschedulable.insert((due, key.clone()))),
+            SubQueue::Taken(_) => drop(self.taken.insert(key.clone())),
         }
     }
 
-    /// What a waiting pod asks for.
-    pub fn demand(&self, key: &ObjectKey) -> Option<&Arc<Demand>> {
-        self.pods.get(key).map(|entry| &entry.demand)
+    /// Looks up a pending pod.
+    pub fn pending(&self, key: &ObjectKey) -> Option<&Arc<PendingPod>> {
+        self.pods.get(key).map(|entry| &entry.pending)
     }
 
     /// The next pod, which is taken until [`Queue::refused`], [`Queue::failed`] or [`Queue::remove`].
-    pub fn take(&mut self, now: Instant) -> Option<(ObjectKey, Arc<Demand>)> {
+    pub fn take(&mut self, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
         let key = self.active.first_key_value()?.1.clone();
         self.take_one(key, now)
     }
 
-    /// As [`Queue::take`], of those that still back off but for which there is room. A pod for which there is none any more
-    /// waits for its time.
+    /// As [`Queue::take`], from the pods in backoff that fit. One that no longer fits waits out its backoff.
     pub fn take_early(
         &mut self,
         now: Instant,
-        mut fits: impl FnMut(&Demand) -> bool,
-    ) -> Option<(ObjectKey, Arc<Demand>)> {
+        mut fits: impl FnMut(&PendingPod) -> bool,
+    ) -> Option<(ObjectKey, Arc<PendingPod>)> {
         while let Some((_, key)) = self.early.pop_first() {
-            if self.pods.get(&key).is_some_and(|entry| fits(&entry.demand)) {
+            if self.pods.get(&key).is_some_and(|entry| fits(&entry.pending)) {
                 return self.take_one(key, now);
             }
         }
         None
     }
 
-    fn take_one(&mut self, key: ObjectKey, now: Instant) -> Option<(ObjectKey, Arc<Demand>)> {
-        self.enter(&key, Place::Taken(Help::None));
+    fn take_one(&mut self, key: ObjectKey, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
+        self.enter(&key, SubQueue::Taken(QueueingHint::None));
         let entry = self.pods.get_mut(&key)?;
         entry.attempts += 1;
         entry.attempted = Some(now);
         entry.failed = false;
-        Some((key, entry.demand.clone()))
+        Some((key, entry.pending.clone()))
     }
 
-    /// A taken pod found no node.
+    /// Marks a taken pod as unschedulable.
     pub fn refused(&mut self, key: &ObjectKey, now: Instant) {
-        let Some(Entry { place: Place::Taken(help), attempted, .. }) = self.pods.get(key) else { return };
+        let Some(Entry { place: SubQueue::Taken(help), attempted, .. }) = self.pods.get(key) else { return };
         match help {
-            Help::None => self.enter(key, Place::Unschedulable(attempted.unwrap_or(now) + FLUSH)),
+            QueueingHint::None => self
+                .enter(key, SubQueue::Unschedulable(attempted.unwrap_or(now) + MAX_UNSCHEDULABLE_DURATION)),
             help => self.back_off(key, now, *help),
         }
     }
 
-    /// A taken pod shall be tried again when it has backed off.
+    /// Retries a taken pod after its backoff.
     pub fn failed(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.pods.get_mut(key) else { return };
-        if matches!(entry.place, Place::Taken(_)) {
+        if matches!(entry.place, SubQueue::Taken(_)) {
             entry.failed = true;
-            self.back_off(key, now, Help::None);
+            self.back_off(key, now, QueueingHint::None);
         }
     }
 
-    /// Active, or first backing off.
-    fn back_off(&mut self, key: &ObjectKey, now: Instant, help: Help) {
+    /// Makes a pod active, after any remaining backoff.
+    fn back_off(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint) {
         let Some(entry) = self.pods.get(key) else { return };
         let (due, rank) = (self.times.ends(entry, now), entry.rank);
         if due <= now {
-            return self.enter(key, Place::Active);
+            return self.enter(key, SubQueue::Active);
         }
-        self.enter(key, Place::Backoff(due));
-        if help == Help::Room {
+        self.enter(key, SubQueue::Backoff(due));
+        if help == QueueingHint::Fits {
             self.early.insert(rank, key.clone());
         }
     }
 
-    fn wake_one(&mut self, key: &ObjectKey, now: Instant, help: Help) {
+    fn wake_one(&mut self, key: &ObjectKey, now: Instant, help: QueueingHint) {
         let Some(entry) = self.pods.get_mut(key) else { return };
         match &mut entry.place {
-            Place::Taken(known) => *known = help.max(*known),
-            Place::Unschedulable(_) => self.back_off(key, now, help),
-            Place::Backoff(_) if help == Help::Room && !entry.failed => {
+            SubQueue::Taken(known) => *known = help.max(*known),
+            SubQueue::Unschedulable(_) => self.back_off(key, now, help),
+            SubQueue::Backoff(_) if help == QueueingHint::Fits && !entry.failed => {
                 self.early.insert(entry.rank, key.clone());
             }
-            Place::Backoff(_) | Place::Active => {}
+            SubQueue::Backoff(_) | SubQueue::Active => {}
         }
     }
 
-    /// Something happened: every refused pod that it helps is tried again.
-    pub fn wake(&mut self, now: Instant, helps: impl Fn(&Demand) -> Help) {
+    /// Requeues every unschedulable pod that an event may help.
+    pub fn wake(&mut self, now: Instant, helps: impl Fn(&PendingPod) -> QueueingHint) {
         let waiting = self.unschedulable.iter().chain(&self.backoff).map(|(_, key)| key).chain(&self.taken);
-        let helped: Vec<(ObjectKey, Help)> = waiting
+        let helped: Vec<(ObjectKey, QueueingHint)> = waiting
             .filter_map(|key| {
-                let help = helps(&self.pods.get(key)?.demand);
-                (help != Help::None).then(|| (key.clone(), help))
+                let help = helps(&self.pods.get(key)?.pending);
+                (help != QueueingHint::None).then(|| (key.clone(), help))
             })
             .collect();
         for (key, help) in helped {
@@ -248,17 +249,17 @@ impl Queue {
         }
     }
 
-    /// Pods whose time has come become active.
+    /// Activates the pods that are due.
     pub fn promote(&mut self, now: Instant) {
         while let Some((due, key)) = self.backoff.first().cloned()
             && due <= now
         {
-            self.enter(&key, Place::Active);
+            self.enter(&key, SubQueue::Active);
         }
         while let Some((due, key)) = self.unschedulable.first().cloned()
             && due <= now
         {
-            self.enter(&key, Place::Active);
+            self.enter(&key, SubQueue::Active);
         }
     }
 
@@ -268,7 +269,7 @@ impl Queue {
         [first(&self.backoff), first(&self.unschedulable)].into_iter().flatten().min()
     }
 
-    /// How many pods are active, back off, are unschedulable, and are taken.
+    /// The numbers of active, backing-off, unschedulable and taken pods.
     pub fn lengths(&self) -> [usize; 4] {
         [self.active.len(), self.backoff.len(), self.unschedulable.len(), self.taken.len()]
     }

@@ -2,55 +2,55 @@
 
 use std::borrow::Cow;
 
-use crate::demand::Demand;
 use crate::dra::Shortfall;
 use crate::fit::Shortage;
+use crate::pod_info::PendingPod;
 use crate::volumes::Conflict;
 
-/// What stands against a node.
+/// The inter-pod constraint that rejects a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Against {
-    /// The label by which the pod is spread is missing.
+pub enum PodConflict {
+    /// The node lacks the topology label of a spread constraint.
     SpreadLabel,
-    /// There would be too many of the pod's kind.
+    /// `maxSkew` would be exceeded.
     Spread,
-    /// The pods that it must be near to are not.
-    Near,
-    /// Pods that it must not be near to are.
-    Apart,
-    /// Pods that must not be near to it are.
-    OthersApart,
+    /// The pod's required affinity.
+    Affinity,
+    /// The pod's required anti-affinity.
+    AntiAffinity,
+    /// The required anti-affinity of a scheduled pod.
+    ExistingAntiAffinity,
 }
 
-/// The filter that said no.
+/// The filter that rejected a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reject {
-    /// The pod's claims keep it from every node; why.
+    /// The pod's PVCs or ResourceClaims rule out every node, for this reason.
     Claims(String),
     /// The pod names its nodes, and this is not one of them.
     NotNamed,
-    /// The node takes no new pods.
+    /// The node is cordoned.
     Unschedulable,
     /// The node has a taint that the pod does not tolerate.
     Taint,
     /// Node selector or required node affinity.
     Affinity,
-    /// The node is not one for pods of this profile.
+    /// The profile's `addedAffinity`.
     Enforced,
     /// A host port is taken.
     Ports,
-    /// Something runs short.
+    /// Insufficient resources.
     Resources(Shortage),
-    /// The volumes that it needs.
+    /// A volume conflict.
     Volumes(Conflict),
-    /// The pods around.
-    Pods(Against),
+    /// Inter-pod affinity or topology spread.
+    Pods(PodConflict),
     /// The devices for its ResourceClaims.
     Devices(Shortfall),
 }
 
 impl Reject {
-    /// Filters are asked in this order.
+    /// The position of the filter in the filter phase.
     pub(crate) fn order(&self) -> u8 {
         match self {
             Reject::Claims(_) => 0,
@@ -61,19 +61,21 @@ impl Reject {
             Reject::Ports => 5,
             Reject::Resources(_) => 6,
             Reject::Volumes(_) => 7,
-            Reject::Pods(Against::SpreadLabel | Against::Spread) => 8,
-            Reject::Pods(Against::Near | Against::Apart | Against::OthersApart) => 9,
+            Reject::Pods(PodConflict::SpreadLabel | PodConflict::Spread) => 8,
+            Reject::Pods(
+                PodConflict::Affinity | PodConflict::AntiAffinity | PodConflict::ExistingAntiAffinity,
+            ) => 9,
             Reject::Devices(_) => 10,
         }
     }
 
-    /// Whether fewer pods on the node could change the answer.
+    /// Whether removing pods from the node could change the result.
     pub fn depends_on_pods(&self) -> bool {
         match self {
             Reject::Ports => true,
             Reject::Resources(shortage) => !shortage.hopeless,
             Reject::Volumes(conflict) => *conflict == Conflict::Exclusive,
-            Reject::Pods(against) => !matches!(against, Against::SpreadLabel | Against::Near),
+            Reject::Pods(against) => !matches!(against, PodConflict::SpreadLabel | PodConflict::Affinity),
             Reject::Claims(_)
             | Reject::NotNamed
             | Reject::Unschedulable
@@ -84,8 +86,8 @@ impl Reject {
         }
     }
 
-    /// Upstream's words; several if several resources run short.
-    pub fn reasons<'a>(&self, demand: &'a Demand) -> Vec<Cow<'a, str>> {
+    /// Upstream's messages: one per insufficient resource, otherwise one.
+    pub fn reasons<'a>(&self, pending: &'a PendingPod) -> Vec<Cow<'a, str>> {
         let text = match self {
             Reject::Claims(why) => return vec![Cow::Owned(why.clone())],
             Reject::NotNamed => "node(s) didn't satisfy plugin(s) [NodeAffinity]",
@@ -94,15 +96,17 @@ impl Reject {
             Reject::Affinity => "node(s) didn't match Pod's node affinity/selector",
             Reject::Enforced => "node(s) didn't match scheduler-enforced node affinity",
             Reject::Ports => "node(s) didn't have free ports for the requested pod ports",
-            Reject::Resources(shortage) => return shortage.reasons(demand),
+            Reject::Resources(shortage) => return shortage.reasons(pending),
             Reject::Volumes(conflict) => conflict.reason(),
-            Reject::Pods(Against::SpreadLabel) => {
+            Reject::Pods(PodConflict::SpreadLabel) => {
                 "node(s) didn't match pod topology spread constraints (missing required label)"
             }
-            Reject::Pods(Against::Spread) => "node(s) didn't match pod topology spread constraints",
-            Reject::Pods(Against::Near) => "node(s) didn't match pod affinity rules",
-            Reject::Pods(Against::Apart) => "node(s) didn't match pod anti-affinity rules",
-            Reject::Pods(Against::OthersApart) => "node(s) didn't satisfy existing pods anti-affinity rules",
+            Reject::Pods(PodConflict::Spread) => "node(s) didn't match pod topology spread constraints",
+            Reject::Pods(PodConflict::Affinity) => "node(s) didn't match pod affinity rules",
+            Reject::Pods(PodConflict::AntiAffinity) => "node(s) didn't match pod anti-affinity rules",
+            Reject::Pods(PodConflict::ExistingAntiAffinity) => {
+                "node(s) didn't satisfy existing pods anti-affinity rules"
+            }
             Reject::Devices(shortfall) => return vec![Cow::Owned(shortfall.reason().to_owned())],
         };
         vec![Cow::Borrowed(text)]

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::resources;
 
-use crate::demand::Usage;
+use crate::pod_info::PodInfo;
 
 /// One resource on all nodes.
 #[derive(Debug, Default)]
 pub struct Column {
-    /// What pods can have of it.
+    /// The node's allocatable amount.
     pub allocatable: Vec<i64>,
-    /// What pods asked for.
+    /// The sum of its pods' requests.
     pub requested: Vec<i64>,
 }
 
@@ -22,7 +22,7 @@ impl Column {
         self.requested.resize(slots, 0);
     }
 
-    /// What is left on a node.
+    /// The unrequested amount on a node.
     pub fn free(&self, slot: usize) -> i64 {
         self.allocatable[slot].saturating_sub(self.requested[slot])
     }
@@ -31,7 +31,7 @@ impl Column {
 /// One column per resource.
 #[derive(Debug, Default)]
 pub struct NodeResources {
-    /// CPU in thousandths.
+    /// CPU in millicores.
     pub cpu: Column,
     /// Memory in bytes.
     pub memory: Column,
@@ -39,11 +39,11 @@ pub struct NodeResources {
     pub ephemeral: Column,
     /// Every other resource by name.
     pub extended: BTreeMap<String, Column>,
-    /// How many pods nodes take, and have.
+    /// Pod capacity and pod count.
     pub pod_count: Column,
-    /// CPU and memory that pods count as in comparisons.
+    /// Requested CPU for scoring, with defaults for containers without a request.
     pub counted_cpu: Vec<i64>,
-    /// As [`Self::counted_cpu`].
+    /// The same for memory.
     pub counted_memory: Vec<i64>,
 }
 
@@ -75,7 +75,7 @@ impl NodeResources {
     }
 
     /// Adds (`sign` 1) or subtracts (-1) a pod's requests.
-    pub(crate) fn count(&mut self, slot: usize, usage: &Usage, sign: i64) {
+    pub(crate) fn count(&mut self, slot: usize, usage: &PodInfo, sign: i64) {
         let add = |total: &mut i64, amount: i64| *total = total.saturating_add(amount.saturating_mul(sign));
         add(&mut self.pod_count.requested[slot], 1);
         add(&mut self.cpu.requested[slot], usage.requests.milli_cpu);
@@ -98,7 +98,7 @@ impl NodeResources {
         column
     }
 
-    /// Drops the column of a resource that no node has and no pod asked for: names come from users.
+    /// Drops the column of a resource that no node has and no pod requests: users choose the names.
     fn forget_unused(&mut self, resource: &str, slot: usize) {
         let unused = self.extended.get(resource).is_some_and(|column| {
             column.requested[slot] == 0

@@ -1,4 +1,5 @@
-//! The shell: follows nodes and pods, lets [`Scheduler`] decide, binds and reports through the API.
+//! The scheduler's I/O loop: runs the informers, feeds [`Scheduler`], and writes its bindings and conditions to the
+//! API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,26 +21,27 @@ use tokio::sync::Notify;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use crate::demand::Demand;
 use crate::dra::bind::{self as dra, ClaimWriter, Reserved, Watches};
+use crate::pod_info::PendingPod;
 use crate::preempt::{Budget, Victim};
 use crate::scheduler::{Action, Report, Reported, Scheduler, Settings, Write};
 use crate::volumes::Choice;
 use crate::volumes::bind::{self as volumes, Changed, Storage};
 
-/// Requests that may be under way at once.
-const IN_FLIGHT: usize = 128;
-/// Decisions before requests and informers get their turn. A turn is long in a busy process, and the columns are cold after it.
-const IN_A_ROW: usize = 32;
-/// How long a request may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The most concurrent API requests.
+const MAX_IN_FLIGHT: usize = 128;
+/// Scheduling cycles between yields to other tasks. A yield takes long in a busy process and leaves the CPU caches
+/// cold.
+const CYCLES_PER_YIELD: usize = 32;
+/// The timeout of one API request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why a pod was not bound.
 #[derive(Debug, thiserror::Error)]
 enum BindError {
-    #[error("{0}")]
+    #[error(transparent)]
     Api(#[from] kube::Error),
-    #[error("no answer within {PATIENCE:?}")]
+    #[error("no response from the API server within {REQUEST_TIMEOUT:?}")]
     Timeout,
     #[error("running PreBind plugin \"VolumeBinding\": binding volumes: {0}")]
     Volumes(volumes::Error),
@@ -47,27 +49,27 @@ enum BindError {
     Claims(dra::Error),
 }
 
-/// How a request went.
+/// The result of a background request.
 enum Outcome {
     /// The ResourceClaims of a pod were written, or not.
     Reserved {
         key: ObjectKey,
-        demand: Arc<Demand>,
+        pending: Arc<PendingPod>,
         node: String,
         volumes: Vec<Choice>,
         reserved: Reserved,
     },
     /// An unschedulable pod gave up this ResourceClaim, or failed to.
     Released(ObjectKey, Result<(), dra::Error>),
-    /// The claims of a pod are bound.
+    /// The PVCs of a pod are bound.
     Prepared {
         key: ObjectKey,
-        demand: Arc<Demand>,
+        pending: Arc<PendingPod>,
         node: String,
     },
     Bind {
         key: ObjectKey,
-        demand: Arc<Demand>,
+        pending: Arc<PendingPod>,
         node: String,
         result: Result<(), BindError>,
     },
@@ -77,7 +79,7 @@ enum Outcome {
     },
 }
 
-/// What changed since it was last looked at. Bounded by what there is.
+/// The keys of objects that changed since the last cycle. Bounded by the number of objects.
 #[derive(Default)]
 struct Dirty {
     keys: Mutex<Keys>,
@@ -120,17 +122,17 @@ fn mark_changed<K: Object>(
     });
 }
 
-/// Schedules pods until shutdown. All that it knows it learns from the API: a restart loses nothing. Only one instance may
-/// run at a time; the caller elects it.
+/// Schedules pods until shutdown. All state comes from the API, so a restart loses nothing. Only one instance may run
+/// at a time: the caller does the leader election.
 pub async fn run(context: Context, settings: Settings) {
     let shutdown = context.shutdown.clone();
-    let mut shell = Shell::start(context, settings);
-    shutdown.run_until_cancelled(shell.run()).await;
-    // Nothing that was decided here may come true when another decides already.
-    shell.requests.join_all().await;
+    let mut runner = Runner::start(context, settings);
+    shutdown.run_until_cancelled(runner.run()).await;
+    // No binding may land after the next leader has started scheduling.
+    runner.requests.join_all().await;
 }
 
-struct Shell {
+struct Runner {
     context: Context,
     nodes: Informer<Node>,
     namespaces: Informer<Namespace>,
@@ -140,21 +142,21 @@ struct Shell {
     dra: Watches,
     claim_writer: ClaimWriter,
     dirty: Arc<Dirty>,
-    /// One for each profile: events say who speaks.
+    /// One per profile, because the profile's name is the event source.
     recorders: BTreeMap<String, Recorder>,
     requests: JoinSet<Outcome>,
-    /// Pods whose volumes are being made, which may take long. What is here when we end is begun anew by the next scheduler.
+    /// Pods that wait for volume provisioning, which may take long. At shutdown the next scheduler starts them over.
     preparing: JoinSet<Outcome>,
     scheduler: Scheduler,
 }
 
-impl Shell {
-    fn start(context: Context, settings: Settings) -> Shell {
+impl Runner {
+    fn start(context: Context, settings: Settings) -> Runner {
         let dirty: Arc<Dirty> = Arc::default();
         let (client, shutdown) = (&context.client, &context.shutdown);
         let nodes: Informer<Node> =
             Informer::start(&context.tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-        // Pods at their end take nothing from a node.
+        // Finished pods use no node resources.
         let alive = "status.phase!=Succeeded,status.phase!=Failed".to_owned();
         let selection = Selection { fields: Some(alive), labels: None };
         let pods: Informer<PartialPod> =
@@ -180,7 +182,7 @@ impl Shell {
             });
         });
         let recorder = |name: &str| (name.to_owned(), Recorder::new(&context, name, None));
-        Shell {
+        Runner {
             recorders: settings.profiles.iter().map(|profile| recorder(&profile.name)).collect(),
             requests: JoinSet::new(),
             preparing: JoinSet::new(),
@@ -211,22 +213,22 @@ impl Shell {
             }
             let now = Instant::now();
             self.scheduler.wake(now);
-            match (0..IN_A_ROW).take_while(|_| self.decide(now)).count() {
+            match (0..CYCLES_PER_YIELD).take_while(|_| self.decide(now)).count() {
                 0 => self.wait().await,
                 _ => tokio::task::yield_now().await,
             }
         }
     }
 
-    /// Decides about a pod and acts, if one waits and another request may be made.
+    /// Schedules the next pod, if there is one and the request limit allows it.
     fn decide(&mut self, now: Instant) -> bool {
         let entropy = &self.context.entropy;
         let pick = |bound: usize| usize::try_from(entropy.below(bound as u64)).unwrap_or(0);
-        let action = if self.requests.len() < IN_FLIGHT { self.scheduler.next(now, pick) } else { None };
+        let action = if self.requests.len() < MAX_IN_FLIGHT { self.scheduler.next(now, pick) } else { None };
         action.map(|action| self.act(action)).is_some()
     }
 
-    /// Takes in what changed, as it is now.
+    /// Applies the current state of the changed objects.
     fn look(&mut self) {
         let keys = self.dirty.take();
         for name in &keys.nodes {
@@ -250,7 +252,7 @@ impl Shell {
         }
     }
 
-    /// Waits for a change, an answer or a deadline.
+    /// Waits for a change, a response or a deadline.
     async fn wait(&mut self) {
         let due = self.scheduler.next_due();
         let deadline = async {
@@ -273,24 +275,24 @@ impl Shell {
 
     fn act(&mut self, action: Action) {
         match action {
-            Action::Bind { key, demand, node, volumes, claims } if !claims.is_empty() => {
+            Action::Bind { key, pending, node, volumes, claims } if !claims.is_empty() => {
                 let writer = self.claim_writer.clone();
                 self.requests.spawn(async move {
-                    let reserved = writer.reserve(&demand.pod, &claims).await;
-                    Outcome::Reserved { key, demand, node, volumes, reserved }
+                    let reserved = writer.reserve(&pending.pod, &claims).await;
+                    Outcome::Reserved { key, pending, node, volumes, reserved }
                 });
             }
-            Action::Bind { key, demand, node, volumes, .. } if volumes.is_empty() => {
-                self.bind(key, demand, node)
+            Action::Bind { key, pending, node, volumes, .. } if volumes.is_empty() => {
+                self.bind(key, pending, node)
             }
-            Action::Bind { key, demand, node, volumes, .. } => {
-                let patience = demand.profile.volume_patience;
-                let binding = self.storage.clone().bind(volumes, node.clone(), patience);
+            Action::Bind { key, pending, node, volumes, .. } => {
+                let bind_timeout = pending.profile.bind_timeout;
+                let binding = self.storage.clone().bind(volumes, node.clone(), bind_timeout);
                 self.preparing.spawn(async move {
                     match binding.await {
-                        Ok(()) => Outcome::Prepared { key, demand, node },
+                        Ok(()) => Outcome::Prepared { key, pending, node },
                         Err(error) => {
-                            Outcome::Bind { key, demand, node, result: Err(BindError::Volumes(error)) }
+                            Outcome::Bind { key, pending, node, result: Err(BindError::Volumes(error)) }
                         }
                     }
                 });
@@ -300,22 +302,22 @@ impl Shell {
         }
     }
 
-    fn bind(&mut self, key: ObjectKey, demand: Arc<Demand>, node: String) {
+    fn bind(&mut self, key: ObjectKey, pending: Arc<PendingPod>, node: String) {
         let client = self.context.client.clone();
         self.requests.spawn(async move {
-            let result = match timeout(PATIENCE, bind(client, &key, &demand, &node)).await {
+            let result = match timeout(REQUEST_TIMEOUT, bind(client, &key, &pending, &node)).await {
                 Ok(result) => result.map_err(BindError::from),
                 Err(_) => Err(BindError::Timeout),
             };
-            Outcome::Bind { key, demand, node, result }
+            Outcome::Bind { key, pending, node, result }
         });
     }
 
-    /// Tells people, and writes the condition if it is news.
+    /// Records the event, and writes the condition if it changed.
     fn report(&mut self, mut report: Report) {
         self.tell(&report);
         if let Some(claim) = report.release.take() {
-            let (writer, pod) = (self.claim_writer.clone(), report.demand.pod.clone());
+            let (writer, pod) = (self.claim_writer.clone(), report.pending.pod.clone());
             self.requests.spawn(async move {
                 Outcome::Released(ObjectKey::of(&*claim), writer.release(&pod, &claim).await)
             });
@@ -327,31 +329,31 @@ impl Shell {
 
     fn tell(&self, report: &Report) {
         self.event(
-            &report.demand,
-            &report.demand.pod,
+            &report.pending,
+            &report.pending.pod,
             EventType::Warning,
             "FailedScheduling",
             &report.message,
         );
     }
 
-    /// Says something about a pod in the name by which the one in question asked for us.
-    fn event(&self, asked: &Demand, about: &PartialPod, kind: EventType, reason: &str, text: &str) {
+    /// Records an event about a pod, from the profile of the pending pod.
+    fn event(&self, asked: &PendingPod, about: &PartialPod, kind: EventType, reason: &str, text: &str) {
         if let Some(recorder) = self.recorders.get(&asked.profile.name) {
             recorder.event(&reference(about), kind, reason, text);
         }
     }
 
-    /// The same, and deletes those who make room. That the pod has the node's promise is written first: whoever goes on
-    /// from here knows for whom it was.
+    /// Reports the pod and deletes its victims. The nominated node is written first, so a later leader knows the
+    /// preemptor.
     fn preempt(&mut self, report: Report, victims: Vec<Victim>, node: &str) {
         self.tell(&report);
-        let note = format!("Preempted by pod {} on node {node}", report.demand.uid());
+        let note = format!("Preempted by pod {} on node {node}", report.pending.uid());
         let mut there = Vec::new();
         for victim in victims {
             let pod = self.pods.get(&victim.key);
             if let Some(pod) = pod.filter(|pod| pod.metadata.uid.as_deref() == Some(&*victim.uid)) {
-                self.event(&report.demand, &pod, EventType::Normal, "Preempted", &note);
+                self.event(&report.pending, &pod, EventType::Normal, "Preempted", &note);
                 there.push(victim);
             }
         }
@@ -372,14 +374,14 @@ impl Shell {
                     }
                 };
                 for victim in &victims {
-                    evict(client.clone(), victim, &report.demand.profile.name, &now).await?;
+                    evict(client.clone(), victim, &report.pending.profile.name, &now).await?;
                 }
                 Ok::<_, kube::Error>(outcome)
             };
-            let outcome = match timeout(PATIENCE, all).await {
+            let outcome = match timeout(REQUEST_TIMEOUT, all).await {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(error)) => {
-                    tracing::debug!(pod = %report.key, %error, "the condition was not written; looking again");
+                    tracing::debug!(pod = %report.key, %error, "failed to write the PodScheduled condition; retrying");
                     Reported::Failed
                 }
                 Err(_) => Reported::Failed,
@@ -397,7 +399,7 @@ impl Shell {
             reason: Some(report.reason.to_owned()),
             message: Some(report.message.clone()),
             last_transition_time: Some(since.unwrap_or_else(|| Time(self.context.clock.now()))),
-            observed_generation: report.demand.pod.metadata.generation,
+            observed_generation: report.pending.pod.metadata.generation,
             last_probe_time: None,
         }
     }
@@ -406,58 +408,62 @@ impl Shell {
     fn reserved(
         &mut self,
         key: ObjectKey,
-        demand: Arc<Demand>,
+        pending: Arc<PendingPod>,
         node: String,
         volumes: Vec<Choice>,
         reserved: Reserved,
     ) {
-        let Reserved { writes, pending, result } = reserved;
+        let Reserved { writes, unready, result } = reserved;
         for (claim, outcome) in writes {
             self.scheduler.dra_mut().finish(&claim, outcome, Instant::now());
         }
         match result.map_err(BindError::Claims) {
-            Ok(()) if pending.is_empty() => {
-                self.act(Action::Bind { key, demand, node, volumes, claims: Vec::new() })
+            Ok(()) if unready.is_empty() => {
+                self.act(Action::Bind { key, pending, node, volumes, claims: Vec::new() })
             }
             Ok(()) => {
                 let note = format!("waiting for binding conditions for device on node {node}");
-                self.event(&demand, &demand.pod, EventType::Normal, "BindingConditionsPending", &note);
+                self.event(&pending, &pending.pod, EventType::Normal, "BindingConditionsPending", &note);
                 let writer = self.claim_writer.clone();
                 self.preparing.spawn(async move {
-                    let result = writer.await_binding_conditions(&demand.pod, pending).await;
-                    let reserved = Reserved { writes: Vec::new(), pending: Vec::new(), result };
-                    Outcome::Reserved { key, demand, node, volumes, reserved }
+                    let result = writer.await_binding_conditions(&pending.pod, unready).await;
+                    let reserved = Reserved { writes: Vec::new(), unready: Vec::new(), result };
+                    Outcome::Reserved { key, pending, node, volumes, reserved }
                 });
             }
-            result => self.finish(Ok(Outcome::Bind { key, demand, node, result })),
+            result => self.finish(Ok(Outcome::Bind { key, pending, node, result })),
         }
     }
 
     fn finish(&mut self, outcome: Result<Outcome, JoinError>) {
         let now = Instant::now();
         match outcome {
-            Ok(Outcome::Reserved { key, demand, node, volumes, reserved }) => {
-                self.reserved(key, demand, node, volumes, reserved)
+            Ok(Outcome::Reserved { key, pending, node, volumes, reserved }) => {
+                self.reserved(key, pending, node, volumes, reserved)
             }
             Ok(Outcome::Released(_, Ok(()))) => {}
             Ok(Outcome::Released(claim, Err(error))) => {
-                tracing::info!(%claim, %error, "failed to release ResourceClaim");
+                tracing::warn!(%claim, %error, "failed to release ResourceClaim");
                 self.scheduler.dra_mut().retry_pods_of(&claim);
             }
-            Ok(Outcome::Prepared { key, demand, node }) => self.bind(key, demand, node),
-            Ok(Outcome::Bind { key, demand, node, result: Ok(()) }) => {
-                self.scheduler.bound(&key, demand.uid());
+            Ok(Outcome::Prepared { key, pending, node }) => self.bind(key, pending, node),
+            Ok(Outcome::Bind { key, pending, node, result: Ok(()) }) => {
+                self.scheduler.bound(&key, pending.uid());
                 let text = format!("Successfully assigned {key} to {node}");
-                self.event(&demand, &demand.pod, EventType::Normal, "Scheduled", &text);
+                self.event(&pending, &pending.pod, EventType::Normal, "Scheduled", &text);
             }
-            Ok(Outcome::Bind { key, demand, node, result: Err(error) }) => {
-                tracing::info!(pod = %key, %node, %error, "not bound; trying again");
-                self.scheduler.volumes_mut().forget(&demand.usage.claims);
-                let report = self.scheduler.bind_failed(&key, demand.uid(), worth_reporting(&error), now);
+            Ok(Outcome::Bind { key, pending, node, result: Err(error) }) => {
+                let why = worth_reporting(&error);
+                match why {
+                    Some(_) => tracing::warn!(pod = %key, %node, %error, "failed to bind pod; retrying"),
+                    None => tracing::info!(pod = %key, %node, %error, "binding conflicted; retrying"),
+                }
+                self.scheduler.volumes_mut().forget(&pending.usage.claims);
+                let report = self.scheduler.bind_failed(&key, pending.uid(), why, now);
                 if let Some(report) = report {
                     self.report(report);
                 }
-                // What was seen of the pod while it was assumed was passed over.
+                // Updates of the pod were ignored while it was assumed.
                 self.dirty.mark(|keys| {
                     keys.pods.insert(key);
                 });
@@ -465,17 +471,17 @@ impl Shell {
             Ok(Outcome::Report { report, outcome }) => self.scheduler.reported(&report, outcome, now),
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // Requests are only cancelled when the set is dropped.
-            Err(error) => tracing::warn!(%error, "a request was cancelled"),
+            Err(error) => tracing::warn!(%error, "a scheduler request was cancelled"),
         }
     }
 }
 
-/// A pod that is gone or that another got hold of explains itself when it is next seen.
+/// Nothing is reported for a pod that was deleted or bound by another scheduler: the informer will show that.
 fn worth_reporting(error: &BindError) -> Option<String> {
     match error {
         BindError::Api(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => None,
         BindError::Api(kube::Error::Api(status)) => Some(rejected(&status.message)),
-        // Somebody else changed a claim or a volume: it is decided anew.
+        // A PVC or PV changed concurrently: the pod is retried.
         BindError::Volumes(volumes::Error::Api(kube::Error::Api(status)))
             if matches!(status.code, 404 | 409) =>
         {
@@ -491,13 +497,13 @@ fn rejected(why: &str) -> String {
     format!("binding rejected: running Bind plugin \"DefaultBinder\": {why}")
 }
 
-async fn bind(client: kube::Client, key: &ObjectKey, demand: &Demand, node: &str) -> kube::Result<()> {
+async fn bind(client: kube::Client, key: &ObjectKey, pending: &PendingPod, node: &str) -> kube::Result<()> {
     let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
     let binding = Binding {
         metadata: ObjectMeta {
             name: Some(key.name.clone()),
             namespace: Some(key.namespace.clone()),
-            uid: demand.pod.metadata.uid.clone(),
+            uid: pending.pod.metadata.uid.clone(),
             ..ObjectMeta::default()
         },
         target: ObjectReference {
@@ -511,9 +517,9 @@ async fn bind(client: kube::Client, key: &ObjectKey, demand: &Demand, node: &str
     match bound {
         Ok(()) => Ok(()),
         Err(error) if !is_unknown(&error) => Err(error),
-        // It may have happened: the node's room is not given away before that is known.
+        // The binding may have succeeded. Keep the node's capacity reserved until that is known.
         Err(error) => match api.get_opt(&key.name).await? {
-            Some(pod) if pod.metadata.uid == demand.pod.metadata.uid && status::node_name(&pod) == node => {
+            Some(pod) if pod.metadata.uid == pending.pod.metadata.uid && status::node_name(&pod) == node => {
                 Ok(())
             }
             _ => Err(error),
@@ -526,8 +532,8 @@ fn is_unknown(error: &kube::Error) -> bool {
     !matches!(error, kube::Error::Api(status) if status.code < 500)
 }
 
-/// Writes the condition over the state that it was decided on, and returns the new resourceVersion. Anything that came
-/// between, above all a binding, makes it a conflict.
+/// Writes the condition with a resourceVersion precondition, and returns the new resourceVersion. Any write in between,
+/// especially a binding, is a conflict.
 async fn write_condition(
     client: kube::Client,
     report: &Report,
@@ -536,7 +542,7 @@ async fn write_condition(
 ) -> kube::Result<Option<String>> {
     let api: Api<PartialPod> = Api::namespaced(client, &report.key.namespace);
     let mut patch = json!({
-        "metadata": {"uid": report.demand.pod.metadata.uid, "resourceVersion": write.version},
+        "metadata": {"uid": report.pending.pod.metadata.uid, "resourceVersion": write.version},
         "status": {"conditions": [condition]},
     });
     if let Some(node) = &write.nominated {
@@ -547,7 +553,7 @@ async fn write_condition(
     Ok(pod.metadata.resource_version)
 }
 
-/// Tells a pod why it goes, and deletes it; that it has gone already, or another has its name, is as good.
+/// Sets a victim's `DisruptionTarget` condition and deletes it. A pod that is already deleted or replaced is a success.
 async fn evict(client: kube::Client, victim: &Victim, by: &str, now: &Time) -> kube::Result<()> {
     let api: Api<PartialPod> = Api::namespaced(client, &victim.key.namespace);
     let gone =

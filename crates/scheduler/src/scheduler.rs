@@ -1,8 +1,8 @@
-//! The scheduler's state, and what follows from what it sees: pure, but for the numbers that break ties. It says what to do;
-//! [`crate::run`] does it and tells how that went.
+//! The scheduler's state machine. It is pure except for the random numbers that break ties: it returns an [`Action`],
+//! and [`crate::run`] performs it and reports the result.
 //!
-//! A pod is assumed to be on its node from the decision on, so that the next decision knows of it. A view of the pod
-//! that does not show the assignment yet is older than our own write and changes nothing.
+//! A pod is assumed on its node from the decision on, so the next cycle sees it. An update of the pod without the
+//! binding is older than our own write and is ignored.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,63 +15,63 @@ use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use tokio::time::Instant;
 
-use crate::columns::{Columns, Placement};
-use crate::decide::{Decision, Refusal, decide_with};
-use crate::demand::{Demand, Usage};
+use crate::cache::{Placement, SchedulerCache};
+use crate::decide::{Decision, FitError, decide_with};
 use crate::dra::{self, DynamicResources, Reservation, Shortfall};
-use crate::filter::{Help, help, sift};
-use crate::neighbours::Neighbours;
-use crate::preempt::{self, Attempt, Budget, Budgets, Victim};
+use crate::filter::{QueueingHint, feasible_nodes, help};
+use crate::inter_pod::InterPodState;
+use crate::pod_info::{PendingPod, PodInfo};
+use crate::preempt::{self, Budget, Budgets, Preemption, Victim};
 use crate::profile::{Plugin, Profile, Profiles};
 use crate::queue::{Backoff, Queue};
 use crate::volumes::{Choice, Volumes};
 
-/// What a `KubeSchedulerConfiguration` may change.
+/// The settings from a `KubeSchedulerConfiguration`.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// The rules that pods can ask for.
+    /// The scheduler profiles.
     pub profiles: Profiles,
-    /// How long pods back off.
+    /// The pod backoff.
     pub backoff: Backoff,
 }
 
-/// What to do next.
+/// The result of [`Scheduler::next`].
 #[derive(Clone, Debug)]
 pub enum Action {
-    /// Bind the pod, then tell [`Scheduler::bound`] or [`Scheduler::bind_failed`].
+    /// Bind the pod, then call [`Scheduler::bound`] or [`Scheduler::bind_failed`].
     Bind {
         /// The pod.
         key: ObjectKey,
         /// As it was when this was decided.
-        demand: Arc<Demand>,
+        pending: Arc<PendingPod>,
         /// Name of the node.
         node: String,
-        /// What has to be written for its claims, and come true, before that.
+        /// The PVC bindings that must complete first.
         volumes: Vec<Choice>,
-        /// What has to be written to its ResourceClaims first.
+        /// The ResourceClaim reservations that must be written first.
         claims: Vec<Reservation>,
     },
-    /// Say that the pod was refused.
+    /// Report that the pod is unschedulable.
     Report(Report),
-    /// The same, and that others make room for it: when the pod's status says so, they are deleted. The outcome of both
-    /// goes to [`Scheduler::reported`].
+    /// Report the pod and, once its nominated node is written, delete the victims. The outcome of both goes to
+    /// [`Scheduler::reported`].
     Preempt {
-        /// What to say and write.
+        /// The event and condition.
         report: Report,
-        /// Who goes.
+        /// The pods to delete.
         victims: Vec<Victim>,
         /// Name of the node.
         node: String,
     },
 }
 
-/// That a pod has no node, and why.
+/// The event and condition for a pod that was not scheduled.
 #[derive(Clone, Debug)]
 pub struct Report {
     /// The pod.
     pub key: ObjectKey,
     /// As it was when this was decided.
-    pub demand: Arc<Demand>,
+    pub pending: Arc<PendingPod>,
     /// Reason of the condition.
     pub reason: &'static str,
     /// Message of the event and the condition.
@@ -82,29 +82,29 @@ pub struct Report {
     pub release: Option<Arc<ResourceClaim>>,
 }
 
-/// A condition is only written over the state of the pod that it was decided on.
+/// A conditional write of the `PodScheduled` condition.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// The resourceVersion that must still be there.
+    /// The resourceVersion precondition.
     pub version: Option<String>,
-    /// The condition as it is now.
+    /// The current condition.
     pub before: Option<PodCondition>,
-    /// The node that is promised to the pod from now on, or none (empty); `None` leaves it as it is.
+    /// The new nominated node: empty clears it, `None` leaves it unchanged.
     pub nominated: Option<String>,
 }
 
-/// How the writing of a condition went.
+/// The result of writing a condition.
 #[derive(Clone, Debug)]
 pub enum Reported {
-    /// It is there, with this resourceVersion of the pod.
+    /// Written, giving this resourceVersion of the pod.
     Written(PodCondition, Option<String>),
-    /// It was there already.
+    /// The pod already had it.
     Known,
-    /// It was not written, or who should make room was not told: look again.
+    /// The write, or the deletion of a victim, failed: retry.
     Failed,
 }
 
-/// What was last written about a pod that waits.
+/// The last condition written to a pending pod.
 #[derive(Debug)]
 struct Written {
     uid: String,
@@ -112,56 +112,57 @@ struct Written {
     condition: PodCondition,
 }
 
-/// Nodes, pods on them, and pods that wait.
+/// The scheduler cache and the scheduling queue.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     profiles: Profiles,
-    columns: Columns,
+    cache: SchedulerCache,
     queue: Queue,
-    /// Slots whose node may take more than when pods last had their chance, and the node as it was then, if it changed.
+    /// Slots that may have gained capacity since the last requeue, with the node's previous state if it changed.
     improved: BTreeMap<usize, Option<Arc<Node>>>,
-    /// Whether there was no node then.
+    /// Whether there were no nodes at the last requeue.
     deserted: bool,
-    /// Whether pods came to nodes, left them or look different since then: who depends on others looks again.
+    /// Whether scheduled pods were added, removed or relabelled since then. Pods with inter-pod constraints are then
+    /// retried.
     others_moved: bool,
     written: BTreeMap<ObjectKey, Written>,
-    /// Pods that wait for others to make room, and where.
-    nominated: BTreeMap<ObjectKey, (String, Arc<Demand>)>,
+    /// Pods that wait for their victims to terminate, with their nominated nodes.
+    nominated: BTreeMap<ObjectKey, (String, Arc<PendingPod>)>,
     budgets: Budgets,
 }
 
 impl Scheduler {
-    /// One that has seen nothing yet.
+    /// A scheduler without nodes or pods.
     pub fn new(settings: Settings) -> Scheduler {
         let Settings { profiles, backoff } = settings;
         Scheduler { profiles, queue: Queue::new(backoff), ..Scheduler::default() }
     }
 
-    /// The nodes.
-    pub fn columns(&self) -> &Columns {
-        &self.columns
+    /// The scheduler cache.
+    pub fn cache(&self) -> &SchedulerCache {
+        &self.cache
     }
 
-    /// The pods that wait.
+    /// The scheduling queue.
     pub fn queue(&self) -> &Queue {
         &self.queue
     }
 
-    /// A node came, changed or went.
+    /// Adds, updates or removes a node.
     pub fn node_changed(&mut self, name: &str, node: Option<Arc<Node>>) {
         match node {
             Some(node) => {
-                self.deserted |= self.columns.present() == 0;
-                if let Some((slot, before)) = self.columns.set_node(name, node) {
+                self.deserted |= self.cache.present() == 0;
+                if let Some((slot, before)) = self.cache.set_node(name, node) {
                     let known = self.improved.entry(slot).or_default();
                     *known = known.take().or(before);
                 }
             }
-            None => self.columns.remove_node(name),
+            None => self.cache.remove_node(name),
         }
     }
 
-    /// A pod came, changed or went.
+    /// Adds, updates or removes a pod.
     pub fn pod_changed(&mut self, key: &ObjectKey, pod: Option<Arc<PartialPod>>, now: Instant) {
         let Some(pod) = pod.filter(|pod| !status::is_terminal(pod)) else {
             self.leave_node(key);
@@ -172,41 +173,42 @@ impl Scheduler {
         let node = status::node_name(&pod);
         if !node.is_empty() {
             self.leave_queue(key);
-            let left = self.columns.place(key, uid, node, Usage::of(&pod), false);
+            let left = self.cache.place(key, uid, node, PodInfo::of(&pod), false);
             self.others_moved = true;
             self.has_room(left);
             return;
         }
-        match self.columns.placement(key) {
+        match self.cache.placement(key) {
             Some(Placement { uid: known, assumed: true }) if known == uid => return,
             Some(_) => self.leave_node(key),
             None => {}
         }
         if let Some(profile) = self.profile_of(&pod).cloned() {
-            let demand = Arc::new(Demand::of(pod, profile));
-            match demand.nominated() {
-                Some(node) => drop(self.nominated.insert(key.clone(), (node.to_owned(), demand.clone()))),
+            let pending = Arc::new(PendingPod::of(pod, profile));
+            match pending.nominated() {
+                Some(node) => drop(self.nominated.insert(key.clone(), (node.to_owned(), pending.clone()))),
                 None => drop(self.nominated.remove(key)),
             }
-            self.queue.offer(key.clone(), demand, now);
+            self.queue.offer(key.clone(), pending, now);
         } else {
             self.leave_queue(key);
         }
     }
 
-    /// The rules that an unassigned pod asked for, if it waits for this scheduler.
+    /// The profile of an unbound pod, if this scheduler should schedule it now.
     fn profile_of(&self, pod: &PartialPod) -> Option<&Arc<Profile>> {
         let spec = pod.spec.as_ref()?;
         let gated = spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty());
         let waits = !gated && !status::is_deleting(pod);
         let profile = self.profiles.get(spec.scheduler_name.as_deref().unwrap_or("")).filter(|_| waits);
         // As with a scheduling gate nothing is reported: the resource claim controller is about to update the pod.
-        profile
-            .filter(|profile| !(profile.asks(Plugin::DynamicResources) && dra::awaits_generated_claim(pod)))
+        profile.filter(|profile| {
+            !(profile.has_filter(Plugin::DynamicResources) && dra::awaits_generated_claim(pod))
+        })
     }
 
     fn leave_node(&mut self, key: &ObjectKey) {
-        let left = self.columns.remove_pod(key);
+        let left = self.cache.remove_pod(key);
         self.has_room(left);
     }
 
@@ -220,13 +222,13 @@ impl Scheduler {
         self.queue.remove(key);
         self.written.remove(key);
         if let Some((node, _)) = self.nominated.remove(key) {
-            // What was kept free for it is anybody's now.
-            let slot = self.columns.slot(&node);
+            // The capacity that was reserved for it is free again.
+            let slot = self.cache.slot(&node);
             self.has_room(slot);
         }
     }
 
-    /// A disruption budget came, changed or went.
+    /// Adds, updates or removes a PodDisruptionBudget.
     pub fn budget_changed(&mut self, key: &ObjectKey, budget: Option<Budget>) {
         match budget {
             Some(budget) => drop(self.budgets.insert(key.clone(), budget)),
@@ -234,111 +236,112 @@ impl Scheduler {
         }
     }
 
-    /// A namespace came, changed or went.
+    /// Adds, updates or removes a namespace.
     pub fn namespace_changed(&mut self, name: &str, labels: Option<Labels>) {
-        self.others_moved |= self.columns.crowd_mut().set_namespace(name, labels);
+        self.others_moved |= self.cache.pod_index_mut().set_namespace(name, labels);
     }
 
-    /// Claims and volumes, for what is seen of them.
+    /// PVCs, PVs and StorageClasses, for updates.
     pub fn volumes_mut(&mut self) -> &mut Volumes {
-        self.columns.volumes_mut()
+        self.cache.volumes_mut()
     }
 
     /// ResourceClaims, DeviceClasses and ResourceSlices.
     pub fn dra_mut(&mut self) -> &mut DynamicResources {
-        &mut self.columns.dra
+        &mut self.cache.dra
     }
 
-    /// Pods that what was seen since the last time helps, or whose time has come, become active.
+    /// Requeues the pods that are due, or that the changes since the last call may help.
     pub fn wake(&mut self, now: Instant) {
         let improved = std::mem::take(&mut self.improved);
-        let least = if std::mem::take(&mut self.deserted) { Help::News } else { Help::None };
-        let volumes_moved = self.columns.volumes_mut().take_moved();
+        let least =
+            if std::mem::take(&mut self.deserted) { QueueingHint::NewReason } else { QueueingHint::None };
+        let volumes_moved = self.cache.volumes_mut().take_moved();
         let moved = std::mem::take(&mut self.others_moved) || !improved.is_empty();
-        let devices = self.columns.dra.take_changes(now);
+        let devices = self.cache.dra.take_changes(now);
         if moved || volumes_moved || !devices.is_empty() {
-            let columns = &self.columns;
-            self.queue.wake(now, |demand| {
-                let claims = (volumes_moved && !demand.usage.claims.is_empty())
-                    || (demand.claims_devices && devices.affect(&demand.pod));
-                if claims || (moved && (demand.is_relational() || columns.volumes().is_exclusive(demand))) {
-                    return Help::Room;
+            let cache = &self.cache;
+            self.queue.wake(now, |pending| {
+                let claims = (volumes_moved && !pending.usage.claims.is_empty())
+                    || (pending.claims_devices && devices.affect(&pending.pod));
+                if claims || (moved && (pending.is_relational() || cache.volumes().is_exclusive(pending))) {
+                    return QueueingHint::Fits;
                 }
                 let helps =
-                    improved.iter().map(|(slot, before)| help(columns, *slot, before.as_deref(), demand));
-                helps.fold(least, Help::max)
+                    improved.iter().map(|(slot, before)| help(cache, *slot, before.as_deref(), pending));
+                helps.fold(least, QueueingHint::max)
             });
         }
         self.queue.promote(now);
     }
 
-    /// The next pod: an active one, or one that still backs off while there is room for it and nobody else wants it.
-    fn take(&mut self, now: Instant) -> Option<(ObjectKey, Arc<Demand>)> {
+    /// The next active pod or, without one, a pod in backoff that fits.
+    fn take(&mut self, now: Instant) -> Option<(ObjectKey, Arc<PendingPod>)> {
         if let Some(taken) = self.queue.take(now) {
             return Some(taken);
         }
-        let columns = &mut self.columns;
-        let fits = |demand: &Demand| {
-            columns.learn(demand);
-            let around = Neighbours::of(columns, demand);
-            !sift(columns, 0..columns.slots(), demand, &around, |_, _| {}).is_empty()
+        let cache = &mut self.cache;
+        let fits = |pending: &PendingPod| {
+            cache.learn(pending);
+            let inter_pod = InterPodState::of(cache, pending);
+            !feasible_nodes(cache, 0..cache.slots(), pending, &inter_pod, |_, _| {}).is_empty()
         };
         self.queue.take_early(now, fits)
     }
 
-    /// When [`Scheduler::wake`] has something to do although nothing happened.
+    /// The next time at which [`Scheduler::wake`] has work without an event.
     pub fn next_due(&self) -> Option<Instant> {
         self.queue.next_due()
     }
 
-    /// Decides about the next pod. `pick` chooses one of so many.
+    /// Runs a scheduling cycle for the next pod. `pick(n)` chooses among `n` equally good nodes.
     pub fn next(&mut self, now: Instant, pick: impl FnOnce(usize) -> usize) -> Option<Action> {
-        let (key, demand) = self.take(now)?;
-        let promised = self.nominated.get(&key).and_then(|(node, _)| self.columns.slot(node));
-        let reserved = self.reserve(&key, &demand);
-        self.columns.learn(&demand);
-        let decision = decide_with(&self.columns, &demand, promised);
+        let (key, pending) = self.take(now)?;
+        let promised = self.nominated.get(&key).and_then(|(node, _)| self.cache.slot(node));
+        let reserved = self.reserve(&key, &pending);
+        self.cache.learn(&pending);
+        let decision = decide_with(&self.cache, &pending, promised);
         let refused = match decision {
             Decision::Assign(best) => Err(best),
             Decision::Refuse(refusal) => {
-                let columns = &mut self.columns;
-                let attempt = preempt::attempt(columns, &demand, &refusal.nodes, &self.budgets, promised);
+                let cache = &mut self.cache;
+                let attempt = preempt::attempt(cache, &pending, &refusal.nodes, &self.budgets, promised);
                 Ok((refusal, attempt))
             }
         };
         for key in &reserved {
-            self.columns.remove_pod(key);
+            self.cache.remove_pod(key);
         }
         match refused {
             Err(best) => {
                 let slot = best[pick(best.len()).min(best.len() - 1)];
-                let node = self.columns.name(slot).to_owned();
-                // The filter has asked the same, and nothing has changed since.
-                let chosen = self.columns.node(slot).map(|node| self.columns.volumes().choose(&demand, node));
+                let node = self.cache.name(slot).to_owned();
+                // The filter made the same choice, and nothing has changed since.
+                let chosen = self.cache.node(slot).map(|node| self.cache.volumes().choose(&pending, node));
                 let volumes = chosen.and_then(Result::ok).unwrap_or_default();
-                self.columns.volumes_mut().assume(&volumes, &node);
-                let target = self.columns.node(slot).filter(|_| demand.claims_devices).cloned();
+                self.cache.volumes_mut().assume(&volumes, &node);
+                let target = self.cache.node(slot).filter(|_| pending.claims_devices).cloned();
                 let claims =
-                    target.map(|node| self.columns.dra.assume(&demand.pod, &node)).unwrap_or_default();
-                let left = self.columns.place(&key, demand.uid(), &node, demand.usage.clone(), true);
+                    target.map(|node| self.cache.dra.assume(&pending.pod, &node)).unwrap_or_default();
+                let left = self.cache.place(&key, pending.uid(), &node, pending.usage.clone(), true);
                 self.nominated.remove(&key);
                 self.others_moved = true;
                 self.has_room(left);
-                Some(Action::Bind { key, demand, node, volumes, claims })
+                Some(Action::Bind { key, pending, node, volumes, claims })
             }
-            Ok((refusal, attempt)) => Some(self.refuse(key, demand, &refusal, attempt, now)),
+            Ok((refusal, attempt)) => Some(self.refuse(key, pending, &refusal, attempt, now)),
         }
     }
 
-    /// What pods of at least the same priority wait for is theirs: they are put where they wait as if they were there.
-    fn reserve(&mut self, key: &ObjectKey, demand: &Demand) -> Vec<ObjectKey> {
+    /// Temporarily assumes nominated pods of at least the same priority on their nodes, to reserve their capacity.
+    fn reserve(&mut self, key: &ObjectKey, pending: &PendingPod) -> Vec<ObjectKey> {
         let mut reserved = Vec::new();
         for (other, (node, waiting)) in &self.nominated {
             let counts = other != key
-                && waiting.usage.priority >= demand.usage.priority
-                && self.columns.placement(other).is_none();
+                && waiting.usage.priority >= pending.usage.priority
+                && self.cache.placement(other).is_none();
             if counts {
-                self.columns.place(other, waiting.uid(), node, waiting.usage.clone(), true);
+                self.cache.place(other, waiting.uid(), node, waiting.usage.clone(), true);
                 reserved.push(other.clone());
             }
         }
@@ -348,32 +351,32 @@ impl Scheduler {
     fn refuse(
         &mut self,
         key: ObjectKey,
-        demand: Arc<Demand>,
-        refusal: &Refusal,
-        attempt: Attempt,
+        pending: Arc<PendingPod>,
+        refusal: &FitError,
+        attempt: Preemption,
         now: Instant,
     ) -> Action {
         let (reason, message) = match refusal.shortfalls().next() {
-            Some(Shortfall::Error(error)) if !matches!(attempt, Attempt::Victims(..)) => {
+            Some(Shortfall::Error(error)) if !matches!(attempt, Preemption::Victims(..)) => {
                 ("SchedulerError", format!("running \"DynamicResources\" filter plugin: {error}"))
             }
-            _ => ("Unschedulable", refusal.message(&demand, &attempt)),
+            _ => ("Unschedulable", refusal.message(&pending, &attempt)),
         };
-        let mut report = self.report(key, demand, reason, message);
+        let mut report = self.report(key, pending, reason, message);
         match attempt {
-            Attempt::Victims(slot, victims) => {
-                let node = self.columns.name(slot).to_owned();
-                self.nominated.insert(report.key.clone(), (node.clone(), report.demand.clone()));
+            Preemption::Victims(slot, victims) => {
+                let node = self.cache.name(slot).to_owned();
+                self.nominated.insert(report.key.clone(), (node.clone(), report.pending.clone()));
                 self.nominate(&mut report, &node);
                 return Action::Preempt { report, victims, node };
             }
-            // It waits for those that were told to go.
-            Attempt::NotEligible(_) if self.nominated.contains_key(&report.key) => {}
-            Attempt::Off | Attempt::NotEligible(_) | Attempt::Hopeless(_) => {
+            // Its victims are still terminating.
+            Preemption::NotEligible(_) if self.nominated.contains_key(&report.key) => {}
+            Preemption::Off | Preemption::NotEligible(_) | Preemption::Hopeless(_) => {
                 self.nominated.remove(&report.key);
                 self.nominate(&mut report, "");
                 report.release = refusal.shortfalls().find_map(|shortfall| match shortfall {
-                    Shortfall::Unavailable(claim) => self.columns.dra.releasable(&report.demand.pod, claim),
+                    Shortfall::Unavailable(claim) => self.cache.dra.releasable(&report.pending.pod, claim),
                     _ => None,
                 });
             }
@@ -384,51 +387,57 @@ impl Scheduler {
         Action::Report(report)
     }
 
-    /// Adds to a report that a node is promised to the pod, unless its status says so already.
+    /// Adds the nominated node to a report, unless the pod's status already has it.
     fn nominate(&self, report: &mut Report, node: &str) {
-        if report.demand.nominated().unwrap_or("") == node {
+        if report.pending.nominated().unwrap_or("") == node {
             return;
         }
-        let (version, before) = self.known(&report.key, &report.demand);
+        let (version, before) = self.known(&report.key, &report.pending);
         let write = report.write.get_or_insert(Write { version, before, nominated: None });
         write.nominated = Some(node.to_owned());
     }
 
-    /// The newest that is known of a pod's condition, and the resourceVersion that has it.
-    fn known(&self, key: &ObjectKey, demand: &Demand) -> (Option<String>, Option<PodCondition>) {
+    /// The latest known `PodScheduled` condition of a pod, and the resourceVersion that has it.
+    fn known(&self, key: &ObjectKey, pending: &PendingPod) -> (Option<String>, Option<PodCondition>) {
         let number =
             |version: &Option<String>| version.as_deref().and_then(|version| version.parse::<u64>().ok());
-        let seen = &demand.pod.metadata.resource_version;
+        let seen = &pending.pod.metadata.resource_version;
         let newer = self
             .written
             .get(key)
-            .filter(|written| written.uid == demand.uid() && number(&written.version) > number(seen));
+            .filter(|written| written.uid == pending.uid() && number(&written.version) > number(seen));
         match newer {
             Some(written) => (written.version.clone(), Some(written.condition.clone())),
-            None => (seen.clone(), status::condition(&demand.pod, "PodScheduled").cloned()),
+            None => (seen.clone(), status::condition(&pending.pod, "PodScheduled").cloned()),
         }
     }
 
-    fn report(&self, key: ObjectKey, demand: Arc<Demand>, reason: &'static str, message: String) -> Report {
-        let (version, before) = self.known(&key, &demand);
+    fn report(
+        &self,
+        key: ObjectKey,
+        pending: Arc<PendingPod>,
+        reason: &'static str,
+        message: String,
+    ) -> Report {
+        let (version, before) = self.known(&key, &pending);
         let same = before.as_ref().is_some_and(|before| {
             before.status == "False"
                 && before.reason.as_deref() == Some(reason)
                 && before.message.as_deref() == Some(&message)
         });
         let write = (!same).then_some(Write { version, before, nominated: None });
-        Report { key, demand, reason, message, write, release: None }
+        Report { key, pending, reason, message, write, release: None }
     }
 
-    /// The API bound the pod: its view will show that.
+    /// Records a successful binding. The informer will confirm it.
     pub fn bound(&mut self, key: &ObjectKey, uid: &str) {
-        if self.queue.demand(key).is_some_and(|demand| demand.uid() == uid) {
+        if self.queue.pending(key).is_some_and(|pending| pending.uid() == uid) {
             self.leave_queue(key);
         }
     }
 
-    /// The API did not bind the pod, or did not say so. It is forgotten where it was assumed to be, and tried again later. With
-    /// `why` there is something to report.
+    /// Records a failed or unconfirmed binding: forgets the assumed pod and retries it later. With `why`, returns a
+    /// report.
     pub fn bind_failed(
         &mut self,
         key: &ObjectKey,
@@ -436,22 +445,23 @@ impl Scheduler {
         why: Option<String>,
         now: Instant,
     ) -> Option<Report> {
-        if self.columns.placement(key) == Some(Placement { uid, assumed: true }) {
+        if self.cache.placement(key) == Some(Placement { uid, assumed: true }) {
             self.leave_node(key);
         }
-        let demand = self.queue.demand(key).filter(|demand| demand.uid() == uid)?.clone();
-        let report = why.map(|why| self.report(key.clone(), demand, "SchedulerError", why));
+        let pending = self.queue.pending(key).filter(|pending| pending.uid() == uid)?.clone();
+        let report = why.map(|why| self.report(key.clone(), pending, "SchedulerError", why));
         if report.as_ref().is_none_or(|report| report.write.is_none()) {
             self.queue.failed(key, now);
         }
         report
     }
 
-    /// A condition was written, or not. A refused pod then waits for what helps it; all else is tried again.
+    /// Records the result of writing a condition. An unschedulable pod then waits for a cluster event; any other is
+    /// retried.
     pub fn reported(&mut self, report: &Report, outcome: Reported, now: Instant) {
         let key = &report.key;
-        let uid = report.demand.uid();
-        if self.queue.demand(key).is_none_or(|demand| demand.uid() != uid) {
+        let uid = report.pending.uid();
+        if self.queue.pending(key).is_none_or(|pending| pending.uid() != uid) {
             return;
         }
         match outcome {

@@ -1,43 +1,48 @@
-//! Which of the nodes that can run a pod are best for it. Each aspect gives every node 0 to 100 points; a profile weighs them.
-//! Integers only, so that the same state gives the same answer everywhere.
+//! The score phase. Each plugin gives every feasible node 0 to 100 points, weighted by the profile. Integer arithmetic
+//! gives the same result on every platform.
 
-use crate::columns::Columns;
-use crate::demand::Demand;
-use crate::neighbours::Neighbours;
-use crate::profile::{POINTS, Plugin};
+use crate::cache::SchedulerCache;
+use crate::inter_pod::InterPodState;
+use crate::pod_info::PendingPod;
+use crate::profile::{MAX_SCORE, Plugin};
 
-/// Which of these nodes?
-struct Question<'a> {
-    columns: &'a Columns,
-    demand: &'a Demand,
-    around: &'a Neighbours<'a>,
+/// The input of a score plugin.
+struct ScoreInput<'a> {
+    cache: &'a SchedulerCache,
+    pending: &'a PendingPod,
+    inter_pod: &'a InterPodState<'a>,
     feasible: &'a [usize],
 }
 
 /// Points for each of the feasible nodes; `None` if it makes no difference.
-type Aspect = fn(&Question<'_>) -> Option<Vec<i64>>;
+type ScorePlugin = fn(&ScoreInput<'_>) -> Option<Vec<i64>>;
 
-const ASPECTS: [(Plugin, Aspect); 8] = [
+const PLUGINS: [(Plugin, ScorePlugin); 8] = [
     (Plugin::TaintToleration, taints),
     (Plugin::NodeAffinity, preference),
-    (Plugin::PodTopologySpread, crowding),
-    (Plugin::InterPodAffinity, liking),
-    (Plugin::NodeResourcesFit, room),
+    (Plugin::PodTopologySpread, spread_score),
+    (Plugin::InterPodAffinity, affinity_score),
+    (Plugin::NodeResourcesFit, allocation),
     (Plugin::NodeResourcesBalancedAllocation, balance),
     (Plugin::ImageLocality, images),
     (Plugin::DynamicResources, subrequests),
 ];
 
 /// The best of the feasible slots; several if they are equally good.
-pub fn best(columns: &Columns, demand: &Demand, around: &Neighbours<'_>, feasible: &[usize]) -> Vec<usize> {
+pub fn best(
+    cache: &SchedulerCache,
+    pending: &PendingPod,
+    inter_pod: &InterPodState<'_>,
+    feasible: &[usize],
+) -> Vec<usize> {
     if feasible.len() < 2 {
         return feasible.to_vec();
     }
-    let question = Question { columns, demand, around, feasible };
+    let input = ScoreInput { cache, pending, inter_pod, feasible };
     let mut totals = vec![0; feasible.len()];
-    for (plugin, aspect) in ASPECTS {
-        let weight = demand.profile.weight(plugin);
-        let points = if weight == 0 { None } else { aspect(&question) };
+    for (plugin, score) in PLUGINS {
+        let weight = pending.profile.weight(plugin);
+        let points = if weight == 0 { None } else { score(&input) };
         for (total, points) in totals.iter_mut().zip(points.unwrap_or_default()) {
             *total += weight * points;
         }
@@ -46,79 +51,88 @@ pub fn best(columns: &Columns, demand: &Demand, around: &Neighbours<'_>, feasibl
     feasible.iter().zip(&totals).filter(|(_, total)| *total == most).map(|(slot, _)| *slot).collect()
 }
 
-impl Question<'_> {
+impl ScoreInput<'_> {
     fn each(&self, value: impl Fn(usize) -> i64) -> Vec<i64> {
         self.feasible.iter().map(|slot| value(*slot)).collect()
     }
 }
 
-/// The fewer soft taints the pod does not tolerate, the better.
-fn taints(question: &Question<'_>) -> Option<Vec<i64>> {
-    let Question { columns, demand, .. } = question;
-    let soft = question.each(columns.suitability(demand, |node| node.soft_taints));
+/// Fewer untolerated `PreferNoSchedule` taints score higher.
+fn taints(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let ScoreInput { cache, pending, .. } = input;
+    let soft = input.each(cache.node_match(pending, |node| node.soft_taints));
     let most = soft.iter().copied().max().filter(|most| *most > 0)?;
-    Some(soft.into_iter().map(|soft| POINTS - soft * POINTS / most).collect())
+    Some(soft.into_iter().map(|soft| MAX_SCORE - soft * MAX_SCORE / most).collect())
 }
 
-/// What the pod, and the profile for all pods, prefer.
-fn preference(question: &Question<'_>) -> Option<Vec<i64>> {
-    let Question { columns, demand, .. } = question;
-    if !demand.preferring && demand.profile.added_affinity.is_none() {
+/// Preferred node affinity, the pod's and the profile's.
+fn preference(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let ScoreInput { cache, pending, .. } = input;
+    if !pending.preferring && pending.profile.added_affinity.is_none() {
         return None;
     }
-    let preferred = question.each(columns.suitability(demand, |node| node.preference));
+    let preferred = input.each(cache.node_match(pending, |node| node.preference));
     let most = preferred.iter().copied().max().filter(|most| *most > 0)?;
-    Some(preferred.into_iter().map(|preferred| preferred * POINTS / most).collect())
+    Some(preferred.into_iter().map(|preferred| preferred * MAX_SCORE / most).collect())
 }
 
-/// All points for the least crowded, in proportion for more; none without the labels that the pod asks for.
-fn crowding(question: &Question<'_>) -> Option<Vec<i64>> {
-    let around = Some(question.around).filter(|around| around.has_even())?;
-    let crowding: Vec<Option<i64>> = question.feasible.iter().map(|slot| around.crowding(*slot)).collect();
-    let most = crowding.iter().flatten().copied().max()?;
-    let least = crowding.iter().flatten().copied().min()?;
-    let points = |crowding: i64| if most > 0 { POINTS * (most + least - crowding) / most } else { POINTS };
-    Some(crowding.into_iter().map(|crowding| crowding.map_or(0, points)).collect())
+/// The emptiest domain gets the full score, others proportionally less, and nodes without the topology labels zero.
+fn spread_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let inter_pod = Some(input.inter_pod).filter(|inter_pod| inter_pod.has_soft_spread())?;
+    let spread_score: Vec<Option<i64>> =
+        input.feasible.iter().map(|slot| inter_pod.spread_score(*slot)).collect();
+    let most = spread_score.iter().flatten().copied().max()?;
+    let least = spread_score.iter().flatten().copied().min()?;
+    let points = |spread_score: i64| {
+        if most > 0 { MAX_SCORE * (most + least - spread_score) / most } else { MAX_SCORE }
+    };
+    Some(spread_score.into_iter().map(|spread_score| spread_score.map_or(0, points)).collect())
 }
 
-/// No points where the pod and those around like each other least, all where they do most.
-fn liking(question: &Question<'_>) -> Option<Vec<i64>> {
-    let around = question.around;
-    let liking: Option<Vec<i64>> = question.feasible.iter().map(|slot| around.liking(*slot)).collect();
-    let liking = liking?;
-    let (least, most) = (liking.iter().copied().min()?, liking.iter().copied().max()?);
-    (most > least).then(|| liking.iter().map(|liking| (liking - least) * POINTS / (most - least)).collect())
+/// Preferred inter-pod affinity, normalized between the lowest and the highest sum.
+fn affinity_score(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let inter_pod = input.inter_pod;
+    let affinity_score: Option<Vec<i64>> =
+        input.feasible.iter().map(|slot| inter_pod.affinity_score(*slot)).collect();
+    let affinity_score = affinity_score?;
+    let (least, most) = (affinity_score.iter().copied().min()?, affinity_score.iter().copied().max()?);
+    (most > least).then(|| {
+        affinity_score
+            .iter()
+            .map(|affinity_score| (affinity_score - least) * MAX_SCORE / (most - least))
+            .collect()
+    })
 }
 
-/// How much is left, or used, as the profile wants it.
-fn room(question: &Question<'_>) -> Option<Vec<i64>> {
-    let Question { columns, demand, .. } = question;
-    Some(question.each(columns.fit(demand, |fit| fit.room)))
+/// The profile's resource scoring strategy.
+fn allocation(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let ScoreInput { cache, pending, .. } = input;
+    Some(input.each(cache.fit(pending, |fit| fit.allocation)))
 }
 
-/// The closer the used parts of resources are to each other, the better. A pod that asks for nothing does not matter.
-fn balance(question: &Question<'_>) -> Option<Vec<i64>> {
-    let Question { columns, demand, .. } = question;
-    let requests = &demand.usage.requests;
-    let asks = requests.milli_cpu != 0 || requests.memory != 0 || !requests.extended.is_empty();
-    asks.then(|| question.each(columns.fit(demand, |fit| fit.balance)))
+/// Even utilization of resources scores higher. Skipped for a pod without requests.
+fn balance(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let ScoreInput { cache, pending, .. } = input;
+    let requests = &pending.usage.requests;
+    let has_requests = requests.milli_cpu != 0 || requests.memory != 0 || !requests.extended.is_empty();
+    has_requests.then(|| input.each(cache.fit(pending, |fit| fit.balance)))
 }
 
-fn images(question: &Question<'_>) -> Option<Vec<i64>> {
-    let Question { columns, demand, feasible, .. } = question;
-    columns.images().points(&demand.images, feasible, columns.present())
+fn images(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let ScoreInput { cache, pending, feasible, .. } = input;
+    cache.images().points(&pending.images, feasible, cache.present())
 }
 
 /// Nodes that can satisfy earlier `firstAvailable` subrequests are better.
-fn subrequests(question: &Question<'_>) -> Option<Vec<i64>> {
-    let Question { columns, demand, .. } = question;
-    if !demand.claims_devices {
+fn subrequests(input: &ScoreInput<'_>) -> Option<Vec<i64>> {
+    let ScoreInput { cache, pending, .. } = input;
+    if !pending.claims_devices {
         return None;
     }
-    let preferred = question.each(|slot| {
-        let preference = columns.node(slot).map_or(0, |node| columns.dra.preference(&demand.pod, node));
+    let preferred = input.each(|slot| {
+        let preference = cache.node(slot).map_or(0, |node| cache.dra.preference(&pending.pod, node));
         i64::try_from(preference).unwrap_or(0)
     });
     let (least, most) = (preferred.iter().copied().min()?, preferred.iter().copied().max()?);
-    (most > least).then(|| preferred.iter().map(|one| (one - least) * POINTS / (most - least)).collect())
+    (most > least).then(|| preferred.iter().map(|one| (one - least) * MAX_SCORE / (most - least)).collect())
 }

@@ -8,11 +8,11 @@ use component::ObjectKey;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, taints};
-use scheduler::columns::Columns;
+use scheduler::cache::SchedulerCache;
 use scheduler::decide;
-use scheduler::demand::{Demand, Usage};
+use scheduler::pod_info::{PendingPod, PodInfo};
 use scheduler::profile::{NAME, Profile};
-use scheduler::reject::{Against, Reject};
+use scheduler::reject::{PodConflict, Reject};
 
 use crate::{Cause, World, resource_claims};
 
@@ -66,46 +66,46 @@ pub fn causes(world: &World, pod: &Pod) -> Vec<Cause> {
 
 /// What nodes say no for, nodes that say the same together. Nothing if one of them can run the pod.
 fn verdicts(world: &World, pod: &Pod) -> serde_json::Result<Vec<Cause>> {
-    let mut columns = columns(world)?;
-    let demand = Demand::of(Arc::new(pod.try_into()?), Arc::new(Profile::new(NAME)));
-    if demand.claims_devices && world.dra.is_partial {
+    let mut cache = cache(world)?;
+    let pending = PendingPod::of(Arc::new(pod.try_into()?), Arc::new(Profile::new(NAME)));
+    if pending.claims_devices && world.dra.is_partial {
         // The scheduler's own message is more reliable.
         return Ok(Vec::new());
     }
-    columns.learn(&demand);
-    let refused = decide::refusals(&columns, &demand);
+    cache.learn(&pending);
+    let refused = decide::refusals(&cache, &pending);
     if refused.len() < world.nodes.len() {
         return Ok(Vec::new());
     }
     let mut groups: BTreeMap<String, (Vec<usize>, Reject)> = BTreeMap::new();
     for (slot, reject) in refused {
         groups
-            .entry(group(&columns, slot, &demand, &reject))
+            .entry(group(&cache, slot, &pending, &reject))
             .or_insert_with(|| (Vec::new(), reject))
             .0
             .push(slot);
     }
     let told = groups.into_values().map(|(slots, reject)| {
-        let mut cause = explained(&columns, &slots, &demand, &reject);
-        cause.objects = slots.iter().map(|slot| format!("Node {}", columns.name(*slot))).collect();
+        let mut cause = explained(&cache, &slots, &pending, &reject);
+        cause.objects = slots.iter().map(|slot| format!("Node {}", cache.name(*slot))).collect();
         cause
     });
     Ok(told.collect())
 }
 
-fn columns(world: &World) -> serde_json::Result<Columns> {
-    let mut columns = Columns::default();
+fn cache(world: &World) -> serde_json::Result<SchedulerCache> {
+    let mut cache = SchedulerCache::default();
     for node in &world.nodes {
-        columns.set_node(node.metadata.name.as_deref().unwrap_or_default(), node.clone());
+        cache.set_node(node.metadata.name.as_deref().unwrap_or_default(), node.clone());
     }
     for namespace in &world.namespaces {
         let labels = namespace.metadata.labels.clone().unwrap_or_default();
-        columns
-            .crowd_mut()
+        cache
+            .pod_index_mut()
             .set_namespace(namespace.metadata.name.as_deref().unwrap_or_default(), Some(labels));
     }
-    world.dra.load(&mut columns.dra);
-    let volumes = columns.volumes_mut();
+    world.dra.load(&mut cache.dra);
+    let volumes = cache.volumes_mut();
     for claim in &world.claims {
         volumes.set_claim(&ObjectKey::of(&**claim), Some(claim.clone()));
     }
@@ -118,22 +118,22 @@ fn columns(world: &World) -> serde_json::Result<Columns> {
     for pod in world.pods.iter().chain(&world.others) {
         if !status::node_name(pod).is_empty() && !status::is_terminal(pod) {
             let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            columns.place(
+            cache.place(
                 &ObjectKey::of(&**pod),
                 uid,
                 status::node_name(pod),
-                Usage::of(&PartialPod::try_from(&**pod)?),
+                PodInfo::of(&PartialPod::try_from(&**pod)?),
                 false,
             );
         }
     }
-    Ok(columns)
+    Ok(cache)
 }
 
 /// The taint that a pod does not tolerate.
-fn taint(columns: &Columns, slot: usize, demand: &Demand) -> String {
+fn taint(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> String {
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
-    let found = taints::untolerated(&demand.pod, columns.taints(slot), &hard);
+    let found = taints::untolerated(&pending.pod, cache.taints(slot), &hard);
     found.map_or_else(String::new, |taint| {
         let value = taint.value.as_deref().filter(|value| !value.is_empty());
         format!(
@@ -146,23 +146,23 @@ fn taint(columns: &Columns, slot: usize, demand: &Demand) -> String {
 }
 
 /// Nodes with the same text are told of together.
-fn group(columns: &Columns, slot: usize, demand: &Demand, reject: &Reject) -> String {
+fn group(cache: &SchedulerCache, slot: usize, pending: &PendingPod, reject: &Reject) -> String {
     match reject {
-        Reject::Taint => format!("taint {}", taint(columns, slot, demand)),
+        Reject::Taint => format!("taint {}", taint(cache, slot, pending)),
         Reject::Devices(shortfall) => format!("{shortfall:?}"),
-        reject => reject.reasons(demand).join(", "),
+        reject => reject.reasons(pending).join(", "),
     }
 }
 
-fn explained(columns: &Columns, slots: &[usize], demand: &Demand, reject: &Reject) -> Cause {
+fn explained(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod, reject: &Reject) -> Cause {
     let slot = slots[0];
     match reject {
         Reject::Claims(why) => Cause::new(why.clone()),
         Reject::Unschedulable => Cause::new("was told to take no new pods (cordoned)")
-            .fix(format!("kubectl uncordon {}", columns.name(slot))),
-        Reject::Taint => tainted(&taint(columns, slot, demand)),
+            .fix(format!("kubectl uncordon {}", cache.name(slot))),
+        Reject::Taint => tainted(&taint(cache, slot, pending)),
         Reject::NotNamed | Reject::Affinity | Reject::Enforced => {
-            let wanted = demand.pod.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
+            let wanted = pending.pod.spec.as_ref().and_then(|spec| spec.node_selector.as_ref());
             let wanted: Vec<String> =
                 wanted.into_iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
             let wanted = if wanted.is_empty() { "its node affinity".to_owned() } else { wanted.join(", ") };
@@ -173,8 +173,8 @@ fn explained(columns: &Columns, slots: &[usize], demand: &Demand, reject: &Rejec
         Reject::Ports => Cause::new("has another pod with the same hostPort")
             .fix("Take a Service instead of hostPort, or another port."),
         Reject::Resources(shortage) => {
-            let short: Vec<String> = short(columns, slots, demand).into_iter().collect();
-            let short = if short.is_empty() { reject.reasons(demand).join(", ") } else { short.join("; ") };
+            let short: Vec<String> = short(cache, slots, pending).into_iter().collect();
+            let short = if short.is_empty() { reject.reasons(pending).join(", ") } else { short.join("; ") };
             let fix = if shortage.hopeless {
                 "Ask for less, or add a larger node."
             } else {
@@ -184,11 +184,13 @@ fn explained(columns: &Columns, slots: &[usize], demand: &Demand, reject: &Rejec
         }
         Reject::Volumes(conflict) => Cause::new(conflict.reason()),
         Reject::Pods(against) => Cause::new(match against {
-            Against::SpreadLabel => "lacks the label by which the pod is to be spread",
-            Against::Spread => "would have too many pods of this kind by the pod's topologySpreadConstraints",
-            Against::Near => "has none of the pods that this one must be near to",
-            Against::Apart => "has pods that this one must not be near to",
-            Against::OthersApart => "has pods that must not be near to this one",
+            PodConflict::SpreadLabel => "lacks the label by which the pod is to be spread",
+            PodConflict::Spread => {
+                "would have too many pods of this kind by the pod's topologySpreadConstraints"
+            }
+            PodConflict::Affinity => "has none of the pods that this one must be near to",
+            PodConflict::AntiAffinity => "has pods that this one must not be near to",
+            PodConflict::ExistingAntiAffinity => "has pods that must not be near to this one",
         }),
         Reject::Devices(shortfall) => resource_claims::shortfall(shortfall),
     }
@@ -213,25 +215,25 @@ fn tainted(taint: &str) -> Cause {
 type Said<'a> = &'a dyn Fn(i64) -> String;
 
 /// What runs short on all of these nodes: what is asked for, and the most that any has left.
-fn short(columns: &Columns, slots: &[usize], demand: &Demand) -> Vec<String> {
-    let requests = &demand.usage.requests;
+fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<String> {
+    let requests = &pending.usage.requests;
     let most = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
     let bytes = |amount: i64| Quantity::from_units(amount.max(0), Notation::BinarySi).to_string();
     let milli = |amount: i64| format!("{}m", amount.max(0));
     let plain = |amount: i64| amount.max(0).to_string();
     let mut all: Vec<(String, i64, i64, Said<'_>)> = vec![
-        ("cpu".to_owned(), requests.milli_cpu, most(&|slot| columns.resources.cpu.free(slot)), &milli),
-        ("memory".to_owned(), requests.memory, most(&|slot| columns.resources.memory.free(slot)), &bytes),
+        ("cpu".to_owned(), requests.milli_cpu, most(&|slot| cache.resources.cpu.free(slot)), &milli),
+        ("memory".to_owned(), requests.memory, most(&|slot| cache.resources.memory.free(slot)), &bytes),
         (
             "ephemeral-storage".to_owned(),
             requests.ephemeral_storage,
-            most(&|slot| columns.resources.ephemeral.free(slot)),
+            most(&|slot| cache.resources.ephemeral.free(slot)),
             &bytes,
         ),
-        ("pods".to_owned(), 1, most(&|slot| columns.resources.pod_count.free(slot)), &plain),
+        ("pods".to_owned(), 1, most(&|slot| cache.resources.pod_count.free(slot)), &plain),
     ];
     for (name, amount) in &requests.extended {
-        let free = |slot| columns.resources.extended.get(name).map_or(0, |column| column.free(slot));
+        let free = |slot| cache.resources.extended.get(name).map_or(0, |column| column.free(slot));
         all.push((name.clone(), *amount, most(&free), &plain));
     }
     let short = all.into_iter().filter(|(_, asked, free, _)| *asked > 0 && asked > free);

@@ -22,43 +22,43 @@ use super::Config;
 use super::targets::Targets;
 use crate::connect::{self, ConnectError};
 
-/// How long the server's answer may take.
-const ANSWER: Duration = Duration::from_secs(10);
-/// How long a connection to a target may take; the server waits a little longer.
-const DIAL: Duration = Duration::from_secs(4);
-/// How often the tunnel is pinged and how long the answer may take: one that is dead is noticed within the sum.
-const PING: Duration = Duration::from_secs(10);
-const PONG: Duration = Duration::from_secs(10);
-/// What a server that refuses may say.
-const EXPLANATION: usize = 4 << 10;
-/// The largest head of the server's answer.
-const HEAD_BYTES: usize = 16 << 10;
+/// The timeout for the server's response to the upgrade request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for connecting to a target. The server waits a little longer.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The ping interval, followed by the ping timeout. A dead tunnel is detected within their sum.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most bytes read of an error response.
+const MAX_ERROR_BYTES: usize = 4 << 10;
+/// The largest response head.
+const MAX_HEAD_BYTES: usize = 16 << 10;
 
-/// Why there is no tunnel.
+/// Why a tunnel could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The server cannot be reached.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// It does not speak HTTP as it should.
+    /// The HTTP exchange failed.
     #[error(transparent)]
     Http(#[from] hyper::Error),
-    /// The request cannot be written.
+    /// The request cannot be built.
     #[error(transparent)]
     Request(#[from] http::Error),
-    /// It does not answer.
-    #[error("the server did not answer in time")]
+    /// The server did not respond in time.
+    #[error("the API server did not respond in time")]
     Timeout,
-    /// It does not want to.
-    #[error("the server refuses the tunnel: {0}")]
+    /// The server rejected the request.
+    #[error("the API server rejected the tunnel: {0}")]
     Refused(String),
 }
 
-/// Asks a server for the node's tunnel.
+/// Requests the node's tunnel from a server.
 pub async fn open(config: &Config, server: &str) -> Result<Upgraded, OpenError> {
     let (stream, host) = connect::dedicated(server, &config.authority, &config.identity).await?;
     let asking = ask(config, TokioIo::new(stream), &host);
-    tokio::time::timeout(ANSWER, asking).await.map_err(|_| OpenError::Timeout)?
+    tokio::time::timeout(RESPONSE_TIMEOUT, asking).await.map_err(|_| OpenError::Timeout)?
 }
 
 async fn ask<T>(config: &Config, stream: T, host: &str) -> Result<Upgraded, OpenError>
@@ -66,7 +66,7 @@ where
     T: hyper::rt::Read + hyper::rt::Write + Send + Unpin + 'static,
 {
     let mut builder = hyper::client::conn::http1::Builder::new();
-    let (mut sender, connection) = builder.max_buf_size(HEAD_BYTES).handshake(stream).await?;
+    let (mut sender, connection) = builder.max_buf_size(MAX_HEAD_BYTES).handshake(stream).await?;
     let request = Request::get(format!("{PATH}/{}", config.node))
         .header(HOST, host)
         .header(CONNECTION, "Upgrade")
@@ -82,29 +82,29 @@ where
     let mut exchange = std::pin::pin!(exchange);
     tokio::select! {
         outcome = &mut exchange => outcome,
-        // With the answer the connection is no longer HTTP/1, and its end is the upgrade.
+        // After the response the connection is upgraded, which ends the HTTP/1 future.
         ended = connection.with_upgrades() => { ended?; exchange.await }
     }
 }
 
-/// The message of a `Status`, or what there is instead.
+/// The message of a `Status` response, or a fallback.
 async fn refusal(response: Response<Incoming>) -> String {
     let code = response.status();
-    let body = Limited::new(response.into_body(), EXPLANATION).collect().await;
+    let body = Limited::new(response.into_body(), MAX_ERROR_BYTES).collect().await;
     let body = body.map(|body| body.to_bytes()).unwrap_or_default();
     let status: Option<serde_json::Value> = serde_json::from_slice(&body).ok();
     let message = status.as_ref().and_then(|status| status["message"].as_str());
     message.map_or_else(|| code.to_string(), |message| format!("{message} ({})", code.as_u16()))
 }
 
-/// Makes the connections that the server asks for, until the tunnel ends; says why it did.
+/// Serves the server's CONNECT requests until the tunnel closes, and returns why it did.
 pub async fn serve(
     upgraded: Upgraded,
     targets: &Arc<Targets>,
     tasks: &TaskTracker,
     end: &CancellationToken,
 ) -> String {
-    // What was dialed for this tunnel ends with it.
+    // Connections dialed for this tunnel close with it.
     let ended = end.child_token();
     let _guard = ended.clone().drop_guard();
     let service = hyper::service::service_fn(|request: Request<Incoming>| {
@@ -117,14 +117,14 @@ pub async fn serve(
         .initial_stream_window_size(STREAM_BYTES)
         .initial_connection_window_size(CONNECTION_BYTES)
         .max_send_buf_size(STREAM_BYTES as usize)
-        .keep_alive_interval(PING)
-        .keep_alive_timeout(PONG)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .serve_connection(upgraded, service)
         .await;
-    served.map_or_else(|error| error.to_string(), |()| "the server ended it".to_owned())
+    served.map_or_else(|error| error.to_string(), |()| "the API server closed it".to_owned())
 }
 
-/// Answers one CONNECT: a connection, or why there is none.
+/// Handles one CONNECT request.
 async fn answer(
     mut request: Request<Incoming>,
     targets: &Targets,
@@ -132,7 +132,7 @@ async fn answer(
     ended: CancellationToken,
 ) -> Response<Full<Bytes>> {
     if request.method() != Method::CONNECT {
-        return no(StatusCode::METHOD_NOT_ALLOWED, "only connections are made here".to_owned());
+        return no(StatusCode::METHOD_NOT_ALLOWED, "only CONNECT requests are supported".to_owned());
     }
     let target = request.uri().authority().map_or("", |authority| authority.as_str());
     let address = match targets.check(target) {
@@ -140,9 +140,9 @@ async fn answer(
         Err(refused) => return no(StatusCode::FORBIDDEN, refused.to_string()),
     };
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
-        return no(StatusCode::BAD_REQUEST, "this stream cannot be a connection".to_owned());
+        return no(StatusCode::BAD_REQUEST, "the stream cannot be upgraded".to_owned());
     };
-    let stream = match tokio::time::timeout(DIAL, dial(address)).await {
+    let stream = match tokio::time::timeout(DIAL_TIMEOUT, dial(address)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return no(StatusCode::BAD_GATEWAY, dial_error(&error)),
         Err(_) => return no(StatusCode::GATEWAY_TIMEOUT, TIMEOUT.to_owned()),
@@ -157,15 +157,15 @@ async fn dial(address: SocketAddr) -> std::io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Carries bytes both ways until both have ended.
+/// Copies bytes in both directions until both are closed.
 async fn carry(upgrade: OnUpgrade, mut stream: TcpStream, address: SocketAddr) {
     let upgraded = match upgrade.await {
         Ok(upgraded) => upgraded,
-        Err(error) => return tracing::debug!(%error, %address, "a stream of the tunnel ended early"),
+        Err(error) => return tracing::debug!(%error, %address, "a tunnel stream closed early"),
     };
     let mut upgraded = TokioIo::new(upgraded);
     if let Err(error) = tokio::io::copy_bidirectional(&mut upgraded, &mut stream).await {
-        tracing::debug!(%error, %address, "a connection through the tunnel ended badly");
+        tracing::debug!(%error, %address, "a tunnelled connection failed");
     }
 }
 

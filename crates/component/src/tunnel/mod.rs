@@ -1,9 +1,8 @@
-//! Tunnels that a node opens to the API servers, so that a server which cannot reach the node reaches its kubelet and pods
-//! all the same: behind NAT, or run by somebody else.
+//! Reverse tunnels from a node to the API servers, so that a server can reach the kubelet and pods of a node that is
+//! behind NAT or in another network.
 //!
-//! One connection to each server, kept open: a node that lost one comes back by itself, later and later and never at the
-//! same time as others. What a server may reach through it is for [`targets`] to say; which servers there are is for
-//! others to find out.
+//! The node keeps one connection to each server, and reconnects with jittered exponential backoff. [`targets`]
+//! restricts what a server may reach. The caller supplies the list of servers.
 
 mod connection;
 pub mod targets;
@@ -21,17 +20,17 @@ use self::targets::Targets;
 use crate::Context;
 use crate::identity::Identity;
 
-/// Between attempts: doubles up to the second.
-const RETRY: Backoff = Backoff::from_millis(250, 15_000);
-/// More servers than this are not connected to.
-const MOST_SERVERS: usize = 16;
+/// The reconnect backoff.
+const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(250, 15_000);
+/// The most servers that a node connects to.
+const MAX_SERVERS: usize = 16;
 
-/// Who opens tunnels, and for what.
+/// The node's credentials and allowed targets.
 #[derive(Clone)]
 pub struct Config {
     /// The node's name.
     pub node: String,
-    /// Who signs the servers' certificates, PEM.
+    /// The PEM CA bundle for the servers' certificates.
     pub authority: Arc<[u8]>,
     /// The node's certificate.
     pub identity: Arc<Identity>,
@@ -44,7 +43,7 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
     let mut open: BTreeMap<String, DropGuard> = BTreeMap::new();
     loop {
         let wanted: BTreeSet<String> =
-            servers.borrow_and_update().iter().take(MOST_SERVERS).cloned().collect();
+            servers.borrow_and_update().iter().take(MAX_SERVERS).cloned().collect();
         open.retain(|server, _| wanted.contains(server));
         for server in wanted {
             open.entry(server.clone()).or_insert_with(|| {
@@ -57,22 +56,22 @@ pub async fn keep(context: Context, config: Config, mut servers: watch::Receiver
         let changed = context.shutdown.run_until_cancelled(servers.changed()).await;
         match changed {
             Some(Ok(())) => {}
-            // Nobody will say more: it stays at these servers.
+            // The sender was dropped: keep the current servers.
             Some(Err(_)) => context.shutdown.cancelled().await,
             None => return,
         }
     }
 }
 
-/// Keeps a tunnel to one server. What runs in it ends with `end`.
+/// Keeps a tunnel to one server, until `end` is cancelled.
 async fn to(context: Context, config: Config, server: String, end: CancellationToken) {
-    let mut backoff = RETRY;
+    let mut backoff = RECONNECT_BACKOFF;
     let mut told = String::new();
     loop {
         let version = config.identity.version();
         let why = match connection::open(&config, &server).await {
             Ok(upgraded) => {
-                tracing::info!(server, "a tunnel is open");
+                tracing::info!(server, "opened a tunnel to the API server");
                 told.clear();
                 let (targets, tasks, stop) = (config.targets.clone(), context.tasks.clone(), end.clone());
                 let mut serving =
@@ -89,14 +88,14 @@ async fn to(context: Context, config: Config, server: String, end: CancellationT
             Err(error) => error.to_string(),
         };
         if why != told {
-            tracing::warn!(server, why, "no tunnel; trying again");
+            tracing::warn!(server, why, "the tunnel to the API server failed; retrying");
             told = why;
         }
         tokio::time::sleep(jittered(backoff.next_delay(), &context.entropy)).await;
     }
 }
 
-/// Between half of a pause and all of it.
+/// A random duration between half of `pause` and all of it.
 fn jittered(pause: Duration, entropy: &Entropy) -> Duration {
     pause.mul_f64(0.5 + 0.5 * entropy.unit_f64())
 }
@@ -107,7 +106,7 @@ mod tests {
 
     #[test]
     fn nodes_do_not_come_back_together() {
-        let longest = RETRY.delay(u32::MAX);
+        let longest = RECONNECT_BACKOFF.delay(u32::MAX);
         let entropy = Entropy::seeded(1);
         let pauses: BTreeSet<Duration> = (0..20).map(|_| jittered(longest, &entropy)).collect();
         assert!(pauses.len() > 15, "{pauses:?}");

@@ -1,8 +1,9 @@
-//! What a server may reach through a tunnel: the node's own kubelet, its own pods and, where it is told so, Services. Pure.
+//! The targets that a server may reach through a tunnel: the node's kubelet, its pods and, if configured, Services.
+//! Pure.
 //!
-//! Everything else is refused whatever the server says: a tunnel is no way into the network that the node is in, nor to
-//! its loopback addresses. A pod need not declare its ports, so while a hostNetwork pod runs, every port of the node's address
-//! is open. A target is a literal address: the node resolves nothing.
+//! Everything else is refused: a tunnel gives no access to the node's network or its loopback addresses. A pod need not
+//! declare its ports, so while a hostNetwork pod runs, every port of the node's address is open. A target is a literal
+//! address: the node resolves no names.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{PoisonError, RwLock};
@@ -10,23 +11,23 @@ use std::sync::{PoisonError, RwLock};
 use api_machinery::range::Range;
 use api_machinery::tunnel::is_ordinary;
 
-/// Why a target is not reached.
+/// Why a target is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     /// It is not an address and a port.
     #[error("{0:?} is not an address and a port")]
     Malformed(String),
-    /// It is none that the node lets through.
+    /// It is not an allowed target.
     #[error("{0} may not be reached through the tunnel of this node")]
     Forbidden(SocketAddr),
 }
 
-/// The rules of one node.
+/// The allowed targets of one node.
 #[derive(Debug, Default)]
 pub struct Targets {
-    /// Where the node's kubelet is.
+    /// The kubelet's addresses.
     pub kubelet: Vec<SocketAddr>,
-    /// The Services' range, if they may be reached.
+    /// The service CIDR, if Services may be reached.
     pub services: Option<Range>,
     pods: RwLock<Vec<Range>>,
     host_network: RwLock<Option<IpAddr>>,
@@ -38,7 +39,7 @@ impl Targets {
         Targets { kubelet, services, ..Targets::default() }
     }
 
-    /// The ranges of the node's pods, from now on.
+    /// Sets the node's pod CIDRs.
     pub fn set_pods(&self, ranges: Vec<Range>) {
         *self.pods.write().unwrap_or_else(PoisonError::into_inner) = ranges;
     }

@@ -1,9 +1,9 @@
-//! The token cleaner: a bootstrap token goes when it expires. Woken by changes of tokens and by each one's deadline.
+//! The token cleaner: deletes expired bootstrap tokens. Triggered by changes of tokens and by each one's expiry.
 
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Secret;
@@ -11,7 +11,7 @@ use kube::api::{DeleteParams, Preconditions};
 
 use super::{NAMESPACE, expiration};
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 
 #[derive(Clone)]
@@ -22,7 +22,7 @@ struct Cleaner {
 
 /// Starts the cleaner.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.bootstrap_tokens.on_change(move |change| {
         if change.new.is_some() {
@@ -46,7 +46,7 @@ impl Cleaner {
         }
         let preconditions = Preconditions {
             uid: found.metadata.uid.clone(),
-            // Somebody may have prolonged it.
+            // Its expiry may have been extended.
             resource_version: found.metadata.resource_version.clone(),
         };
         let api: Api<Secret> = Api::namespaced(self.context.client.clone(), NAMESPACE);

@@ -1,9 +1,9 @@
-//! The bootstrap signer: the ConfigMap `cluster-info` in `kube-public` holds a kubeconfig with the server and its CA, and
-//! one signature (detached JWS, HS256) for each bootstrap token that is for signing. Whoever knows a token can tell that
-//! the CA is the right one, before he has anything else.
+//! The bootstrap signer: the ConfigMap `cluster-info` in `kube-public` holds a kubeconfig with the server and its CA,
+//! and one signature (detached JWS, HS256) per signing bootstrap token. A client with only a token can thus verify the
+//! CA.
 //!
-//! Reads that ConfigMap and the tokens, writes the former. Woken by changes of either and when a token expires. It differs
-//! from upstream's in that it makes the ConfigMap, which there is kubeadm's to do.
+//! Reads that ConfigMap and the tokens, and writes the ConfigMap. Triggered by either and by token expiry. Unlike
+//! upstream's, it also creates the ConfigMap, which there is kubeadm's job.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
@@ -22,7 +22,7 @@ use kube::api::PostParams;
 
 use super::{entry, expiration};
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found, namespace_terminates};
+use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
 use crate::informers::CLUSTER_INFO;
 use crate::wiring::{self, Cache};
 
@@ -38,7 +38,7 @@ struct Publisher {
     kubeconfig: Option<Arc<str>>,
 }
 
-/// The kubeconfig of a server for whoever has no credentials yet.
+/// A kubeconfig without credentials.
 pub fn kubeconfig(server: &str, authority: &str) -> String {
     let authority = STANDARD.encode(authority);
     format!(
@@ -57,9 +57,9 @@ users: null
     )
 }
 
-/// Starts the publisher. Without a kubeconfig it signs what others have published.
+/// Starts the signer. Without a kubeconfig it only signs an existing ConfigMap.
 pub fn start(context: &Context, informers: &Informers, kubeconfig: Option<String>) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     queue.add(CLUSTER_INFO.to_owned());
     let keys = queue.clone();
     informers.bootstrap_tokens.on_change(move |_| keys.add(CLUSTER_INFO.to_owned()));
@@ -86,7 +86,7 @@ pub fn signature(content: &str, id: &str, secret: &str) -> String {
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(tag))
 }
 
-/// What the ConfigMap should hold, given what it holds, and when that changes by itself.
+/// The desired ConfigMap data, and when the next token expires.
 pub(super) fn plan(
     known: &BTreeMap<String, String>,
     kubeconfig: Option<&str>,
@@ -145,7 +145,7 @@ impl Publisher {
         };
         match written {
             Ok(_) => Ok(next),
-            // The change that was not seen yet wakes this again.
+            // The unobserved change requeues the key.
             Err(error) if is_conflict(&error) || is_not_found(&error) || namespace_terminates(&error) => {
                 Ok(next)
             }

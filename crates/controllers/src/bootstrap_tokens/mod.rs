@@ -1,5 +1,5 @@
-//! Bootstrap tokens: `cluster_info` publishes which cluster this is, signed with every token that may, so that a node that
-//! knows a token knows whom to trust; `cleaner` deletes tokens that have expired.
+//! Bootstrap tokens: `cluster_info` signs the cluster's discovery information with each token, and `cleaner` deletes
+//! expired tokens.
 
 pub mod cleaner;
 pub mod cluster_info;
@@ -17,7 +17,7 @@ fn entry<'a>(secret: &'a Secret, key: &str) -> &'a str {
     bytes.and_then(|bytes| std::str::from_utf8(&bytes.0).ok()).unwrap_or_default()
 }
 
-/// When a token ends; `None` if it does not. One that says nonsense has ended.
+/// When a token expires; `None` if never. An invalid expiry counts as expired.
 fn expiration(secret: &Secret) -> Option<Timestamp> {
     match entry(secret, "expiration") {
         "" => None,

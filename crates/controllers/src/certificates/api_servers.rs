@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Endpoints;
 use tokio::time::Instant;
 
 use super::names::normalize;
-use super::request::Asked;
+use super::request::ParsedCsr;
 
 /// The minimum time between two handshakes with one server.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
@@ -84,7 +84,7 @@ async fn certified_names(url: &str, ca: &[u8]) -> Result<Vec<String>, String> {
     let leaf = chain.first().ok_or("no certificate")?;
     let (_, parsed) = x509_parser::parse_x509_certificate(leaf).map_err(|error| error.to_string())?;
     let extension = parsed.subject_alternative_name().map_err(|error| error.to_string())?;
-    let mut found = Asked::default();
+    let mut found = ParsedCsr::default();
     extension.iter().flat_map(|extension| &extension.value.general_names).for_each(|name| found.add(name));
     Ok(found.dns_names.into_iter().chain(found.addresses.iter().map(IpAddr::to_string)).collect())
 }

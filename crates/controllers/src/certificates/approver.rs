@@ -1,11 +1,9 @@
-//! The approver: nodes get their certificates without anybody looking, if whoever asks holds the right to. For a client
-//! certificate that is what a SubjectAccessReview says. Two things that upstream leaves to others are approved if the node
-//! itself asks: a serving certificate for names and addresses that its Node object has, and a client certificate for its
-//! service proxy and pod network, which may read what a kubelet may not.
+//! The CSR approver: approves node client certificates if a SubjectAccessReview authorizes the requester. Unlike
+//! upstream it also approves two kinds of CSR from the node itself: a serving certificate for the names and addresses
+//! in its Node object, and a client certificate for its kube-proxy and pod network, which read more than a kubelet may.
 //!
-//! Reads CertificateSigningRequests and Nodes, writes `/approval`. Woken by changes of either; what it does not approve it
-//! leaves to people. A request that would pass for the API server, a Service or another node (`names`) stays pending with a
-//! warning event.
+//! Reads CSRs and Nodes, and writes `/approval`. Triggered by either. Other CSRs are left for manual approval. One that
+//! could impersonate the API server, a Service or another node (`names`) stays pending with a warning event.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +13,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
@@ -26,12 +24,12 @@ use tokio::sync::Mutex;
 
 use super::api_servers::{ApiServerNames, ApiServers};
 use super::names::{NamesInUse, is_listed, is_unreachable, normalize};
-use super::request::{self, Asked, NODES};
+use super::request::{self, NODES, ParsedCsr};
 use super::{
     API_CLIENT, AUTO_APPROVED, KUBELET_CLIENT, KUBELET_SERVING, NODE_NETWORK, condition, with_condition,
 };
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 2;
@@ -54,7 +52,7 @@ struct Approver {
 
 /// Starts the approver. `own_signer` says that this process signs what is approved.
 pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, own_signer: bool) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.certificate_requests.on_change(move |change| {
         if change.new.is_some_and(|request| is_undecided(request)) {
@@ -109,16 +107,16 @@ pub(super) fn is_undecided(request: &CertificateSigningRequest) -> bool {
         && request.metadata.deletion_timestamp.is_none()
 }
 
-/// What stands between a request and its approval.
+/// The approver's decision on a CSR.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Nothing.
+    /// Approve it.
     Approve(&'static str),
-    /// The right to create these subresources of requests: one of them suffices, in this order.
+    /// Approve it if the requester may create one of these CSR subresources, checked in order.
     Ask(Vec<(&'static str, &'static str)>),
-    /// It is for people to decide.
+    /// Leave it for manual approval.
     Leave,
-    /// It is for people to decide, because the certificate could pass for something else.
+    /// Leave it for manual approval, because the certificate could impersonate something else.
     Conflict(String),
 }
 
@@ -127,23 +125,23 @@ const CLIENT: &str = "Auto approving kubelet client certificate after SubjectAcc
 const NETWORK: &str = "Auto approving certificate for the network of the node that asks.";
 const SERVING: &str = "Auto approving kubelet serving certificate for addresses of the node that asks.";
 
-/// Decides, as far as that is possible without asking who may what.
+/// Decides as far as is possible without a SubjectAccessReview.
 pub(super) fn decide(
     request: &CertificateSigningRequest,
-    asked: &Asked,
+    csr: &ParsedCsr,
     node: Option<&Node>,
     in_use: &NamesInUse,
 ) -> Verdict {
     let signer = request.spec.signer_name.as_str();
-    if asked.fits(signer, &request::usages(request)).is_err() {
+    if csr.fits(signer, &request::usages(request)).is_err() {
         return Verdict::Leave;
     }
-    if asked.has_several_common_names {
+    if csr.has_several_common_names {
         return Verdict::Conflict("the subject has several common names".to_owned());
     }
-    let name = asked.node().unwrap_or_default();
+    let name = csr.node().unwrap_or_default();
     let user = request.spec.username.as_deref().unwrap_or_default();
-    let itself = user == asked.common_name;
+    let itself = user == csr.common_name;
     if signer == KUBELET_CLIENT {
         let local =
             request.spec.extra.as_ref().is_some_and(|extra| extra.contains_key(LOCAL_CONNECTION_EXTRA));
@@ -161,19 +159,16 @@ pub(super) fn decide(
     let member = request.spec.groups.iter().flatten().any(|group| group == NODES);
     if signer == API_CLIENT {
         let node = user.strip_prefix(request::NODE_USER).filter(|node| !node.is_empty() && member);
-        let own = node.is_some_and(|node| asked.common_name == format!("{NODE_NETWORK}:{node}"));
-        let plain = asked.organizations == [NODE_NETWORK] && asked.alternatives.is_none();
+        let own = node.is_some_and(|node| csr.common_name == format!("{NODE_NETWORK}:{node}"));
+        let plain = csr.organizations == [NODE_NETWORK] && csr.alternatives.is_none();
         return if own && plain { Verdict::Approve(NETWORK) } else { Verdict::Leave };
     }
     let Some(node) = node.filter(|_| itself && member) else { return Verdict::Leave };
-    if let Some(conflict) = in_use.conflict(name, asked) {
+    if let Some(conflict) = in_use.conflict(name, csr) {
         return Verdict::Conflict(conflict);
     }
-    let listed = asked.dns_names.iter().all(|name| is_listed(node, name))
-        && asked
-            .addresses
-            .iter()
-            .all(|address| address.is_loopback() || is_listed(node, &address.to_string()));
+    let listed = csr.dns_names.iter().all(|name| is_listed(node, name))
+        && csr.addresses.iter().all(|address| address.is_loopback() || is_listed(node, &address.to_string()));
     if listed { Verdict::Approve(SERVING) } else { Verdict::Leave }
 }
 
@@ -205,17 +200,17 @@ impl Approver {
     async fn reconcile(&self, name: &str) -> kube::Result<Next> {
         let found = self.requests.get(&ObjectKey::new("", name));
         let Some(found) = found.filter(|request| is_undecided(request)) else { return Ok(Next::Done) };
-        let asked = match request::parse(&found.spec.request.0) {
-            Ok(asked) => asked,
+        let csr = match request::parse(&found.spec.request.0) {
+            Ok(csr) => csr,
             Err(error) => {
-                tracing::info!(request = name, error, "a request for a certificate cannot be read");
+                tracing::warn!(request = name, error, "failed to parse CSR");
                 return Ok(Next::Done);
             }
         };
-        let node = asked.node().and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
+        let node = csr.node().and_then(|node| self.nodes.get(&ObjectKey::new("", node)));
         // Read after the requester's Node, so that of two nodes racing for an address the later sees the earlier.
         let in_use = self.names_in_use(&found.spec.signer_name).await;
-        let message = match decide(&found, &asked, node.as_deref(), &in_use) {
+        let message = match decide(&found, &csr, node.as_deref(), &in_use) {
             Verdict::Conflict(why) => {
                 tracing::warn!(request = name, why, "CSR needs manual approval");
                 self.events.event(&reference(&*found), EventType::Warning, "ManualApprovalRequired", why);

@@ -1,11 +1,11 @@
-//! The cleaner: requests that were dealt with go after an hour, those that nobody decided after a day, and those whose
-//! certificate has expired at once; requests for pods after a quarter of an hour. Woken by changes, and by the deadline of each request.
+//! The CSR cleaner: deletes decided CSRs after an hour, pending ones after a day, those with an expired certificate at
+//! once, and PodCertificateRequests after 15 minutes. Triggered by changes and by each request's deadline.
 
 use component::Api;
 use component::api::Object;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::{
@@ -17,18 +17,18 @@ use kube::api::{DeleteParams, Preconditions};
 
 use super::{condition, is_issued};
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 
-/// After a decision.
-const DECIDED: SignedDuration = SignedDuration::from_hours(1);
-/// Without one.
-const PENDING: SignedDuration = SignedDuration::from_hours(24);
+/// The lifetime of a CSR after its decision.
+const DECIDED_TTL: SignedDuration = SignedDuration::from_hours(1);
+/// The lifetime of a pending CSR.
+const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
-/// Of pods' certificates: what was not answered by now is not waited for.
-const OF_PODS: SignedDuration = SignedDuration::from_mins(15);
+/// The lifetime of a PodCertificateRequest, issued or not.
+const POD_REQUEST_TTL: SignedDuration = SignedDuration::from_mins(15);
 
-/// Deletes requests of a kind when their time has come.
+/// Deletes expired requests of one kind.
 #[derive(Clone)]
 struct Cleaner<K> {
     context: Context,
@@ -48,13 +48,13 @@ pub fn start(context: &Context, informers: &Informers) {
     cleaner.start("certificate-cleaner");
 }
 
-/// Starts the cleaner of requests that nodes make for their pods.
+/// Starts the cleaner of PodCertificateRequests.
 pub fn start_for_pods(context: &Context, informers: &Informers) {
     let cleaner = Cleaner {
         context: context.clone(),
         requests: informers.pod_certificate_requests.clone(),
         api: |client, key| Api::namespaced(client, &key.namespace),
-        deadline: |request: &PodCertificateRequest| created(&request.metadata) + OF_PODS,
+        deadline: |request: &PodCertificateRequest| created(&request.metadata) + POD_REQUEST_TTL,
     };
     cleaner.start("pod-certificate-cleaner");
 }
@@ -72,21 +72,21 @@ pub(super) fn deadline(request: &CertificateSigningRequest) -> Timestamp {
     };
     let decided =
         ["Denied", "Failed", "Approved"].iter().find_map(|kind| condition(request, kind)).map(since);
-    let Some(decided) = decided else { return created + PENDING };
+    let Some(decided) = decided else { return created + PENDING_TTL };
     let expires = request.status.as_ref().and_then(|status| status.certificate.as_ref()).and_then(|pem| {
         let block = pem::parse(&pem.0).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
         Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()
     });
     match expires {
-        Some(expires) if is_issued(request) => expires.min(decided + DECIDED),
-        _ => decided + DECIDED,
+        Some(expires) if is_issued(request) => expires.min(decided + DECIDED_TTL),
+        _ => decided + DECIDED_TTL,
     }
 }
 
 impl<K: Object<DynamicType = ()>> Cleaner<K> {
     fn start(self, name: &'static str) {
-        let queue: Queue<ObjectKey> = Queue::new();
+        let queue: WorkQueue<ObjectKey> = WorkQueue::new();
         let (keys, requests, context) = (queue.clone(), self.requests.clone(), self.context.clone());
         requests.on_change(move |change| {
             if change.new.is_some() {

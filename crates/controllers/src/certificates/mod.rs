@@ -1,7 +1,7 @@
-//! Certificates by CertificateSigningRequest: `approver` lets nodes have theirs, `signer` issues what was approved,
-//! `cleaner` deletes requests that nobody needs any more. They meet at the request, as all controllers do.
+//! The CertificateSigningRequest (CSR) controllers: `approver` approves those of nodes, `signer` issues approved ones,
+//! and `cleaner` deletes old ones.
 //!
-//! Deliberately absent: `kubernetes.io/legacy-unknown`, and approval for anybody but nodes.
+//! The signer `kubernetes.io/legacy-unknown` is not supported, and only nodes get automatic approval.
 
 mod api_servers;
 pub mod approver;
@@ -18,11 +18,11 @@ use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateS
 pub use api_servers::ApiServers;
 pub use signer::{Authority, AuthorityError};
 
-/// Who signs clients of the API server.
+/// The signer name for API clients.
 pub const API_CLIENT: &str = "kubernetes.io/kube-apiserver-client";
-/// Who signs kubelets as clients of the API server.
+/// The signer name for kubelet client certificates.
 pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-/// Who signs kubelets as servers.
+/// The signer name for kubelet serving certificates.
 pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 /// The group of nodes' service proxies and pod networks; their names are this, a colon and the node's name.
 pub const NODE_NETWORK: &str = "skiff:node-network";

@@ -11,7 +11,7 @@ use api_machinery::names::is_dns1123_subdomain;
 use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::{Node, Service};
 
-use super::request::Asked;
+use super::request::ParsedCsr;
 
 /// The names and addresses that are in use.
 #[derive(Default)]
@@ -56,13 +56,13 @@ impl NamesInUse {
     }
 
     /// Why a serving certificate must not be approved automatically, if so.
-    pub fn conflict(&self, node: &str, asked: &Asked) -> Option<String> {
+    pub fn conflict(&self, node: &str, csr: &ParsedCsr) -> Option<String> {
         // Older agents request exactly their name, their address and 127.0.0.1, and must still be able to renew.
         let older_agent =
-            self.signer_omits_loopback && asked.dns_names.iter().eq([node]) && asked.addresses.len() == 2;
+            self.signer_omits_loopback && csr.dns_names.iter().eq([node]) && csr.addresses.len() == 2;
         let mut addresses =
-            asked.addresses.iter().filter(|address| !(older_agent && **address == Ipv4Addr::LOCALHOST));
-        let name = asked
+            csr.addresses.iter().filter(|address| !(older_agent && **address == Ipv4Addr::LOCALHOST));
+        let name = csr
             .dns_names
             .iter()
             .find_map(|name| Some(format!("{name:?} {}", self.name_conflict(node, name)?)));

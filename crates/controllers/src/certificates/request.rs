@@ -1,4 +1,4 @@
-//! What somebody asks for, read from the PKCS #10 request, and whether it is what its signer issues. Pure.
+//! Parses the PKCS #10 request of a CSR, and validates it against its signer's rules. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ pub const NODE_USER: &str = "system:node:";
 
 /// The contents of a request whose signature was checked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct ParsedCsr {
     /// The user's name.
     pub common_name: String,
     /// The subject has further common names. Go reads the last one as the user, and Skiff the first.
@@ -40,7 +40,7 @@ pub struct Asked {
 }
 
 /// Reads the request; why it cannot be used otherwise.
-pub fn parse(pem_bytes: &[u8]) -> Result<Asked, String> {
+pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, String> {
     let block = pem::parse(pem_bytes).map_err(|error| error.to_string())?;
     if block.tag() != "CERTIFICATE REQUEST" {
         return Err("PEM block type must be CERTIFICATE REQUEST".to_owned());
@@ -54,29 +54,29 @@ pub fn parse(pem_bytes: &[u8]) -> Result<Asked, String> {
     let text = |name: &x509_parser::x509::AttributeTypeAndValue<'_>| {
         name.as_str().map(str::to_owned).map_err(|error| error.to_string())
     };
-    let mut asked = Asked {
+    let mut csr = ParsedCsr {
         subject: info.subject.as_raw().to_vec(),
         public_key: info.subject_pki.raw.to_vec(),
         organizations: info.subject.iter_organization().map(text).collect::<Result<_, _>>()?,
         has_several_common_names: info.subject.iter_common_name().count() > 1,
-        ..Asked::default()
+        ..ParsedCsr::default()
     };
     if let Some(name) = info.subject.iter_common_name().next() {
-        asked.common_name = text(name)?;
+        csr.common_name = text(name)?;
     }
     for attribute in info.iter_attributes() {
         let ParsedCriAttribute::ExtensionRequest(extensions) = attribute.parsed_attribute() else { continue };
         for extension in &extensions.extensions {
             if let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() {
-                asked.alternatives = Some((extension.value.to_vec(), extension.critical));
-                names.general_names.iter().for_each(|name| asked.add(name));
+                csr.alternatives = Some((extension.value.to_vec(), extension.critical));
+                names.general_names.iter().for_each(|name| csr.add(name));
             }
         }
     }
-    Ok(asked)
+    Ok(csr)
 }
 
-impl Asked {
+impl ParsedCsr {
     /// Encodes the alternative names again from the parsed ones, without loopback addresses.
     pub fn omit_loopback(&mut self) {
         self.addresses.retain(|address| !address.to_canonical().is_loopback());
@@ -124,7 +124,7 @@ impl Asked {
         }
     }
 
-    /// Whether a signer issues this for these usages; why not otherwise.
+    /// Validates the request against a signer's rules and these usages.
     pub fn fits(&self, signer: &str, usages: &[String]) -> Result<(), String> {
         let usages: BTreeSet<&str> = usages.iter().map(String::as_str).collect();
         let exactly = |last: &'static str| {
@@ -158,7 +158,7 @@ impl Asked {
                     usages.contains("client auth") && usages.iter().all(|usage| allowed.contains(usage));
                 if good { Ok(()) } else { Err("usages did not match".to_owned()) }
             }
-            _ => Err(format!("{signer} is not signed here")),
+            _ => Err(format!("signer {signer} is not supported")),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The signer: issues approved requests for API clients, kubelets as clients and kubelets as servers, with the cluster's
-//! CA. A request that is not what its signer issues fails for good and says why.
+//! The CSR signer: issues approved API client, kubelet client and kubelet serving certificates with the cluster's CA. A
+//! CSR that violates its signer's rules gets a permanent `Failed` condition.
 //!
-//! Reads and writes CertificateSigningRequests (`/status`). Woken by changes of them.
+//! Reads CSRs and writes their `/status`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use api_machinery::entropy::Entropy;
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
 use component::reload::Reloading;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
@@ -20,31 +20,31 @@ use kube::api::PostParams;
 use rcgen::SigningKey;
 use x509_parser::extensions::ParsedExtension;
 
-use super::request::{self, Asked};
+use super::request::{self, ParsedCsr};
 use super::{
     API_CLIENT, AUTO_APPROVED, KUBELET_CLIENT, KUBELET_SERVING, condition, der, is_issued, with_condition,
 };
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 2;
-/// The longest that a certificate is good for unless the signer is told otherwise; a request may ask for less.
-const LONGEST: SignedDuration = SignedDuration::from_hours(365 * 24);
-const SHORTEST: SignedDuration = SignedDuration::from_mins(10);
-/// Clocks are not all the same. Of a short life it is at most this part: a certificate that is renewed at 70% of its life must
-/// not be due when it is new.
+/// The default maximum lifetime of a certificate. A CSR may request less.
+const MAX_LIFETIME: SignedDuration = SignedDuration::from_hours(365 * 24);
+const MIN_LIFETIME: SignedDuration = SignedDuration::from_mins(10);
+/// Allows for clock skew. For a short lifetime it is capped at a fraction, so that a certificate renewed at 70% of its
+/// life is not due when new.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(5);
 const BACKDATE_PART: i32 = 10;
 
-/// Why a certificate and a key are not a signer's.
+/// Why a CA certificate and key cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     /// The certificate cannot be read.
-    #[error("the CA certificate: {0}")]
+    #[error("invalid CA certificate: {0}")]
     Certificate(String),
     /// The key cannot be read or used.
-    #[error("the CA key: {0}")]
+    #[error("invalid CA key: {0}")]
     Key(String),
 }
 
@@ -93,11 +93,10 @@ impl Authority {
             x509_parser::parse_x509_certificate(block.contents()).map_err(|error| bad(error.to_string()))?;
         let key = rcgen::KeyPair::from_pem(key).map_err(|error| AuthorityError::Key(error.to_string()))?;
         if parsed.public_key().subject_public_key.data.as_ref() != rcgen::PublicKeyData::der_bytes(&key) {
-            return Err(AuthorityError::Key("it does not belong to the CA certificate".to_owned()));
+            return Err(AuthorityError::Key("it does not match the CA certificate".to_owned()));
         }
         let algorithm = ALGORITHMS.iter().find(|(known, _)| *known == rcgen::PublicKeyData::algorithm(&key));
-        let algorithm =
-            algorithm.ok_or_else(|| AuthorityError::Key("of a kind that is not known".to_owned()))?;
+        let algorithm = algorithm.ok_or_else(|| AuthorityError::Key("unsupported key type".to_owned()))?;
         let key_identifier =
             parsed.extensions().iter().find_map(|extension| match extension.parsed_extension() {
                 ParsedExtension::SubjectKeyIdentifier(identifier) => Some(identifier.0.to_vec()),
@@ -110,28 +109,28 @@ impl Authority {
             key_identifier,
             ends: ends.map_err(|error| bad(error.to_string()))?,
             key,
-            longest: LONGEST,
+            longest: MAX_LIFETIME,
             entropy,
         })
     }
 
-    /// Signs for this long at most.
+    /// Sets the maximum lifetime.
     #[must_use]
     pub fn with_longest(mut self, longest: SignedDuration) -> Authority {
         self.longest = longest.max(SignedDuration::from_secs(1));
         self
     }
 
-    /// A certificate in PEM for what was asked, good from `now` on.
+    /// Issues a PEM certificate, valid from `now`.
     pub(super) fn sign(
         &self,
-        asked: &Asked,
+        csr: &ParsedCsr,
         usages: &[String],
         seconds: Option<i32>,
         now: Timestamp,
     ) -> Result<String, String> {
         let wanted = seconds.map_or(self.longest, |seconds| SignedDuration::from_secs(seconds.into()));
-        let life = wanted.max(SHORTEST).min(self.longest);
+        let life = wanted.max(MIN_LIFETIME).min(self.longest);
         let backdate = BACKDATE.min(life / BACKDATE_PART);
         let ends = (now + life).min(self.ends);
         if ends <= now {
@@ -147,9 +146,9 @@ impl Authority {
             self.algorithm,
             &self.name,
             &der::sequence(&[&der::time(now - backdate), &der::time(ends)]),
-            &asked.subject,
-            &asked.public_key,
-            &der::explicit(3, &der::element(0x30, &self.extensions(asked, usages))),
+            &csr.subject,
+            &csr.public_key,
+            &der::explicit(3, &der::element(0x30, &self.extensions(csr, usages))),
         ]);
         let signature = self.key.sign(&body).map_err(|error| error.to_string())?;
         let whole = der::sequence(&[&body, self.algorithm, &der::bits(&signature)]);
@@ -157,7 +156,7 @@ impl Authority {
         Ok(pem::encode_config(&pem::Pem::new("CERTIFICATE", whole), config))
     }
 
-    fn extensions(&self, asked: &Asked, usages: &[String]) -> Vec<u8> {
+    fn extensions(&self, csr: &ParsedCsr, usages: &[String]) -> Vec<u8> {
         let has = |usage: &str| usages.iter().any(|known| known == usage);
         let mut key_usage = 0;
         for (usage, flag) in [("digital signature", 0x80), ("key encipherment", 0x20)] {
@@ -180,7 +179,7 @@ impl Authority {
             let identifier = der::sequence(&[&der::element(0x80, identifier)]);
             all.extend(der::extension(&[0x55, 0x1d, 35], false, &identifier));
         }
-        if let Some((names, critical)) = &asked.alternatives {
+        if let Some((names, critical)) = &csr.alternatives {
             all.extend(der::extension(&[0x55, 0x1d, 17], *critical, names));
         }
         all
@@ -196,7 +195,7 @@ struct Signer {
 
 /// Starts the signer.
 pub fn start(context: &Context, informers: &Informers, authority: Reloading<Arc<Authority>>) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.certificate_requests.on_change(move |change| {
         if change.new.is_some_and(|request| is_due(request)) {
@@ -211,7 +210,7 @@ pub fn start(context: &Context, informers: &Informers, authority: Reloading<Arc<
     });
 }
 
-/// Whether something is to be signed here.
+/// Whether this signer should sign the CSR.
 pub(super) fn is_due(request: &CertificateSigningRequest) -> bool {
     matches!(request.spec.signer_name.as_str(), API_CLIENT | KUBELET_CLIENT | KUBELET_SERVING)
         && condition(request, "Approved").is_some()
@@ -226,17 +225,17 @@ impl Signer {
         let found = self.requests.get(&ObjectKey::new("", name));
         let Some(found) = found.filter(|request| is_due(request)) else { return Ok(Next::Done) };
         let usages = request::usages(&found);
-        let asked = request::parse(&found.spec.request.0);
-        let asked = asked.and_then(|asked| asked.fits(&found.spec.signer_name, &usages).map(|()| asked));
-        let changed = match asked {
+        let csr = request::parse(&found.spec.request.0);
+        let csr = csr.and_then(|csr| csr.fits(&found.spec.signer_name, &usages).map(|()| csr));
+        let changed = match csr {
             Err(why) => with_condition(&found, "Failed", "SignerValidationFailure", why),
-            Ok(mut asked) => {
+            Ok(mut csr) => {
                 let reason = condition(&found, "Approved").and_then(|approved| approved.reason.as_deref());
                 if found.spec.signer_name == KUBELET_SERVING && reason == Some(AUTO_APPROVED) {
-                    asked.omit_loopback();
+                    csr.omit_loopback();
                 }
                 let now = self.context.clock.now();
-                match self.authority.get().sign(&asked, &usages, found.spec.expiration_seconds, now) {
+                match self.authority.get().sign(&csr, &usages, found.spec.expiration_seconds, now) {
                     Ok(certificate) => {
                         let mut changed = (*found).clone();
                         changed.status.get_or_insert_default().certificate =
@@ -244,7 +243,7 @@ impl Signer {
                         changed
                     }
                     Err(error) => {
-                        tracing::error!(request = name, error, "an approved certificate cannot be signed");
+                        tracing::error!(request = name, error, "failed to sign an approved CSR");
                         return Ok(Next::After(Duration::from_secs(60)));
                     }
                 }

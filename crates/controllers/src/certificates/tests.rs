@@ -12,7 +12,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::approver::{self, Verdict};
 use super::cleaner::deadline;
 use super::names::NamesInUse;
-use super::request::{Asked, parse};
+use super::request::{ParsedCsr, parse};
 use super::signer::is_due;
 use super::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
 
@@ -30,7 +30,7 @@ fn pkcs10(name: &str, group: &str, alternatives: &[&str]) -> String {
     params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap()
 }
 
-fn asked(name: &str, group: &str, alternatives: &[&str]) -> Asked {
+fn csr(name: &str, group: &str, alternatives: &[&str]) -> ParsedCsr {
     parse(pkcs10(name, group, alternatives).as_bytes()).unwrap()
 }
 
@@ -46,8 +46,8 @@ fn request(signer: &str, usages: &[&str], user: &str, rest: Value) -> Certificat
     serde_json::from_value(object).unwrap()
 }
 
-fn decide(request: &CertificateSigningRequest, asked: &Asked, node: Option<&Node>) -> Verdict {
-    approver::decide(request, asked, node, &NamesInUse::default())
+fn decide(request: &CertificateSigningRequest, csr: &ParsedCsr, node: Option<&Node>) -> Verdict {
+    approver::decide(request, csr, node, &NamesInUse::default())
 }
 
 const CLIENT: [&str; 2] = ["digital signature", "client auth"];
@@ -57,29 +57,29 @@ const SERVER: [&str; 2] = ["digital signature", "server auth"];
 fn what_signers_issue() {
     let node = "system:node:a";
     let nodes = "system:nodes";
-    let table: [(&str, &[&str], Asked, bool); 13] = [
-        (KUBELET_CLIENT, &CLIENT, asked(node, nodes, &[]), true),
+    let table: [(&str, &[&str], ParsedCsr, bool); 13] = [
+        (KUBELET_CLIENT, &CLIENT, csr(node, nodes, &[]), true),
         (
             KUBELET_CLIENT,
             &["key encipherment", "digital signature", "client auth"],
-            asked(node, nodes, &[]),
+            csr(node, nodes, &[]),
             true,
         ),
-        (KUBELET_CLIENT, &SERVER, asked(node, nodes, &[]), false),
-        (KUBELET_CLIENT, &["client auth"], asked(node, nodes, &[]), false),
-        (KUBELET_CLIENT, &CLIENT, asked(node, "system:masters", &[]), false),
-        (KUBELET_CLIENT, &CLIENT, asked("admin", nodes, &[]), false),
-        (KUBELET_CLIENT, &CLIENT, asked(node, nodes, &["a"]), false),
-        (KUBELET_SERVING, &SERVER, asked(node, nodes, &["a", "192.0.2.1"]), true),
-        (KUBELET_SERVING, &SERVER, asked(node, nodes, &[]), false),
-        (KUBELET_SERVING, &CLIENT, asked(node, nodes, &["a"]), false),
-        (API_CLIENT, &["client auth"], asked("ann", "team", &[]), true),
-        (API_CLIENT, &["client auth", "server auth"], asked("ann", "team", &[]), false),
-        ("example.com/x", &CLIENT, asked(node, nodes, &[]), false),
+        (KUBELET_CLIENT, &SERVER, csr(node, nodes, &[]), false),
+        (KUBELET_CLIENT, &["client auth"], csr(node, nodes, &[]), false),
+        (KUBELET_CLIENT, &CLIENT, csr(node, "system:masters", &[]), false),
+        (KUBELET_CLIENT, &CLIENT, csr("admin", nodes, &[]), false),
+        (KUBELET_CLIENT, &CLIENT, csr(node, nodes, &["a"]), false),
+        (KUBELET_SERVING, &SERVER, csr(node, nodes, &["a", "192.0.2.1"]), true),
+        (KUBELET_SERVING, &SERVER, csr(node, nodes, &[]), false),
+        (KUBELET_SERVING, &CLIENT, csr(node, nodes, &["a"]), false),
+        (API_CLIENT, &["client auth"], csr("ann", "team", &[]), true),
+        (API_CLIENT, &["client auth", "server auth"], csr("ann", "team", &[]), false),
+        ("example.com/x", &CLIENT, csr(node, nodes, &[]), false),
     ];
-    for (signer, usages, asked, good) in table {
+    for (signer, usages, csr, good) in table {
         let usages: Vec<String> = usages.iter().map(|usage| (*usage).to_owned()).collect();
-        assert_eq!(asked.fits(signer, &usages).is_ok(), good, "{signer} {usages:?} {asked:?}");
+        assert_eq!(csr.fits(signer, &usages).is_ok(), good, "{signer} {usages:?} {csr:?}");
     }
 }
 
@@ -104,7 +104,7 @@ fn what_is_approved() {
     }))
     .unwrap();
     let (name, nodes) = ("system:node:a", "system:nodes");
-    let client = asked(name, nodes, &[]);
+    let client = csr(name, nodes, &[]);
     let by = |user: &str| request(KUBELET_CLIENT, &CLIENT, user, json!({}));
     let ways = |verdict: Verdict| match verdict {
         Verdict::Ask(ways) => ways.into_iter().map(|(way, _)| way).collect::<Vec<_>>(),
@@ -114,7 +114,7 @@ fn what_is_approved() {
     assert_eq!(ways(decide(&by("system:bootstrap:abcdef"), &client, None)), ["nodeclient"]);
     let serving = |user: &str, names: &[&str], node: Option<&Node>| {
         let request = request(KUBELET_SERVING, &SERVER, user, json!({}));
-        matches!(decide(&request, &asked(name, nodes, names), node), Verdict::Approve(_))
+        matches!(decide(&request, &csr(name, nodes, names), node), Verdict::Approve(_))
     };
     assert!(serving(name, &["a", "a.example.com", "192.0.2.1"], Some(&node)));
     assert!(!serving(name, &["a", "192.0.2.2"], Some(&node)), "not its address");
@@ -124,7 +124,7 @@ fn what_is_approved() {
     assert!(!serving("system:bootstrap:abcdef", &["a"], Some(&node)), "a token is not a node");
     let network = |user: &str, common_name: &str, group: &str| {
         let request = request(API_CLIENT, &CLIENT, user, json!({}));
-        matches!(decide(&request, &asked(common_name, group, &[]), None), Verdict::Approve(_))
+        matches!(decide(&request, &csr(common_name, group, &[]), None), Verdict::Approve(_))
     };
     let group = "skiff:node-network";
     assert!(network(name, "skiff:node-network:a", group));
@@ -166,8 +166,8 @@ fn a_certificate_is_what_was_asked_for() {
     let (authority, ca) = authority();
     let now: Timestamp = "2026-06-01T00:00:00Z".parse().unwrap();
     let usages = SERVER.map(str::to_owned);
-    let asked = asked("system:node:a", "system:nodes", &["a", "192.0.2.1"]);
-    let text = authority.sign(&asked, &usages, Some(7200), now).unwrap();
+    let csr = csr("system:node:a", "system:nodes", &["a", "192.0.2.1"]);
+    let text = authority.sign(&csr, &usages, Some(7200), now).unwrap();
     let block = pem::parse(&text).unwrap();
     let (rest, parsed) = X509Certificate::from_der(block.contents()).unwrap();
     assert!(rest.is_empty());
@@ -175,8 +175,8 @@ fn a_certificate_is_what_was_asked_for() {
     let (_, ca) = X509Certificate::from_der(ca.contents()).unwrap();
     parsed.verify_signature(Some(ca.public_key())).unwrap();
     assert_eq!(parsed.issuer().as_raw(), ca.subject().as_raw());
-    assert_eq!(parsed.subject().as_raw(), asked.subject);
-    assert_eq!(parsed.public_key().raw, asked.public_key);
+    assert_eq!(parsed.subject().as_raw(), csr.subject);
+    assert_eq!(parsed.public_key().raw, csr.public_key);
     assert!(!parsed.is_ca());
     let validity = parsed.validity();
     assert_eq!(validity.not_before.timestamp(), now.as_second() - 300);
@@ -193,10 +193,10 @@ fn a_certificate_is_what_was_asked_for() {
 fn a_certificate_does_not_outlive_its_authority() {
     let (authority, _) = authority();
     let usages = CLIENT.map(str::to_owned);
-    let asked = asked("system:node:a", "system:nodes", &[]);
+    let csr = csr("system:node:a", "system:nodes", &[]);
     let ends = |seconds: Option<i32>, now: &str| {
         let now: Timestamp = now.parse().unwrap();
-        let text = authority.sign(&asked, &usages, seconds, now)?;
+        let text = authority.sign(&csr, &usages, seconds, now)?;
         let block = pem::parse(&text).map_err(|error| error.to_string())?;
         let (_, parsed) = X509Certificate::from_der(block.contents()).map_err(|error| error.to_string())?;
         Ok::<_, String>(parsed.validity().not_after.timestamp() - now.as_second())
@@ -213,7 +213,7 @@ fn a_short_life_is_mostly_ahead() {
     let authority = authority().0.with_longest(SignedDuration::from_secs(30));
     let now: Timestamp = "2026-06-01T00:00:00Z".parse().unwrap();
     for wanted in [None, Some(600), Some(i32::MAX)] {
-        let text = authority.sign(&asked("a", "b", &[]), &CLIENT.map(str::to_owned), wanted, now).unwrap();
+        let text = authority.sign(&csr("a", "b", &[]), &CLIENT.map(str::to_owned), wanted, now).unwrap();
         let block = pem::parse(&text).unwrap();
         let (_, parsed) = X509Certificate::from_der(block.contents()).unwrap();
         let validity = parsed.validity();
@@ -237,7 +237,7 @@ fn requests_go_when_they_are_of_no_use() {
     let (authority, _) = authority();
     let now = created + SignedDuration::from_hours(2);
     let certificate =
-        authority.sign(&asked("a", "b", &[]), &CLIENT.map(str::to_owned), Some(600), now).unwrap();
+        authority.sign(&csr("a", "b", &[]), &CLIENT.map(str::to_owned), Some(600), now).unwrap();
     let mut issued = decided("Approved");
     issued.status.as_mut().unwrap().certificate = Some(ByteString(certificate.into_bytes()));
     assert_eq!(deadline(&issued), now + SignedDuration::from_mins(10));
@@ -270,7 +270,7 @@ fn names_of_others_are_not_approved_although_the_node_lists_them() {
         let request = request(KUBELET_SERVING, &SERVER, &user, json!({}));
         approver::decide(
             &request,
-            &asked(&user, "system:nodes", names),
+            &csr(&user, "system:nodes", names),
             Some(&node_listing(node, names)),
             &in_use,
         )
@@ -294,16 +294,16 @@ fn names_of_others_are_not_approved_although_the_node_lists_them() {
 #[test]
 fn a_token_does_not_obtain_the_identity_of_a_running_node() {
     let request = request(KUBELET_CLIENT, &CLIENT, "system:bootstrap:abcdef", json!({}));
-    let asked = asked("system:node:a", "system:nodes", &[]);
+    let csr = csr("system:node:a", "system:nodes", &[]);
     for (ready, conflict) in [("True", true), ("False", true), ("Unknown", false)] {
         let node = json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": ready}]}});
-        let verdict = decide(&request, &asked, Some(&serde_json::from_value(node).unwrap()));
+        let verdict = decide(&request, &csr, Some(&serde_json::from_value(node).unwrap()));
         assert_eq!(matches!(verdict, Verdict::Conflict(_)), conflict, "{ready}");
     }
     let in_use = NamesInUse { server_node: Some("a".to_owned()), ..NamesInUse::default() };
-    assert!(matches!(approver::decide(&request, &asked, None, &in_use), Verdict::Conflict(_)));
+    assert!(matches!(approver::decide(&request, &csr, None, &in_use), Verdict::Conflict(_)));
     let in_use = NamesInUse { peer_servers: ["a".to_owned()].into(), ..NamesInUse::default() };
-    assert!(matches!(approver::decide(&request, &asked, None, &in_use), Verdict::Conflict(_)));
+    assert!(matches!(approver::decide(&request, &csr, None, &in_use), Verdict::Conflict(_)));
 }
 
 #[test]
@@ -319,8 +319,8 @@ fn a_second_common_name_is_not_approved() {
 
 #[test]
 fn loopback_is_omitted_from_the_encoded_names() {
-    let mut older = asked("system:node:a", "system:nodes", &["a", "127.0.0.1", "192.0.2.1", "2001:db8::1"]);
+    let mut older = csr("system:node:a", "system:nodes", &["a", "127.0.0.1", "192.0.2.1", "2001:db8::1"]);
     older.omit_loopback();
-    let expected = asked("system:node:a", "system:nodes", &["a", "192.0.2.1", "2001:db8::1"]);
+    let expected = csr("system:node:a", "system:nodes", &["a", "192.0.2.1", "2001:db8::1"]);
     assert_eq!(older.alternatives, expected.alternatives);
 }

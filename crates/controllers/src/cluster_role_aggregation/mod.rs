@@ -1,7 +1,7 @@
-//! Gives ClusterRoles that are sums of others (`aggregationRule`) the rules of their parts.
+//! The ClusterRole aggregation controller: gives a ClusterRole with an `aggregationRule` the rules of the roles that it
+//! selects.
 //!
-//! Reads ClusterRoles and writes their rules, by server-side apply as upstream does. Woken by every ClusterRole, since any
-//! may become a part of any sum.
+//! Writes by server-side apply, as upstream does. Triggered by every ClusterRole, since any may be selected.
 
 mod plan;
 #[cfg(test)]
@@ -13,18 +13,18 @@ use component::Api;
 use component::controller::Next;
 use component::freshness::Freshness;
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
 use crate::Informers;
-use crate::answers;
+use crate::api_errors;
 use crate::wiring::{self, Cache};
 
 const WORKERS: usize = 1;
-/// Who owns the rules.
+/// The field manager.
 const MANAGER: &str = "clusterrole-aggregation-controller";
 
 struct Controller {
@@ -33,9 +33,9 @@ struct Controller {
     written: Freshness<ObjectKey>,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     let (keys, sums) = (queue.clone(), informers.cluster_roles.clone());
     informers.cluster_roles.on_change(move |change: Change<'_, ClusterRole>| {
         keys.add(ObjectKey::of(&**change.latest()));
@@ -60,7 +60,7 @@ impl Controller {
             self.written.forget(key);
             return Ok(Next::Done);
         };
-        // What this wrote last comes through the cache and queues the key again.
+        // Our last write requeues the key when it reaches the cache.
         if !self.written.ready(key, self.roles.revision()) {
             return Ok(Next::Done);
         }
@@ -71,8 +71,8 @@ impl Controller {
         }));
         match self.api.patch(&key.name, &PatchParams::apply(MANAGER).force(), &apply).await {
             Ok(written) => self.written.note(key.clone(), written.metadata.resource_version.as_deref()),
-            // Gone meanwhile, or another of that name.
-            Err(error) if answers::is_not_found(&error) || answers::is_conflict(&error) => {}
+            // Deleted or replaced meanwhile.
+            Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => {}
             Err(error) => return Err(error),
         }
         Ok(Next::Done)

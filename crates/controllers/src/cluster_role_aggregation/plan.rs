@@ -1,10 +1,9 @@
-//! The rules of a ClusterRole that is a sum of others. Pure.
+//! Computes the rules of an aggregated ClusterRole. Pure.
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use pod_rules::labels;
 
-/// The rules that a sum is to have; `None` if it is no sum, or has just these. They come in the order of their roles'
-/// names, each once.
+/// The desired rules, deduplicated and ordered by role name; `None` if the role is not aggregated or is up to date.
 pub(crate) fn rules(
     sum: &ClusterRole,
     roles: impl IntoIterator<Item = impl AsRef<ClusterRole>>,

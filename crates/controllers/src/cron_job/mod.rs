@@ -1,9 +1,9 @@
-//! Makes Jobs at the times that a CronJob says.
+//! The CronJob controller: creates Jobs on schedule.
 //!
-//! Reads CronJobs and their Jobs. Writes Jobs (creates, deletes), the status of CronJobs, and events. Woken by CronJobs, by
-//! their Jobs, and when the next time has come. Schedules without a time zone are in UTC.
+//! Reads CronJobs and their Jobs. Creates and deletes Jobs, and writes CronJob status and events. Triggered by
+//! CronJobs, their Jobs and the next scheduled time. Schedules without a time zone are in UTC.
 //!
-//! Deliberately absent: making up for every time that was missed. The last one counts, if it is not too late for it.
+//! Of several missed times only the last runs, if it is within the starting deadline.
 
 mod plan;
 #[cfg(test)]
@@ -17,15 +17,15 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PropagationPolicy};
 
 use crate::Informers;
-use crate::answers;
-use crate::claim;
-use crate::expectations::{Expectations, NOT_SEEN};
+use crate::api_errors;
+use crate::controller_ref;
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::wiring::{self, Cache};
 
@@ -45,14 +45,14 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.cron_jobs);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.cron_jobs);
     let keys = queue.clone();
     informers.jobs.on_change(move |change: Change<'_, Job>| {
         let meta = &change.latest().metadata;
-        let owner = claim::controller_of(meta).filter(|owner| owner.kind == KIND);
+        let owner = controller_ref::controller_of(meta).filter(|owner| owner.kind == KIND);
         if let Some(owner) = owner {
             keys.add(ObjectKey::new(meta.namespace.clone().unwrap_or_default(), owner.name.clone()));
         }
@@ -92,7 +92,7 @@ impl Controller {
         if !self.job_writes.met(key, seen, alive)
             || !self.cron_writes.met(key, self.crons.revision(), |_| false)
         {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         }
         let now = self.clock.now();
         let plan = plan::plan(&cron, &jobs, now);
@@ -115,7 +115,7 @@ impl Controller {
         Ok(wait.map_or(Next::Done, Next::After))
     }
 
-    /// Makes a Job; `None` in a namespace that is being deleted.
+    /// Creates a Job; `None` in a terminating namespace.
     async fn create(
         &self,
         key: &ObjectKey,
@@ -130,9 +130,9 @@ impl Controller {
                 self.events.event(&reference(cron), EventType::Normal, "SuccessfulCreate", note);
                 Ok(Some(created))
             }
-            Err(error) if answers::namespace_terminates(&error) => Ok(None),
+            Err(error) if api_errors::namespace_terminates(&error) => Ok(None),
             Err(error) => {
-                let note = format!("Error creating job: {}", answers::message(&error));
+                let note = format!("Error creating job: {}", api_errors::message(&error));
                 self.events.event(&reference(cron), EventType::Warning, "FailedCreate", note);
                 Err(error)
             }
@@ -152,7 +152,7 @@ impl Controller {
                 Ok(())
             }
             Err(error) => {
-                let note = format!("Deleted job: {}", answers::message(&error));
+                let note = format!("Deleted job: {}", api_errors::message(&error));
                 self.events.event(&reference(cron), EventType::Warning, "FailedDelete", note);
                 Err(error)
             }

@@ -1,4 +1,4 @@
-//! What a CronJob needs next: whether a Job is due, which Jobs go, what its status is. Pure.
+//! Plans a CronJob: the Job that is due, the Jobs to delete, and the status. Pure.
 
 use std::sync::Arc;
 
@@ -10,27 +10,27 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use crate::claim;
+use crate::controller_ref;
 use crate::job;
 
-/// The time that a Job is for.
+/// The annotation with a Job's scheduled time.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// More missed times than this are told.
-const MANY: usize = 100;
+/// More missed times than this cause a warning event.
+const MAX_MISSED: usize = 100;
 
-/// Something to tell.
+/// An event to record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Note {
+pub(crate) struct Event {
     pub kind: EventType,
     pub reason: &'static str,
     pub text: String,
 }
 
-/// What one pass does, in this order.
+/// The writes of one reconcile, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    pub notes: Vec<Note>,
-    /// Jobs that are over and older than the history goes, and those that give way to the next one.
+    pub notes: Vec<Event>,
+    /// Finished Jobs beyond the history limits, and active ones that are replaced.
     pub delete: Vec<Arc<Job>>,
     /// The Job that is due.
     pub create: Option<Box<Job>>,
@@ -41,7 +41,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     fn note(&mut self, kind: EventType, reason: &'static str, text: impl Into<String>) {
-        self.notes.push(Note { kind, reason, text: text.into() });
+        self.notes.push(Event { kind, reason, text: text.into() });
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     plan
 }
 
-/// Which Jobs are active, and which have been and are over.
+/// Records the active Jobs and those that have just finished.
 fn look_at(jobs: &[Arc<Job>], plan: &mut Plan) {
     let before = plan.status.active.take().unwrap_or_default();
     for job in jobs {
@@ -121,7 +121,7 @@ pub(crate) fn entry(job: &Job) -> ObjectReference {
     }
 }
 
-/// Jobs that are over, beyond the few of each kind that are kept: the oldest.
+/// The oldest finished Jobs beyond the history limits.
 fn history(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let surplus = |kind: &str, limit: Option<i32>| {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
@@ -141,16 +141,16 @@ fn history(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     surplus_of_both
 }
 
-/// Times of a schedule.
+/// The due and missed times of a schedule.
 struct Times {
-    /// The last one that has come and was not used.
+    /// The latest time that is due and has no Job.
     due: Option<Zoned>,
     next: Option<Zoned>,
-    /// Counted only until there are more than [`MANY`].
+    /// Counted only until there are more than [`MAX_MISSED`].
     missed: usize,
 }
 
-/// The times since the last Job, or since the CronJob or as far back as a Job may be late.
+/// The times since the last Job or the CronJob's creation, within the starting deadline.
 fn times(
     cron: &CronJob,
     spec: &CronJobSpec,
@@ -171,7 +171,7 @@ fn times(
             break;
         }
         times.missed += 1;
-        let next = if times.missed == MANY + 1 { skip_towards(now, schedule, next) } else { next };
+        let next = if times.missed == MAX_MISSED + 1 { skip_towards(now, schedule, next) } else { next };
         times.next = schedule.next(&next);
         times.due = Some(next);
     }
@@ -206,14 +206,14 @@ fn start(
 ) {
     let times = times(cron, spec, clock, now);
     plan.wake = times.next.as_ref().map(Zoned::timestamp);
-    if times.missed > MANY && spec.starting_deadline_seconds.is_none() {
+    if times.missed > MAX_MISSED && spec.starting_deadline_seconds.is_none() {
         let text =
             "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
         plan.note(EventType::Warning, "TooManyMissedTimes", text);
     }
     let Some(due) = times.due else { return };
     let name = job_name(cron, due.timestamp());
-    // An earlier pass made it, and did not come to say so.
+    // An earlier reconcile created it but did not write the status.
     if jobs.iter().any(|job| job.metadata.name.as_ref() == Some(&name)) {
         plan.status.last_schedule_time = Some(Time(due.timestamp()));
         return;
@@ -234,7 +234,7 @@ fn start(
     plan.status.last_schedule_time = Some(Time(due.timestamp()));
 }
 
-/// Jobs are named by the minute that they are for, so that none is made twice.
+/// Jobs are named after their scheduled minute, so none is created twice.
 fn job_name(cron: &CronJob, due: Timestamp) -> String {
     format!("{}-{}", cron.metadata.name.as_deref().unwrap_or_default(), due.as_second() / 60)
 }
@@ -254,7 +254,7 @@ fn new_job(cron: &CronJob, spec: &CronJobSpec, name: String, due: &Zoned) -> Job
             namespace: cron.metadata.namespace.clone(),
             labels: from.labels,
             annotations: Some(annotations),
-            owner_references: Some(vec![claim::owner_reference(cron)]),
+            owner_references: Some(vec![controller_ref::owner_reference(cron)]),
             ..ObjectMeta::default()
         },
         spec: template.spec,

@@ -1,14 +1,14 @@
-//! Keeps a pod on every node that a DaemonSet is for.
+//! The DaemonSet controller: keeps a pod on every eligible node.
 //!
-//! Reads DaemonSets, nodes, pods and ControllerRevisions. Writes pods (creates, deletes, adopts, releases), revisions, the
-//! status of DaemonSets, and events. Woken by DaemonSets, by their pods, by pods that nobody controls, by nodes that come,
-//! go, or change in what decides about pods, and when a ready pod becomes available or a node has rested.
+//! Reads DaemonSets, nodes, pods and ControllerRevisions. Creates, deletes, adopts and releases pods, and writes
+//! revisions, DaemonSet status and events. Triggered by DaemonSets, their pods, orphan pods, relevant node changes, a
+//! pod becoming available, and the end of a node's backoff.
 //!
-//! Deliberately absent: binding. A pod names its node in its affinity, and the scheduler brings it there.
+//! It does not bind pods: each names its node in its affinity, and the scheduler binds it.
 
+mod backoff;
 mod plan;
 mod pod;
-mod rest;
 #[cfg(test)]
 mod tests;
 
@@ -22,7 +22,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
@@ -31,14 +31,14 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
 use crate::Informers;
-use crate::claim::{self, CannotAdopt};
-use crate::expectations::{Expectations, NOT_SEEN};
+use crate::controller_ref::{self, CannotAdopt};
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::pod_control::{Failure, PodControl};
-use crate::revisions::{Archive, History, Kept, REVISION_LABEL};
+use crate::revisions::{History, REVISION_LABEL, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
-use plan::{Plan, World};
-use rest::Rests;
+use backoff::FailedPodBackoff;
+use plan::{Plan, Snapshot};
 
 const WORKERS: usize = 2;
 const COMPONENT: &str = "daemonset-controller";
@@ -64,18 +64,18 @@ struct Controller {
     pods: Informer<PartialPod>,
     pods_by_owner: ByOwner<PartialPod>,
     control: PodControl,
-    archive: Archive,
+    archive: RevisionStore,
     /// Writes of the sets themselves.
     set_writes: Expectations,
-    rests: Rests,
+    backoffs: FailedPodBackoff,
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.daemon_sets);
-    wiring::wake_by_dependents(&queue, &informers.daemon_sets, &informers.pods, |set, labels| {
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.daemon_sets);
+    wiring::enqueue_owners(&queue, &informers.daemon_sets, &informers.pods, |set, labels| {
         labels::selects(Some(&set.spec.selector), labels)
     });
     wake_by_nodes(&queue, informers);
@@ -87,9 +87,9 @@ pub fn start(context: &Context, informers: &Informers) {
         pods: informers.pods.clone(),
         pods_by_owner: informers.pods_by_owner.clone(),
         control: PodControl::new(context, COMPONENT),
-        archive: Archive::new(context, informers, REVISION_LABEL),
+        archive: RevisionStore::new(context, informers, REVISION_LABEL),
         set_writes: Expectations::default(),
-        rests: Rests::default(),
+        backoffs: FailedPodBackoff::default(),
         events: Recorder::new(context, COMPONENT, None),
     });
     let caches: [&dyn Cache; 4] =
@@ -99,8 +99,8 @@ pub fn start(context: &Context, informers: &Informers) {
     });
 }
 
-/// Queues every set when a node is no longer what it was to any of them.
-fn wake_by_nodes(queue: &Queue<ObjectKey>, informers: &Informers) {
+/// Queues every DaemonSet when a node changes in a way that affects eligibility.
+fn wake_by_nodes(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let (keys, sets) = (queue.clone(), informers.daemon_sets.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let same = |old: &Node, new: &Node| {
@@ -134,19 +134,19 @@ impl Controller {
         let seen = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         if !self.is_fresh(key, seen, &pods) {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         }
-        let claims = claim::sort(&set.metadata, &selector, &pods);
+        let claims = controller_ref::sort(&set.metadata, &selector, &pods);
         let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
-        let mut owned = claim::settle(&sets, &*set, &api, claims, wrote).await?;
+        let mut owned = controller_ref::settle(&sets, &*set, &api, claims, wrote).await?;
         // Pods on an unreadable node are left alone: the plan would delete them as pods of a deleted node.
         owned.retain(|one| !self.nodes.is_unreadable(&ObjectKey::new("", pod::node_of(one))));
         let Some(history) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let nodes = self.nodes.list();
         let (hash, now) = (hash_of(&history), self.clock.now());
-        let world = World::new(&set, &nodes, &owned, &hash, now);
-        let plan = world.plan(|node| self.rests.until(uid, node, now).is_some());
+        let world = Snapshot::new(&set, &nodes, &owned, &hash, now);
+        let plan = world.plan(|node| self.backoffs.until(uid, node, now).is_some());
         let acted = self.act(key, &set, &hash, &plan).await;
         let collisions = set.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0);
         self.write_status(key, &set, world.status(collisions)).await?;
@@ -172,7 +172,7 @@ impl Controller {
             && self.archive.met(key)
     }
 
-    /// The set's revisions, the newest made to hold its template; `None` when that has to be tried anew.
+    /// Syncs the DaemonSet's revisions; `None` if that must be retried.
     async fn history(
         &self,
         key: &ObjectKey,
@@ -182,9 +182,9 @@ impl Controller {
         let told = set.status.clone().unwrap_or_default();
         let collisions = told.collision_count.unwrap_or(0);
         match self.archive.keep(key, set, selector, &set.spec.template, collisions).await? {
-            Kept::History(history) => Ok(Some(history)),
-            Kept::Ending => Ok(None),
-            Kept::Collision => {
+            Synced::History(history) => Ok(Some(history)),
+            Synced::Ending => Ok(None),
+            Synced::Collision => {
                 let status = DaemonSetStatus { collision_count: Some(collisions + 1), ..told };
                 self.write_status(key, set, status).await?;
                 Ok(None)
@@ -199,7 +199,7 @@ impl Controller {
             let (node, now) = (status::node_name(pod), self.clock.now());
             let place = format!("{} on node {node}", ObjectKey::of(&**pod));
             if status::phase(pod) == "Failed" {
-                self.rests.failed(uid, node, now);
+                self.backoffs.failed(uid, node, now);
                 let note = format!("Found failed daemon pod {place}, will try to kill it");
                 self.events.event(&about, EventType::Warning, "FailedDaemonPod", note);
             } else {
@@ -228,10 +228,10 @@ impl Controller {
         Ok(())
     }
 
-    /// When to look again: when a pod becomes available, or the first node with a failed pod has rested.
-    fn next(&self, uid: &str, pods: &[Arc<PartialPod>], world: &World<'_>, now: Timestamp) -> Next {
+    /// When to requeue: when a pod becomes available, or the first failed-pod backoff ends.
+    fn next(&self, uid: &str, pods: &[Arc<PartialPod>], world: &Snapshot<'_>, now: Timestamp) -> Next {
         let failed = pods.iter().filter(|pod| status::phase(pod) == "Failed" && !status::is_deleting(pod));
-        let rested = failed.filter_map(|pod| self.rests.until(uid, status::node_name(pod), now)).min();
+        let rested = failed.filter_map(|pod| self.backoffs.until(uid, status::node_name(pod), now)).min();
         let at = [rested, world.wake()].into_iter().flatten().min();
         let wait = at.and_then(|at| Duration::try_from(at.duration_since(now)).ok());
         wait.map_or(Next::Done, Next::After)

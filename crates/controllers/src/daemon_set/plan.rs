@@ -1,4 +1,4 @@
-//! What a DaemonSet needs next: nodes that get a pod, pods that go, and what its status is. Pure.
+//! Plans a DaemonSet: the pods to create and delete, and the status. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,18 +10,18 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
-use super::pod::{self, Demand, Standing};
+use super::pod::{self, Eligibility, NodeConstraints};
 
-/// Most pods that one pass makes, and most that it deletes.
+/// The most creations, and the most deletions, in one reconcile.
 const BURST: usize = 250;
 
-/// What one pass does.
+/// The writes of one reconcile.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Plan {
     /// Names of the nodes that get a pod.
     pub create: Vec<String>,
     pub delete: Vec<Arc<PartialPod>>,
-    /// Pods that ended, among those that are deleted: their owner is told.
+    /// The terminal pods among those to delete, which get an event.
     pub ended: Vec<Arc<PartialPod>>,
 }
 
@@ -29,10 +29,10 @@ pub(crate) struct Plan {
 type Generations<'a> = (Option<&'a Arc<PartialPod>>, Option<&'a Arc<PartialPod>>);
 
 /// A set, its nodes and their pods.
-pub(crate) struct World<'a> {
+pub(crate) struct Snapshot<'a> {
     set: &'a DaemonSet,
-    /// Every node, and how it stands.
-    nodes: BTreeMap<&'a str, Standing>,
+    /// The eligibility of every node.
+    nodes: BTreeMap<&'a str, Eligibility>,
     /// The pods by the name of their node, the oldest first.
     pods: BTreeMap<&'a str, Vec<&'a Arc<PartialPod>>>,
     /// Hash of the template.
@@ -40,7 +40,7 @@ pub(crate) struct World<'a> {
     now: Timestamp,
 }
 
-impl<'a> World<'a> {
+impl<'a> Snapshot<'a> {
     pub(crate) fn new(
         set: &'a DaemonSet,
         nodes: &'a [Arc<Node>],
@@ -48,9 +48,10 @@ impl<'a> World<'a> {
         hash: &'a str,
         now: Timestamp,
     ) -> Self {
-        let demand = Demand::of(set);
-        let named =
-            |node: &'a Arc<Node>| (node.metadata.name.as_deref().unwrap_or_default(), demand.standing(node));
+        let demand = NodeConstraints::of(set);
+        let named = |node: &'a Arc<Node>| {
+            (node.metadata.name.as_deref().unwrap_or_default(), demand.eligibility(node))
+        };
         let nodes = nodes.iter().map(named).collect();
         let mut by_node: BTreeMap<&str, Vec<&Arc<PartialPod>>> = BTreeMap::new();
         for one in pods {
@@ -66,13 +67,13 @@ impl<'a> World<'a> {
         Self { set, nodes, pods: by_node, hash, now }
     }
 
-    /// First every node gets what it is to have; when all have it, pods of older templates are replaced. `resting` are
-    /// the nodes whose last pod failed a moment ago.
-    pub(crate) fn plan(&self, resting: impl Fn(&str) -> bool) -> Plan {
+    /// First creates and deletes pods until every node is right, then replaces pods of older templates. `backing_off` tells
+    /// which nodes are in failed-pod backoff.
+    pub(crate) fn plan(&self, backing_off: impl Fn(&str) -> bool) -> Plan {
         if self.set.metadata.deletion_timestamp.is_some() {
             return Plan::default();
         }
-        let mut plan = self.manage(resting);
+        let mut plan = self.manage(backing_off);
         if plan.create.is_empty() && plan.delete.is_empty() && self.is_rolling() {
             plan = if self.surge() > 0 { self.update_with_surge() } else { self.update() };
         }
@@ -85,16 +86,16 @@ impl<'a> World<'a> {
         self.pods.get(node).map(Vec::as_slice).unwrap_or_default()
     }
 
-    fn manage(&self, resting: impl Fn(&str) -> bool) -> Plan {
+    fn manage(&self, backing_off: impl Fn(&str) -> bool) -> Plan {
         let mut plan = Plan::default();
-        for (node, standing) in &self.nodes {
+        for (node, eligibility) in &self.nodes {
             let pods = self.pods_on(node);
-            match standing {
-                Standing::Wanted if pods.is_empty() => plan.create.push((*node).to_owned()),
-                Standing::Wanted | Standing::Tolerated => {
+            match eligibility {
+                Eligibility::Wanted if pods.is_empty() => plan.create.push((*node).to_owned()),
+                Eligibility::Wanted | Eligibility::Tolerated => {
                     for pod in pods.iter().filter(|pod| status::is_terminal(pod) && !status::is_deleting(pod))
                     {
-                        if status::phase(pod) == "Failed" && resting(node) {
+                        if status::phase(pod) == "Failed" && backing_off(node) {
                             continue;
                         }
                         plan.ended.push((*pod).clone());
@@ -102,22 +103,21 @@ impl<'a> World<'a> {
                     }
                     plan.delete.extend(self.surplus(pods).into_iter().cloned());
                 }
-                Standing::Unwanted => {
+                Eligibility::Unwanted => {
                     plan.delete.extend(pods.iter().filter(|pod| !status::is_deleting(pod)).copied().cloned());
                 }
             }
         }
-        // Those on a node that is gone are the garbage collector's; those that wait for it have nobody else.
-        let homeless = self.pods.iter().filter(|(node, _)| !self.nodes.contains_key(*node));
-        let waiting = homeless
+        // Pod GC deletes pods bound to a deleted node, but not those that still wait for it.
+        let unplaceable = self.pods.iter().filter(|(node, _)| !self.nodes.contains_key(*node));
+        let waiting = unplaceable
             .flat_map(|(_, pods)| pods)
             .filter(|pod| status::node_name(pod).is_empty() && !status::is_deleting(pod));
         plan.delete.extend(waiting.copied().cloned());
         plan
     }
 
-    /// The pods of a node that are too many. While the set surges, a node may have an old pod beside a new one until the
-    /// new one is available.
+    /// The surplus pods of a node. During a surge it may keep an old pod until the new one is available.
     fn surplus(&self, pods: &[&'a Arc<PartialPod>]) -> Vec<&'a Arc<PartialPod>> {
         let running: Vec<_> = pods.iter().copied().filter(|pod| status::is_active(pod)).collect();
         if !self.is_rolling() || self.surge() == 0 || running.len() < 2 {
@@ -132,7 +132,7 @@ impl<'a> World<'a> {
         new.into_iter().skip(1).chain(old.into_iter().skip(old_stay)).collect()
     }
 
-    /// Deletes old pods, as many as may be missing; those that do not serve are missing already.
+    /// Deletes old pods within `maxUnavailable`. Unavailable ones already count against it.
     fn update(&self) -> Plan {
         let most = self.unavailable();
         let (mut missing, mut idle, mut serving) = (0, Vec::new(), Vec::new());
@@ -150,7 +150,7 @@ impl<'a> World<'a> {
         Plan { delete: idle, ..Plan::default() }
     }
 
-    /// Makes new pods beside old ones, as many as may be too many; an old one goes when the new one is available.
+    /// Creates new pods beside old ones within `maxSurge`, and deletes an old one when the new one is available.
     fn update_with_surge(&self) -> Plan {
         let most = self.surge();
         let (mut plan, mut extra, mut serving) = (Plan::default(), 0, Vec::new());
@@ -158,7 +158,7 @@ impl<'a> World<'a> {
             match self.generations(pods) {
                 Some((_, None)) => {}
                 Some((Some(new), Some(old))) if self.is_available(new) => plan.delete.push(old.clone()),
-                Some((None, Some(_))) if self.nodes.get(node) != Some(&Standing::Wanted) => {}
+                Some((None, Some(_))) if self.nodes.get(node) != Some(&Eligibility::Wanted) => {}
                 Some((None, Some(old))) if self.is_available(old) => serving.push(node.to_owned()),
                 Some((None, Some(_))) => plan.create.push(node.to_owned()),
                 Some((Some(_), Some(_))) | None => extra += 1,
@@ -169,13 +169,13 @@ impl<'a> World<'a> {
         plan
     }
 
-    /// Pods by the nodes that are there.
+    /// The pods of each existing node.
     fn homes(&self) -> impl Iterator<Item = (&'a str, &[&'a Arc<PartialPod>])> {
         let there = self.pods.iter().filter(|(node, _)| self.nodes.contains_key(*node));
         there.map(|(node, pods)| (*node, pods.as_slice()))
     }
 
-    /// The new and the old pod of a node; `None` if it has several of either, which the next pass mends.
+    /// The new and the old pod of a node; `None` if it has several of either, which the next reconcile fixes.
     fn generations(&self, pods: &[&'a Arc<PartialPod>]) -> Option<Generations<'a>> {
         let staying = pods.iter().copied().filter(|pod| !status::is_deleting(pod));
         let (new, old): (Vec<_>, Vec<_>) = staying.partition(|pod| self.is_new(pod));
@@ -196,7 +196,7 @@ impl<'a> World<'a> {
     }
 
     fn wanted(&self) -> usize {
-        self.nodes.values().filter(|standing| **standing == Standing::Wanted).count()
+        self.nodes.values().filter(|eligibility| **eligibility == Eligibility::Wanted).count()
     }
 
     /// A number, or a percentage of the wanted pods, rounded up.
@@ -216,7 +216,7 @@ impl<'a> World<'a> {
         self.share(rolling.and_then(|rolling| rolling.max_surge.as_ref()), 0)
     }
 
-    /// At least one where nothing may surge: otherwise nothing could move.
+    /// `maxUnavailable`: at least one without surge, or the rollout could not progress.
     fn unavailable(&self) -> usize {
         let rolling = self.set.spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
         self.share(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), 1).max(1)
@@ -225,9 +225,9 @@ impl<'a> World<'a> {
     /// What the set's status is; of several pods on a node the oldest counts.
     pub(crate) fn status(&self, collisions: i32) -> DaemonSetStatus {
         let [mut wanted, mut scheduled, mut misplaced, mut ready, mut available, mut updated] = [0; 6];
-        for (node, standing) in &self.nodes {
+        for (node, eligibility) in &self.nodes {
             let first = self.pods_on(node).first();
-            if *standing != Standing::Wanted {
+            if *eligibility != Eligibility::Wanted {
                 misplaced += i32::from(first.is_some());
                 continue;
             }

@@ -1,4 +1,4 @@
-//! The pods of a DaemonSet: which node one is for, whether a node is to have one, and what a new one looks like. Pure.
+//! DaemonSet pods: their node, node eligibility, and new pods. Pure.
 
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{
@@ -9,30 +9,30 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::partial::PartialPod;
 use pod_rules::{affinity, status, taints};
 
-use crate::claim;
+use crate::controller_ref;
 use crate::revisions::REVISION_LABEL;
 
-/// What a node is for a set.
+/// Whether a node should run a DaemonSet's pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// It is to have a pod.
+pub(crate) enum Eligibility {
+    /// It should.
     Wanted,
-    /// It gets none, but one that is there may stay.
+    /// It gets no new pod, but an existing one may stay.
     Tolerated,
-    /// It may not have one.
+    /// It must not.
     Unwanted,
 }
 
-/// What a set's template asks of nodes.
+/// The node constraints of a DaemonSet's template.
 #[derive(Debug)]
-pub(crate) struct Demand {
-    /// The template as it is: its pods name a node and nothing else.
+pub(crate) struct NodeConstraints {
+    /// The template, unchanged.
     asked: Pod,
     /// With the tolerations that every daemon has.
     tolerant: Pod,
 }
 
-impl Demand {
+impl NodeConstraints {
     pub(crate) fn of(set: &DaemonSet) -> Self {
         let spec = set.spec.template.spec.clone().unwrap_or_default();
         let mut tolerant = PodSpec {
@@ -46,19 +46,19 @@ impl Demand {
     }
 
     /// Whether a node is to have a pod of this set.
-    pub(crate) fn standing(&self, node: &Node) -> Standing {
+    pub(crate) fn eligibility(&self, node: &Node) -> Eligibility {
         let named = status::node_name(&self.asked);
         let elsewhere = !named.is_empty() && node.metadata.name.as_deref() != Some(named);
         if elsewhere || !affinity::matches_required(&self.asked, node) {
-            return Standing::Unwanted;
+            return Eligibility::Unwanted;
         }
         let found = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
         if taints::untolerated(&self.tolerant, found, &[taints::NO_EXECUTE]).is_some() {
-            return Standing::Unwanted;
+            return Eligibility::Unwanted;
         }
         match taints::untolerated(&self.tolerant, found, &[taints::NO_SCHEDULE]) {
-            Some(_) => Standing::Tolerated,
-            None => Standing::Wanted,
+            Some(_) => Eligibility::Tolerated,
+            None => Eligibility::Wanted,
         }
     }
 }
@@ -80,7 +80,7 @@ pub(crate) fn hash(pod: &PartialPod) -> &str {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_LABEL)).map_or("", String::as_str)
 }
 
-/// A new pod for a node; the server chooses the end of its name, and the scheduler brings it there.
+/// A new pod for a node, with a generated name. The scheduler binds it.
 pub(crate) fn new_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     let template = set.spec.template.clone();
     let from = template.metadata.unwrap_or_default();
@@ -96,7 +96,7 @@ pub(crate) fn new_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
             labels: Some(labels),
             annotations: from.annotations,
             finalizers: from.finalizers,
-            owner_references: Some(vec![claim::owner_reference(set)]),
+            owner_references: Some(vec![controller_ref::owner_reference(set)]),
             ..ObjectMeta::default()
         },
         spec: Some(spec),
@@ -104,7 +104,7 @@ pub(crate) fn new_pod(set: &DaemonSet, node: &str, hash: &str) -> Pod {
     }
 }
 
-/// What the template requires of nodes has been asked already: the pod names its node instead.
+/// The template's node affinity has been checked already: the pod requires its node by name instead.
 fn only_on(spec: &mut PodSpec, node: &str) {
     let field = NodeSelectorRequirement {
         key: "metadata.name".to_owned(),
@@ -118,7 +118,7 @@ fn only_on(spec: &mut PodSpec, node: &str) {
         Some(NodeSelector { node_selector_terms: vec![term] });
 }
 
-/// Daemons stay where others leave or do not come.
+/// Adds the tolerations that every DaemonSet pod gets.
 fn tolerate(spec: &mut PodSpec) {
     let always = [
         ("not-ready", taints::NO_EXECUTE),
@@ -138,7 +138,7 @@ fn tolerate(spec: &mut PodSpec) {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
-        // One that is spelled out otherwise gives way.
+        // Replaces a toleration with the same key and effect.
         let same = |known: &Toleration| known.key == toleration.key && known.effect == toleration.effect;
         own.retain(|known| !same(known));
         own.push(toleration);

@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
-use super::plan::{Plan, World};
-use super::pod::{self, Demand, Standing};
-use super::rest::Rests;
+use super::backoff::FailedPodBackoff;
+use super::plan::{Plan, Snapshot};
+use super::pod::{self, Eligibility, NodeConstraints};
 
 fn now() -> Timestamp {
     "2026-03-01T12:00:00Z".parse().expect("a literal")
@@ -82,7 +82,7 @@ fn pods(text: &str) -> Vec<Arc<PartialPod>> {
 
 fn planned(set: &DaemonSet, there: &str, text: &str) -> Plan {
     let (nodes, pods) = (nodes(there), pods(text));
-    World::new(set, &nodes, &pods, "new", now()).plan(|node| node == "resting")
+    Snapshot::new(set, &nodes, &pods, "new", now()).plan(|node| node == "resting")
 }
 
 /// `+a` makes one for node `a`, `-a1` deletes.
@@ -168,17 +168,17 @@ fn which_nodes_are_meant() {
     let tolerant = json!({"template": {"spec": {"tolerations": [{"key": "special", "operator": "Exists"}]}}});
     let named = json!({"template": {"spec": {"nodeName": "b"}}});
     for (spec, node, expected) in [
-        (&json!({}), "a", Standing::Wanted),
-        (&json!({}), "a:NoSchedule", Standing::Tolerated),
-        (&json!({}), "a:NoExecute", Standing::Unwanted),
-        (&json!({}), "a:PreferNoSchedule", Standing::Wanted),
-        (&tolerant, "a:NoExecute", Standing::Wanted),
-        (&selector, "a/zone=1", Standing::Wanted),
-        (&selector, "a/zone=2", Standing::Unwanted),
-        (&named, "a", Standing::Unwanted),
-        (&named, "b", Standing::Wanted),
+        (&json!({}), "a", Eligibility::Wanted),
+        (&json!({}), "a:NoSchedule", Eligibility::Tolerated),
+        (&json!({}), "a:NoExecute", Eligibility::Unwanted),
+        (&json!({}), "a:PreferNoSchedule", Eligibility::Wanted),
+        (&tolerant, "a:NoExecute", Eligibility::Wanted),
+        (&selector, "a/zone=1", Eligibility::Wanted),
+        (&selector, "a/zone=2", Eligibility::Unwanted),
+        (&named, "a", Eligibility::Unwanted),
+        (&named, "b", Eligibility::Wanted),
     ] {
-        assert_eq!(Demand::of(&set(spec)).standing(&nodes(node)[0]), expected, "{spec} {node}");
+        assert_eq!(NodeConstraints::of(&set(spec)).eligibility(&nodes(node)[0]), expected, "{spec} {node}");
     }
 }
 
@@ -188,7 +188,8 @@ fn a_new_pod_names_its_node_and_tolerates_trouble() {
         "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
             {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}]}}}}}}));
     let pod = pod::new_pod(&set, "a", "hash");
-    assert_eq!((pod::node_of(&pod), pod::hash(&pod)), ("a", "hash"));
+    let cached = PartialPod::try_from(&pod).expect("a pod");
+    assert_eq!((pod::node_of(&cached), pod::hash(&cached)), ("a", "hash"));
     let spec = pod.spec.expect("a spec");
     assert_eq!(spec.node_name, None, "the scheduler binds it");
     let keys: Vec<_> = spec.tolerations.iter().flatten().filter_map(|one| one.key.as_deref()).collect();
@@ -200,7 +201,7 @@ fn a_new_pod_names_its_node_and_tolerates_trouble() {
 fn the_status_counts_nodes() {
     let set = set(&json!({"minReadySeconds": 10}));
     let (nodes, pods) = (nodes("a b c d:NoExecute"), pods("a1 b1ou d1"));
-    let world = World::new(&set, &nodes, &pods, "new", now());
+    let world = Snapshot::new(&set, &nodes, &pods, "new", now());
     let status = world.status(0);
     let found = [
         status.desired_number_scheduled,
@@ -217,16 +218,16 @@ fn the_status_counts_nodes() {
 
 #[test]
 fn a_node_rests_longer_each_time() {
-    let (rests, second) = (Rests::default(), SignedDuration::from_secs(1));
-    assert_eq!(rests.until("set", "a", now()), None);
-    rests.failed("set", "a", now());
-    assert_eq!(rests.until("set", "a", now()), Some(now() + second));
-    assert_eq!(rests.until("set", "b", now()), None);
+    let (backoffs, second) = (FailedPodBackoff::default(), SignedDuration::from_secs(1));
+    assert_eq!(backoffs.until("set", "a", now()), None);
+    backoffs.failed("set", "a", now());
+    assert_eq!(backoffs.until("set", "a", now()), Some(now() + second));
+    assert_eq!(backoffs.until("set", "b", now()), None);
     let later = now() + second;
-    assert_eq!(rests.until("set", "a", later), None);
-    rests.failed("set", "a", later);
-    assert_eq!(rests.until("set", "a", later), Some(later + second * 2));
+    assert_eq!(backoffs.until("set", "a", later), None);
+    backoffs.failed("set", "a", later);
+    assert_eq!(backoffs.until("set", "a", later), Some(later + second * 2));
     let much_later = now() + SignedDuration::from_hours(1);
-    rests.failed("set", "a", much_later);
-    assert_eq!(rests.until("set", "a", much_later), Some(much_later + second));
+    backoffs.failed("set", "a", much_later);
+    assert_eq!(backoffs.until("set", "a", much_later), Some(much_later + second));
 }

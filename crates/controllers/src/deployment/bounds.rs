@@ -1,25 +1,24 @@
-//! How many pods a rolling update may add and take away, and what each ReplicaSet's share is when a Deployment is scaled
-//! in the middle of one. Pure arithmetic on whole numbers.
+//! `maxSurge` and `maxUnavailable`, and proportional scaling during a rolling update. Pure integer arithmetic.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-/// What a Deployment allows.
+/// The replica bounds of a Deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
-    /// Pods that are wanted.
+    /// `spec.replicas`.
     pub replicas: i32,
-    /// Pods that may be there beyond that.
+    /// `maxSurge`.
     pub surge: i32,
-    /// Pods that may be missing.
+    /// `maxUnavailable`.
     pub unavailable: i32,
-    /// Whether pods are replaced little by little.
+    /// Whether the strategy is `RollingUpdate`.
     pub rolling: bool,
 }
 
 impl Bounds {
-    /// Surge is rounded up and unavailability down, so that "25%" of a few never means less care; if both came out as
-    /// nothing, nothing could move, so one pod may be missing.
+    /// Surge is rounded up and unavailability down, to be safe for few replicas. If both are zero, one pod may be
+    /// unavailable so that the rollout can progress.
     pub(crate) fn of(deployment: &Deployment) -> Self {
         let replicas = deployment.spec.replicas.unwrap_or(1).max(0);
         let strategy = deployment.spec.strategy.as_ref();
@@ -48,7 +47,7 @@ impl Bounds {
     }
 }
 
-/// A number, or a percentage of `replicas`. What the API does not let through counts as nothing.
+/// A number, or a percentage of `replicas`. Invalid values, which the API server rejects, count as zero.
 fn resolve(value: Option<&IntOrString>, replicas: i32, up: bool) -> i32 {
     let quarter = IntOrString::String("25%".to_owned());
     match value.unwrap_or(&quarter) {

@@ -1,11 +1,11 @@
-//! Rolls a Deployment out: a ReplicaSet for each version of its pod template, one scaled up while the others go down.
+//! The Deployment controller: keeps a ReplicaSet per version of the pod template, and scales the new one up and the old
+//! ones down.
 //!
-//! Reads Deployments, ReplicaSets, and pods (only to know that all old ones have ended). Writes ReplicaSets (creates,
-//! scales, annotates, adopts, releases, deletes), the status and the revision of Deployments, and events. Woken by
-//! Deployments, their ReplicaSets, ReplicaSets that nobody controls, pods that end, and the deadline for progress.
+//! Reads Deployments, ReplicaSets, and pods (only to see that old ones have terminated). Creates, scales, annotates,
+//! adopts, releases and deletes ReplicaSets, and writes Deployment status, revision and events. Triggered by
+//! Deployments, their ReplicaSets, orphan ReplicaSets, terminating pods and the progress deadline.
 //!
-//! Deliberately absent: rolling back. `kubectl rollout undo` writes an old template into the Deployment; the ReplicaSet
-//! that has it is found and used again.
+//! There is no rollback logic: `kubectl rollout undo` writes an old template, whose ReplicaSet is then reused.
 
 mod bounds;
 mod plan;
@@ -26,7 +26,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
@@ -35,9 +35,9 @@ use pod_rules::partial::PartialPod;
 use serde_json::json;
 
 use crate::Informers;
-use crate::answers;
-use crate::claim::{self, CannotAdopt};
-use crate::expectations::{Expectations, NOT_SEEN};
+use crate::api_errors;
+use crate::controller_ref::{self, CannotAdopt};
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::wiring::{self, Cache};
 use bounds::Bounds;
@@ -58,16 +58,16 @@ enum Error {
     Selector(#[from] SelectorError),
 }
 
-/// What became of the newest set's creation.
+/// The result of creating the new ReplicaSet.
 enum Created {
-    /// It is there, as the plan wants it.
+    /// It was created.
     Yes,
-    /// Somebody, maybe an earlier pass, made it: it is in the API and will be in the cache.
+    /// It already exists, perhaps from an earlier reconcile, but is not in the cache yet.
     Before,
     /// Its name is taken by something else.
     Collided,
-    /// The namespace is going.
-    Pointless,
+    /// The namespace is terminating.
+    NamespaceTerminating,
 }
 
 struct Controller {
@@ -84,9 +84,9 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     wake(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -105,10 +105,10 @@ pub fn start(context: &Context, informers: &Informers) {
     });
 }
 
-fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
+fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let (deployments, sets) = (&informers.deployments, &informers.replica_sets);
-    wiring::wake_by(queue, deployments);
-    wiring::wake_by_dependents(queue, deployments, sets, |deployment, labels| {
+    wiring::enqueue_on_change(queue, deployments);
+    wiring::enqueue_owners(queue, deployments, sets, |deployment, labels| {
         labels::selects(Some(&deployment.spec.selector), labels)
     });
     let (keys, sets) = (queue.clone(), sets.clone());
@@ -118,7 +118,9 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
             return;
         }
         let pod = change.latest();
-        let Some(set) = claim::controller_of(&pod.metadata).filter(|owner| owner.kind == "ReplicaSet") else {
+        let Some(set) =
+            controller_ref::controller_of(&pod.metadata).filter(|owner| owner.kind == "ReplicaSet")
+        else {
             return;
         };
         let key = ObjectKey::new(pod.metadata.namespace.clone().unwrap_or_default(), set.name.clone());
@@ -130,7 +132,7 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
 
 /// The Deployment that controls a set.
 fn owner(set: &ReplicaSet) -> Option<ObjectKey> {
-    let owner = claim::controller_of(&set.metadata).filter(|owner| owner.kind == "Deployment")?;
+    let owner = controller_ref::controller_of(&set.metadata).filter(|owner| owner.kind == "Deployment")?;
     Some(ObjectKey::new(set.metadata.namespace.clone().unwrap_or_default(), owner.name.clone()))
 }
 
@@ -159,11 +161,11 @@ impl Controller {
         let fresh = self.set_writes.met(key, seen, alive)
             && self.deployment_writes.met(key, self.deployments.revision(), |_| false);
         if !fresh {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         }
-        let claims = claim::sort(&deployment.metadata, &selector, &sets);
+        let claims = controller_ref::sort(&deployment.metadata, &selector, &sets);
         let wrote = |set: &ReplicaSet| self.set_writes.wrote(key, set);
-        let sets = claim::settle(&owners, &*deployment, &api, claims, wrote).await?;
+        let sets = controller_ref::settle(&owners, &*deployment, &api, claims, wrote).await?;
         let with_pods = self.with_pods(&deployment, &sets);
         let plan = plan::plan(&deployment, &sets, &with_pods, self.clock.now());
         self.carry_out(key, &deployment, plan).await
@@ -177,7 +179,7 @@ impl Controller {
         Api::namespaced(self.client.clone(), &key.namespace)
     }
 
-    /// The uids of sets that have pods which have not ended. Only a replacement at once asks.
+    /// The UIDs of ReplicaSets with non-terminal pods. Only the `Recreate` strategy needs them.
     fn with_pods(&self, deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> BTreeSet<String> {
         if Bounds::of(deployment).rolling {
             return BTreeSet::new();
@@ -191,8 +193,8 @@ impl Controller {
         if let Some(set) = &plan.create {
             match self.create(key, deployment, set).await? {
                 Created::Yes => {}
-                Created::Before => return Ok(NOT_SEEN),
-                Created::Pointless => return Ok(Next::Done),
+                Created::Before => return Ok(AWAIT_CACHE),
+                Created::NamespaceTerminating => return Ok(Next::Done),
                 Created::Collided => {
                     self.write_status(key, deployment, plan::collided(deployment)).await?;
                     return Ok(Next::Done);
@@ -227,15 +229,15 @@ impl Controller {
             }
             Err(error) => error,
         };
-        if answers::namespace_terminates(&error) {
-            return Ok(Created::Pointless);
+        if api_errors::namespace_terminates(&error) {
+            return Ok(Created::NamespaceTerminating);
         }
-        if answers::is_already_exists(&error) {
+        if api_errors::is_already_exists(&error) {
             let name = set.metadata.name.as_deref().unwrap_or_default();
             let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
             let Some(live) = api.get_opt(name).await? else { return Err(error.into()) };
             let template = live.spec.template.as_ref();
-            let ours = claim::is_controlled_by(&live.metadata, uid)
+            let ours = controller_ref::is_controlled_by(&live.metadata, uid)
                 && template.is_some_and(|template| template::same(template, &deployment.spec.template));
             if ours {
                 self.set_writes.wrote(key, &live);
@@ -243,7 +245,7 @@ impl Controller {
             }
             return Ok(Created::Collided);
         }
-        let why = answers::message(&error);
+        let why = api_errors::message(&error);
         let about = reference(deployment);
         self.events.event(&about, EventType::Warning, status::SET_NOT_CREATED, plan::refusal(set, &why));
         let status = plan::refused(deployment, set, &why, self.clock.now());
@@ -275,7 +277,7 @@ impl Controller {
     }
 
     async fn delete(&self, key: &ObjectKey, set: &ReplicaSet) -> Result<(), Error> {
-        // Only as it was when it was found to be unused.
+        // Only if it is unchanged since it was found unused.
         let only = Preconditions { uid: None, resource_version: set.metadata.resource_version.clone() };
         let parameters = DeleteParams::background().preconditions(only);
         Ok(self.set_writes.delete(key, &self.sets_api(key), set, parameters).await?)
@@ -306,7 +308,7 @@ impl Controller {
         match self.deployments_api(key).patch(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await
         {
             Ok(written) => self.deployment_writes.wrote(key, &written),
-            Err(error) if answers::is_not_found(&error) => {}
+            Err(error) if api_errors::is_not_found(&error) => {}
             Err(error) => return Err(error.into()),
         }
         Ok(())

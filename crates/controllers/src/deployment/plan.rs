@@ -1,8 +1,8 @@
-//! What a Deployment needs: which ReplicaSet to make, which to scale, which to forget, and what its status is. Pure.
+//! Plans a Deployment: the ReplicaSets to create, scale and delete, and the status. Pure.
 //!
-//! A plan is carried out in this order: create, updates, deletions, status, the Deployment's revision. It may be cut off
-//! anywhere: the next one starts from what is there. The revision comes last, so that a newest set which nobody was told of
-//! is recognised by it.
+//! A plan is applied in this order: create, updates, deletions, status, the Deployment's revision. It may be
+//! interrupted anywhere, since the next plan starts from the current state. The revision comes last, so it shows
+//! whether a new ReplicaSet was already reported.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,33 +12,33 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 
 use super::revision;
 use super::status::{self, Conditions};
-use super::world::{World, available, size};
+use super::world::{WorkingSets, available, size};
 
 /// Everything to do for a Deployment now.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
-    /// The newest set, when it is to be made.
+    /// The new ReplicaSet, if it must be created.
     pub create: Option<ReplicaSet>,
     /// Sets that change, with their size before.
     pub updates: Vec<(ReplicaSet, i32)>,
-    /// Old sets that are no longer remembered.
+    /// Old ReplicaSets beyond the history limit.
     pub forget: Vec<Arc<ReplicaSet>>,
     /// The status.
     pub status: DeploymentStatus,
     /// The revision that the Deployment is to be annotated with, if it is not.
     pub revision: Option<i64>,
-    /// When to look again for want of progress.
+    /// When to check the progress deadline.
     pub wake: Option<Timestamp>,
 }
 
-/// Decides. `sets` are the Deployment's, `with_pods` the uids of those that have pods which have not ended.
+/// Plans a Deployment with its `sets`. `with_pods` has the UIDs of those with non-terminal pods.
 pub(crate) fn plan(
     deployment: &Deployment,
     sets: &[Arc<ReplicaSet>],
     with_pods: &BTreeSet<String>,
     now: Timestamp,
 ) -> Plan {
-    let mut world = World::new(deployment, sets, now);
+    let mut world = WorkingSets::new(deployment, sets, now);
     if deployment.metadata.deletion_timestamp.is_some() {
         return Plan { revision: None, ..finish(world, false, now) };
     }
@@ -48,17 +48,17 @@ pub(crate) fn plan(
     if paused || scaling {
         world.sync_newest(false);
         world.follow_size(scaling);
-        let forget = if paused { forgettable(&world) } else { Vec::new() };
+        let forget = if paused { beyond_history_limit(&world) } else { Vec::new() };
         return Plan { forget, ..finish(world, false, now) };
     }
     let moved = if world.bounds.rolling { roll(&mut world) } else { recreate(&mut world, with_pods) };
     let done = deployment.status.as_ref().is_some_and(|status| status::is_complete(deployment, status));
-    let forget = if !moved && done { forgettable(&world) } else { Vec::new() };
+    let forget = if !moved && done { beyond_history_limit(&world) } else { Vec::new() };
     Plan { forget, ..finish(world, true, now) }
 }
 
-/// Turns what changed in the copies into writes, and says whether there is progress, if that is `followed`.
-fn finish(mut world: World<'_>, followed: bool, now: Timestamp) -> Plan {
+/// Turns the changes of the working copies into writes, and sets `Progressing` if progress is `followed`.
+fn finish(mut world: WorkingSets<'_>, followed: bool, now: Timestamp) -> Plan {
     let deployment = world.deployment;
     let counts = status::counts(deployment, &world.sets, world.new);
     status::availability(&mut world.conditions, &counts, world.bounds);
@@ -84,8 +84,8 @@ fn finish(mut world: World<'_>, followed: bool, now: Timestamp) -> Plan {
     }
 }
 
-/// Pausing stops the clock of the deadline, resuming starts it anew. A deadline that is over stays over.
-fn tell_pause(world: &mut World<'_>, paused: bool) {
+/// Pausing stops the progress deadline, and resuming restarts it. An exceeded deadline stays exceeded.
+fn tell_pause(world: &mut WorkingSets<'_>, paused: bool) {
     if status::deadline(world.deployment).is_none() {
         return;
     }
@@ -102,12 +102,12 @@ fn tell_pause(world: &mut World<'_>, paused: bool) {
 }
 
 /// One step of a rolling update. Returns whether any size changed.
-fn roll(world: &mut World<'_>) -> bool {
+fn roll(world: &mut WorkingSets<'_>) -> bool {
     let existed = world.new.is_some();
     world.sync_newest(true);
     let Some(new) = world.new else { return false };
     let wanted = world.bounds.replicas;
-    // Up or down, but not both on one view: what was added must be seen before its room is used.
+    // Scale up or down, never both at once: an increase must be observed before old pods are removed.
     let to = if size(&world.sets[new]) > wanted { wanted } else { world.new_size(new) };
     if to != size(&world.sets[new]) {
         return world.scale(new, to);
@@ -116,7 +116,7 @@ fn roll(world: &mut World<'_>) -> bool {
 }
 
 /// Scales old sets down as far as the pods that are available allow; pods that are not available go first.
-fn shrink_old(world: &mut World<'_>, new: usize) -> bool {
+fn shrink_old(world: &mut WorkingSets<'_>, new: usize) -> bool {
     if world.old_total() == 0 {
         return false;
     }
@@ -144,8 +144,8 @@ fn shrink_old(world: &mut World<'_>, new: usize) -> bool {
     moved
 }
 
-/// One step of a replacement of all pods at once: first the old ones end, then the new ones begin.
-fn recreate(world: &mut World<'_>, with_pods: &BTreeSet<String>) -> bool {
+/// One step of the `Recreate` strategy: old pods terminate before new ones start.
+fn recreate(world: &mut WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
     world.sync_newest(false);
     let mut moved = false;
     for index in world.old() {
@@ -161,14 +161,14 @@ fn recreate(world: &mut World<'_>, with_pods: &BTreeSet<String>) -> bool {
     world.scale(new, world.bounds.replicas)
 }
 
-fn old_pods_run(world: &World<'_>, with_pods: &BTreeSet<String>) -> bool {
+fn old_pods_run(world: &WorkingSets<'_>, with_pods: &BTreeSet<String>) -> bool {
     let new = world.new.and_then(|new| world.sets[new].metadata.uid.as_deref());
     let counted = |index: usize| world.sets[index].status.as_ref().is_some_and(|status| status.replicas > 0);
     world.old().any(counted) || with_pods.iter().any(|uid| Some(uid.as_str()) != new)
 }
 
 /// The oldest revisions beyond the limit, without those that still have pods or that wait for their controller.
-fn forgettable(world: &World<'_>) -> Vec<Arc<ReplicaSet>> {
+fn beyond_history_limit(world: &WorkingSets<'_>) -> Vec<Arc<ReplicaSet>> {
     let limit = world.deployment.spec.revision_history_limit.filter(|limit| *limit != i32::MAX);
     let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { return Vec::new() };
     let mut old: Vec<&Arc<ReplicaSet>> = world.old().filter_map(|index| world.before.get(index)).collect();
@@ -189,7 +189,7 @@ fn template_age(set: &ReplicaSet) -> (Option<Timestamp>, Option<String>) {
     (created, name.map(str::to_owned))
 }
 
-/// The status of a Deployment whose newest set the API refused.
+/// The status after the API server rejected the new ReplicaSet.
 pub(crate) fn refused(
     deployment: &Deployment,
     set: &ReplicaSet,
@@ -207,19 +207,19 @@ pub(crate) fn refused(
     }
 }
 
-/// How a refusal reads in a condition and an event.
+/// The condition and event message for that rejection.
 pub(crate) fn refusal(set: &ReplicaSet, why: &str) -> String {
     format!("Failed to create new replica set {:?}: {why}", set.metadata.name.as_deref().unwrap_or_default())
 }
 
-/// The status of a Deployment whose newest set's name is taken: the next name will be another.
+/// The status after a name collision, with the count that gives the next name.
 pub(crate) fn collided(deployment: &Deployment) -> DeploymentStatus {
     let status = deployment.status.clone().unwrap_or_default();
     let collision_count = Some(status.collision_count.unwrap_or(0).saturating_add(1));
     DeploymentStatus { collision_count, ..status }
 }
 
-/// Whether a status says something new. Zero and absent are the same.
+/// Whether the status needs a write. Zero and absent are equal.
 pub(crate) fn differs(old: Option<&DeploymentStatus>, new: &DeploymentStatus) -> bool {
     let numbers = |status: &DeploymentStatus| {
         [

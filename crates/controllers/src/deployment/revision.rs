@@ -1,5 +1,5 @@
-//! What ReplicaSets remember of their Deployment in annotations: its revision, its size when they were last scaled, and
-//! its own annotations. `kubectl rollout history` and `undo` read them.
+//! The annotations that a ReplicaSet gets from its Deployment: the revision, the size at the last scaling, and copies
+//! of the Deployment's own. `kubectl rollout history` and `undo` read them.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use super::bounds::Bounds;
 
-/// Which change of the template this is.
+/// The revision number.
 pub(crate) const REVISION: &str = "deployment.kubernetes.io/revision";
 /// Revisions that a set had before it was used again.
 const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
 const MAX: &str = "deployment.kubernetes.io/max-replicas";
-/// Annotations of a Deployment that say nothing about its sets.
+/// Deployment annotations that are not copied to ReplicaSets.
 const NOT_COPIED: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     "deprecated.deployment.rollback.to",

@@ -1,5 +1,5 @@
-//! What a Deployment's status says: counts, and the conditions `Available`, `Progressing` and `ReplicaFailure` in
-//! upstream's words, by which `kubectl rollout status` follows.
+//! Deployment status: replica counts, and the conditions `Available`, `Progressing` and `ReplicaFailure` with
+//! upstream's texts, which `kubectl rollout status` reads.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::{
@@ -140,7 +140,7 @@ fn has_progressed(before: &DeploymentStatus, after: &DeploymentStatus) -> bool {
         || number(after.available_replicas) > number(before.available_replicas)
 }
 
-/// When the deadline is over, counted from the last progress. `None` when no progress is waited for, or none any more.
+/// When the progress deadline expires, counted from the last progress; `None` if no progress is awaited.
 fn ends(deployment: &Deployment, conditions: &Conditions) -> Option<Timestamp> {
     let deadline = deadline(deployment)?;
     let condition = conditions.get(PROGRESSING)?;
@@ -150,7 +150,7 @@ fn ends(deployment: &Deployment, conditions: &Conditions) -> Option<Timestamp> {
     condition.last_update_time.as_ref()?.0.checked_add(deadline).ok()
 }
 
-/// Sets `Progressing`. Returns when to look again for want of progress.
+/// Sets `Progressing`, and returns when to check the deadline.
 pub(crate) fn progress(
     conditions: &mut Conditions,
     deployment: &Deployment,
@@ -190,7 +190,7 @@ fn subject(deployment: &Deployment, new: Option<&ReplicaSet>) -> String {
     }
 }
 
-/// Passes on what keeps a ReplicaSet from making pods: the newest one's trouble, or any other's if there is no newest.
+/// Copies `ReplicaFailure` from the new ReplicaSet or, without one, from any other.
 pub(crate) fn failures(conditions: &mut Conditions, sets: &[ReplicaSet], new: Option<usize>) {
     let failure = |set: &ReplicaSet| {
         let conditions = set.status.as_ref()?.conditions.as_deref()?;

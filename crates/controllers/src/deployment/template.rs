@@ -1,8 +1,8 @@
-//! Which ReplicaSet is a Deployment's newest: the one with the same pod template, the hash label aside; and how a new one
-//! looks, its name and label made from a hash of the template.
+//! Finds the ReplicaSet with a Deployment's pod template (ignoring the hash label), and builds a new one, named and
+//! labelled by the template's hash.
 //!
-//! The hash is our own and need not be upstream's: equality of templates decides, and a set that another server made is
-//! found by it all the same.
+//! The hash differs from upstream's. Templates are compared for equality, so a ReplicaSet that another controller
+//! manager created is still found.
 
 use std::cmp::Reverse;
 use std::sync::{Arc, LazyLock};
@@ -16,11 +16,11 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::revision;
-use crate::claim;
+use crate::controller_ref;
 
 /// The label by which the pods of a Deployment's ReplicaSets are told apart.
 pub(crate) const HASH_LABEL: &str = "pod-template-hash";
-/// Characters that make no words.
+/// An alphabet without vowels, so that hashes form no words.
 const SAFE: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
 
@@ -130,7 +130,7 @@ pub(crate) fn new_set(deployment: &Deployment) -> ReplicaSet {
             name: Some(format!("{}-{hash}", deployment.metadata.name.as_deref().unwrap_or_default())),
             namespace: deployment.metadata.namespace.clone(),
             labels: Some(labels),
-            owner_references: Some(vec![claim::owner_reference(deployment)]),
+            owner_references: Some(vec![controller_ref::owner_reference(deployment)]),
             ..ObjectMeta::default()
         },
         spec: ReplicaSetSpec {

@@ -1,5 +1,4 @@
-//! A Deployment and its ReplicaSets while a plan is made: decisions change the copies here, and what differs in the end
-//! from what was there becomes the plan's writes.
+//! Working copies of a Deployment's ReplicaSets. Planning changes them, and the differences become the plan's writes.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use super::status::{self, Conditions};
 use super::template;
 
 /// The working copies.
-pub(crate) struct World<'a> {
+pub(crate) struct WorkingSets<'a> {
     pub deployment: &'a Deployment,
     pub bounds: Bounds,
     /// Oldest first; the one that is to be made, if any, is last and has no counterpart in `before`.
@@ -44,7 +43,7 @@ fn is_observed(set: &ReplicaSet) -> bool {
     set.metadata.generation <= set.status.as_ref().and_then(|status| status.observed_generation)
 }
 
-impl<'a> World<'a> {
+impl<'a> WorkingSets<'a> {
     pub(crate) fn new(deployment: &'a Deployment, sets: &[Arc<ReplicaSet>], now: Timestamp) -> Self {
         let mut before = sets.to_vec();
         before.sort_by(|a, b| template::age(a).cmp(&template::age(b)));
@@ -84,8 +83,8 @@ impl<'a> World<'a> {
         changed
     }
 
-    /// Keeps the newest set's annotations and settings as the Deployment wants them; makes it if asked to. Says so in the
-    /// condition, unless that is about this set already.
+    /// Syncs the new ReplicaSet's annotations and settings, creating it if `create`. Updates the condition unless it
+    /// already names this set.
     pub(crate) fn sync_newest(&mut self, create: bool) {
         let newest_other =
             self.old().map(|index| revision::of(&self.sets[index].metadata)).max().unwrap_or(0);
@@ -130,9 +129,8 @@ impl<'a> World<'a> {
         }
     }
 
-    /// The size of the newest set: as many pods as are wanted, and as there is room for beside the old ones. The room of a
-    /// pod that an old set is to let go is free when that set has done so, not when it has been told to: there are never
-    /// too many, not even for a moment.
+    /// The new ReplicaSet's size: the desired replicas, as far as `maxSurge` allows. An old set's pods count until its
+    /// status shows them removed, so the limit is never exceeded, even briefly.
     pub(crate) fn new_size(&self, new: usize) -> i32 {
         let now = size(&self.sets[new]);
         if !self.bounds.rolling {
@@ -152,8 +150,8 @@ impl<'a> World<'a> {
         active.filter_map(revision::desired).any(|desired| desired != self.bounds.replicas)
     }
 
-    /// Brings the sets to the Deployment's size, whatever the state of an update. Unless its size has changed, sets that
-    /// share it are left as they are: a paused update stands still.
+    /// Scales the ReplicaSets to the Deployment's size at any stage of a rollout. Several active sets change only if
+    /// that size changed, so a paused rollout stands still.
     pub(crate) fn follow_size(&mut self, changed: bool) {
         match self.only_active() {
             Some(only) => {

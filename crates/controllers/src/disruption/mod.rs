@@ -1,11 +1,10 @@
-//! Keeps the status of PodDisruptionBudgets, by which evictions are allowed or refused.
+//! The disruption controller: maintains the status of PodDisruptionBudgets (PDBs), which the eviction API enforces.
 //!
-//! Reads budgets, pods, and the sizes of the pods' owners. Writes the status of budgets, always on top of the revision that
-//! it was judged from: an eviction that was allowed meanwhile wins, and the budget is judged anew. Woken by budgets, by
-//! pods that they guard, by owners whose size changes, and when an allowed eviction has not shown for too long.
+//! Reads PDBs, pods and the scale of their owners. Status writes are conditional, so a concurrent eviction wins and the
+//! PDB is evaluated again. Triggered by PDBs, their pods, owners that scale, and evictions that time out.
 //!
-//! Deliberately absent: evicting (`pods/NAME/eviction` of the API server does), and owners other than ReplicaSets,
-//! Deployments and StatefulSets; a budget relative to the number of others' pods allows nothing and says why.
+//! The API server does the evicting. Only ReplicaSets, Deployments and StatefulSets are supported as owners: for
+//! others, a PDB that depends on the scale allows no disruption and says why.
 
 mod plan;
 #[cfg(test)]
@@ -20,7 +19,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
@@ -30,15 +29,15 @@ use pod_rules::labels;
 use pod_rules::partial::PartialPod;
 
 use crate::Informers;
-use crate::answers;
-use crate::claim;
+use crate::api_errors;
+use crate::controller_ref;
 use crate::indices::ByLabel;
 use crate::wiring::{self, Cache};
-use plan::{Guarded, Keeper, Plan};
+use plan::{OwnerScale, Plan, SelectedPod};
 
 const WORKERS: usize = 2;
 
-/// Why a budget could not be judged now.
+/// Why a PDB could not be reconciled.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
@@ -59,9 +58,9 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     wake(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -86,8 +85,8 @@ pub fn start(context: &Context, informers: &Informers) {
     });
 }
 
-fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
-    wiring::wake_by(queue, &informers.pod_disruption_budgets);
+fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
+    wiring::enqueue_on_change(queue, &informers.pod_disruption_budgets);
     let (keys, budgets) = (queue.clone(), informers.pod_disruption_budgets.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         let namespace = change.latest().metadata.namespace.as_deref().unwrap_or_default();
@@ -106,7 +105,7 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
 
 /// Queues the budgets of a namespace in which an owner of pods changes its size.
 fn wake_by_size<K>(
-    queue: &Queue<ObjectKey>,
+    queue: &WorkQueue<ObjectKey>,
     informers: &Informers,
     owners: &Informer<K>,
     size: impl Fn(&K) -> Option<i32> + Send + Sync + 'static,
@@ -131,10 +130,10 @@ impl Controller {
         let labels = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()?.match_labels.as_ref());
         let candidates = self.pods_by_label.candidates(&key.namespace, labels);
         let pods = candidates.unwrap_or_else(|| self.pods.in_namespace(&key.namespace));
-        let guarded: Vec<Guarded> = pods
+        let guarded: Vec<SelectedPod> = pods
             .into_iter()
             .filter(|pod| labels::matches(&selector, pod.metadata.labels.as_ref()))
-            .map(|pod| Guarded { keeper: self.keeper(&pod), pod })
+            .map(|pod| SelectedPod { owner_scale: self.owner_scale(&pod), pod })
             .collect();
         let now = self.clock.now();
         let plan = plan::plan(&budget, &guarded, now);
@@ -144,9 +143,9 @@ impl Controller {
         Ok(wait.map_or(Next::Done, Next::After))
     }
 
-    /// Who keeps the number of the pod's kind up: the Deployment, if one stands behind its ReplicaSet.
-    fn keeper(&self, pod: &PartialPod) -> Keeper {
-        let Some(owner) = claim::controller_of(&pod.metadata) else { return Keeper::Nobody };
+    /// The owner whose scale applies to a pod: the Deployment, if one controls its ReplicaSet.
+    fn owner_scale(&self, pod: &PartialPod) -> OwnerScale {
+        let Some(owner) = controller_ref::controller_of(&pod.metadata) else { return OwnerScale::Unmanaged };
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         let key = |name: &str| ObjectKey::new(namespace.clone(), name.to_owned());
         let same = |meta: &ObjectMeta, uid: &str| meta.uid.as_deref() == Some(uid);
@@ -154,7 +153,7 @@ impl Controller {
             "ReplicaSet" => {
                 let set = self.replica_sets.get(&key(&owner.name));
                 set.filter(|set| same(&set.metadata, &owner.uid)).and_then(|set| {
-                    let above = claim::controller_of(&set.metadata);
+                    let above = controller_ref::controller_of(&set.metadata);
                     match above.filter(|above| above.kind == "Deployment") {
                         Some(above) => {
                             let deployment = self.deployments.get(&key(&above.name))?;
@@ -172,7 +171,7 @@ impl Controller {
             }
             _ => None,
         };
-        found.map_or(Keeper::Unknown, |(uid, size)| Keeper::Owner(uid, size.unwrap_or(1)))
+        found.map_or(OwnerScale::Unknown, |(uid, size)| OwnerScale::Owner(uid, size.unwrap_or(1)))
     }
 
     fn tell(&self, budget: &PodDisruptionBudget, empty: bool, plan: &Plan) {
@@ -213,7 +212,7 @@ impl Controller {
         match api.replace_status(&key.name, &PostParams::default(), &changed).await {
             Ok(_) => Ok(()),
             // An eviction was faster; the change queues the budget again.
-            Err(error) if answers::is_not_found(&error) || answers::is_conflict(&error) => Ok(()),
+            Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }

@@ -1,4 +1,4 @@
-//! What a PodDisruptionBudget's status is: how many of its pods are healthy, must be, and may go. Pure.
+//! Computes the status of a PodDisruptionBudget: healthy, desired and disruptable pods. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,35 +10,35 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
-/// How long an evicted pod may take until its deletion shows; then it counts as one that stays.
+/// An evicted pod whose deletion is not observed within this time counts as healthy again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// Who keeps the number of a pod's kind up.
+/// The scale of a pod's controller.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Keeper {
-    /// Nobody does.
-    Nobody,
-    /// Somebody whom we do not know, or who has gone.
+pub(crate) enum OwnerScale {
+    /// The pod has no controller.
+    Unmanaged,
+    /// Its controller is of an unsupported kind or does not exist.
     Unknown,
-    /// The owner with this uid, which wants this many.
+    /// The controller's UID and replicas.
     Owner(String, i32),
 }
 
-/// A pod that the budget guards.
+/// A pod that the PDB selects.
 #[derive(Clone, Debug)]
-pub(crate) struct Guarded {
+pub(crate) struct SelectedPod {
     pub pod: Arc<PartialPod>,
-    pub keeper: Keeper,
+    pub owner_scale: OwnerScale,
 }
 
-/// What one pass does.
+/// The result of one reconcile.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
     pub status: PodDisruptionBudgetStatus,
-    /// When an eviction that does not show has to be given up.
+    /// When the next unobserved eviction times out.
     pub recheck: Option<Timestamp>,
-    /// Pods whose number nobody keeps, although the budget is relative to it.
+    /// Whether some pods have no controller although the PDB depends on the scale.
     pub unmanaged: bool,
     /// Pods that were to be deleted and were not.
     pub not_deleted: Vec<Arc<PartialPod>>,
@@ -46,8 +46,8 @@ pub(crate) struct Plan {
     pub failure: Option<String>,
 }
 
-/// Judges a budget by its pods.
-pub(crate) fn plan(budget: &PodDisruptionBudget, pods: &[Guarded], now: Timestamp) -> Plan {
+/// Evaluates a PDB against its pods.
+pub(crate) fn plan(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Timestamp) -> Plan {
     let (disrupted, recheck, not_deleted) = disrupted(budget, pods, now);
     let (numbers, unmanaged) = match numbers(budget, pods) {
         Ok(found) => found,
@@ -74,7 +74,7 @@ pub(crate) fn plan(budget: &PodDisruptionBudget, pods: &[Guarded], now: Timestam
     Plan { status, recheck, unmanaged, not_deleted, failure: None }
 }
 
-/// As it was, but nothing may go: what cannot be counted is not safe.
+/// The previous status with no disruptions allowed: fail safe.
 fn failed(budget: &PodDisruptionBudget, failure: String, now: Timestamp) -> Plan {
     let mut status = budget.status.clone().unwrap_or_default();
     status.disruptions_allowed = Some(0);
@@ -90,7 +90,7 @@ struct Numbers {
 }
 
 /// How many pods there should be and how many of them must be healthy; and whether some do not count.
-fn numbers(budget: &PodDisruptionBudget, pods: &[Guarded]) -> Result<(Numbers, bool), String> {
+fn numbers(budget: &PodDisruptionBudget, pods: &[SelectedPod]) -> Result<(Numbers, bool), String> {
     let spec = budget.spec.clone().unwrap_or_default();
     match (spec.max_unavailable, spec.min_available) {
         (Some(most), _) => {
@@ -110,17 +110,17 @@ fn numbers(budget: &PodDisruptionBudget, pods: &[Guarded]) -> Result<(Numbers, b
 }
 
 /// The sum of what the owners of the pods want.
-fn wanted(pods: &[Guarded]) -> Result<(i32, bool), String> {
+fn wanted(pods: &[SelectedPod]) -> Result<(i32, bool), String> {
     let mut owners: BTreeMap<&str, i32> = BTreeMap::new();
     let mut unmanaged = false;
     for guarded in pods {
-        match &guarded.keeper {
-            Keeper::Nobody => unmanaged = true,
-            Keeper::Unknown => {
+        match &guarded.owner_scale {
+            OwnerScale::Unmanaged => unmanaged = true,
+            OwnerScale::Unknown => {
                 let name = guarded.pod.metadata.name.as_deref().unwrap_or_default();
                 return Err(format!("found no controllers for pod {name:?}"));
             }
-            Keeper::Owner(uid, replicas) => drop(owners.insert(uid, *replicas)),
+            OwnerScale::Owner(uid, replicas) => drop(owners.insert(uid, *replicas)),
         }
     }
     Ok((owners.values().fold(0_i32, |sum, replicas| sum.saturating_add(*replicas)), unmanaged))
@@ -141,8 +141,8 @@ fn resolve(value: &IntOrString, whole: i32) -> Result<i32, String> {
 
 type Disrupted = (BTreeMap<String, Time>, Option<Timestamp>, Vec<Arc<PartialPod>>);
 
-/// The evictions that have been allowed and do not show yet, the next of them to give up, and those that are.
-fn disrupted(budget: &PodDisruptionBudget, pods: &[Guarded], now: Timestamp) -> Disrupted {
+/// The evictions that are allowed but not yet observed, their next timeout, and those that timed out.
+fn disrupted(budget: &PodDisruptionBudget, pods: &[SelectedPod], now: Timestamp) -> Disrupted {
     let told = budget.status.as_ref().and_then(|status| status.disrupted_pods.as_ref());
     let (mut open, mut recheck, mut not_deleted) = (BTreeMap::new(), None::<Timestamp>, Vec::new());
     for pod in pods.iter().map(|guarded| &guarded.pod).filter(|pod| !status::is_deleting(pod)) {

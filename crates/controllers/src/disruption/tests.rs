@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use serde_json::{Value, json};
 
-use super::plan::{Guarded, Keeper, differs, plan};
+use super::plan::{OwnerScale, SelectedPod, differs, plan};
 
 fn now() -> Timestamp {
     "2026-03-01T12:00:00Z".parse().expect("a literal")
@@ -25,7 +25,7 @@ fn budget(spec: &Value, status: &Value) -> PodDisruptionBudget {
     serde_json::from_value(whole).expect("a budget")
 }
 
-fn pod(name: &str, ready: bool, deleting: bool, keeper: Keeper) -> Guarded {
+fn pod(name: &str, ready: bool, deleting: bool, owner_scale: OwnerScale) -> SelectedPod {
     let state = if ready { "True" } else { "False" };
     let mut pod = json!({
         "metadata": {"name": name, "namespace": "n"},
@@ -34,15 +34,15 @@ fn pod(name: &str, ready: bool, deleting: bool, keeper: Keeper) -> Guarded {
     if deleting {
         pod["metadata"]["deletionTimestamp"] = ago(1).into();
     }
-    Guarded { pod: Arc::new(serde_json::from_value(pod).expect("a pod")), keeper }
+    SelectedPod { pod: Arc::new(serde_json::from_value(pod).expect("a pod")), owner_scale }
 }
 
-fn owned(size: i32) -> Keeper {
-    Keeper::Owner("set".to_owned(), size)
+fn owned(size: i32) -> OwnerScale {
+    OwnerScale::Owner("set".to_owned(), size)
 }
 
 /// `healthy` ready pods and `other` that are not, of an owner that wants `size`.
-fn pods(healthy: usize, other: usize, size: i32) -> Vec<Guarded> {
+fn pods(healthy: usize, other: usize, size: i32) -> Vec<SelectedPod> {
     (0..healthy + other).map(|n| pod(&format!("p{n}"), n < healthy, false, owned(size))).collect()
 }
 
@@ -104,7 +104,7 @@ fn evictions_that_do_not_show_yet_count_until_they_are_late() {
 #[test]
 fn what_cannot_be_counted_allows_nothing() {
     let spec = json!({"maxUnavailable": 1});
-    let lost = [pod("p", true, false, Keeper::Unknown)];
+    let lost = [pod("p", true, false, OwnerScale::Unknown)];
     let told = plan(
         &budget(
             &spec,
@@ -116,7 +116,7 @@ fn what_cannot_be_counted_allows_nothing() {
     assert_eq!((told.status.disruptions_allowed, told.status.current_healthy), (Some(0), Some(4)));
     assert_eq!(told.failure.as_deref(), Some("found no controllers for pod \"p\""));
     assert_eq!(told.status.conditions.expect("one")[0].reason, "SyncFailed");
-    let bare = [pod("p", true, false, Keeper::Nobody)];
+    let bare = [pod("p", true, false, OwnerScale::Unmanaged)];
     let told = plan(&budget(&spec, &Value::Null), &bare, now());
     assert!(told.unmanaged);
     assert_eq!((told.status.expected_pods, told.status.disruptions_allowed), (Some(0), Some(0)));

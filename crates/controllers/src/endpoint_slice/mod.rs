@@ -1,10 +1,9 @@
-//! Publishes, in EndpointSlices, which pods stand behind a Service and in what state they are.
+//! The EndpointSlice controller: publishes the pods behind each Service, with their conditions.
 //!
-//! Reads Services, pods, EndpointSlices, and the zones of nodes. Writes EndpointSlices that carry its name, and events.
-//! Woken by Services, by pods that come, go or change in what is published, by its slices, and by nodes.
+//! Reads Services, pods, EndpointSlices and node zones. Writes the EndpointSlices that it manages, and events.
+//! Triggered by Services, relevant pod changes, its slices, and nodes.
 //!
-//! Deliberately absent: slices of Services without a selector, which are somebody else's; and removing the slices of a
-//! Service that is gone, which the garbage collector does by their owner.
+//! It ignores Services without a selector. The garbage collector deletes the slices of a deleted Service.
 
 mod plan;
 #[cfg(test)]
@@ -15,16 +14,16 @@ use std::sync::Arc;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Service};
 use pod_rules::partial::PartialPod;
 
-use crate::expectations::NOT_SEEN;
+use crate::expectations::AWAIT_CACHE;
 use crate::indices::ByLabel;
-use crate::slices::Keeper;
+use crate::slices::ManagedSlices;
 use crate::wiring::{self, Cache};
-use crate::{Informers, answers, services, slices};
+use crate::{Informers, api_errors, services, slices};
 use plan::MANAGER;
 
 const WORKERS: usize = 4;
@@ -32,21 +31,21 @@ const WORKERS: usize = 4;
 struct Controller {
     services: Informer<Service>,
     pods: ByLabel<PartialPod>,
-    slices: Keeper,
+    slices: ManagedSlices,
     nodes: Informer<Node>,
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     services::wake(&queue, informers);
     services::wake_by_nodes(&queue, informers);
     slices::wake(&queue, &informers.endpoint_slices, MANAGER);
     let controller = Arc::new(Controller {
         services: informers.services.clone(),
         pods: informers.pods_by_label.clone(),
-        slices: Keeper::new(&context.client, &informers.endpoint_slices, MANAGER),
+        slices: ManagedSlices::new(&context.client, &informers.endpoint_slices, MANAGER),
         nodes: informers.nodes.clone(),
         events: Recorder::new(context, "endpoint-slice-controller", None),
     });
@@ -71,19 +70,19 @@ impl Controller {
             return Ok(Next::Done);
         }
         let uid = service.metadata.uid.as_deref().unwrap_or_default();
-        let Some(slices) = self.slices.slices_of(key, uid).await? else { return Ok(NOT_SEEN) };
+        let Some(slices) = self.slices.slices_of(key, uid).await? else { return Ok(AWAIT_CACHE) };
         let pods = services::pods_of(&service, &services::candidates(&service, &self.pods));
         let zone_of = |node: &str| {
             let node = self.nodes.get(&ObjectKey::new("", node))?;
             Some(services::zone(&node).map(str::to_owned))
         };
         let plan = plan::plan(&service, &pods, &slices, &zone_of);
-        match self.slices.carry_out(key, plan).await {
-            Err(error) if answers::namespace_terminates(&error) => Ok(Next::Done),
+        match self.slices.apply(key, plan).await {
+            Err(error) if api_errors::namespace_terminates(&error) => Ok(Next::Done),
             Err(error) => {
-                let why = answers::message(&error);
+                let why = api_errors::message(&error);
                 let note = format!("Error updating Endpoint Slices for Service {key}: {why}");
-                if !answers::is_conflict(&error) {
+                if !api_errors::is_conflict(&error) {
                     let about = reference(&*service);
                     self.events.event(&about, EventType::Warning, "FailedToUpdateEndpointSlices", note);
                 }

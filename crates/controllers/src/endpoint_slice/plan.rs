@@ -1,5 +1,5 @@
-//! Which EndpointSlices a Service needs, with as few writes as possible: slices keep their endpoints, new ones go where
-//! there is room, and a slice that is no longer needed becomes one that is missing. Pure.
+//! Plans a Service's EndpointSlices with as few writes as possible: endpoints stay in their slices, new ones fill spare
+//! capacity, and an unneeded slice is reused instead of creating one. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
-use crate::{claim, services};
+use crate::{controller_ref, services};
 
 /// Most endpoints in one slice.
 pub(crate) const CAPACITY: usize = 100;
-/// Our name in the label that says who keeps a slice.
+/// Our value of the `managed-by` label.
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
 
 /// Endpoints by the name and uid of their pods.
@@ -60,7 +60,7 @@ fn desired(
         let node = status::node_name(pod);
         let zone = match node {
             "" => None,
-            // Its node is not known (any more): nor is whether packets reach it.
+            // Its node is unknown, so it may be unreachable.
             node => match zone_of(node) {
                 Some(zone) => zone,
                 None => continue,
@@ -71,7 +71,7 @@ fn desired(
         }
     }
     if groups.is_empty() {
-        // One slice without endpoints says that there are none, as against: not known yet.
+        // A placeholder slice distinguishes "no endpoints" from "not known yet".
         groups.insert(Ports::new(), Endpoints::new());
     }
     groups
@@ -184,7 +184,7 @@ impl Family<'_> {
         if keep.is_empty() && missing.is_empty() {
             missing.push((Ports::new(), Vec::new()));
         }
-        // What is missing takes the place of what is spare; a slice that is empty already first.
+        // Reuse spare slices, empty ones first.
         spare.sort_by_key(|slice| slice.endpoints.as_ref().is_some_and(|endpoints| !endpoints.is_empty()));
         let mut spare = spare.into_iter();
         let mut plan = Plan::default();
@@ -204,7 +204,7 @@ impl Family<'_> {
         plan
     }
 
-    /// A slice as it is to be; `metadata` is that of the slice whose place it takes, if any.
+    /// The desired slice. `metadata` is that of the slice that it reuses, if any.
     fn slice(&self, mut metadata: ObjectMeta, ports: &Ports, endpoints: Vec<Endpoint>) -> EndpointSlice {
         let service = &self.service.metadata;
         let name = service.name.clone().unwrap_or_default();
@@ -220,14 +220,14 @@ impl Family<'_> {
         labels.insert(SERVICE_LABEL.to_owned(), name);
         labels.insert(MANAGER_LABEL.to_owned(), MANAGER.to_owned());
         metadata.labels = Some(labels);
-        metadata.owner_references = Some(vec![claim::owner_reference(self.service)]);
+        metadata.owner_references = Some(vec![controller_ref::owner_reference(self.service)]);
         let (endpoints, ports) = ((!endpoints.is_empty()).then_some(endpoints), written(ports));
         EndpointSlice { address_type: self.family.to_owned(), endpoints, metadata, ports }
     }
 }
 
-/// Puts the wanted endpoints into slices that have the right ports; returns them, and the contents of slices that must be
-/// made for what does not fit.
+/// Distributes the endpoints over slices with the right ports. Returns those, and the contents of the slices to create
+/// for the rest.
 fn fill(existing: &[Arc<EndpointSlice>], mut wanted: Endpoints) -> (Vec<Draft>, Vec<Vec<Endpoint>>) {
     let mut drafts: Vec<Draft> = existing.iter().map(|slice| Draft::of(slice, &mut wanted)).collect();
     let mut rest: Vec<Endpoint> = wanted.into_values().collect();

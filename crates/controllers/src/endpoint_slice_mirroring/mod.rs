@@ -1,10 +1,10 @@
-//! Publishes in EndpointSlices what people and programs write into Endpoints of Services without a selector: whoever routes
-//! by Services reads slices alone.
+//! The EndpointSlice mirroring controller: copies the Endpoints of Services without a selector into EndpointSlices,
+//! which are all that proxies read.
 //!
-//! Reads Endpoints, Services and EndpointSlices. Writes EndpointSlices that carry its name, and events. Woken by all three.
+//! Reads Endpoints, Services and EndpointSlices, and is triggered by all three. Writes the slices that it manages, and
+//! events.
 //!
-//! Deliberately absent: Endpoints of Services with a selector, whose slices come from the pods; and more than one slice for
-//! the addresses of a family in a subset, as upstream: what does not fit is told of.
+//! As upstream, each subset gets at most one slice per address family. An event reports the addresses that do not fit.
 
 mod plan;
 #[cfg(test)]
@@ -15,37 +15,37 @@ use std::sync::Arc;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Informer, UNREADABLE_RECHECK};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 
-use crate::expectations::NOT_SEEN;
-use crate::slices::{self, Keeper};
+use crate::expectations::AWAIT_CACHE;
+use crate::slices::{self, ManagedSlices};
 use crate::wiring::{self, Cache};
-use crate::{Informers, answers};
+use crate::{Informers, api_errors};
 use plan::MANAGER;
 
 const WORKERS: usize = 5;
-/// How many addresses of a subset are published, as many as fit into a slice.
-const MOST: usize = 1000;
+/// The most addresses mirrored per subset: the capacity of a slice.
+const MAX_ADDRESSES: usize = 1000;
 
 struct Controller {
     endpoints: Informer<Endpoints>,
     services: Informer<Service>,
-    slices: Keeper,
+    slices: ManagedSlices,
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.endpoints);
-    wiring::wake_by(&queue, &informers.services);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.endpoints);
+    wiring::enqueue_on_change(&queue, &informers.services);
     slices::wake(&queue, &informers.endpoint_slices, MANAGER);
     let controller = Arc::new(Controller {
         endpoints: informers.endpoints.clone(),
         services: informers.services.clone(),
-        slices: Keeper::new(&context.client, &informers.endpoint_slices, MANAGER),
+        slices: ManagedSlices::new(&context.client, &informers.endpoint_slices, MANAGER),
         events: Recorder::new(context, "endpoint-slice-mirroring-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.endpoints, &informers.services, &informers.endpoint_slices];
@@ -63,26 +63,26 @@ impl Controller {
         let endpoints = self.endpoints.get(key);
         let owner = endpoints.as_ref().and_then(|endpoints| endpoints.metadata.uid.clone());
         let Some(slices) = self.slices.slices_of(key, &owner.unwrap_or_default()).await? else {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         };
         let service = self.services.get(key);
         let Some(endpoints) = endpoints.filter(|endpoints| plan::is_mirrored(endpoints, service.as_deref()))
         else {
-            self.slices.carry_out(key, plan::none(&slices)).await?;
+            self.slices.apply(key, plan::none(&slices)).await?;
             if slices.is_empty() {
                 self.slices.forget(key);
             }
             return Ok(Next::Done);
         };
-        let (plan, skipped) = plan::plan(&endpoints, &slices, MOST);
+        let (plan, skipped) = plan::plan(&endpoints, &slices, MAX_ADDRESSES);
         if skipped > 0 {
             let note = format!(
-                "A max of {MOST} addresses can be mirrored to EndpointSlices per Endpoints subset. {skipped} addresses were skipped"
+                "A max of {MAX_ADDRESSES} addresses can be mirrored to EndpointSlices per Endpoints subset. {skipped} addresses were skipped"
             );
             self.events.event(&reference(&*endpoints), EventType::Warning, "TooManyAddressesToMirror", note);
         }
-        match self.slices.carry_out(key, plan).await {
-            Err(error) if !answers::namespace_terminates(&error) => Err(error),
+        match self.slices.apply(key, plan).await {
+            Err(error) if !api_errors::namespace_terminates(&error) => Err(error),
             Ok(()) | Err(_) => Ok(Next::Done),
         }
     }

@@ -1,4 +1,4 @@
-//! Which EndpointSlices say the same as an Endpoints object: one for each address family and set of ports. Pure.
+//! Plans the EndpointSlices that mirror an Endpoints object: one per address family and set of ports. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlic
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
-use crate::{claim, services};
+use crate::{controller_ref, services};
 
-/// Our name in the label that says who keeps a slice.
+/// Our value of the `managed-by` label.
 pub(crate) const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
-/// Endpoints that somebody publishes otherwise.
+/// The label that opts out of mirroring.
 const SKIP_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Endpoints that are no endpoints, but say who leads.
+/// The annotation of Endpoints that are used for leader election.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Annotations that are about the Endpoints object itself.
 const NOT_COPIED: [&str; 2] =
@@ -35,7 +35,7 @@ pub(crate) fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> b
     unselective && !skipped && !leads && meta.deletion_timestamp.is_none()
 }
 
-/// Nothing is published any more.
+/// The plan that deletes all slices.
 pub(crate) fn none(slices: &[Arc<EndpointSlice>]) -> Plan {
     Plan { delete: slices.iter().filter(|slice| stays(slice)).cloned().collect(), ..Plan::default() }
 }
@@ -61,7 +61,7 @@ pub(crate) fn plan(endpoints: &Endpoints, slices: &[Arc<EndpointSlice>], most: u
     }
     let mut plan = Plan::default();
     for (before, group, wanted) in placed {
-        // Rather than one slice going and another coming, one changes.
+        // Reuse a slice rather than deleting one and creating another.
         let before = before.or_else(|| take(&|slice: &EndpointSlice| slice.address_type == group.0));
         let slice = slice(endpoints, before.as_deref(), &group, wanted);
         match before {
@@ -143,7 +143,7 @@ fn slice(
     annotations.retain(|key, _| !NOT_COPIED.contains(&key.as_str()));
     metadata.labels = Some(labels);
     metadata.annotations = (!annotations.is_empty()).then_some(annotations);
-    metadata.owner_references = Some(vec![claim::owner_reference(of)]);
+    metadata.owner_references = Some(vec![controller_ref::owner_reference(of)]);
     EndpointSlice {
         address_type: (*family).to_owned(),
         endpoints: Some(endpoints),

@@ -1,9 +1,9 @@
-//! Publishes the addresses behind a Service in the older form: one Endpoints object with the Service's name.
+//! The Endpoints controller: publishes a Service's addresses in the legacy Endpoints object of the same name.
 //!
-//! Reads Services, pods and Endpoints. Writes Endpoints, and events. Woken by Services, by pods that come, go or change in
-//! what is published, and by Endpoints that carry its name.
+//! Reads Services, pods and Endpoints. Writes Endpoints and events. Triggered by Services, relevant pod changes, and
+//! the Endpoints that it manages.
 //!
-//! Deliberately absent: Endpoints of Services without a selector, which are somebody else's until the Service goes.
+//! The Endpoints of a Service without a selector are left alone until the Service is deleted.
 
 mod plan;
 #[cfg(test)]
@@ -15,16 +15,16 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer, UNREADABLE_RECHECK};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use kube::api::{DeleteParams, PostParams, Preconditions};
 use pod_rules::partial::PartialPod;
 
-use crate::expectations::{Expectations, NOT_SEEN};
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByLabel;
 use crate::wiring::{self, Cache};
-use crate::{Informers, answers, services};
+use crate::{Informers, api_errors, services};
 
 const WORKERS: usize = 4;
 
@@ -37,9 +37,9 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     services::wake(&queue, informers);
     let keys = queue.clone();
     informers.endpoints.on_change(move |change: Change<'_, Endpoints>| {
@@ -78,7 +78,7 @@ impl Controller {
             return Ok(Next::Done);
         }
         if !self.writes.met(key, self.endpoints.revision(), |_| false) {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         }
         let before = self.endpoints.get(key);
         let pods = services::pods_of(&service, &services::candidates(&service, &self.pods));
@@ -91,10 +91,10 @@ impl Controller {
         };
         match written {
             Ok(written) => self.writes.wrote(key, &written),
-            Err(error) if answers::namespace_terminates(&error) => {}
+            Err(error) if api_errors::namespace_terminates(&error) => {}
             Err(error) => {
-                if !answers::is_conflict(&error) {
-                    let why = answers::message(&error);
+                if !api_errors::is_conflict(&error) {
+                    let why = api_errors::message(&error);
                     let note = format!("Failed to write endpoint {key}: {why}");
                     self.events.event(&reference(&*service), EventType::Warning, reason, note);
                 }
@@ -104,12 +104,12 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    /// The Service is gone: so are its Endpoints, whoever wrote them.
+    /// Deletes the Endpoints of a deleted Service, whoever wrote them.
     async fn remove(&self, api: &Api<Endpoints>, key: &ObjectKey) -> kube::Result<Next> {
         let Some(endpoints) = self.endpoints.get(key) else { return Ok(Next::Done) };
         let only = Preconditions { uid: endpoints.metadata.uid.clone(), resource_version: None };
         match api.delete(&key.name, &DeleteParams::default().preconditions(only)).await {
-            Err(error) if !answers::is_not_found(&error) => Err(error),
+            Err(error) if !api_errors::is_not_found(&error) => Err(error),
             Ok(_) | Err(_) => Ok(Next::Done),
         }
     }

@@ -1,4 +1,4 @@
-//! What a Service's Endpoints object says: addresses of its pods, packed into subsets that share their ports. Pure.
+//! Plans a Service's Endpoints object: its pods' addresses, in subsets by ports. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::services;
 pub(crate) const CAPACITY: usize = 1000;
 /// Says that there are more addresses than the object holds.
 pub(crate) const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
-/// Names who keeps the object.
+/// Names the controller that manages the object.
 pub(crate) const MANAGER_LABEL: &str = "endpoints.kubernetes.io/managed-by";
 /// Our name in that label.
 pub(crate) const MANAGER: &str = "endpoint-controller";

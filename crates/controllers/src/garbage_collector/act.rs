@@ -1,5 +1,5 @@
-//! Looks at one object live, decides, and carries the decision out. Every write says which state of the object it is
-//! about, so that a view that has become old is refused.
+//! The garbage collector's reconcile: reads one object live, decides and acts. Every write has preconditions, so a
+//! stale view is rejected.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -14,22 +14,22 @@ use serde_json::json;
 
 use super::Collector;
 use super::plan::{self, Action, Dependent, ORPHAN, Owner, Propagation};
-use crate::answers::is_not_found;
-use crate::resources::{Followed, Item, Metadata};
+use crate::api_errors::is_not_found;
+use crate::resources::{Item, Metadata, WatchedKind};
 
-/// How long an informer may take to show an owner that the API server has.
-const OBSERVED: Duration = Duration::from_secs(5);
-/// Verified absences that are remembered; one too many and all are forgotten.
-const ABSENT: usize = 2048;
+/// How long to wait for an informer to show an owner that exists.
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most cached absent owners. The cache is cleared when it is full.
+const MAX_ABSENT_OWNERS: usize = 2048;
 
-/// Why an object could not be dealt with now.
+/// Why an object could not be reconciled.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Error {
-    /// The API server refuses, or is away.
+    /// A request failed.
     #[error(transparent)]
     Api(#[from] kube::Error),
-    /// Nothing is known of an owner's kind, so nothing of the owner.
-    #[error("no objects of kind {kind} in {api_version} are known, which an owner reference names")]
+    /// An owner's kind is not in discovery.
+    #[error("an owner reference names the unknown kind {kind} in {api_version}")]
     UnknownKind {
         /// As the reference has it.
         api_version: String,
@@ -42,7 +42,7 @@ pub(super) enum Error {
 }
 
 impl Collector {
-    /// Brings one object to where its owners and dependents want it.
+    /// Reconciles one object with its owners and dependents.
     pub(super) async fn reconcile(&self, item: &Item) -> Result<Next, Error> {
         let Some(followed) = self.resources.get(&item.kind) else { return Ok(Next::Done) };
         let Some(cached) = followed.objects.get(&item.key) else { return Ok(Next::Done) };
@@ -52,7 +52,7 @@ impl Collector {
         let api = followed.kind.metadata_api(&self.client, &item.key.namespace);
         let Some(live) = api.get_metadata_opt(&item.key.name).await? else { return Ok(Next::Done) };
         let object = live.metadata;
-        // Another one under the same name is news that the informer has yet to bring.
+        // The name was reused: the informer will show the new object.
         if object.uid != cached.metadata().uid {
             return Ok(Next::Done);
         }
@@ -98,10 +98,10 @@ impl Collector {
         items.into_iter().filter_map(view).collect()
     }
 
-    /// Finds out about one owner.
+    /// Looks up one owner.
     async fn find(
         &self,
-        followed: &Followed,
+        followed: &WatchedKind,
         item: &Item,
         object: &ObjectMeta,
         reference: &OwnerReference,
@@ -133,7 +133,7 @@ impl Collector {
                     self.report_namespace(followed, object, reference);
                 }
                 let mut known = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
-                if known.len() >= ABSENT {
+                if known.len() >= MAX_ABSENT_OWNERS {
                     known.clear();
                 }
                 known.insert(absent);
@@ -142,8 +142,8 @@ impl Collector {
         }
     }
 
-    /// Tells people that an owner reference leads nowhere, because owners live in the same namespace or in none.
-    fn report_namespace(&self, followed: &Followed, object: &ObjectMeta, reference: &OwnerReference) {
+    /// Records an event about an invalid cross-namespace owner reference.
+    fn report_namespace(&self, followed: &WatchedKind, object: &ObjectMeta, reference: &OwnerReference) {
         let namespace = object.namespace.as_deref().unwrap_or("");
         let OwnerReference { api_version, kind, name, uid, .. } = reference;
         let note = format!(
@@ -163,7 +163,7 @@ impl Collector {
 
     async fn act(
         &self,
-        followed: &Followed,
+        followed: &WatchedKind,
         item: &Item,
         object: &ObjectMeta,
         action: Action,
@@ -181,7 +181,7 @@ impl Collector {
             }
             Action::OrphanDependents => {
                 for (dependent, _) in dependents {
-                    self.let_go(dependent, object.uid.as_deref().unwrap_or_default()).await?;
+                    self.orphan(dependent, object.uid.as_deref().unwrap_or_default()).await?;
                 }
                 self.remove_finalizer(followed, item, object, ORPHAN).await
             }
@@ -200,7 +200,7 @@ impl Collector {
     }
 
     /// Takes an owner out of a dependent's references.
-    async fn let_go(&self, item: &Item, owner: &str) -> Result<(), Error> {
+    async fn orphan(&self, item: &Item, owner: &str) -> Result<(), Error> {
         let Some(followed) = self.resources.get(&item.kind) else { return Ok(()) };
         let api = followed.kind.metadata_api(&self.client, &item.key.namespace);
         let Some(live) = api.get_metadata_opt(&item.key.name).await? else { return Ok(()) };
@@ -212,7 +212,7 @@ impl Collector {
 
     async fn set_owners(
         &self,
-        followed: &Followed,
+        followed: &WatchedKind,
         item: &Item,
         object: &ObjectMeta,
         owners: &[OwnerReference],
@@ -223,7 +223,7 @@ impl Collector {
 
     async fn remove_finalizer(
         &self,
-        followed: &Followed,
+        followed: &WatchedKind,
         item: &Item,
         object: &ObjectMeta,
         name: &str,
@@ -236,7 +236,7 @@ impl Collector {
     /// Sets a field of the metadata, if the object is still as it was read; `None` if it is gone.
     async fn patch(
         &self,
-        followed: &Followed,
+        followed: &WatchedKind,
         item: &Item,
         object: &ObjectMeta,
         field: &str,
@@ -255,7 +255,7 @@ impl Collector {
 
     async fn delete(
         &self,
-        followed: &Followed,
+        followed: &WatchedKind,
         item: &Item,
         object: &ObjectMeta,
         propagation: Option<Propagation>,
@@ -279,20 +279,18 @@ impl Collector {
     }
 }
 
-/// An owner that exists but that the cache does not show (as it is now) is waited for: only then does its end wake its
-/// dependents.
-async fn observed(kind: &Followed, owner: &Item, live: &Metadata) -> Result<Owner, Error> {
+/// Waits until the cache shows a live owner: only then does its deletion requeue its dependents.
+async fn observed(kind: &WatchedKind, owner: &Item, live: &Metadata) -> Result<Owner, Error> {
     let version = live.metadata.resource_version.as_deref().and_then(|version| version.parse().ok());
-    let seen = tokio::time::timeout(OBSERVED, kind.objects.reached(version.unwrap_or(0)));
+    let seen = tokio::time::timeout(OBSERVE_TIMEOUT, kind.objects.reached(version.unwrap_or(0)));
     match seen.await {
         Ok(()) => Ok(Owner::Present),
         Err(_) => Err(Error::NotObserved(owner.clone())),
     }
 }
 
-/// Whether an object with this uid is somewhere else than where a reference says. Only looked for when an owner turned out
-/// to be absent, and once for each.
-fn elsewhere(kind: &Followed, owner: &Item, uid: &str) -> bool {
+/// Whether an object with this UID exists in another namespace. Checked once per absent owner.
+fn elsewhere(kind: &WatchedKind, owner: &Item, uid: &str) -> bool {
     let objects = if kind.kind.namespaced { kind.objects.list() } else { Vec::new() };
     let mut found = objects.iter().filter(|object| object.metadata().uid.as_deref() == Some(uid));
     found.any(|object| object.key() != owner.key)

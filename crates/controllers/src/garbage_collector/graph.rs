@@ -1,5 +1,5 @@
-//! Who depends on whom: for each owner's uid the objects that name it, whether that owner was ever seen or not. All else
-//! that is known of an object stays in the informers. Pure.
+//! The dependency graph: for each owner UID, seen or not, the objects that reference it. Everything else stays in the
+//! informers. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ pub struct Graph {
     dependents: BTreeMap<String, BTreeSet<Item>>,
 }
 
-/// Who has to be looked at after a change.
+/// The objects to requeue after a change.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Woken {
+pub struct Affected {
     /// The changed object.
     pub itself: bool,
     /// Those whose owner it is, or was.
     pub dependents: Vec<Item>,
-    /// Its owners: one of them may wait for it to go, or to let go.
+    /// Its owners, which may be waiting for its deletion or orphaning.
     pub owners: bool,
 }
 
@@ -31,8 +31,8 @@ impl Graph {
         self.dependents.get(uid).into_iter().flatten().cloned().collect()
     }
 
-    /// Takes in that an object came, changed or went.
-    pub fn change(&mut self, item: &Item, old: Option<&ObjectMeta>, new: Option<&ObjectMeta>) -> Woken {
+    /// Records that an object was added, updated or deleted.
+    pub fn change(&mut self, item: &Item, old: Option<&ObjectMeta>, new: Option<&ObjectMeta>) -> Affected {
         for owner in old.into_iter().flat_map(owners) {
             self.unlink(&owner.uid, item);
         }
@@ -40,7 +40,7 @@ impl Graph {
             self.dependents.entry(owner.uid.clone()).or_default().insert(item.clone());
         }
         let uid = |meta: &ObjectMeta| meta.uid.clone().unwrap_or_default();
-        let mut woken = Woken::default();
+        let mut woken = Affected::default();
         // Another object under the old name: the old one is gone.
         let old = match (old, new) {
             (Some(before), Some(after)) if uid(before) == uid(after) => old,

@@ -1,9 +1,8 @@
-//! The garbage collector: what its owners leave behind is deleted, before them (foreground), after them (background), or
-//! let go (orphan).
+//! The garbage collector: deletes dependents before their owner (foreground) or after it (background), or orphans them.
 //!
-//! Reads the metadata of all kinds, and nothing else of them; deletes objects, and takes owner references and its own two
-//! finalizers away. Woken by changes of the object, its owners or its dependents. An owner is gone only if the API server
-//! says so when asked for it by name and uid: a cache that is behind can delay a deletion but not cause one.
+//! Reads only the metadata of all kinds. Deletes objects, and removes owner references and its own two finalizers.
+//! Triggered by changes of an object, its owners or its dependents. An owner counts as deleted only after a live read
+//! by name and UID, so a stale cache can delay a deletion but not cause one.
 
 mod act;
 mod graph;
@@ -18,15 +17,15 @@ use component::Context;
 use component::ObjectKey;
 use component::events::Recorder;
 use component::informer::Change;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::any_kind::AnyObject;
-use crate::resources::{Followed, Item, Resources};
+use crate::resources::{Item, Resources, WatchedKind};
 use crate::wiring;
 use graph::Graph;
 
-/// Objects that are looked at side by side.
+/// The number of concurrent reconciles.
 const WORKERS: usize = 8;
 
 #[derive(Clone)]
@@ -34,20 +33,19 @@ struct Collector {
     client: kube::Client,
     resources: Resources,
     graph: Arc<Mutex<Graph>>,
-    queue: Queue<Item>,
+    queue: WorkQueue<Item>,
     recorder: Recorder,
     /// Owners that are verified to be gone. A uid is never used again, so they stay gone.
     absent: Arc<Mutex<BTreeSet<(Item, String)>>>,
 }
 
-/// Starts the collector on the kinds that `resources` follows, now or later. It decides nothing before `resources` has
-/// seen all objects of those that are followed now.
+/// Starts the collector on all present and future kinds of `resources`, once the present ones have synced.
 pub fn start(context: &Context, resources: &Resources) {
     let collector = Collector {
         client: context.client.clone(),
         resources: resources.clone(),
         graph: Arc::default(),
-        queue: Queue::new(),
+        queue: WorkQueue::new(),
         recorder: Recorder::new(context, "garbage-collector-controller", None),
         absent: Arc::default(),
     };
@@ -68,12 +66,12 @@ impl Collector {
         self.graph.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn listen(&self, followed: &Arc<Followed>) {
+    fn listen(&self, followed: &Arc<WatchedKind>) {
         let (collector, kind) = (self.clone(), followed.name.clone());
         followed.objects.on_change(Box::new(move |change| collector.changed(&kind, &change)));
     }
 
-    /// Keeps the graph and wakes whom a change concerns.
+    /// Updates the graph and queues the affected objects.
     fn changed(&self, kind: &Arc<str>, change: &Change<'_, dyn AnyObject>) {
         let item = Item { kind: kind.clone(), key: change.latest().key() };
         let old = change.old.map(|object| object.metadata());
@@ -93,7 +91,7 @@ impl Collector {
         }
     }
 
-    /// Where an owner is looked for; `None` if it cannot be.
+    /// The key of an owner; `None` if the reference cannot be resolved.
     fn owner_item(&self, reference: &OwnerReference, namespace: &str) -> Option<Item> {
         let followed = self.resources.of_kind(&reference.api_version, &reference.kind)?;
         let namespace = if followed.kind.namespaced { namespace } else { "" };

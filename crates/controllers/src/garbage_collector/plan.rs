@@ -1,32 +1,32 @@
-//! What happens to an object whose owners, or dependents, have changed. Pure.
+//! Decides what the garbage collector does with an object. Pure.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::core::ObjectMeta;
 
-/// The finalizer of an owner that goes after its dependents.
+/// The finalizer of foreground deletion.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// The finalizer of an owner whose dependents shall stay.
+/// The finalizer of orphan deletion.
 pub const ORPHAN: &str = "orphan";
 
-/// What the finalizers of an object say of its dependents.
+/// The deletion propagation that an object's finalizers request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
-    /// They stay.
+    /// Dependents are kept.
     Orphan,
-    /// They go first.
+    /// Dependents are deleted first.
     Foreground,
 }
 
-/// What was found at an owner reference's end.
+/// The state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// It is there.
+    /// It exists.
     Present,
-    /// It is there, but only until its dependents are gone.
+    /// It is in foreground deletion.
     Waiting,
-    /// It is verified to be gone, or never was.
+    /// A live read confirmed that it does not exist.
     Absent,
-    /// It cannot be found by this reference: the object has no namespace, and the owner's kind has.
+    /// The object is cluster-scoped, but the owner's kind is namespaced.
     Unresolvable,
 }
 
@@ -46,7 +46,7 @@ pub struct Dependent {
 pub enum Action {
     /// Nothing until something changes.
     Nothing,
-    /// Look at the dependents that keep the object and are not being deleted yet.
+    /// Queue the blocking dependents that are not being deleted yet.
     WakeDependents,
     /// Take the object's reference out of all dependents, then take away its finalizer.
     OrphanDependents,
@@ -58,7 +58,7 @@ pub enum Action {
     Delete {
         /// What happens to its dependents; `None` is background.
         propagation: Option<Propagation>,
-        /// It is part of a circle: first no owner may wait for it any longer.
+        /// It is part of a cycle: clear `blockOwnerDeletion` on its references first.
         unblock: bool,
     },
 }
@@ -83,7 +83,7 @@ pub fn is_waiting(meta: &ObjectMeta) -> bool {
     meta.deletion_timestamp.is_some() && propagation(meta) == Some(Propagation::Foreground)
 }
 
-/// Decides about an object from what its owner references lead to (in their order) and who depends on it.
+/// Decides from the states of an object's owners, in the order of its references, and from its dependents.
 pub fn decide(object: &ObjectMeta, found: &[Owner], dependents: &[Dependent]) -> Action {
     if object.deletion_timestamp.is_some() {
         return decide_deleting(object, dependents);
@@ -103,7 +103,7 @@ pub fn decide(object: &ObjectMeta, found: &[Owner], dependents: &[Dependent]) ->
         return if kept.len() == refs.len() { Action::Nothing } else { Action::KeepOwners(kept) };
     }
     if found.contains(&Owner::Waiting) && !dependents.is_empty() {
-        // A dependent that itself waits means that owners and dependents form a circle.
+        // A dependent that is itself waiting indicates an ownership cycle.
         let unblock = dependents.iter().any(|dependent| dependent.waiting);
         return Action::Delete { propagation: Some(Propagation::Foreground), unblock };
     }
@@ -142,7 +142,7 @@ pub fn without_owner(meta: &ObjectMeta, owner: &str) -> Option<Vec<OwnerReferenc
     (kept.len() < owners(meta).len()).then_some(kept)
 }
 
-/// The owner references, none of which makes its owner wait.
+/// The owner references with `blockOwnerDeletion` cleared.
 pub fn unblocked(meta: &ObjectMeta) -> Vec<OwnerReference> {
     let unblocked = |reference: &OwnerReference| OwnerReference {
         block_owner_deletion: reference.block_owner_deletion.map(|_| false),

@@ -4,7 +4,7 @@ use component::ObjectKey;
 use kube::core::ObjectMeta;
 use serde_json::{Value, json};
 
-use super::graph::{Graph, Woken};
+use super::graph::{Affected, Graph};
 use super::plan::{self, Action, Dependent, Owner, Propagation};
 use crate::resources::Item;
 
@@ -110,7 +110,7 @@ fn what_a_change_wakes() {
         }
         let woken = graph.change(&item("x"), before.as_ref(), after.as_ref());
         let dependents = if dependents { vec![item("child")] } else { vec![] };
-        assert_eq!(woken, Woken { itself, dependents, owners }, "{before:?} -> {after:?}");
+        assert_eq!(woken, Affected { itself, dependents, owners }, "{before:?} -> {after:?}");
     }
 }
 

@@ -1,15 +1,15 @@
-//! How fast a target may change: what was recommended lately, by how many replicas it changed, and the rules about both.
-//! Pure; whoever keeps a [`History`] loses it when it ends, and begins with the size that it finds, as upstream does.
+//! HPA stabilization windows and scaling policies, applied to the recent recommendations and scale events. Pure. A
+//! [`History`] is in memory only: as upstream, a restarted controller starts from the current size.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscalerBehavior};
 
-/// Nothing looks back further: the longest window that the API takes.
-const LONGEST: SignedDuration = SignedDuration::from_secs(3600);
-/// Entries of each sort that are kept, many times what an hour of passes makes.
-const KEPT: usize = 4096;
+/// The longest stabilization window that the API accepts.
+const MAX_WINDOW: SignedDuration = SignedDuration::from_secs(3600);
+/// The most entries of each kind: many times what an hour of reconciles produces.
+const MAX_ENTRIES: usize = 4096;
 
-/// What happened to one target of late.
+/// The recent recommendations and scale events of one target.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct History {
     recommended: Vec<(Timestamp, i32)>,
@@ -18,8 +18,8 @@ pub(crate) struct History {
 }
 
 fn note(entries: &mut Vec<(Timestamp, i32)>, now: Timestamp, number: i32) {
-    entries.retain(|(at, _)| now.duration_since(*at) < LONGEST);
-    if entries.len() == KEPT {
+    entries.retain(|(at, _)| now.duration_since(*at) < MAX_WINDOW);
+    if entries.len() == MAX_ENTRIES {
         entries.remove(0);
     }
     entries.push((now, number));
@@ -30,7 +30,7 @@ fn within(entries: &[(Timestamp, i32)], seconds: i64, now: Timestamp) -> impl It
     entries.iter().filter(move |(at, _)| now.duration_since(*at) < window).map(|(_, number)| *number)
 }
 
-/// A number of replicas, and in which words it is explained.
+/// A replica count, with the reason and message of its condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limited {
     pub replicas: i32,
@@ -42,7 +42,7 @@ const fn limited(replicas: i32, reason: &'static str, message: &'static str) -> 
     Limited { replicas, reason, message }
 }
 
-/// The sizes that a target may have.
+/// `minReplicas` and `maxReplicas`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
     pub least: i32,
@@ -64,8 +64,8 @@ impl History {
         note(entries, now, change);
     }
 
-    /// What is made of a recommendation by those before it: the highest of the window when it goes down, and by rules that
-    /// say so the lowest when it goes up.
+    /// Stabilizes a recommendation: the highest of the window when scaling down and, if configured, the lowest when
+    /// scaling up.
     pub(crate) fn stabilize(
         &mut self,
         rules: Option<&HorizontalPodAutoscalerBehavior>,
@@ -94,7 +94,7 @@ impl History {
         limited(replicas, "ScaleDownStabilized", why)
     }
 
-    /// What the bounds and the rules about speed leave of a wanted size.
+    /// Applies the replica bounds and the scaling policies.
     pub(crate) fn limit(
         &self,
         rules: Option<&HorizontalPodAutoscalerBehavior>,

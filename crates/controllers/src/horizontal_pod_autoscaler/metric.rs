@@ -1,4 +1,4 @@
-//! What one metric of an autoscaler asks for: its target compared with what was measured, in upstream's words. Pure.
+//! The replica count that one HPA metric proposes, with upstream's messages. Pure.
 
 use api_machinery::quantity::{Notation, Quantity};
 use k8s_openapi::api::autoscaling::v2::{
@@ -10,18 +10,18 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
 use super::plan::View;
-use super::replicas::{self, Aim, Counted, Readings, Tolerances};
+use super::replicas::{self, Counted, PodTarget, Readings, Tolerances};
 
-/// What was found out of a metric.
+/// A metric's value.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Measured {
     /// By pod.
     Pods(Readings),
-    /// Of whatever it is about as a whole, in thousandths.
+    /// A single value, in thousandths.
     Total(i64),
 }
 
-/// A metric that says how many replicas there should be.
+/// The replica count that a metric proposes.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Proposal {
     pub replicas: i32,
@@ -30,24 +30,24 @@ pub(crate) struct Proposal {
     pub status: MetricStatus,
 }
 
-/// A metric that says nothing.
+/// A metric that could not be evaluated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub reason: &'static str,
-    /// What went wrong.
+    /// The cause.
     pub why: String,
-    /// The same, with what came of it.
+    /// The cause with its context.
     pub whole: String,
 }
 
-/// What a metric asks for, or why nobody knows.
+/// Evaluates one metric.
 pub(crate) fn propose(
     view: &View<'_>,
     spec: &MetricSpec,
     measured: &Result<Measured, String>,
     tolerances: Tolerances,
 ) -> Result<Proposal, Failure> {
-    let asking = Asking { view, measured: measured.as_ref().map_err(Clone::clone), tolerances };
+    let asking = Evaluation { view, measured: measured.as_ref().map_err(Clone::clone), tolerances };
     let kind = spec.type_.clone();
     if let Some(source) = &spec.resource {
         let name = source.name.as_str();
@@ -95,7 +95,7 @@ pub(crate) fn propose(
     }
 }
 
-/// An answer without its place in the status.
+/// A proposal without its status entry.
 struct Found {
     replicas: i32,
     name: String,
@@ -108,24 +108,24 @@ impl Found {
     }
 }
 
-struct Asking<'a> {
+struct Evaluation<'a> {
     view: &'a View<'a>,
     measured: Result<&'a Measured, String>,
     tolerances: Tolerances,
 }
 
-impl Asking<'_> {
+impl Evaluation<'_> {
     fn readings(&self) -> Result<&Readings, String> {
         match self.measured.as_ref().map_err(Clone::clone)? {
             Measured::Pods(readings) => Ok(readings),
-            Measured::Total(_) => Err("the metric is of no pods".to_owned()),
+            Measured::Total(_) => Err("expected per-pod metric values".to_owned()),
         }
     }
 
     fn total(&self) -> Result<i64, String> {
         match self.measured.as_ref().map_err(Clone::clone)? {
             Measured::Total(total) => Ok(*total),
-            Measured::Pods(_) => Err("the metric is of pods".to_owned()),
+            Measured::Pods(_) => Err("expected a single metric value".to_owned()),
         }
     }
 
@@ -147,7 +147,8 @@ impl Asking<'_> {
             Err(_) => format!("unable to get metrics for resource {resource}: {why}"),
         });
         if let Some(aim) = millis(target.average_value.as_ref()) {
-            let found = counted.and_then(|pods| pods.replicas(current, &Aim::Usage(aim), self.tolerances));
+            let found =
+                counted.and_then(|pods| pods.replicas(current, &PodTarget::Usage(aim), self.tolerances));
             let (replicas, used) = found.map_err(|why| format!("failed to get {resource} usage: {why}"))?;
             let average_value = Some(amount(resource, used.average));
             let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };
@@ -158,7 +159,7 @@ impl Asking<'_> {
         )?;
         let found = counted.and_then(|counted| {
             let requests = replicas::requests(self.view.pods, container, resource)?;
-            counted.replicas(current, &Aim::Utilization(percent, requests), self.tolerances)
+            counted.replicas(current, &PodTarget::Utilization(percent, requests), self.tolerances)
         });
         let (replicas, used) = found.map_err(|why| format!("failed to get {resource} utilization: {why}"))?;
         let current = MetricValueStatus {
@@ -178,7 +179,7 @@ impl Asking<'_> {
             Ok(_) => why,
             Err(_) => format!("unable to get metric {metric}: {why}"),
         })?;
-        let aim = Aim::Usage(millis(target.average_value.as_ref()).unwrap_or_default());
+        let aim = PodTarget::Usage(millis(target.average_value.as_ref()).unwrap_or_default());
         let (replicas, used) = counted.replicas(self.view.current(), &aim, self.tolerances)?;
         let average_value = Some(amount("", used.average));
         let current = MetricValueStatus { average_value, ..MetricValueStatus::default() };

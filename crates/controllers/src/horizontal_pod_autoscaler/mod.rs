@@ -1,10 +1,9 @@
-//! Sizes what runs pods by what those use, or by what waits for them.
+//! The HorizontalPodAutoscaler (HPA) controller.
 //!
-//! Reads HorizontalPodAutoscalers, pods, metrics, and the `scale` of targets of any kind. Writes that scale, the status of
-//! autoscalers, and events. Woken by new autoscalers and changed specs, and again after each period while there are any.
+//! Reads HPAs, pods, metrics, and the `scale` subresource of any kind. Writes that scale, HPA status and events.
+//! Triggered by new HPAs, spec changes, and each sync period.
 //!
-//! Deliberately absent: memory of earlier recommendations beyond the life of this process; as upstream, a new one begins with
-//! the size that it finds.
+//! Recommendations are kept in memory only: as upstream, a restarted controller starts from the current size.
 
 mod limits;
 mod metric;
@@ -24,7 +23,7 @@ use component::api::Decode;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use futures::future::join_all;
 use jiff::SignedDuration;
@@ -38,28 +37,28 @@ use pod_rules::partial::PartialPod;
 use crate::expectations::Expectations;
 use crate::indices::ByLabel;
 use crate::wiring::{self, Cache};
-use crate::{Informers, Resources, answers};
+use crate::{Informers, Resources, api_errors};
 use limits::History;
 use plan::{Pass, View};
-use readings::Source;
+use readings::MetricsClient;
 
-/// How often a changed target is asked for its new size before an autoscaler waits for its next turn.
-const ATTEMPTS: usize = 5;
+/// The most attempts to write a conflicting scale in one reconcile.
+const MAX_SCALE_ATTEMPTS: usize = 5;
 
-/// What holds for all autoscalers.
+/// The settings for all HPAs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// How long after one look at a target comes the next.
+    /// The sync period.
     pub period: Duration,
-    /// Over which time the highest recommendation counts before a target shrinks.
+    /// The default stabilization window for scaling down.
     pub downscale_stabilization: SignedDuration,
-    /// How far use may be off, as a part of what is aimed at, before anything changes.
+    /// The relative deviation from the target that causes no scaling.
     pub tolerance: f64,
-    /// How long after a pod's start its use of the CPU may be that of starting.
+    /// How long after a pod's start its CPU usage may be a startup spike.
     pub cpu_initialization: SignedDuration,
-    /// How long after its start a pod's readiness may not have been found out.
+    /// How long after a pod's start its readiness may be undetermined.
     pub initial_readiness: SignedDuration,
-    /// How many autoscalers are looked at side by side.
+    /// The number of concurrent reconciles.
     pub workers: usize,
 }
 
@@ -76,9 +75,9 @@ impl Default for Settings {
     }
 }
 
-/// What is kept of an autoscaler from one pass to the next.
+/// The state of an HPA between reconciles.
 #[derive(Default)]
-struct Memory {
+struct HpaState {
     history: History,
     /// The pods of its target, as far as that is known.
     selector: Option<LabelSelector>,
@@ -90,19 +89,19 @@ struct Controller {
     autoscalers: Informer<HorizontalPodAutoscaler>,
     pods: Informer<PartialPod>,
     pods_by_label: ByLabel<PartialPod>,
-    metrics: Source,
-    memories: Mutex<BTreeMap<ObjectKey, Memory>>,
+    metrics: MetricsClient,
+    states: Mutex<BTreeMap<ObjectKey, HpaState>>,
     /// Writes of the autoscalers themselves.
     writes: Expectations,
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources, settings: Settings) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     let keys = queue.clone();
     informers.autoscalers.on_change(move |change: Change<'_, HorizontalPodAutoscaler>| {
-        // Its status is this controller's own and no reason to look again.
+        // Status updates are our own and need no reconcile.
         if change.old.map(|old| &old.spec) != change.new.map(|new| &new.spec) {
             keys.add(ObjectKey::of(&**change.latest()));
         }
@@ -114,8 +113,8 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
         autoscalers: informers.autoscalers.clone(),
         pods: informers.pods.clone(),
         pods_by_label: informers.pods_by_label.clone(),
-        metrics: Source { client: context.client.clone(), resources: resources.clone() },
-        memories: Mutex::default(),
+        metrics: MetricsClient { client: context.client.clone(), resources: resources.clone() },
+        states: Mutex::default(),
         writes: Expectations::default(),
         events: Recorder::new(context, "horizontal-pod-autoscaler", None),
     });
@@ -126,7 +125,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
     });
 }
 
-/// The requests about a target's size.
+/// The `scale` subresource of a target.
 struct Target {
     client: kube::Client,
     request: Request,
@@ -144,11 +143,11 @@ impl Target {
         self.send(request.map_err(kube::Error::BuildRequest)?).await
     }
 
-    /// Sets the size, whatever else of the target changes meanwhile.
+    /// Sets the replicas, retrying on conflicts.
     async fn resize(&self, mut scale: Scale, replicas: i32) -> kube::Result<()> {
-        for _ in 1..ATTEMPTS {
+        for _ in 1..MAX_SCALE_ATTEMPTS {
             match self.replace(&mut scale, replicas).await {
-                Err(error) if answers::is_conflict(&error) => scale = self.scale().await?,
+                Err(error) if api_errors::is_conflict(&error) => scale = self.scale().await?,
                 other => return other,
             }
         }
@@ -164,13 +163,13 @@ impl Target {
 }
 
 impl Controller {
-    fn memories(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Memory>> {
-        self.memories.lock().unwrap_or_else(PoisonError::into_inner)
+    fn states(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, HpaState>> {
+        self.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(autoscaler) = self.autoscalers.get(key) else {
-            self.memories().remove(key);
+            self.states().remove(key);
             self.writes.forget(key);
             return Ok(Next::Done);
         };
@@ -195,7 +194,7 @@ impl Controller {
                 ..HorizontalPodAutoscaler::clone(&autoscaler)
             };
             if let Err(error) = self.writes.write_status(key, &api, &changed).await {
-                let why = answers::message(&error);
+                let why = api_errors::message(&error);
                 self.events.event(&about, EventType::Warning, "FailedUpdateStatus", why);
                 return Err(error);
             }
@@ -203,7 +202,7 @@ impl Controller {
         Ok(next)
     }
 
-    /// What is sized, and its size; or why nobody knows.
+    /// Resolves an HPA's target and reads its scale.
     async fn target(&self, autoscaler: &HorizontalPodAutoscaler) -> Result<(Target, Scale), String> {
         let reference = &autoscaler.spec.scale_target_ref;
         let api_version = reference.api_version.as_deref().unwrap_or_default();
@@ -213,7 +212,7 @@ impl Controller {
         let access = kind.kind.access(&self.metrics.client, namespace);
         let request = Request::new(access.resource_url());
         let target = Target { client: access.into_client(), request, name: reference.name.clone() };
-        let scale = target.scale().await.map_err(|error| answers::message(&error))?;
+        let scale = target.scale().await.map_err(|error| api_errors::message(&error))?;
         Ok((target, scale))
     }
 
@@ -227,8 +226,8 @@ impl Controller {
     ) {
         let selector = plan::measured_pods(autoscaler, &scale);
         let pods = selector.as_ref().map_or_else(Vec::new, |selector| self.pods_of(&key.namespace, selector));
-        let rivals = self.rivals(key, selector.as_ref(), &pods);
-        let measured = match selector.filter(|_| rivals.len() < 2) {
+        let overlapping = self.overlapping(key, selector.as_ref(), &pods);
+        let measured = match selector.filter(|_| overlapping.len() < 2) {
             Some(selector) => {
                 let metrics = autoscaler.spec.metrics.as_deref().unwrap_or_default();
                 let read = |metric| self.metrics.read(&key.namespace, metric, &selector);
@@ -240,18 +239,18 @@ impl Controller {
             autoscaler,
             scale: &scale,
             pods: &pods,
-            rivals: &rivals,
+            overlapping: &overlapping,
             measured: &measured,
             settings: &self.settings,
             now: self.clock.now(),
         };
-        // Nobody else works on this key meanwhile.
-        let mut history = self.memories().entry(key.clone()).or_default().history.clone();
+        // The workqueue gives this key to no other worker meanwhile.
+        let mut history = self.states().entry(key.clone()).or_default().history.clone();
         if let Some(resize) = pass.decide(&view, &mut history) {
             let done = target.resize(scale.clone(), resize.to).await;
-            pass.resized(&resize, done.map_err(|error| answers::message(&error)), &mut history);
+            pass.resized(&resize, done.map_err(|error| api_errors::message(&error)), &mut history);
         }
-        self.memories().entry(key.clone()).or_default().history = history;
+        self.states().entry(key.clone()).or_default().history = history;
     }
 
     fn pods_of(&self, namespace: &str, selector: &LabelSelector) -> Vec<Arc<PartialPod>> {
@@ -263,22 +262,22 @@ impl Controller {
         pods
     }
 
-    /// The autoscalers whose targets have some of these pods, after noting which ones this one's has.
-    fn rivals(
+    /// Records this HPA's selector, and returns all HPAs that select any of these pods.
+    fn overlapping(
         &self,
         key: &ObjectKey,
         selector: Option<&LabelSelector>,
         pods: &[Arc<PartialPod>],
     ) -> Vec<ObjectKey> {
-        let mut memories = self.memories();
+        let mut states = self.states();
         if let Some(selector) = selector {
-            memories.entry(key.clone()).or_default().selector = Some(selector.clone());
+            states.entry(key.clone()).or_default().selector = Some(selector.clone());
         }
         let selects = |selector: &LabelSelector| {
             pods.iter().any(|pod| labels::matches(selector, pod.metadata.labels.as_ref()))
         };
-        let of_namespace = memories.iter().filter(|(other, _)| other.namespace == key.namespace);
-        let rivals = of_namespace.filter(|(_, memory)| memory.selector.as_ref().is_some_and(selects));
-        rivals.map(|(other, _)| other.clone()).collect()
+        let of_namespace = states.iter().filter(|(other, _)| other.namespace == key.namespace);
+        let overlapping = of_namespace.filter(|(_, memory)| memory.selector.as_ref().is_some_and(selects));
+        overlapping.map(|(other, _)| other.clone()).collect()
     }
 }

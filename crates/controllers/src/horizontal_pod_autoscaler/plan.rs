@@ -1,5 +1,4 @@
-//! What becomes of an autoscaler's target in one pass, and what the autoscaler says of it: conditions, events and texts are
-//! upstream's. Pure.
+//! One HPA reconcile: the new size and the status, with upstream's conditions, events and messages. Pure.
 
 use std::sync::Arc;
 
@@ -21,15 +20,15 @@ use super::limits::{Bounds, History};
 use super::metric::{self, Measured};
 use super::replicas::Tolerances;
 
-/// All that a decision is made from.
+/// The inputs of a decision.
 pub(crate) struct View<'a> {
     pub autoscaler: &'a HorizontalPodAutoscaler,
     pub scale: &'a Scale,
     /// Those that the target's selector selects.
     pub pods: &'a [Arc<PartialPod>],
     /// Autoscalers by whose targets some of the pods are selected, this one among them.
-    pub rivals: &'a [ObjectKey],
-    /// What was found out of each metric; nothing when nobody asked.
+    pub overlapping: &'a [ObjectKey],
+    /// The value of each metric; empty if none were read.
     pub measured: &'a [Result<Measured, String>],
     pub settings: &'a Settings,
     pub now: Timestamp,
@@ -55,9 +54,9 @@ fn current(scale: &Scale) -> i32 {
     scale.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(0)
 }
 
-/// Something to tell people.
+/// An event to record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Note {
+pub(crate) struct Event {
     pub kind: EventType,
     pub reason: &'static str,
     pub text: String,
@@ -71,19 +70,19 @@ pub(crate) struct Resize {
     pub why: String,
 }
 
-/// How a pass goes: begun with what the autoscaler said before, and written when it is over.
+/// One reconcile: it starts from the HPA's status, which is written at the end.
 #[derive(Debug)]
 pub(crate) struct Pass<'a> {
     autoscaler: &'a HorizontalPodAutoscaler,
     now: Timestamp,
     pub status: HorizontalPodAutoscalerStatus,
-    pub notes: Vec<Note>,
+    pub notes: Vec<Event>,
 }
 
-/// What the size alone says.
+/// What follows from the current size alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Case {
-    /// Somebody set the target to zero.
+    /// A user scaled the target to zero.
     Disabled,
     /// It is out of its bounds.
     Outside(i32, &'static str),
@@ -102,7 +101,7 @@ fn metrics(autoscaler: &HorizontalPodAutoscaler) -> &[MetricSpec] {
     autoscaler.spec.metrics.as_deref().unwrap_or_default()
 }
 
-/// Whether there is something to measure when no pod runs.
+/// Whether the HPA has a metric that exists without pods.
 fn knows_without_pods(autoscaler: &HorizontalPodAutoscaler) -> bool {
     metrics(autoscaler).iter().any(|metric| metric.object.is_some() || metric.external.is_some())
 }
@@ -125,7 +124,7 @@ fn case(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Case {
     if current < bounds.least { Case::Outside(bounds.least, BELOW) } else { Case::Measured }
 }
 
-/// Which pods are measured; `None` if none have to be, or nobody can say which.
+/// The selector of the pods to measure; `None` if metrics are not needed or the selector is invalid.
 pub(crate) fn measured_pods(autoscaler: &HorizontalPodAutoscaler, scale: &Scale) -> Option<LabelSelector> {
     selector(scale).ok().filter(|_| case(autoscaler, scale) == Case::Measured)
 }
@@ -149,7 +148,7 @@ impl<'a> Pass<'a> {
         Self { autoscaler, now, status, notes: Vec::new() }
     }
 
-    /// Nobody knows how large the target is.
+    /// Records that the target's scale could not be read.
     pub(crate) fn no_scale(&mut self, why: &str) {
         self.warn("FailedGetScale", why.to_owned());
         let why = format!("the HPA controller was unable to get the target's current scale: {why}");
@@ -195,7 +194,7 @@ impl<'a> Pass<'a> {
         Some(Resize { from, to, why })
     }
 
-    /// The size that most is asked for by a metric, and that metric's name.
+    /// The largest proposed size, and its metric's name.
     fn measured(&mut self, view: &View<'_>) -> Option<(i32, String)> {
         if let Err((reason, event, why)) = self.selected(view) {
             let reason_of_condition = if reason == "SelectorRequired" { "InvalidSelector" } else { reason };
@@ -223,7 +222,7 @@ impl<'a> Pass<'a> {
                 }
             }
         }
-        // As long as one metric is unknown, the others may ask for more and not for less.
+        // While a metric is unavailable, the others may scale up but not down.
         let known = best.filter(|(most, _)| failed == 0 || *most >= view.current());
         match (known, first) {
             (Some((most, name)), _) => {
@@ -245,18 +244,18 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether it is clear which pods are meant, and that they are nobody else's.
+    /// Whether the selector is valid and overlaps with no other HPA's.
     fn selected(&self, view: &View<'_>) -> Result<(), (&'static str, String, String)> {
         selector(view.scale)?;
-        if view.rivals.len() < 2 {
+        if view.overlapping.len() < 2 {
             return Ok(());
         }
         let text = view.scale.status.as_ref().and_then(|status| status.selector.as_deref());
-        let rivals: Vec<String> = view.rivals.iter().take(2).map(ToString::to_string).collect();
+        let overlapping: Vec<String> = view.overlapping.iter().take(2).map(ToString::to_string).collect();
         let why = format!(
             "pods by selector {} are controlled by more than one HPA (e.g. [{}])",
             text.unwrap_or_default(),
-            rivals.join(" ")
+            overlapping.join(" ")
         );
         Err(("AmbiguousSelector", why.clone(), why))
     }
@@ -280,7 +279,7 @@ impl<'a> Pass<'a> {
         limited.replicas
     }
 
-    /// The target has another size now, or would not take it.
+    /// Records the result of writing the scale.
     pub(crate) fn resized(&mut self, resize: &Resize, result: Result<(), String>, history: &mut History) {
         let Resize { from, to, why } = resize;
         if let Err(error) = result {
@@ -291,7 +290,7 @@ impl<'a> Pass<'a> {
         let done = format!("the HPA controller was able to update the target scale to {to}");
         self.set("AbleToScale", true, "SucceededRescale", &done);
         let text = format!("New size: {to}; reason: {why}");
-        self.notes.push(Note { kind: EventType::Normal, reason: "SuccessfulRescale", text });
+        self.notes.push(Event { kind: EventType::Normal, reason: "SuccessfulRescale", text });
         history.resized(*from, *to, self.now);
         if *to == 0 && knows_without_pods(self.autoscaler) {
             self.set("ScaledToZero", true, "ScaledToZero", "the HPA controller scaled the workload to zero");
@@ -304,7 +303,7 @@ impl<'a> Pass<'a> {
     }
 
     fn warn(&mut self, reason: &'static str, text: String) {
-        self.notes.push(Note { kind: EventType::Warning, reason, text });
+        self.notes.push(Event { kind: EventType::Warning, reason, text });
     }
 
     fn set(&mut self, kind: &str, holds: bool, reason: &str, message: &str) {

@@ -1,5 +1,5 @@
-//! Where metrics come from: `metrics.k8s.io` for what pods use, `custom.metrics.k8s.io` and `external.metrics.k8s.io`,
-//! which adapters serve, for all else. Errors are texts for people, in upstream's words.
+//! The HPA's metrics client for `metrics.k8s.io`, `custom.metrics.k8s.io` and `external.metrics.k8s.io`. Errors are
+//! upstream's messages.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use serde::de::DeserializeOwned;
 
 use super::metric::Measured;
 use super::replicas::{Reading, Readings};
-use crate::{Resources, answers};
+use crate::{Resources, api_errors};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
 /// The versions that are understood, the best first.
 const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
-/// What a value is over that does not say.
-const USUAL_WINDOW: SignedDuration = SignedDuration::from_secs(60);
+/// The window of a value that states none.
+const DEFAULT_WINDOW: SignedDuration = SignedDuration::from_secs(60);
 
 #[derive(Deserialize)]
 struct List<T> {
@@ -49,7 +49,7 @@ struct ContainerMetrics {
     usage: BTreeMap<String, String>,
 }
 
-/// A value of an adapter's; of external ones nobody is described.
+/// A custom or external metric value. External ones describe no object.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct MetricValue {
@@ -71,7 +71,7 @@ struct GroupVersion {
 }
 
 /// Reads metrics.
-pub(super) struct Source {
+pub(super) struct MetricsClient {
     pub client: kube::Client,
     /// By which names kinds are found.
     pub resources: Resources,
@@ -85,7 +85,7 @@ fn millis(text: &str) -> Result<i64, String> {
     Quantity::parse(text).map(Quantity::millis).map_err(|error| error.to_string())
 }
 
-impl Source {
+impl MetricsClient {
     /// What a metric is now; `pods` selects the target's pods.
     pub(super) async fn read(
         &self,
@@ -114,7 +114,7 @@ impl Source {
 
     async fn get<T: DeserializeOwned>(&self, path: String) -> Result<T, String> {
         let request = http::Request::get(path).body(Vec::new()).map_err(|error| error.to_string())?;
-        let text = self.client.request_text(request).await.map_err(|error| answers::message(&error))?;
+        let text = self.client.request_text(request).await.map_err(|error| api_errors::message(&error))?;
         serde_json::from_str(&text).map_err(|error| error.to_string())
     }
 
@@ -140,10 +140,11 @@ impl Source {
             let wanted = |one: &&ContainerMetrics| container.is_empty() || one.name == container;
             let used: Option<Vec<&String>> =
                 pod.containers.iter().filter(wanted).map(|one| one.usage.get(resource)).collect();
-            // A pod of which a part says nothing says nothing.
+            // Skip a pod if any of its containers lacks the metric.
             let Some(used) = used.filter(|used| !used.is_empty()) else { continue };
             let value = used.into_iter().map(|text| millis(text)).sum::<Result<i64, String>>()?;
-            let window = duration::nanoseconds(&pod.window).map_or(USUAL_WINDOW, SignedDuration::from_nanos);
+            let window =
+                duration::nanoseconds(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
             readings.insert(pod.metadata.name, Reading { at: pod.timestamp.0, window, value });
         }
         Ok(readings)
@@ -189,7 +190,7 @@ impl Source {
         }
         let mut readings = Readings::new();
         for value in values {
-            let window = value.window_seconds.map_or(USUAL_WINDOW, SignedDuration::from_secs);
+            let window = value.window_seconds.map_or(DEFAULT_WINDOW, SignedDuration::from_secs);
             let reading = Reading { at: value.timestamp.0, window, value: millis(&value.value)? };
             readings.insert(value.described_object.map(|object| object.name).unwrap_or_default(), reading);
         }

@@ -1,6 +1,6 @@
-//! How many replicas one metric asks for, by what its pods use, or all of them together. Pure.
+//! The HPA's replica calculator. Pure.
 //!
-//! Pods that say nothing count against a change: as idle when there would be more replicas, as busy when fewer.
+//! Pods without metrics dampen a change: they count as idle when scaling up, and as busy when scaling down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) struct Reading {
 /// Readings by the names of pods.
 pub(crate) type Readings = BTreeMap<String, Reading>;
 
-/// How far use may be off before anything changes, as a part of what is aimed at.
+/// The relative deviations from the target that cause no scaling.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Tolerances {
     pub down: f64,
@@ -41,18 +41,18 @@ impl Tolerances {
     }
 }
 
-/// What each pod is to use.
+/// The per-pod target of a metric.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Aim {
+pub(crate) enum PodTarget {
     /// So many thousandths.
     Usage(i64),
     /// So many per cent of what it requests: the requests by name, in thousandths.
     Utilization(i32, BTreeMap<String, i64>),
 }
 
-/// What the pods use now.
+/// The pods' current usage.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) struct Use {
+pub(crate) struct CurrentUsage {
     /// Compared with the aim.
     ratio: f64,
     /// In per cent of the requests, if that is the aim.
@@ -61,13 +61,13 @@ pub(crate) struct Use {
     pub average: i64,
 }
 
-impl Aim {
-    fn compare(&self, values: &BTreeMap<String, i64>) -> Result<Use, String> {
+impl PodTarget {
+    fn compare(&self, values: &BTreeMap<String, i64>) -> Result<CurrentUsage, String> {
         match self {
             Self::Usage(aim) => {
                 let total: i128 = values.values().copied().map(i128::from).sum();
                 let average = narrow(total / values.len().max(1) as i128);
-                Ok(Use { ratio: average as f64 / *aim as f64, percent: None, average })
+                Ok(CurrentUsage { ratio: average as f64 / *aim as f64, percent: None, average })
             }
             Self::Utilization(aim, requests) => {
                 let known = values.iter().filter_map(|(pod, value)| Some((*value, *requests.get(pod)?)));
@@ -81,12 +81,12 @@ impl Aim {
                 }
                 let percent = i32::try_from(used * 100 / requested).unwrap_or(i32::MAX);
                 let ratio = f64::from(percent) / f64::from(*aim);
-                Ok(Use { ratio, percent: Some(percent), average: narrow(used / count) })
+                Ok(CurrentUsage { ratio, percent: Some(percent), average: narrow(used / count) })
             }
         }
     }
 
-    /// What a pod counts as that would have to be busy.
+    /// The usage assumed for a pod without metrics when scaling down.
     fn busy(&self, pod: &str) -> i64 {
         match self {
             Self::Usage(aim) => *aim,
@@ -101,12 +101,12 @@ fn narrow(value: i128) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// Rounded up, and no more than there can be.
+/// Rounds up, saturating.
 fn whole(replicas: f64) -> i32 {
     replicas.ceil() as i32
 }
 
-/// The pods of a metric, by what can be told of them.
+/// The pods of a metric, grouped by readiness and availability of metrics.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Counted {
     values: BTreeMap<String, i64>,
@@ -157,9 +157,9 @@ impl Counted {
     pub(crate) fn replicas(
         mut self,
         current: i32,
-        aim: &Aim,
+        aim: &PodTarget,
         tolerances: Tolerances,
-    ) -> Result<(i32, Use), String> {
+    ) -> Result<(i32, CurrentUsage), String> {
         let now = aim.compare(&self.values)?;
         let growing = now.ratio > 1.0;
         if self.missing.is_empty() && (!growing || self.unready.is_empty()) {
@@ -178,7 +178,7 @@ impl Counted {
         }
         let ratio = aim.compare(&self.values)?.ratio;
         let replicas = whole(ratio * self.values.len() as f64);
-        // Whoever says nothing may keep a change small, and never turns it round.
+        // Pods without metrics may reduce a change but never reverse it.
         let turned = (now.ratio < 1.0 && ratio > 1.0) || (growing && ratio < 1.0);
         let against = (ratio < 1.0 && replicas > current) || (ratio > 1.0 && replicas < current);
         let stays = tolerances.hold(ratio) || turned || against;
@@ -202,7 +202,7 @@ fn is_starting(pod: &PartialPod, reading: &Reading, settings: &Settings, now: Ti
     waits && after(started.0, settings.initial_readiness) > changed
 }
 
-/// How many replicas a value asks for that all pods have together.
+/// The replicas for a `Value` target.
 pub(crate) fn for_total(
     current: i32,
     (total, aim): (i64, i64),
@@ -223,7 +223,7 @@ pub(crate) fn for_total(
     Ok(whole(ratio * ready as f64))
 }
 
-/// The same for a value of which each pod takes its share; and the share that each has now.
+/// The replicas for an `AverageValue` target, and the current average.
 pub(crate) fn for_share(current: i32, (total, aim): (i64, i64), tolerances: Tolerances) -> (i32, i64) {
     if current == 0 {
         return (whole(total as f64 / aim as f64), total);

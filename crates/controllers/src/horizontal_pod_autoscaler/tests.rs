@@ -15,7 +15,7 @@ use super::Settings;
 use super::limits::History;
 use super::metric::Measured;
 use super::plan::{Pass, View};
-use super::replicas::{self, Aim, Counted, Reading, Readings, Tolerances};
+use super::replicas::{self, Counted, PodTarget, Reading, Readings, Tolerances};
 
 const TOLERANCES: Tolerances = Tolerances { down: 0.1, up: 0.1 };
 
@@ -75,11 +75,11 @@ fn what_pods_use_asks_for_replicas() {
     for (current, text, expected) in table {
         let (pods, readings) = pods(text);
         let requests = replicas::requests(&pods, "", "cpu").expect("all have some");
-        for aim in [Aim::Utilization(50, requests.clone()), Aim::Usage(500)] {
+        for aim in [PodTarget::Utilization(50, requests.clone()), PodTarget::Usage(500)] {
             let counted = Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0)).expect(text);
             let (replicas, _) = counted.replicas(current, &aim, TOLERANCES).expect(text);
             // A pod that would have to be busy has all that it requests, or just what is aimed at.
-            let spared = matches!(aim, Aim::Usage(_)) && text.contains("=0 d?");
+            let spared = matches!(aim, PodTarget::Usage(_)) && text.contains("=0 d?");
             assert_eq!(replicas, if spared { 1 } else { expected }, "{text} {aim:?}");
         }
     }
@@ -128,7 +128,7 @@ fn starting_costs_cpu_that_does_not_count() {
         let wanted = |resource| {
             let counted =
                 Counted::of(&pods, &readings, resource, &Settings::default(), at(0)).expect("one counts");
-            counted.replicas(2, &Aim::Usage(500), TOLERANCES).expect("numbers").0
+            counted.replicas(2, &PodTarget::Usage(500), TOLERANCES).expect("numbers").0
         };
         assert_eq!(wanted("cpu"), if counts { 4 } else { 2 }, "{started} {ready} {since} {measured}");
         assert_eq!(wanted("memory"), 4, "memory is not given back");
@@ -173,7 +173,7 @@ fn pass(
         autoscaler: &before,
         scale: &scale,
         pods: &pods,
-        rivals: &[],
+        overlapping: &[],
         measured: &measured,
         settings: &settings,
         now,
@@ -339,12 +339,12 @@ fn to_zero_and_back() {
 #[test]
 fn pods_have_one_autoscaler() {
     let (autoscaler, scale, settings) = (autoscaler(&json!({})), scale(3), Settings::default());
-    let rivals = ["a", "web"].map(|name| ObjectKey::new("n", name));
+    let overlapping = ["a", "web"].map(|name| ObjectKey::new("n", name));
     let view = View {
         autoscaler: &autoscaler,
         scale: &scale,
         pods: &[],
-        rivals: &rivals,
+        overlapping: &overlapping,
         measured: &[],
         settings: &settings,
         now: at(0),

@@ -1,18 +1,18 @@
-//! The conditions of a Job: how it stands, and whether and why it is over. Pure.
+//! Job conditions, and whether and why a Job is finished. Pure.
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// How a Job ends.
+/// The outcome of a Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct End {
+pub(crate) struct Outcome {
     pub success: bool,
     pub reason: String,
     pub message: String,
 }
 
-impl End {
+impl Outcome {
     pub(crate) fn success(reason: &str, message: impl Into<String>) -> Self {
         Self { success: true, reason: reason.to_owned(), message: message.into() }
     }
@@ -21,12 +21,12 @@ impl End {
         Self { success: false, reason: reason.to_owned(), message: message.into() }
     }
 
-    /// The condition that says that it will end so, and the one that it has.
+    /// The interim and the terminal condition type.
     pub(crate) fn conditions(&self) -> (&'static str, &'static str) {
         if self.success { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") }
     }
 
-    /// What was decided before: it is not decided again.
+    /// An outcome that is already recorded, which is final.
     pub(crate) fn decided(conditions: &[JobCondition]) -> Option<Self> {
         let condition =
             conditions.iter().find(|it| is_true(it, "FailureTarget") || is_true(it, "SuccessCriteriaMet"))?;
@@ -46,13 +46,13 @@ pub(crate) fn has(conditions: &[JobCondition], kind: &str) -> bool {
     conditions.iter().any(|condition| is_true(condition, kind))
 }
 
-/// The condition by which a Job is over, if it is.
+/// The Job's `Complete` or `Failed` condition, if it is finished.
 pub(crate) fn finished(job: &Job) -> Option<&JobCondition> {
     let conditions = job.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|it| is_true(it, "Complete") || is_true(it, "Failed"))
 }
 
-/// Makes a condition say so. One that was never there need not be told to be false.
+/// Sets a condition. A false one is not added if it is absent.
 pub(crate) fn tell(
     conditions: &mut Vec<JobCondition>,
     kind: &str,

@@ -1,10 +1,10 @@
-//! Runs pods until enough of them have succeeded.
+//! The Job controller: runs pods until enough have succeeded.
 //!
-//! Reads Jobs and pods. Writes pods (creates, deletes, adopts, releases, takes their finalizer away), the status of Jobs,
-//! and events. Woken by Jobs, by their pods, by pods that nobody controls, and when a pause or a deadline is over.
+//! Reads Jobs and pods. Creates, deletes, adopts and releases pods and removes their finalizer; writes Job status and
+//! events. Triggered by Jobs, their pods, orphan pods, and the end of a backoff or deadline.
 //!
-//! A pass either writes the status or does what follows from it, never both: pods are let go only when they are noted. Pods
-//! of Jobs that are gone lose their finalizer here, too.
+//! A reconcile either writes the status or acts on it, never both: a finalizer is removed only after the status records
+//! the pod. It also removes the finalizer from pods of deleted Jobs.
 
 mod conditions;
 mod indexes;
@@ -24,7 +24,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Index, Informer, UNREADABLE_RECHECK};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use futures::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobStatus};
@@ -36,9 +36,9 @@ use pod_rules::{labels, status};
 use serde_json::json;
 
 use crate::Informers;
-use crate::answers;
-use crate::claim::{self, CannotAdopt};
-use crate::expectations::{Expectations, NOT_SEEN};
+use crate::api_errors;
+use crate::controller_ref::{self, CannotAdopt};
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::pod_control::{Failure, PodControl};
 use crate::wiring::{self, Cache};
@@ -80,11 +80,11 @@ fn selector(job: &Job) -> Option<&LabelSelector> {
     job.spec.as_ref()?.selector.as_ref()
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.jobs);
-    wiring::wake_by_dependents(&queue, &informers.jobs, &informers.pods, |job, labels| {
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.jobs);
+    wiring::enqueue_owners(&queue, &informers.jobs, &informers.pods, |job, labels| {
         labels::selects(selector(job), labels)
     });
     let controller = Arc::new(Controller {
@@ -106,7 +106,7 @@ pub fn start(context: &Context, informers: &Informers) {
 
 fn tracked(pods: &Informer<PartialPod>) -> Index<PartialPod> {
     pods.index(|pod| {
-        let owner = claim::controller_of(&pod.metadata);
+        let owner = controller_ref::controller_of(&pod.metadata);
         let job = owner.filter(|owner| owner.kind == "Job" && pod::is_tracked(pod));
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         job.map(|job| ObjectKey::new(namespace, job.name.clone()).to_string()).into_iter().collect()
@@ -119,7 +119,7 @@ impl Controller {
             return Ok(Next::After(UNREADABLE_RECHECK));
         }
         let job = self.jobs.get(key);
-        self.let_go_of_strangers(key, job.as_deref()).await?;
+        self.release_stale_pods(key, job.as_deref()).await?;
         let Some(job) = job else {
             self.control.writes.forget(key);
             self.job_writes.forget(key);
@@ -141,13 +141,13 @@ impl Controller {
         if !self.control.writes.met(key, seen, alive)
             || !self.job_writes.met(key, self.jobs.revision(), |_| false)
         {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         }
-        let claims = claim::sort(&job.metadata, &selector, &pods);
+        let claims = controller_ref::sort(&job.metadata, &selector, &pods);
         let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
         let jobs: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         let finalizer = Some(pod::FINALIZER);
-        let owned = claim::settle_with(&jobs, &*job, &api, claims, finalizer, wrote).await?;
+        let owned = controller_ref::settle_with(&jobs, &*job, &api, claims, finalizer, wrote).await?;
         let now = self.clock.now();
         let plan = plan::plan(&job, &owned, now);
         if let Some(status) = plan.status.as_ref().filter(|status| job.status.as_ref() != Some(status)) {
@@ -163,18 +163,18 @@ impl Controller {
         Api::namespaced(self.client.clone(), &key.namespace)
     }
 
-    /// Pods of an earlier Job of this name are nobody's to count.
-    async fn let_go_of_strangers(&self, key: &ObjectKey, job: Option<&Job>) -> kube::Result<()> {
+    /// Removes the finalizer from pods of an earlier Job of this name.
+    async fn release_stale_pods(&self, key: &ObjectKey, job: Option<&Job>) -> kube::Result<()> {
         let uid = job.and_then(|job| job.metadata.uid.as_deref());
         let tracked = self.tracked.get(&key.to_string());
         let strange = |pod: &&Arc<PartialPod>| {
-            claim::controller_of(&pod.metadata).is_some_and(|owner| Some(owner.uid.as_str()) != uid)
+            controller_ref::controller_of(&pod.metadata).is_some_and(|owner| Some(owner.uid.as_str()) != uid)
         };
-        self.let_go(key, tracked.iter().filter(strange)).await
+        self.remove_finalizers(key, tracked.iter().filter(strange)).await
     }
 
-    /// Takes the finalizer of pods away, side by side.
-    async fn let_go<'a>(
+    /// Removes the tracking finalizer from pods, concurrently.
+    async fn remove_finalizers<'a>(
         &self,
         key: &ObjectKey,
         pods: impl Iterator<Item = &'a Arc<PartialPod>>,
@@ -187,8 +187,8 @@ impl Controller {
             }});
             match api.patch(name, &PatchParams::default(), &Patch::Strategic(body)).await {
                 Ok(pod) => self.control.writes.wrote(key, &pod),
-                // Gone, or another of that name by now: the watch will tell.
-                Err(error) if answers::is_not_found(&error) || answers::is_conflict(&error) => {}
+                // Deleted or replaced: the watch will show it.
+                Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => {}
                 Err(error) => return Err(error),
             }
             Ok(())
@@ -198,7 +198,7 @@ impl Controller {
 
     async fn act(&self, key: &ObjectKey, job: &Job, plan: &Plan) -> Result<(), Error> {
         let about = reference(job);
-        self.let_go(key, plan.release.iter().chain(&plan.discard)).await?;
+        self.remove_finalizers(key, plan.release.iter().chain(&plan.discard)).await?;
         self.control.delete(key, &about, &plan.discard).await?;
         self.control.delete(key, &about, &plan.delete).await?;
         let pods: Vec<Pod> = plan.create.iter().map(|place| pod::new_pod(job, *place)).collect();

@@ -1,6 +1,6 @@
-//! What a Job needs next: what its status is, which pods to make, to let go and to delete. Pure.
+//! Plans a Job: its status, and the pods to create, release and delete. Pure.
 //!
-//! The status comes first: what follows from it is only done when it is written (see [`super::tally`]).
+//! The status is written before anything that follows from it (see [`super::tally`]).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -12,25 +12,25 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 
-use super::conditions::{self, End};
+use super::conditions::{self, Outcome};
 use super::indexes::{self, Indexes};
 use super::pod::{self, Failures};
 use super::policy::{self, Verdict};
 use super::tally::{self, Tally, number};
 use crate::replica_set::{BURST, deletion_order};
 
-/// Who is meant by a Job's `managedBy` when it is this controller.
-const OURS: &str = "kubernetes.io/job-controller";
-const FIRST_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
-const LAST_BACKOFF: SignedDuration = SignedDuration::from_mins(10);
+/// The `managedBy` value of this controller.
+const CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
+const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
+const MAX_BACKOFF: SignedDuration = SignedDuration::from_mins(10);
 
-/// A pod to be made: the index that it works for, and what came before if that is limited by index.
-pub(crate) type Place = Option<(i32, Option<Failures>)>;
+/// A pod to create: its completion index and, with `backoffLimitPerIndex`, that index's failures so far.
+pub(crate) type NewPodIndex = Option<(i32, Option<Failures>)>;
 
-/// What one pass does.
+/// The writes of one reconcile.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// What the status is to be; nothing below is done before it is.
+    /// The new status. Nothing below happens until it is written.
     pub status: Option<JobStatus>,
     /// Pods that are counted: their finalizer goes.
     pub release: Vec<Arc<PartialPod>>,
@@ -38,12 +38,12 @@ pub(crate) struct Plan {
     pub discard: Vec<Arc<PartialPod>>,
     /// Pods that run although the Job is over: deleted, and counted like any other.
     pub delete: Vec<Arc<PartialPod>>,
-    pub create: Vec<Place>,
-    /// When to look again.
+    pub create: Vec<NewPodIndex>,
+    /// When to requeue.
     pub wake: Option<Timestamp>,
 }
 
-struct World<'a> {
+struct Snapshot<'a> {
     job: &'a Job,
     spec: &'a JobSpec,
     /// Neither ended nor being deleted.
@@ -59,7 +59,7 @@ struct World<'a> {
 pub(crate) fn plan(job: &Job, pods: &[Arc<PartialPod>], now: Timestamp) -> Plan {
     let Some(spec) = job.spec.as_ref() else { return Plan::default() };
     let tracked = || pods.iter().filter(|pod| pod::is_tracked(pod)).cloned().collect();
-    if spec.managed_by.as_deref().is_some_and(|manager| manager != OURS) {
+    if spec.managed_by.as_deref().is_some_and(|manager| manager != CONTROLLER_NAME) {
         return Plan::default();
     }
     if conditions::finished(job).is_some() || job.metadata.deletion_timestamp.is_some() {
@@ -67,13 +67,13 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<PartialPod>], now: Timestamp) -> Plan 
     }
     let (active, rest): (Vec<_>, Vec<_>) = pods.iter().cloned().partition(|pod| status::is_active(pod));
     let terminating = rest.into_iter().filter(|pod| !status::is_terminal(pod)).collect();
-    World { job, spec, active, terminating, pods, tally: Tally::of(job, pods), now }.plan()
+    Snapshot { job, spec, active, terminating, pods, tally: Tally::of(job, pods), now }.plan()
 }
 
-impl World<'_> {
+impl Snapshot<'_> {
     fn plan(self) -> Plan {
         let told = self.job.status.as_ref().and_then(|told| told.conditions.clone()).unwrap_or_default();
-        let end = End::decided(&told).or_else(|| self.end());
+        let end = Outcome::decided(&told).or_else(|| self.end());
         let mut plan = Plan { release: self.release(end.is_some()), ..Plan::default() };
         if end.is_some() {
             plan.delete = self.active.iter().take(BURST).cloned().collect();
@@ -91,18 +91,18 @@ impl World<'_> {
     }
 
     /// Whether and how the Job is over, apart from pods that still run.
-    fn end(&self) -> Option<End> {
+    fn end(&self) -> Option<Outcome> {
         let tally = &self.tally;
         if let Some(why) = &tally.fatal {
-            return Some(End::failure("PodFailurePolicy", why.as_str()));
+            return Some(Outcome::failure("PodFailurePolicy", why.as_str()));
         }
         if tally.all_failed() > self.spec.backoff_limit.unwrap_or(6) || self.restarts_too_often() {
             let message = "Job has reached the specified backoff limit";
-            return Some(End::failure("BackoffLimitExceeded", message));
+            return Some(Outcome::failure("BackoffLimitExceeded", message));
         }
         if self.deadline().is_some_and(|at| at <= self.now) {
             let message = "Job was active longer than specified deadline";
-            return Some(End::failure("DeadlineExceeded", message));
+            return Some(Outcome::failure("DeadlineExceeded", message));
         }
         if let Some(completions) = tally::indexed(self.job)
             && let Some(end) = self.end_by_index(completions)
@@ -112,20 +112,20 @@ impl World<'_> {
         let succeeded = tally.all_succeeded();
         let enough = self.spec.completions.map_or(succeeded > 0, |wanted| succeeded >= wanted);
         let message = "Reached expected number of succeeded pods";
-        (enough && self.active.is_empty()).then(|| End::success("CompletionsReached", message))
+        (enough && self.active.is_empty()).then(|| Outcome::success("CompletionsReached", message))
     }
 
-    fn end_by_index(&self, completions: i32) -> Option<End> {
+    fn end_by_index(&self, completions: i32) -> Option<Outcome> {
         let Tally { done, lost, .. } = &self.tally;
         if self.spec.max_failed_indexes.is_some_and(|most| number(lost.len()) > most) {
             let message = "Job has exceeded the specified maximal number of failed indexes";
-            return Some(End::failure("MaxFailedIndexesExceeded", message));
+            return Some(Outcome::failure("MaxFailedIndexesExceeded", message));
         }
         if !lost.is_empty() && number(done.union(lost).count()) >= completions {
-            return Some(End::failure("FailedIndexes", "Job has failed indexes"));
+            return Some(Outcome::failure("FailedIndexes", "Job has failed indexes"));
         }
         let rule = policy::success(self.job, done, completions)?;
-        Some(End::success("SuccessPolicy", format!("Matched rules at index {rule}")))
+        Some(Outcome::success("SuccessPolicy", format!("Matched rules at index {rule}")))
     }
 
     /// Containers that are started again in their pod count as failures.
@@ -173,7 +173,7 @@ impl World<'_> {
         failed.max_by_key(|pod| (Failures::of(pod).all(), pod::ended_at(pod), pod.metadata.uid.clone()))
     }
 
-    /// Makes pods or deletes them, so that as many run as should.
+    /// Creates or deletes pods to reach the desired parallelism.
     fn scale(&self, plan: &mut Plan) {
         let wanted = self.wanted();
         let mut surplus = self.misplaced();
@@ -211,7 +211,7 @@ impl World<'_> {
         usize::try_from(wanted).unwrap_or(0)
     }
 
-    /// Active pods of indexes that another has, that are done or lost, or that are none.
+    /// Active pods whose index is duplicated, completed, failed or invalid.
     fn misplaced(&self) -> Vec<Arc<PartialPod>> {
         let Some(completions) = tally::indexed(self.job) else { return Vec::new() };
         let mut seen = Indexes::new();
@@ -261,13 +261,13 @@ impl World<'_> {
     fn failures_after(&self, last: Option<&Arc<PartialPod>>) -> Failures {
         let Some(last) = last else { return Failures::default() };
         let before = Failures::of(last);
-        match policy::judge(self.job, last) {
+        match policy::evaluate(self.job, last) {
             Verdict::Ignore => Failures { ignored: before.ignored.saturating_add(1), ..before },
             _ => Failures { counted: before.counted.saturating_add(1), ..before },
         }
     }
 
-    /// Until when no pod is made, after failures in a row: longer each time.
+    /// The end of the exponential backoff after consecutive pod failures.
     fn backoff(&self) -> Option<Timestamp> {
         let ended = |failed: bool| {
             let pods = self.pods.iter().filter(move |pod| match failed {
@@ -294,7 +294,7 @@ impl World<'_> {
     fn status(
         &self,
         mut told: Vec<k8s_openapi::api::batch::v1::JobCondition>,
-        end: Option<End>,
+        end: Option<Outcome>,
     ) -> JobStatus {
         let before = self.job.status.clone().unwrap_or_default();
         let mut start_time = before.start_time;
@@ -343,6 +343,6 @@ impl World<'_> {
 /// The time of a failure and the pause that follows so many of them.
 fn after(failure: Timestamp, times: i32) -> Timestamp {
     let doublings = u32::try_from(times.saturating_sub(1)).unwrap_or(0).min(16);
-    let pause = FIRST_BACKOFF.checked_mul(1 << doublings).unwrap_or(LAST_BACKOFF).min(LAST_BACKOFF);
+    let pause = INITIAL_BACKOFF.checked_mul(1 << doublings).unwrap_or(MAX_BACKOFF).min(MAX_BACKOFF);
     failure.saturating_add(pause).unwrap_or(Timestamp::MAX)
 }

@@ -1,4 +1,4 @@
-//! The pods of a Job: how they are marked, how they ended, and what a new one looks like. Pure.
+//! Job pods: their annotations, their outcome, and new pods. Pure.
 
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
@@ -7,15 +7,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
 
-use crate::claim;
+use crate::controller_ref;
 
-/// Held by pods that are not counted yet.
+/// The finalizer of pods that are not counted yet.
 pub(crate) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
-/// Names are at most this long, with five letters of the server's at their end.
-const LONGEST_PREFIX: usize = 63 - 5;
+/// The longest `generateName`: the server appends five characters.
+const MAX_PREFIX_LEN: usize = 63 - 5;
 
 /// Whether a pod waits for being counted.
 pub(crate) fn is_tracked(pod: &PartialPod) -> bool {
@@ -31,7 +31,7 @@ pub(crate) fn index(pod: &PartialPod) -> Option<i32> {
     annotation(pod, INDEX)?.parse().ok().filter(|index| *index >= 0)
 }
 
-/// How often the pods of an index had failed when this one was made.
+/// The failures of an index before this pod was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Failures {
     /// Those that count against the limit.
@@ -77,7 +77,7 @@ pub(crate) fn ended_at(pod: &PartialPod) -> Option<Timestamp> {
     last.or_else(unready).or_else(deleted).or_else(created)
 }
 
-/// A new pod; `place` is the index that it works for and, if the Job limits failures by index, what came before.
+/// A new pod, with its completion index and that index's earlier failures, if any.
 pub(crate) fn new_pod(job: &Job, place: Option<(i32, Option<Failures>)>) -> Pod {
     let spec = job.spec.as_ref();
     let template = spec.map(|spec| spec.template.clone()).unwrap_or_default();
@@ -92,7 +92,7 @@ pub(crate) fn new_pod(job: &Job, place: Option<(i32, Option<Failures>)>) -> Pod 
             labels: from.labels,
             annotations: from.annotations,
             finalizers: Some(finalizers),
-            owner_references: Some(vec![claim::owner_reference(job)]),
+            owner_references: Some(vec![controller_ref::owner_reference(job)]),
             ..ObjectMeta::default()
         },
         spec: template.spec,
@@ -107,7 +107,7 @@ pub(crate) fn new_pod(job: &Job, place: Option<(i32, Option<Failures>)>) -> Pod 
 fn make_indexed(pod: &mut Pod, job: &str, index: i32, failures: Option<Failures>) {
     let end = format!("-{index}-");
     let mut prefix = job.to_owned();
-    prefix.truncate(LONGEST_PREFIX - end.len());
+    prefix.truncate(MAX_PREFIX_LEN - end.len());
     pod.metadata.generate_name = Some(prefix + &end);
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), index.to_string());

@@ -1,5 +1,4 @@
-//! What a Job's own rules say of pods that failed (`podFailurePolicy`) and of indexes that succeeded (`successPolicy`).
-//! Pure.
+//! Evaluates `podFailurePolicy` and `successPolicy`. Pure.
 
 use k8s_openapi::api::batch::v1::{
     Job, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyOnPodConditionsPattern, SuccessPolicyRule,
@@ -10,7 +9,7 @@ use pod_rules::status;
 use super::indexes::{self, Indexes};
 use super::pod;
 
-/// What becomes of a failure.
+/// The action of a pod failure policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It counts towards the limit.
@@ -24,7 +23,7 @@ pub(crate) enum Verdict {
 }
 
 /// The verdict of the first rule that a failed pod matches.
-pub(crate) fn judge(job: &Job, failed: &PartialPod) -> Verdict {
+pub(crate) fn evaluate(job: &Job, failed: &PartialPod) -> Verdict {
     let policy = job.spec.as_ref().and_then(|spec| spec.pod_failure_policy.as_ref());
     for (number, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
         let codes = rule.on_exit_codes.as_ref().and_then(|codes| exited(failed, codes));

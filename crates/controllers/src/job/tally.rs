@@ -1,6 +1,6 @@
-//! Counting: every pod of a Job that ended is counted once, whatever crashes in between. A pod that ended is first noted in
-//! the status by its uid (`uncountedTerminatedPods`), then loses its finalizer, and when it has none any more the note
-//! becomes a number. Pods that work for an index are counted by the index. Pure.
+//! Counts each finished pod of a Job exactly once, across crashes. The pod's UID is first recorded in
+//! `uncountedTerminatedPods`, then its finalizer is removed, and then the entry becomes a count. Indexed pods are
+//! counted by index. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use super::indexes::{self, Indexes};
 use super::pod;
 use super::policy::{self, Verdict};
 
-/// What a Job has come to.
+/// A Job's succeeded and failed pods and indexes.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     /// Counted for good.
     pub succeeded: i32,
     pub failed: i32,
-    /// Noted, and not yet counted.
+    /// Recorded but not yet counted.
     pub noted: UncountedTerminatedPods,
     /// Indexes that are done; those of Jobs without indexes are empty.
     pub done: Indexes,
@@ -31,7 +31,7 @@ pub(crate) struct Tally {
     pub ended: Vec<Arc<PartialPod>>,
 }
 
-/// Whether a Job waits for deleted pods to end before it makes others.
+/// Whether replacement pods wait until terminating ones have finished.
 pub(crate) fn waits_for_the_end(job: &Job) -> bool {
     job.spec.as_ref().is_some_and(|spec| {
         let otherwise = if spec.pod_failure_policy.is_some() { "Failed" } else { "TerminatingOrFailed" };
@@ -39,7 +39,7 @@ pub(crate) fn waits_for_the_end(job: &Job) -> bool {
     })
 }
 
-/// Whether a pod has failed. One that is being deleted may never come to say so.
+/// Whether a pod counts as failed. A terminating one may never report a phase.
 pub(crate) fn has_failed(job: &Job, pod: &PartialPod) -> bool {
     match status::phase(pod) {
         "Failed" => true,
@@ -112,7 +112,7 @@ impl Tally {
             }
             self.ended.push(pod.clone());
         } else if has_failed(job, pod) {
-            let verdict = policy::judge(job, pod);
+            let verdict = policy::evaluate(job, pod);
             let stray = completions.is_some() && index.is_none();
             if verdict != Verdict::Ignore && !stray && !known(failed) {
                 failed.push(uid.to_owned());

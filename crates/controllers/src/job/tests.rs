@@ -287,11 +287,11 @@ fn indexes_are_read_and_written() {
 
 #[test]
 fn failures_are_judged() {
-    let judge = |rule: Value| {
-        policy::judge(&job(&json!({"podFailurePolicy": {"rules": [rule]}}), &json!({})), &pods("af5")[0])
+    let evaluate = |rule: Value| {
+        policy::evaluate(&job(&json!({"podFailurePolicy": {"rules": [rule]}}), &json!({})), &pods("af5")[0])
     };
     let codes = |operator: &str, values: Value| {
-        judge(json!({"action": "FailIndex", "onExitCodes": {"operator": operator, "values": values}}))
+        evaluate(json!({"action": "FailIndex", "onExitCodes": {"operator": operator, "values": values}}))
     };
     assert_eq!(codes("In", json!([5])), Verdict::FailIndex);
     assert_eq!(codes("In", json!([6])), Verdict::Count);
@@ -299,9 +299,9 @@ fn failures_are_judged() {
     assert_eq!(codes("NotIn", json!([5])), Verdict::Count);
     let other =
         json!({"action": "Ignore", "onExitCodes": {"containerName": "x", "operator": "In", "values": [5]}});
-    assert_eq!(judge(other), Verdict::Count);
+    assert_eq!(evaluate(other), Verdict::Count);
     let condition = json!({"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]});
-    assert_eq!(judge(condition), Verdict::Count);
+    assert_eq!(evaluate(condition), Verdict::Count);
 }
 
 #[test]
@@ -309,8 +309,9 @@ fn a_new_pod_knows_its_index() {
     let pod =
         pod::new_pod(&job(&json!({}), &json!({})), Some((3, Some(Failures { counted: 1, ignored: 0 }))));
     assert_eq!(pod.metadata.generate_name.as_deref(), Some("work-3-"));
-    assert_eq!((pod::index(&pod), Failures::of(&pod).counted), (Some(3), 1));
-    assert!(pod::is_tracked(&pod));
+    let cached = PartialPod::try_from(&pod).expect("a pod");
+    assert_eq!((pod::index(&cached), Failures::of(&cached).counted), (Some(3), 1));
+    assert!(pod::is_tracked(&cached));
     let spec = pod.spec.expect("a spec");
     assert_eq!(spec.hostname.as_deref(), Some("work-3"));
     assert_eq!(spec.containers[0].env.as_ref().expect("one")[0].name, "JOB_COMPLETION_INDEX");

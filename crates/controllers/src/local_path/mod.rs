@@ -1,10 +1,10 @@
-//! Folders of nodes as volumes, for classes of the provisioner `rancher.io/local-path`: what k3s's users have by default.
+//! The local-path provisioner: node directories as PVs, for StorageClasses with the provisioner
+//! `rancher.io/local-path`, as in k3s.
 //!
-//! Reads PersistentVolumeClaims, PersistentVolumes, StorageClasses and nodes. Writes volumes, claims (a node that is gone is no
-//! longer the chosen one; the size that is reached), annotations of nodes, and events. Woken by all of these.
+//! Reads PVCs, PVs, StorageClasses and nodes, and is triggered by all of them. Writes PVs, PVCs (clearing a deleted
+//! selected node; the resized capacity), Node annotations and events.
 //!
-//! Deliberately absent: touching a disk. The kubelet that has a folder makes and removes it; how the two speak is in
-//! `pod_rules::local_path`.
+//! It never touches a disk: the kubelet creates and removes the directories, as described in `pod_rules::local_path`.
 
 mod plan;
 #[cfg(test)]
@@ -16,7 +16,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -27,14 +27,14 @@ use pod_rules::volumes::{self, annotation};
 use serde_json::{Value, json};
 
 use crate::Informers;
-use crate::answers::{is_already_exists, is_not_found};
+use crate::api_errors::{is_already_exists, is_not_found};
 use crate::persistent_volume::Key;
 use crate::wiring::{self, Cache};
 use plan::{ClaimStep, VolumeStep};
 
 const WORKERS: usize = 4;
 
-/// The class that clusters have by default, under the name that k3s gave it.
+/// The default StorageClass, named as in k3s.
 pub fn default_class() -> StorageClass {
     let default = ("storageclass.kubernetes.io/is-default-class".to_owned(), "true".to_owned());
     StorageClass {
@@ -46,7 +46,7 @@ pub fn default_class() -> StorageClass {
         provisioner: PROVISIONER.to_owned(),
         reclaim_policy: Some("Delete".to_owned()),
         volume_binding_mode: Some("WaitForFirstConsumer".to_owned()),
-        // A folder is as large as the disk that it is on.
+        // A directory is limited only by its disk.
         allow_volume_expansion: Some(true),
         ..StorageClass::default()
     }
@@ -63,7 +63,7 @@ struct Provisioner {
 
 /// Starts the provisioner.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     wake(&queue, informers);
     let provisioner = Arc::new(Provisioner {
         client: context.client.clone(),
@@ -93,7 +93,7 @@ pub fn start(context: &Context, informers: &Informers) {
     );
 }
 
-fn wake(queue: &Queue<Key>, informers: &Informers) {
+fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         if let Some(claim) = change.new {
@@ -158,7 +158,7 @@ impl Provisioner {
             ClaimStep::Provision(volume) => {
                 let name = volume.metadata.name.as_deref().unwrap_or_default();
                 match made.create(&parameters, &volume).await {
-                    // Made already, and not seen yet.
+                    // Already created, and not yet observed.
                     Err(error) if is_already_exists(&error) => return Ok(Next::Done),
                     created => drop(created?),
                 }
@@ -222,7 +222,7 @@ impl Provisioner {
         }
     }
 
-    /// A volume is gone: nodes need not remember its folder's end.
+    /// Removes the Node annotations of a deleted PV.
     async fn forget(&self, volume: &str) -> kube::Result<Next> {
         for node in self.nodes.list() {
             if removals(&node).any(|known| known == (volume, Removal::Done)) {

@@ -1,4 +1,4 @@
-//! What a claim needs from the provisioner of local folders, and how a volume that nobody claims any more goes. Pure.
+//! Plans the local-path provisioner's next step for a PVC or a released PV. Pure.
 
 use api_machinery::quantity::Quantity;
 use component::events::reference;
@@ -8,37 +8,37 @@ use pod_rules::local_path::{self, PROVISIONER, Removal, folder_name};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
 
-/// Holds a volume whose folder is still there.
+/// The finalizer of a PV whose directory still exists.
 pub(super) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
-/// The node that has a volume's folder.
+/// The PV annotation with the node of its directory.
 const NODE: &str = "local.path.provisioner/selected-node";
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Removals that a node is asked for at once: annotations have a limit.
-const AT_ONCE: usize = 100;
+/// The most pending removals per node: annotations have a size limit.
+const MAX_PENDING_REMOVALS: usize = 100;
 
-/// What a claim is in need of.
+/// The next step for a PVC.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ClaimStep {
     Nothing,
-    /// A volume, which is this one.
+    /// Create this PV.
     Provision(Box<PersistentVolume>),
-    /// Another node, if the one that was chosen is gone.
+    /// Clear the selected node if it was deleted.
     Reselect(String),
-    /// It cannot have a volume as it is.
+    /// The PVC is not supported.
     Refuse(&'static str),
-    /// Its volume shall count as larger; a folder is as large as it needs to be.
+    /// Update the PV's capacity. The directory itself needs no resize.
     Grow(Box<PersistentVolume>),
-    /// It does, and the claim shall say so.
+    /// Update the PVC's status with the new capacity.
     Grown(Box<PersistentVolumeClaim>),
 }
 
-/// What a volume is in need of.
+/// The next step for a PV.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum VolumeStep {
     Nothing,
-    /// Its node shall remove the folder.
+    /// Request the removal of the directory from this node.
     Ask(String),
-    /// The folder is gone; so goes the volume.
+    /// The directory is removed: delete the PV.
     Delete,
     LetGo,
 }
@@ -71,7 +71,7 @@ pub(super) fn claim(
         return ClaimStep::Refuse("dataSource is not supported: the volume would be empty");
     }
     if spec.volume_mode.as_deref() == Some("Block") {
-        return ClaimStep::Refuse("volumeMode Block is not supported: volumes are folders");
+        return ClaimStep::Refuse("volumeMode Block is not supported: volumes are directories");
     }
     if spec.access_modes.iter().flatten().any(|mode| !mode.starts_with("ReadWriteOnce")) {
         return ClaimStep::Refuse(
@@ -82,7 +82,7 @@ pub(super) fn claim(
         return ClaimStep::Refuse("configuration error, no node was specified");
     };
     let Some(node) = node else { return ClaimStep::Reselect(selected.to_owned()) };
-    // A node that has just joined says a little later where its folders are, which wakes the claim.
+    // A new node publishes its base directory a little later, which requeues the PVC.
     let Some(folder) = local_path::folder(node) else { return ClaimStep::Nothing };
     ClaimStep::Provision(Box::new(new_volume(claim, class, node, folder)))
 }
@@ -160,7 +160,7 @@ fn is_ours(volume: &PersistentVolume) -> bool {
     annotation(&volume.metadata, volumes::PROVISIONED_BY) == Some(PROVISIONER)
 }
 
-/// The node that has the folder of a volume that is on its way out.
+/// The node of a PV that is being reclaimed.
 pub(super) fn leaves(volume: &PersistentVolume) -> Option<&str> {
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
     let deleting = volume.metadata.deletion_timestamp.is_some();
@@ -176,13 +176,13 @@ fn is_deleted_after_use(volume: &PersistentVolume) -> bool {
 pub(super) fn volume(volume: &PersistentVolume, node: Option<&Node>) -> VolumeStep {
     let Some(node_name) = leaves(volume) else { return VolumeStep::Nothing };
     let name = volume.metadata.name.as_deref().unwrap_or_default();
-    // A folder is kept if the volume says so, and lost with its node.
+    // The directory is kept if the reclaim policy says so, and is lost with its node.
     if let Some(node) = node.filter(|_| is_deleted_after_use(volume)) {
         let known = local_path::removals(node).find(|(known, _)| *known == name);
         match known {
             Some((_, Removal::Done)) => {}
             Some((_, Removal::Wanted)) => return VolumeStep::Nothing,
-            None if local_path::removals(node).count() >= AT_ONCE => return VolumeStep::Nothing,
+            None if local_path::removals(node).count() >= MAX_PENDING_REMOVALS => return VolumeStep::Nothing,
             None => return VolumeStep::Ask(node_name.to_owned()),
         }
     }

@@ -1,8 +1,8 @@
-//! The namespace controller: a namespace that is being deleted is emptied, pods first, and then let go.
+//! The namespace controller: deletes the content of a terminating namespace, pods first, and then finalizes it.
 //!
-//! Reads Namespaces, discovery, and the metadata of what is in them; deletes content, writes the conditions that say what
-//! is left, and takes the finalizer `kubernetes` away. Woken by changes of the namespace and by content that goes. Pods
-//! keep their grace, and finalizers of others their say: both are waited for.
+//! Reads Namespaces, discovery and the metadata of the content. Deletes content, writes the conditions about what
+//! remains, and removes the finalizer `kubernetes`. Triggered by the namespace and by deletions of its content. It
+//! waits for grace periods and for other finalizers.
 
 mod plan;
 #[cfg(test)]
@@ -16,30 +16,30 @@ use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::metadata_api::MetadataApi;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::answers::{is_not_found, message};
+use crate::api_errors::{is_not_found, message};
 use crate::informers::Informers;
 use crate::resources::{Discovered, Metadata, Resources, discover};
 use crate::wiring::{self, Cache};
 use plan::Content;
 
-/// Namespaces that are emptied side by side.
+/// The number of concurrent reconciles.
 const WORKERS: usize = 4;
-/// A namespace stays at least this long after its deletion was seen: another API server may let content in until it has
-/// seen it too. What came in so is found by the last pass, which is made after this time.
-const SETTLE: Duration = Duration::from_secs(5);
-/// Objects that go together are one reason to look.
-const GATHER: Duration = Duration::from_millis(100);
-/// When to look again for content whose end nobody tells.
-const UNTOLD: Duration = Duration::from_secs(5);
+/// The minimum time between observing a deletion and finalizing: another API server may admit content until it observes
+/// the deletion too. The last reconcile finds that content.
+const MIN_TERMINATION_DELAY: Duration = Duration::from_secs(5);
+/// Deletions within this time cause one reconcile.
+const DEBOUNCE: Duration = Duration::from_millis(100);
+/// The recheck interval for content that is not watched.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Items in one page of a list.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 /// A namespace's uid, and when its deletion was first seen.
 type Seen = (Option<String>, Instant);
@@ -55,7 +55,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.namespaces.on_change(move |change| {
         if change.new.is_none_or(|namespace| plan::is_ours(namespace)) {
@@ -70,7 +70,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
             let ours =
                 || namespaces.get(&ObjectKey::new("", namespace)).is_some_and(|found| plan::is_ours(&found));
             if change.new.is_none() && !namespace.is_empty() && ours() {
-                keys.add_after(namespace.to_owned(), GATHER);
+                keys.add_after(namespace.to_owned(), DEBOUNCE);
             }
         }));
     });
@@ -99,7 +99,7 @@ impl Controller {
         if namespace.metadata.uid != cached.metadata.uid || !plan::is_ours(&namespace) {
             return Ok(Next::Done);
         }
-        let settled = self.first_seen(name, &namespace.metadata.uid) + SETTLE;
+        let settled = self.first_seen(name, &namespace.metadata.uid) + MIN_TERMINATION_DELAY;
         let (content, untold) = self.empty(name).await?;
         if let Some(conditions) = plan::conditions(&namespace, &content, self.context.clock.now()) {
             let body = json!({
@@ -110,7 +110,7 @@ impl Controller {
         }
         if !content.is_empty() {
             let failed = !content.failures.is_empty() || !content.undiscovered.is_empty();
-            return Ok(if untold || failed { Next::After(UNTOLD) } else { Next::Done });
+            return Ok(if untold || failed { Next::After(RECHECK_INTERVAL) } else { Next::Done });
         }
         let now = Instant::now();
         if now < settled {
@@ -139,7 +139,7 @@ impl Controller {
         }
     }
 
-    /// Deletes what is in a namespace, and says what is left; the flag is set if something is left whose end is not told.
+    /// Deletes a namespace's content and reports what remains. The flag is set if some of that is not watched.
     async fn empty(&self, name: &str) -> kube::Result<(Content, bool)> {
         let mut content = Content::default();
         let found = match discover(&self.context.client).await {
@@ -152,7 +152,7 @@ impl Controller {
         content.undiscovered = found.missing;
         let kinds = found.kinds.iter().filter(|kind| kind.namespaced && kind.supports(&["delete", "list"]));
         let (first, others): (Vec<&Discovered>, Vec<&Discovered>) =
-            kinds.partition(|kind| kind.name() == plan::FIRST);
+            kinds.partition(|kind| kind.name() == plan::DELETED_FIRST);
         let mut untold = false;
         for kinds in [first, others] {
             for kind in kinds {
@@ -188,7 +188,7 @@ impl Controller {
 }
 
 async fn list(api: &MetadataApi) -> kube::Result<Vec<Metadata>> {
-    let mut parameters = ListParams::default().limit(PAGE);
+    let mut parameters = ListParams::default().limit(PAGE_SIZE);
     let mut items = Vec::new();
     loop {
         let page = api.list_metadata(&parameters).await?;

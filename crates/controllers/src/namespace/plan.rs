@@ -1,4 +1,4 @@
-//! What the namespace of a deletion is told about it, and whether it may go. Pure.
+//! The conditions of a terminating namespace, and whether it can be finalized. Pure.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use kube::core::ObjectMeta;
 
 /// The finalizer that stands for the content.
 pub const FINALIZER: &str = "kubernetes";
-/// The kind that goes first: what runs ends before what it relies on goes, its network policies above all.
-pub const FIRST: &str = "pods";
+/// The resource that is deleted first: pods must stop before what they rely on is deleted, especially NetworkPolicies.
+pub const DELETED_FIRST: &str = "pods";
 
 /// What one pass over a namespace's content found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub fn finalized(namespace: &Namespace) -> Namespace {
 }
 
 /// Type, status, reason and message of a condition.
-type Said = (&'static str, bool, &'static str, String);
+type ConditionText = (&'static str, bool, &'static str, String);
 
 /// The conditions that describe a pass, or `None` if the namespace says so already.
 pub fn conditions(
@@ -98,7 +98,7 @@ pub fn conditions(
     (after != before || status.phase.as_deref() != Some("Terminating")).then_some(after)
 }
 
-fn said(content: &Content) -> [Said; 5] {
+fn said(content: &Content) -> [ConditionText; 5] {
     let listed = |counts: &BTreeMap<String, usize>, word: &str| {
         let parts: Vec<String> =
             counts.iter().map(|(name, count)| format!("{name} {word} {count} resource instances")).collect();

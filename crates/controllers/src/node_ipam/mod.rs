@@ -1,9 +1,8 @@
-//! The node IPAM controller: every node gets its part of the cluster's pod ranges in `spec.podCIDRs`, once and for good.
+//! The node IPAM controller: assigns each node its `spec.podCIDRs` from the cluster CIDRs, permanently.
 //!
-//! Reads Nodes, writes their spec. Woken by nodes that come, go or have no range. One worker, for one memory of what is
-//! taken: an assignment that may or may not have been written stays the node's own, and is written again. A decision is
-//! made only when the first list is known in full, so that a controller that starts anew does not give away what is
-//! taken.
+//! Reads Nodes and writes their spec. Triggered by nodes that are added, deleted or lack a CIDR. An assignment whose
+//! write is unconfirmed stays reserved and is written again. Nothing is assigned before the informer has synced, so a
+//! restarted controller never reassigns a CIDR in use.
 
 mod plan;
 #[cfg(test)]
@@ -17,24 +16,24 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder};
 use component::informer::{Change, Informer, UNREADABLE_RECHECK};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 pub use plan::{Allocations, RangesError, check_apart};
 use plan::{Decision, ranges};
 
-/// One, or two could give the same away.
+/// A single worker, so that no CIDR is assigned twice.
 const WORKERS: usize = 1;
-/// When a node for which nothing was left is looked at again, if no node goes before.
-const LOOK_AGAIN: Duration = Duration::from_secs(60);
+/// The retry interval for a node when the cluster CIDR is exhausted.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The bits of a node's share in version 4 and 6 that upstream gives by default.
+/// Upstream's default node mask sizes for IPv4 and IPv6.
 pub const NODE_PREFIXES: (u8, u8) = (24, 64);
 
 #[derive(Clone)]
@@ -53,7 +52,7 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
         recorder: Recorder::new(context, "cidrAllocator", None),
         allocations: Arc::new(Mutex::new(allocations)),
     };
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let (keys, follower) = (queue.clone(), allocator.clone());
     informers.nodes.on_change(move |change| follower.changed(&change, &keys));
     let caches: [&dyn Cache; 1] = [&informers.nodes];
@@ -67,7 +66,7 @@ impl Allocator {
         self.allocations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn changed(&self, change: &Change<'_, Node>, queue: &Queue<String>) {
+    fn changed(&self, change: &Change<'_, Node>, queue: &WorkQueue<String>) {
         let name = ObjectKey::of(&**change.latest()).name;
         match change.new {
             Some(node) => {
@@ -79,7 +78,7 @@ impl Allocator {
             }
             None => {
                 self.allocations().forget(&name);
-                // Somebody may be waiting for what this node had.
+                // Another node may be waiting for the released CIDR.
                 for node in self.nodes.list().iter().filter(|node| ranges(node).is_empty()) {
                     queue.add(ObjectKey::of(&**node).name);
                 }
@@ -100,14 +99,14 @@ impl Allocator {
             Decision::Settled => Ok(Next::Done),
             Decision::Overlap(other) => {
                 let note = format!("podCIDR of node {name} overlaps that of node {other}");
-                tracing::error!(name, other, "two nodes have the same pod addresses");
+                tracing::error!(name, other, "the pod CIDRs of two nodes overlap");
                 self.warn(&node, "CIDRAssignmentFailed", note);
                 Ok(Next::Done)
             }
             Decision::Exhausted => {
-                tracing::warn!(node = name, "no pod range is left");
+                tracing::warn!(node = name, "no pod CIDR is available for the node");
                 self.warn(&node, "CIDRNotAvailable", format!("Node {name} status is now: CIDRNotAvailable"));
-                Ok(Next::After(LOOK_AGAIN))
+                Ok(Next::After(RETRY_INTERVAL))
             }
             Decision::Assign(given) => self.write(name, &node, &given).await,
         }
@@ -115,7 +114,7 @@ impl Allocator {
 
     async fn write(&self, name: &str, node: &Node, given: &[Range]) -> kube::Result<Next> {
         let texts: Vec<String> = given.iter().map(ToString::to_string).collect();
-        // Only this very node, as it is known: a namesake that came after it is decided on its own.
+        // The preconditions exclude a later node of the same name.
         let patch = json!({
             "metadata": {"uid": node.metadata.uid, "resourceVersion": node.metadata.resource_version},
             "spec": {"podCIDR": texts.first(), "podCIDRs": texts},
@@ -123,7 +122,7 @@ impl Allocator {
         let nodes: Api<Node> = Api::all(self.client.clone());
         match nodes.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
             Ok(_) => Ok(Next::Done),
-            // The change that was not seen yet wakes this node again.
+            // The unobserved change requeues the node.
             Err(error) if is_conflict(&error) || is_not_found(&error) => Ok(Next::Done),
             Err(error) => {
                 let note = format!("Node {name} status is now: CIDRAssignmentFailed");

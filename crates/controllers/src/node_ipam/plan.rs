@@ -1,18 +1,18 @@
-//! Which part of the cluster's ranges a node gets. Pure: what is taken is remembered here, and given again to nobody.
+//! The pod CIDR allocator. Pure.
 
 use std::collections::BTreeMap;
 
 use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::Node;
 
-/// One range of the cluster, divided into parts of equal size.
+/// One cluster CIDR, divided into node CIDRs of equal size.
 #[derive(Clone, Debug)]
 struct Pool {
     whole: Range,
     prefix: u8,
-    /// How many hold each part that is taken. More than one only where somebody else wrote overlapping ranges.
+    /// The number of nodes that hold each used part. More than one only if another client wrote overlapping CIDRs.
     taken: BTreeMap<u128, u32>,
-    /// Where the search begins: behind what was given last, so that a range rests before it is given again.
+    /// The search starts after the last allocation, so that a released CIDR is not reused at once.
     next: u128,
 }
 
@@ -39,29 +39,29 @@ impl Pool {
     }
 }
 
-/// Why a configuration cannot be used.
+/// An invalid CIDR configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RangesError {
     /// More than one range of a family.
     #[error("cluster CIDRs: at most one of each IP family, got {0} and {1}")]
     SameFamily(Range, Range),
-    /// An address would be a pod's and a Service's.
+    /// The cluster CIDR overlaps the service CIDR.
     #[error("cluster CIDR {0} overlaps with service CIDR {1}; pods and Services need ranges of their own")]
     Services(Range, Range),
-    /// Nodes would get more than there is.
+    /// The node mask is shorter than the cluster's.
     #[error("cluster CIDR {whole} is smaller than a node's share of /{prefix}")]
     TooSmall {
         /// The range.
         whole: Range,
-        /// A node's share.
+        /// The node mask size.
         prefix: u8,
     },
-    /// So many parts that remembering them has no bound.
+    /// Too many node CIDRs to track.
     #[error("cluster CIDR {whole} has more than 65536 shares of /{prefix}")]
     TooLarge {
         /// The range.
         whole: Range,
-        /// A node's share.
+        /// The node mask size.
         prefix: u8,
     },
 }
@@ -78,16 +78,16 @@ pub fn check_apart(cluster: &Range, services: &Range) -> Result<(), RangesError>
 }
 
 /// As upstream: at most this many bits between a cluster's range and a node's.
-const MOST_BITS: u8 = 16;
+const MAX_MASK_DIFFERENCE: u8 = 16;
 
-/// What every node holds.
+/// The pod CIDRs of all nodes.
 #[derive(Clone, Debug)]
 pub struct Allocations {
     pools: Vec<Pool>,
     held: BTreeMap<String, Vec<Range>>,
 }
 
-/// What is to be done for a node.
+/// The allocator's decision for a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// It has its ranges.
@@ -101,10 +101,10 @@ pub enum Decision {
 }
 
 impl Allocations {
-    /// Nothing is taken.
+    /// An empty allocator.
     ///
     /// # Errors
-    /// The ranges do not go together.
+    /// The CIDRs and mask sizes are inconsistent.
     pub fn new(cluster: &[Range], prefixes: (u8, u8)) -> Result<Self, RangesError> {
         let mut pools: Vec<Pool> = Vec::new();
         for whole in cluster {
@@ -115,7 +115,7 @@ impl Allocations {
             if whole.parts(prefix) == 0 {
                 return Err(RangesError::TooSmall { whole: *whole, prefix });
             }
-            if prefix - whole.prefix() > MOST_BITS {
+            if prefix - whole.prefix() > MAX_MASK_DIFFERENCE {
                 return Err(RangesError::TooLarge { whole: *whole, prefix });
             }
             pools.push(Pool { whole: *whole, prefix, taken: BTreeMap::new(), next: 0 });
@@ -133,7 +133,7 @@ impl Allocations {
         }
     }
 
-    /// A node is gone: what it had may be given again.
+    /// Releases the CIDRs of a deleted node.
     pub fn forget(&mut self, name: &str) {
         if let Some(ranges) = self.held.remove(name) {
             self.mark(&ranges, false);

@@ -1,5 +1,5 @@
-//! Pods leave nodes whose `NoExecute` taints they do not tolerate, or no longer: at their deadline, not before, and not at
-//! all if the taint goes in time.
+//! The taint eviction controller: deletes pods that do not tolerate their node's `NoExecute` taints, when
+//! `tolerationSeconds` expire. Removing the taint in time cancels the eviction.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,10 +19,10 @@ use pod_rules::status::{is_deleting, node_name};
 use serde_json::json;
 
 use super::plan;
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::informers::Informers;
 
-/// A pod that has to leave: its uid, and when we first saw that it has to.
+/// A pending eviction: the pod's UID, and when it was first seen.
 type Pending = (Option<String>, Timestamp);
 
 /// Evicts pods.
@@ -36,7 +36,7 @@ pub struct Evictor {
 }
 
 impl Evictor {
-    /// An evictor that has evicted nobody yet.
+    /// An evictor without pending evictions.
     pub fn new(context: &Context, informers: &Informers) -> Self {
         Self {
             context: context.clone(),
@@ -51,7 +51,7 @@ impl Evictor {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Evicts one pod if its time has come, and says when that will be otherwise.
+    /// Evicts a pod if it is due, or requeues it for its deadline.
     pub async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let pod = self.pods.get(key).filter(|pod| !is_deleting(pod) && !node_name(pod).is_empty());
         let Some(pod) = pod else {
@@ -86,8 +86,7 @@ impl Evictor {
         }
     }
 
-    /// Says why, then deletes. The node is asked for once more: a taint that is gone evicts nobody, even if our cache does
-    /// not know yet.
+    /// Sets `DisruptionTarget` and deletes the pod. The node is read live first, in case the taint was just removed.
     async fn evict(&self, key: &ObjectKey, pod: &PartialPod, first_seen: Timestamp) -> kube::Result<Next> {
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         let live = nodes.get_opt(node_name(pod)).await?;

@@ -1,7 +1,7 @@
-//! Follows whether nodes live, and writes what that means: conditions, taints, and pods that are not ready.
+//! The node health monitor: tracks heartbeats, and updates node conditions, taints and pod readiness.
 //!
-//! Time is our own: what counts is when a Lease or a status was seen to change, not what a kubelet's clock said. While the
-//! API server cannot be asked nobody can be heard, so no node is silent.
+//! A heartbeat counts when it is observed locally, whatever the kubelet's clock says. While the API server is
+//! unreachable no heartbeat can arrive, so no node is considered lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::freshness::Freshness;
 use component::informer::{Index, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
@@ -25,42 +25,42 @@ use tokio::time::Instant;
 
 use super::plan::{self, Health, Permission};
 use super::policy::Policy;
-use super::zones::{MISSED, Mode, Zones};
-use crate::answers::{is_conflict, is_not_found};
+use super::zones::{MISSED_AFTER, Mode, Zones};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::informers::{Informers, NODE_LEASES};
 
-/// When to ask again while the API server is away.
-const AWAY: Duration = Duration::from_secs(10);
+/// The retry interval while the API server is unreachable.
+const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What was last heard of a node.
+/// The last observed heartbeat of a node.
 #[derive(Clone, Debug)]
-struct Heard {
+struct Heartbeat {
     lease: Option<MicroTime>,
     status: Option<Time>,
     at: Instant,
 }
 
-/// Keeps nodes' conditions and taints true.
+/// Keeps nodes' conditions and taints up to date.
 #[derive(Clone)]
 pub struct Monitor {
     context: Context,
     nodes: Informer<Node>,
     pods: Informer<PartialPod>,
     by_node: Index<PartialPod>,
-    heard: Arc<Mutex<BTreeMap<String, Heard>>>,
-    /// The API server did not answer when it was last asked for a Lease.
+    heard: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
+    /// Whether the last Lease request failed.
     away: Arc<AtomicBool>,
     zones: Arc<Mutex<Zones>>,
     policy: Policy,
     /// Our own writes of nodes. With an older view an eviction would seem to begin twice.
     written: Arc<Freshness<String>>,
-    queue: Queue<String>,
+    queue: WorkQueue<String>,
     recorder: Recorder,
 }
 
 impl Monitor {
-    /// A monitor that has heard nothing yet.
-    pub fn new(context: &Context, informers: &Informers, queue: &Queue<String>, policy: &Policy) -> Self {
+    /// A monitor without heartbeats.
+    pub fn new(context: &Context, informers: &Informers, queue: &WorkQueue<String>, policy: &Policy) -> Self {
         Self {
             context: context.clone(),
             nodes: informers.nodes.clone(),
@@ -76,7 +76,7 @@ impl Monitor {
         }
     }
 
-    fn heard(&self) -> MutexGuard<'_, BTreeMap<String, Heard>> {
+    fn heard(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -84,7 +84,7 @@ impl Monitor {
         self.zones.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in a node's Lease.
+    /// Records a node's Lease.
     pub fn see_lease(&self, name: &str, lease: Option<&Lease>) {
         let Some(renewed) =
             lease.and_then(|lease| lease.spec.as_ref()).and_then(|spec| spec.renew_time.clone())
@@ -94,14 +94,14 @@ impl Monitor {
         let now = Instant::now();
         let mut heard = self.heard();
         let known =
-            heard.entry(name.to_owned()).or_insert_with(|| Heard { lease: None, status: None, at: now });
+            heard.entry(name.to_owned()).or_insert_with(|| Heartbeat { lease: None, status: None, at: now });
         if known.lease.as_ref() != Some(&renewed) {
             known.lease = Some(renewed);
             known.at = now;
         }
     }
 
-    /// Takes in a node's status.
+    /// Records a node's status.
     pub fn see_node(&self, name: &str, node: Option<&Node>) {
         match node {
             None => drop(self.heard().remove(name)),
@@ -109,7 +109,7 @@ impl Monitor {
                 let beat = plan::condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
                 let now = Instant::now();
                 let mut heard = self.heard();
-                let known = heard.entry(name.to_owned()).or_insert_with(|| Heard {
+                let known = heard.entry(name.to_owned()).or_insert_with(|| Heartbeat {
                     lease: None,
                     status: None,
                     at: now,
@@ -123,7 +123,7 @@ impl Monitor {
         self.see_zone(name, node);
     }
 
-    /// Whether a node may be emptied depends on all others: if that changes, all are looked at.
+    /// Eviction from a node depends on all other nodes: when a zone's mode changes, all are requeued.
     fn see_zone(&self, name: &str, node: Option<&Node>) {
         if self.zones().see(name, node, Instant::now()) {
             for node in self.nodes.list() {
@@ -141,7 +141,7 @@ impl Monitor {
     fn silent(&self) -> BTreeSet<String> {
         let now = Instant::now();
         let heard = self.heard();
-        let silent = heard.iter().filter(|(_, heard)| now - heard.at >= MISSED);
+        let silent = heard.iter().filter(|(_, heard)| now - heard.at >= MISSED_AFTER);
         silent.map(|(name, _)| name.clone()).collect()
     }
 
@@ -154,15 +154,15 @@ impl Monitor {
         if !self.written.ready(&name.to_owned(), self.nodes.revision()) {
             return Ok(Next::Done);
         }
-        if self.away.load(Ordering::Relaxed) && !self.hear(name).await? {
-            return Ok(Next::After(AWAY));
+        if self.away.load(Ordering::Relaxed) && !self.read_lease(name).await? {
+            return Ok(Next::After(OUTAGE_RETRY_INTERVAL));
         }
         let api: Api<Node> = Api::all(self.context.client.clone());
         let now = self.context.clock.now();
         let mut health = plan::health(&node, self.silence(name), &self.policy, now);
         if matches!(health, Health::Lost(_)) {
-            if !self.hear(name).await? {
-                return Ok(Next::After(AWAY));
+            if !self.read_lease(name).await? {
+                return Ok(Next::After(OUTAGE_RETRY_INTERVAL));
             }
             health = plan::health(&node, self.silence(name), &self.policy, now);
         }
@@ -198,9 +198,9 @@ impl Monitor {
         Ok(next)
     }
 
-    /// Asks the API server for the Lease: the cache may be behind, or nobody may have been able to renew. Says whether
-    /// there was an answer. As long as there is none, and from when there is one again, every node has its whole grace.
-    async fn hear(&self, name: &str) -> kube::Result<bool> {
+    /// Reads the Lease live, because the cache may be stale or renewals impossible. Returns whether the API server
+    /// responded. During an outage and after it, every node gets a full grace period.
+    async fn read_lease(&self, name: &str) -> kube::Result<bool> {
         let leases: Api<Lease> = Api::namespaced(self.context.client.clone(), NODE_LEASES);
         let answered = match leases.get_opt(name).await {
             Ok(lease) => {
@@ -218,7 +218,7 @@ impl Monitor {
                 return Err(kube::Error::Api(status));
             }
             Err(error) => {
-                tracing::info!(node = name, %error, "the API server is away; nodes get their grace anew");
+                tracing::warn!(node = name, %error, "the API server is unreachable; restarting the grace period of all nodes");
                 false
             }
         };
@@ -267,7 +267,7 @@ impl Monitor {
         }
     }
 
-    /// Pods of a node that is not ready are not ready either, so that nobody sends them anything.
+    /// Marks the pods of a NotReady node as not ready, so that they get no traffic.
     async fn mark_pods(&self, name: &str, node: &Node) -> kube::Result<()> {
         if plan::is_ready(node) {
             return Ok(());

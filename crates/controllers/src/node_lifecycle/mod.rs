@@ -1,10 +1,10 @@
-//! The node lifecycle controller: nodes that fall silent are marked, tainted, and after a while emptied.
+//! The node lifecycle controller: marks and taints nodes without heartbeats, and later evicts their pods.
 //!
-//! Reads Nodes, their Leases and Pods; writes the conditions and taints of nodes and the condition `Ready` of their pods,
-//! and deletes pods that do not tolerate a `NoExecute` taint (any longer). Two queues: nodes ([`health`]) and pods
-//! ([`eviction`]), each with its own deadlines; nothing is looked at before something changes or a deadline comes.
+//! Reads Nodes, their Leases and pods. Writes node conditions and taints and the `Ready` condition of pods, and deletes
+//! pods that do not tolerate a `NoExecute` taint. There are two workqueues, for nodes ([`health`]) and pods
+//! ([`eviction`]), driven by changes and deadlines rather than polling.
 //!
-//! Deliberately absent: removing nodes (the cloud's business) and pods of nodes that are gone (pod GC's).
+//! The cloud controller deletes nodes, and pod GC the pods of deleted nodes.
 
 mod eviction;
 mod health;
@@ -17,7 +17,7 @@ mod zones;
 use std::sync::Arc;
 
 use component::informer::Change;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
@@ -31,13 +31,13 @@ use health::Monitor;
 
 pub use policy::Policy;
 
-/// Nodes, and pods, that are looked at side by side.
+/// The number of concurrent reconciles per workqueue.
 const WORKERS: usize = 4;
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
-    let nodes: Queue<String> = Queue::new();
-    let pods: Queue<ObjectKey> = Queue::new();
+    let nodes: WorkQueue<String> = WorkQueue::new();
+    let pods: WorkQueue<ObjectKey> = WorkQueue::new();
     let monitor = Monitor::new(context, informers, &nodes, policy);
     let evictor = Evictor::new(context, informers);
     follow_nodes(informers, &monitor, &nodes, &pods);
@@ -53,7 +53,12 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
     });
 }
 
-fn follow_nodes(informers: &Informers, monitor: &Monitor, nodes: &Queue<String>, pods: &Queue<ObjectKey>) {
+fn follow_nodes(
+    informers: &Informers,
+    monitor: &Monitor,
+    nodes: &WorkQueue<String>,
+    pods: &WorkQueue<ObjectKey>,
+) {
     let (monitor, by_node) = (monitor.clone(), informers.pods_by_node.clone());
     let (nodes, pods) = (nodes.clone(), pods.clone());
     informers.nodes.on_change(move |change: Change<'_, Node>| {
@@ -69,11 +74,12 @@ fn follow_nodes(informers: &Informers, monitor: &Monitor, nodes: &Queue<String>,
     });
 }
 
-fn follow_leases(informers: &Informers, monitor: &Monitor, nodes: &Queue<String>) {
+fn follow_leases(informers: &Informers, monitor: &Monitor, nodes: &WorkQueue<String>) {
     let (monitor, nodes) = (monitor.clone(), nodes.clone());
     informers.node_leases.on_change(move |change| {
         let name = ObjectKey::of(&**change.latest()).name;
-        // A renewal only moves the node's deadline, which is found when it comes. The first Lease is news.
+        // A renewal only moves the node's deadline, which is noticed when it is reached. The first Lease queues the
+        // node.
         monitor.see_lease(&name, change.new.map(|lease| &**lease));
         if change.old.is_none() {
             nodes.add(name);
@@ -81,7 +87,7 @@ fn follow_leases(informers: &Informers, monitor: &Monitor, nodes: &Queue<String>
     });
 }
 
-fn follow_pods(informers: &Informers, nodes: &Queue<String>, pods: &Queue<ObjectKey>) {
+fn follow_pods(informers: &Informers, nodes: &WorkQueue<String>, pods: &WorkQueue<ObjectKey>) {
     let (nodes, pods) = (nodes.clone(), pods.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         fn concerns(pod: &Arc<PartialPod>) -> Option<impl PartialEq> {

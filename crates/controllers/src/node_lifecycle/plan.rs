@@ -1,4 +1,4 @@
-//! What a node's silence and conditions mean: its conditions, its taints, and until when its pods may stay. Pure.
+//! Derives a node's conditions and taints, and its pods' eviction deadlines. Pure.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::policy::Policy;
 
 /// The node is not ready.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
-/// The node says nothing.
+/// The node sends no heartbeats.
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 
@@ -26,7 +26,7 @@ const CONDITION_TAINTS: &[(&str, &str, &str)] = &[
     ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
     ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
 ];
-/// The conditions that a kubelet reports, and that nobody knows of when it is silent.
+/// The conditions that a kubelet reports, which become `Unknown` without heartbeats.
 const REPORTED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 
 /// The condition of a type.
@@ -50,10 +50,10 @@ pub fn evicting(node: &Node) -> Vec<Taint> {
     taints(node).iter().filter(|taint| taint.effect == NO_EXECUTE).cloned().collect()
 }
 
-/// What a node's silence makes of its conditions.
+/// A node's health by its heartbeats.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Health {
-    /// It has been heard of lately enough; it is looked at again after this time.
+    /// The last heartbeat is recent. Check again after this time.
     Alive(Duration),
     /// It is silent and its conditions say so.
     Silent,
@@ -61,7 +61,7 @@ pub enum Health {
     Lost(Vec<NodeCondition>),
 }
 
-/// Judges a node by how long nothing was heard of it, on our clock.
+/// Evaluates a node by the locally measured time since its last heartbeat.
 pub fn health(node: &Node, silence: Duration, policy: &Policy, now: Timestamp) -> Health {
     let has_reported = condition(node, "Ready").is_some();
     let grace = if has_reported { policy.grace } else { policy.startup_grace };
@@ -99,7 +99,7 @@ pub enum Permission {
     Granted,
     /// Not yet; those that are tainted already stay so.
     Withheld,
-    /// The trouble is not the node's: nothing is evicted, what was begun is taken back.
+    /// The fault is not the node's: eviction taints are removed.
     Revoked,
 }
 
@@ -161,7 +161,7 @@ pub fn wanted_taints(node: &Node, permission: Permission, now: Timestamp) -> Opt
     (after != taints(node)).then_some(after)
 }
 
-/// The keys of the taints that keep new pods away. A node that has not said anything yet is not ready.
+/// The keys of the node's `NoSchedule` taints. A node without conditions is not ready.
 fn scheduling_keys(node: &Node) -> Vec<&'static str> {
     let mut keys: Vec<&str> = CONDITION_TAINTS
         .iter()
@@ -179,8 +179,8 @@ fn scheduling_keys(node: &Node) -> Vec<&'static str> {
     keys
 }
 
-/// Whether a pod says that it is ready although its node is not. A pod that became ready after its node ceased to be is
-/// the kubelet's to judge: it lives, and would say so again.
+/// Whether a pod is still Ready on a NotReady node. One that became ready after the node's transition has a live
+/// kubelet, which would undo the change.
 pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
     let Some(trouble) = condition(node, "Ready").filter(|condition| condition.status != "True") else {
         return false;
@@ -195,8 +195,8 @@ pub fn is_stale_ready(pod: &PartialPod, node: &Node) -> bool {
     }
 }
 
-/// When a pod must leave its node because of these taints; `None` is never. `first_seen` is when we saw that it has to
-/// leave at all: taints of people do not say when they were added. Those of ours do, which survives a restart.
+/// When these taints evict a pod; `None` if never. `first_seen` stands in for the `timeAdded` that users' taints lack.
+/// Ours have it, which survives a restart.
 pub fn eviction(pod: &PartialPod, taints: &[Taint], first_seen: Timestamp) -> Option<Timestamp> {
     let scheduled =
         pod_condition(pod, "PodScheduled").and_then(|condition| condition.last_transition_time.as_ref());

@@ -1,4 +1,4 @@
-//! How patient the controller is, and how fast: what upstream's flags of the same names say.
+//! The node lifecycle controller's grace periods and eviction rates, as in upstream's flags.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ pub struct Policy {
     pub grace: Duration,
     /// How long a node may be silent that has never said that it is ready (`--node-startup-grace-period`).
     pub startup_grace: Duration,
-    /// Nodes of a zone that are emptied in a second (`--node-eviction-rate`).
+    /// Nodes per second and zone whose eviction may start (`--node-eviction-rate`).
     pub eviction_rate: f64,
-    /// The same while a large zone is in trouble (`--secondary-node-eviction-rate`).
+    /// The same in a large unhealthy zone (`--secondary-node-eviction-rate`).
     pub secondary_eviction_rate: f64,
     /// Above this many nodes a zone is large (`--large-cluster-size-threshold`).
     pub large_zone: usize,
-    /// The part of a zone's nodes that is not ready from which it is in trouble (`--unhealthy-zone-threshold`).
+    /// The fraction of NotReady nodes from which a zone is unhealthy (`--unhealthy-zone-threshold`).
     pub unhealthy_zone: f64,
 }
 

@@ -1,8 +1,9 @@
-//! How fast nodes may be emptied: the more of a zone is in trouble, the less likely the nodes are to blame. Pure.
+//! Eviction rate limits by zone: the more nodes of a zone are unhealthy, the less likely the nodes are at fault. Pure.
 //!
-//! Upstream counts the nodes that are not ready. That is too late for pods that tolerate little: of nodes that fell silent at
-//! once the first is known to be lost up to a renewal before the last, and the first one that returns lets the zone look
-//! healthy before the last one is heard. So who has missed renewals counts too, and after a halt each has its grace.
+//! Upstream counts only NotReady nodes, which is too late for pods with short tolerations. Of nodes that fail together,
+//! the first is marked up to a renewal interval before the last, and the first to return makes the zone look healthy
+//! before the last is back. So nodes that missed renewals count too, and after a halt each node gets a new grace
+//! period.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,21 +14,21 @@ use tokio::time::Instant;
 use super::plan::is_ready;
 use super::policy::{Policy, interval};
 
-/// A kubelet renews its Lease this often.
-const RENEWAL: Duration = Duration::from_secs(10);
-/// Who is silent for this long has missed renewals.
-pub const MISSED: Duration = Duration::from_secs(20);
+/// A kubelet's Lease renewal interval.
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+/// A node without a heartbeat for this long has missed renewals.
+pub const MISSED_AFTER: Duration = Duration::from_secs(20);
 
-/// What may happen in a zone.
+/// The eviction mode of a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Nodes are emptied one after the other.
+    /// At the normal rate.
     Normal,
-    /// Slowly.
+    /// At the secondary rate.
     Slow,
-    /// No further node is emptied.
+    /// No new evictions start.
     Halted,
-    /// No node of the whole cluster is ready: what was begun is taken back.
+    /// No node in the cluster is ready: eviction taints are removed.
     Lifted,
 }
 
@@ -46,7 +47,7 @@ pub struct Zones {
     /// How many nodes each zone has, and how many of them are not ready.
     counts: BTreeMap<String, (usize, usize)>,
     modes: BTreeMap<String, Mode>,
-    /// When the next node of a zone may be emptied.
+    /// When the next eviction may start in each zone.
     next: BTreeMap<String, Instant>,
 }
 
@@ -64,8 +65,8 @@ impl Zones {
         Self { policy, ..Self::default() }
     }
 
-    /// Takes in the state of a node; says whether any zone's mode has changed. Where a node that is back ends a halt, the
-    /// others may be on their way.
+    /// Records a node's state, and returns whether any zone's mode changed. When a returning node ends a halt, the
+    /// others may be about to return.
     pub fn see(&mut self, name: &str, node: Option<&Node>, now: Instant) -> bool {
         let known = node.map(|node| (zone(node), is_ready(node)));
         if known.as_ref() == self.nodes.get(name) {
@@ -84,7 +85,7 @@ impl Zones {
         changed
     }
 
-    /// Notes the zone of a node and whether it is ready; gives back what was known.
+    /// Records a node's zone and readiness, and returns the previous values.
     fn set(&mut self, name: &str, known: Option<(String, bool)>) -> Option<(String, bool)> {
         if let Some((zone, ready)) = &known {
             let (all, failed) = self.counts.entry(zone.clone()).or_default();
@@ -115,7 +116,7 @@ impl Zones {
         let lifted = counts.values().all(|(all, failed)| all == failed);
         let mode = |(all, failed): (usize, usize)| match () {
             () if lifted => Mode::Lifted,
-            // All of one zone, while others live: its nodes are as gone as a single one would be.
+            // A whole zone failed while others are healthy: evict at the normal rate.
             () if all == failed => Mode::Normal,
             () if failed > 2 && failed as f64 >= all as f64 * self.policy.unhealthy_zone => {
                 if all > self.policy.large_zone { Mode::Slow } else { Mode::Halted }
@@ -131,8 +132,8 @@ impl Zones {
         self.modes.get(zone).copied().unwrap_or(Mode::Normal)
     }
 
-    /// Asks to begin to empty a node now, when those of `silent` have missed renewals. If not, says how long to wait, or
-    /// `None` to wait for another mode.
+    /// Takes a token to start evicting from a node; `silent` nodes have missed renewals. Without one, returns how long
+    /// to wait, or `None` to wait for a mode change.
     pub fn take(
         &mut self,
         name: &str,
@@ -144,8 +145,8 @@ impl Zones {
         let interval = match mode {
             Mode::Normal => interval(self.policy.eviction_rate),
             Mode::Slow => interval(self.policy.secondary_eviction_rate),
-            // A mode that only silence makes is none that anybody is told of.
-            Mode::Halted | Mode::Lifted => return Err((mode != self.mode(name)).then_some(RENEWAL)),
+            // No event reports the end of a mode that is caused by missed renewals alone.
+            Mode::Halted | Mode::Lifted => return Err((mode != self.mode(name)).then_some(RENEW_INTERVAL)),
         };
         let interval = interval.ok_or(None)?;
         match self.next.get(&zone) {

@@ -1,11 +1,10 @@
-//! Binds claims to volumes, and lets go of volumes whose claims are gone.
+//! The PV controller: binds PVCs to PVs, and releases the PVs of deleted PVCs.
 //!
-//! Reads PersistentVolumes, PersistentVolumeClaims, StorageClasses and pods (those that a claim waits for). Writes volumes,
-//! claims, the status of both, and events. Woken by volumes, claims and classes.
+//! Reads PVs, PVCs, StorageClasses and the pods that a PVC waits for. Writes PVs, PVCs, their status, and events.
+//! Triggered by PVs, PVCs and StorageClasses.
 //!
-//! A claim of a class that waits for its first pod is bound by the scheduler, who knows the node. Deliberately absent: making
-//! and deleting volumes. Whoever a class names as its provisioner does that (`local_path` is ours for folders of nodes), told
-//! by an annotation of the claim.
+//! The scheduler binds `WaitForFirstConsumer` PVCs. Provisioners, such as `local_path`, create and delete PVs; an
+//! annotation on the PVC names the one responsible.
 
 mod plan;
 #[cfg(test)]
@@ -22,7 +21,7 @@ use component::api::Object;
 use component::controller::Next;
 use component::events::{Recorder, reference};
 use component::informer::{Change, Index, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -33,16 +32,16 @@ use pod_rules::status;
 use pod_rules::volumes;
 
 use crate::Informers;
-use crate::answers::is_not_found;
+use crate::api_errors::is_not_found;
 use crate::wiring::{self, Cache};
-use plan::{Around, Step, Write};
+use plan::{ClaimContext, Step, Write};
 
-/// One: two claims that are looked at side by side would want the same volume.
+/// A single worker: two PVCs reconciled at once could choose the same PV.
 const WORKERS: usize = 1;
-/// How long a pass waits for the caches to show the last write.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a reconcile waits for the caches to show the last write.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a controller of volumes looks at.
+/// The workqueue key of a controller for both PVCs and PVs.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     Claim(ObjectKey),
@@ -73,7 +72,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     wake(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -101,17 +100,17 @@ pub fn start(context: &Context, informers: &Informers) {
     );
 }
 
-/// The claim that a volume is promised to.
+/// The PVC in a PV's `claimRef`.
 fn held_by(held: &ObjectReference) -> ObjectKey {
     ObjectKey::new(held.namespace.clone().unwrap_or_default(), held.name.clone().unwrap_or_default())
 }
 
-fn wake(queue: &Queue<Key>, informers: &Informers) {
+fn wake(queue: &WorkQueue<Key>, informers: &Informers) {
     let pending = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
         let done = volumes::annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some();
         if done { Vec::new() } else { vec![volumes::class_of_claim(claim).to_owned()] }
     });
-    let add_pending = |keys: &Queue<Key>, pending: &Index<PersistentVolumeClaim>, class: &str| {
+    let add_pending = |keys: &WorkQueue<Key>, pending: &Index<PersistentVolumeClaim>, class: &str| {
         pending.get(class).iter().for_each(|claim| keys.add(Key::Claim(ObjectKey::of(&**claim))));
     };
     let keys = queue.clone();
@@ -146,8 +145,8 @@ impl Controller {
             self.claims.reached(self.written.0.load(Ordering::Relaxed)).await;
             self.volumes.reached(self.written.1.load(Ordering::Relaxed)).await;
         };
-        if tokio::time::timeout(PATIENCE, shown).await.is_err() {
-            return Ok(Next::After(PATIENCE));
+        if tokio::time::timeout(CACHE_TIMEOUT, shown).await.is_err() {
+            return Ok(Next::After(CACHE_TIMEOUT));
         }
         let (about, step) = match key {
             Key::Claim(key) => match self.claims.get(key) {
@@ -174,7 +173,7 @@ impl Controller {
         let named = match volumes::volume_name(claim) {
             Some(name) => match self.volumes.get(&ObjectKey::new("", name)) {
                 Some(volume) => Some(volume),
-                // The cache may be behind that of claims, and what is lost is lost for good.
+                // The PV cache may lag behind the PVC cache, and `Lost` is permanent.
                 None => Api::<PersistentVolume>::all(self.client.clone()).get_opt(name).await?.map(Arc::new),
             },
             None => None,
@@ -184,7 +183,7 @@ impl Controller {
         let candidates: Vec<_> = offers.iter().flat_map(|offer| self.offers.get(offer)).collect();
         let classes = self.classes.list();
         let waiting = if volumes::is_bound(claim) { Vec::new() } else { self.waiting(key) };
-        let around = Around {
+        let related = ClaimContext {
             named: named.as_deref(),
             candidates: &candidates,
             class: classes
@@ -194,7 +193,7 @@ impl Controller {
             default_class: plan::default_class(&classes),
             waiting: &waiting,
         };
-        Ok(plan::claim(claim, &around))
+        Ok(plan::claim(claim, &related))
     }
 
     /// Pods that use a claim and have no node yet.
@@ -218,7 +217,7 @@ impl Controller {
         let cached = self.claims.get(&key).filter(|claim| is_it(claim));
         let claim = match cached {
             Some(claim) => Some(claim),
-            // The cache may be older than the volume: before one is given up the API itself is asked.
+            // The PVC cache may be stale: read it live before releasing the PV.
             None => {
                 let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
                 api.get_opt(&key.name).await?.filter(is_it).map(Arc::new)
@@ -227,7 +226,7 @@ impl Controller {
         Ok(plan::volume(volume, claim.as_deref()))
     }
 
-    /// Writes over the state that was decided on; false if the object is gone.
+    /// Writes with a resourceVersion precondition; false if the object was deleted.
     async fn write(&self, write: Write) -> kube::Result<bool> {
         let claims = |claim: &PersistentVolumeClaim| {
             let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();

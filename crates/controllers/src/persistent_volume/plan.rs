@@ -1,8 +1,8 @@
-//! What a claim or a volume needs next. Pure, and one write at a time: whoever stops after any of them finds in the API what
-//! is left to do.
+//! Plans the next step for a PVC or PV. Pure, and one write at a time, so the API always shows what remains after a
+//! crash.
 //!
-//! The volume's side of a binding is written first, since a volume can be promised only once: of two claims that want the same
-//! one the slower is refused. A claim is bound when it says so itself.
+//! The PV's side of a binding is written first: of two PVCs that choose the same PV, the later one gets a conflict. A
+//! PVC is bound once its own side is written.
 
 use std::sync::Arc;
 
@@ -17,10 +17,10 @@ use pod_rules::volumes::{self, annotation};
 
 const DEFAULT_CLASS: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-/// The older name of the annotation that says who makes a volume; provisioners may know only that one.
+/// The beta provisioner annotation, which some provisioners still require.
 const OLD_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
 
-/// What is written: a whole object over the state that it was decided on.
+/// A whole-object write with a resourceVersion precondition.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Write {
     Claim(Box<PersistentVolumeClaim>),
@@ -29,9 +29,9 @@ pub(super) enum Write {
     VolumeStatus(Box<PersistentVolume>),
 }
 
-/// What people are told about the claim or volume that was looked at.
+/// An event about the reconciled PVC or PV.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Note {
+pub(super) struct Event {
     pub kind: EventType,
     pub reason: &'static str,
     pub text: String,
@@ -41,7 +41,7 @@ pub(super) struct Note {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Step {
     pub write: Option<Write>,
-    pub note: Option<Note>,
+    pub note: Option<Event>,
 }
 
 impl Step {
@@ -50,13 +50,13 @@ impl Step {
     }
 
     fn tell(kind: EventType, reason: &'static str, text: impl Into<String>) -> Self {
-        Self { write: None, note: Some(Note { kind, reason, text: text.into() }) }
+        Self { write: None, note: Some(Event { kind, reason, text: text.into() }) }
     }
 }
 
-/// What a claim's next step depends on.
+/// The objects that a PVC's next step depends on.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Around<'a> {
+pub(super) struct ClaimContext<'a> {
     /// The volume that the claim names.
     pub named: Option<&'a PersistentVolume>,
     /// Volumes of its class, and those that were promised to it.
@@ -79,17 +79,17 @@ pub(super) fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
     newest?.metadata.name.as_deref()
 }
 
-/// What a claim needs next.
-pub(super) fn claim(claim: &PersistentVolumeClaim, around: &Around<'_>) -> Step {
+/// The next step for a PVC.
+pub(super) fn claim(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
     if annotation(&claim.metadata, volumes::BIND_COMPLETED).is_some() {
-        return bound(claim, around.named);
+        return bound(claim, related.named);
     }
     if claim.metadata.deletion_timestamp.is_some() {
         return Step::default();
     }
     match volumes::volume_name(claim) {
-        Some(name) => requested(claim, name, around.named),
-        None => unbound(claim, around),
+        Some(name) => requested(claim, name, related.named),
+        None => unbound(claim, related),
     }
 }
 
@@ -144,20 +144,20 @@ fn requested(claim: &PersistentVolumeClaim, name: &str, volume: Option<&Persiste
     }
 }
 
-fn unbound(claim: &PersistentVolumeClaim, around: &Around<'_>) -> Step {
-    let waits = around.class.is_some_and(volumes::waits_for_consumer);
-    if let Some(volume) = volumes::best_match(claim, around.candidates, None, waits) {
+fn unbound(claim: &PersistentVolumeClaim, related: &ClaimContext<'_>) -> Step {
+    let waits = related.class.is_some_and(volumes::waits_for_consumer);
+    if let Some(volume) = volumes::best_match(claim, related.candidates, None, waits) {
         return bind(claim, volume);
     }
     let class = volumes::class_of_claim(claim);
     let names_none = claim.spec.as_ref().is_none_or(|spec| spec.storage_class_name.is_none());
-    if let Some(default) = around.default_class.filter(|_| class.is_empty() && names_none) {
+    if let Some(default) = related.default_class.filter(|_| class.is_empty() && names_none) {
         let mut changed = claim.clone();
         changed.spec.get_or_insert_default().storage_class_name = Some(default.to_owned());
         return Step::write(Write::Claim(Box::new(changed)));
     }
     if waits && annotation(&claim.metadata, volumes::SELECTED_NODE).is_none() {
-        return match around.waiting {
+        return match related.waiting {
             [] => {
                 let why = "waiting for first consumer to be created before binding";
                 Step::tell(EventType::Normal, "WaitForFirstConsumer", why)
@@ -176,10 +176,10 @@ fn unbound(claim: &PersistentVolumeClaim, around: &Around<'_>) -> Step {
         let why = "no persistent volumes available for this claim and no storage class is set";
         return Step::tell(EventType::Normal, "FailedBinding", why);
     }
-    provision(claim, class, around.class)
+    provision(claim, class, related.class)
 }
 
-/// Says who is to make a volume for the claim.
+/// Annotates the PVC with its provisioner.
 fn provision(claim: &PersistentVolumeClaim, name: &str, class: Option<&StorageClass>) -> Step {
     let failed = |why: String| Step::tell(EventType::Warning, "ProvisioningFailed", why);
     let Some(class) = class else { return failed(format!("storageclass.storage.k8s.io {name:?} not found")) };
@@ -235,7 +235,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
     Step::write(Write::ClaimStatus(Box::new(changed)))
 }
 
-/// What a volume needs next. `claim` is the one that it is promised to, if that very claim is still there.
+/// The next step for a PV. `claim` is the PVC in its `claimRef`, if that still exists with the same UID.
 pub(super) fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Step {
     let held = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     if held.and_then(|held| held.uid.as_deref()).unwrap_or_default().is_empty() {
@@ -269,7 +269,7 @@ fn unbound_volume(volume: &PersistentVolume) -> PersistentVolume {
     changed
 }
 
-/// The claim is gone: the volume is kept, or deleted by whoever made it.
+/// The PVC was deleted: the PV is retained, or deleted by its provisioner.
 fn released(volume: &PersistentVolume) -> Step {
     let now = phase_of_volume(volume);
     if now != "Released" && now != "Failed" {

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
-use super::plan::{self, Around, Step, Write};
+use super::plan::{self, ClaimContext, Step, Write};
 
 fn parsed<T: serde::de::DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).unwrap()
@@ -91,8 +91,13 @@ fn a_claim_that_no_volume_fits() {
     ];
     for (over, class, default_class, pods, want) in table {
         let waiting = vec!["p".to_owned(); pods];
-        let around = Around { class: class.as_ref(), default_class, waiting: &waiting, ..Around::default() };
-        assert_eq!(shown(&plan::claim(&claim(over), &around)), want, "{over} {class:?}");
+        let related = ClaimContext {
+            class: class.as_ref(),
+            default_class,
+            waiting: &waiting,
+            ..ClaimContext::default()
+        };
+        assert_eq!(shown(&plan::claim(&claim(over), &related)), want, "{over} {class:?}");
     }
 }
 
@@ -120,8 +125,8 @@ fn a_claim_that_names_a_volume() {
     ];
     for (over, found, want) in table {
         let found = found.map(|over| volume(&over));
-        let around = Around { named: found.as_ref(), ..Around::default() };
-        assert_eq!(shown(&plan::claim(&claim(over), &around)), want, "{over} {found:?}");
+        let related = ClaimContext { named: found.as_ref(), ..ClaimContext::default() };
+        assert_eq!(shown(&plan::claim(&claim(over), &related)), want, "{over} {found:?}");
     }
 }
 
@@ -163,8 +168,8 @@ fn whoever_stops_at_any_write_finds_what_is_left_to_do() {
     while steps.len() < 10 {
         let candidates = [Arc::new(volume.clone())];
         let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()).map(|_| &volume);
-        let around = Around { named, candidates: &candidates, ..Around::default() };
-        let step = plan::claim(&claim, &around);
+        let related = ClaimContext { named, candidates: &candidates, ..ClaimContext::default() };
+        let step = plan::claim(&claim, &related);
         steps.push(shown(&step).0);
         match step.write {
             Some(Write::Claim(changed) | Write::ClaimStatus(changed)) => claim = *changed,

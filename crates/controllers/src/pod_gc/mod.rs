@@ -1,7 +1,7 @@
-//! The pod garbage collector: pods that no kubelet will ever let go of, and those that have ended and are too many.
+//! The pod garbage collector: deletes pods that no kubelet will finalize, and terminal pods beyond the threshold.
 //!
-//! Reads Pods and Nodes; marks pods as failed and deletes them without grace. Woken by changes, and by the end of a
-//! node's quarantine: a node that is gone may be one that is made anew.
+//! Reads pods and Nodes. Marks pods as failed and force-deletes them. Triggered by changes and by the end of a node's
+//! quarantine, since a deleted node may be recreated.
 
 mod plan;
 #[cfg(test)]
@@ -15,7 +15,7 @@ use std::time::Duration;
 use component::Api;
 use component::controller::Next;
 use component::informer::{Change, Index, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -25,16 +25,16 @@ use pod_rules::status::{is_deleting, is_terminal, node_name};
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::answers::is_not_found;
+use crate::api_errors::is_not_found;
 use crate::informers::Informers;
 use crate::wiring::{self, Cache};
 
-/// How long a node must be gone before its pods are.
+/// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
-/// Keys that are worked on side by side.
+/// The number of concurrent reconciles.
 const WORKERS: usize = 2;
 
-/// What is looked at.
+/// The workqueue key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     /// How many pods have ended.
@@ -76,7 +76,7 @@ pub fn start(context: &Context, informers: &Informers) {
         ended: Arc::default(),
         missing: Arc::default(),
     };
-    let queue: Queue<Key> = Queue::new();
+    let queue: WorkQueue<Key> = WorkQueue::new();
     let (follower, keys) = (collector.clone(), queue.clone());
     informers.pods.on_change(move |change| follower.pod_changed(&change, &keys));
     let (follower, keys) = (collector.clone(), queue.clone());
@@ -92,7 +92,7 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 impl Collector {
-    fn pod_changed(&self, change: &Change<'_, PartialPod>, queue: &Queue<Key>) {
+    fn pod_changed(&self, change: &Change<'_, PartialPod>, queue: &WorkQueue<Key>) {
         let (before, after) =
             (change.old.and_then(|pod| plan::ended(pod)), change.new.and_then(|pod| plan::ended(pod)));
         if before != after {
@@ -119,7 +119,7 @@ impl Collector {
         }
     }
 
-    fn node_changed(&self, change: &Change<'_, Node>, queue: &Queue<Key>) {
+    fn node_changed(&self, change: &Change<'_, Node>, queue: &WorkQueue<Key>) {
         let name = ObjectKey::of(&**change.latest()).name;
         let out = |node: Option<&Arc<Node>>| node.is_some_and(|node| plan::is_out_of_service(node));
         if out(change.new) && !out(change.old) {
@@ -170,7 +170,7 @@ impl Collector {
         if now < since + QUARANTINE {
             return Ok(Next::After(since + QUARANTINE - now));
         }
-        // A cache that is behind must not cost a pod its life.
+        // Read the node live: a stale cache must not delete a pod.
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         if nodes.get_opt(name).await?.is_some() {
             return Ok(Next::Done);
@@ -185,7 +185,7 @@ impl Collector {
         Ok(Next::Done)
     }
 
-    /// Takes away a pod that is being deleted and that no kubelet will let go of.
+    /// Force-deletes a terminating pod that no kubelet will finalize.
     async fn pod(&self, key: &ObjectKey) -> kube::Result<Next> {
         let Some(pod) = self.pods.get(key) else { return Ok(Next::Done) };
         let node = self.nodes.get(&ObjectKey::new("", node_name(&pod)));
@@ -206,8 +206,7 @@ impl Collector {
         }
     }
 
-    /// Marks a pod as failed unless it has ended by itself, and says why if there is something to say; then deletes it
-    /// without grace, nobody being there who could use it.
+    /// Marks a pod as failed unless it is terminal, with an optional `DisruptionTarget` message, and force-deletes it.
     async fn remove(&self, key: &ObjectKey, pod: &PartialPod, disrupted: Option<&str>) -> kube::Result<()> {
         let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let mut preconditions = Preconditions {

@@ -1,4 +1,4 @@
-//! Which pods nobody will ever clean up. Pure.
+//! Selects the pods that pod GC deletes. Pure.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_terminal, node_name, phase};
 
-/// Pods that have ended and are kept (upstream's `--terminated-pod-gc-threshold`).
+/// The most terminal pods that are kept (upstream's `--terminated-pod-gc-threshold`).
 pub const THRESHOLD: usize = 12_500;
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// A pod that has ended, in the order in which those go: evicted ones first, then by age.
+/// A terminal pod, in deletion order: evicted ones first, then by age.
 pub type Ended = (bool, Timestamp, ObjectKey);
 
 /// Where a pod stands in that order; `None` if it has not ended, or goes already.
@@ -31,16 +31,16 @@ pub fn too_many(ended: &BTreeSet<Ended>, threshold: usize) -> Vec<ObjectKey> {
     ended.iter().take(ended.len().saturating_sub(threshold)).map(|(_, _, key)| key.clone()).collect()
 }
 
-/// Why a pod that is being deleted is taken away by force.
+/// Why a terminating pod is force-deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forced {
-    /// It never had a node whose kubelet could let go of it.
+    /// It was never scheduled.
     Unscheduled,
     /// Its node is declared to be out of service, and is not ready.
     OutOfService,
 }
 
-/// Judges a pod that is being deleted by its node, if that exists.
+/// Evaluates a terminating pod and its node, if that exists.
 pub fn forced(pod: &PartialPod, node: Option<&Node>) -> Option<Forced> {
     if !is_deleting(pod) {
         return None;
@@ -51,7 +51,7 @@ pub fn forced(pod: &PartialPod, node: Option<&Node>) -> Option<Forced> {
     node.filter(|node| is_out_of_service(node)).map(|_| Forced::OutOfService)
 }
 
-/// Whether people say that a node is out of service, and it does not say otherwise.
+/// Whether a node has the out-of-service taint and is not ready.
 pub fn is_out_of_service(node: &Node) -> bool {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();

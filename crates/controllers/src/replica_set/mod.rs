@@ -1,9 +1,8 @@
-//! Keeps as many pods as a ReplicaSet asks for, or a ReplicationController.
+//! The ReplicaSet and ReplicationController controllers.
 //!
-//! Reads them and pods. Writes pods (creates, deletes, adopts, releases), the status of the sets, and events.
-//! Woken by the sets, by the pods of a set, by pods that nobody controls, and when a ready pod becomes available. A pass
-//! waits until the cache shows what the pass before it did, or may have done when the answer was lost, so that no pod is
-//! made or deleted twice.
+//! Read those objects and pods. Create, delete, adopt and release pods, and write status and events. Triggered by the
+//! sets, their pods, orphan pods, and a pod becoming available. A reconcile waits for the expectations of the previous
+//! one, including writes whose response was lost, so no pod is created or deleted twice.
 
 mod plan;
 mod set;
@@ -20,7 +19,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::reference;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::ReplicationController;
@@ -29,8 +28,8 @@ use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 
 use crate::Informers;
-use crate::claim::{self, CannotAdopt};
-use crate::expectations::{Expectations, NOT_SEEN};
+use crate::controller_ref::{self, CannotAdopt};
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::pod_control::{Failure, PodControl};
 use crate::wiring::{self, Cache};
@@ -85,10 +84,10 @@ fn start_kind<K: Set>(
     (sets, sets_by_owner): (&Informer<K>, &ByOwner<K>),
     (name, component): (&'static str, &'static str),
 ) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, sets);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, sets);
     let selects = |set: &K, labels: Option<&Labels>| labels::selects(Some(&set.view().spec.selector), labels);
-    wiring::wake_by_dependents(&queue, sets, &informers.pods, selects);
+    wiring::enqueue_owners(&queue, sets, &informers.pods, selects);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -126,12 +125,12 @@ impl<K: Set> Controller<K> {
         if !self.control.writes.met(key, seen, alive)
             || !self.set_writes.met(key, self.sets.revision(), |_| false)
         {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         }
         let claims = plan::claims(&set, &selector, &pods);
         let sets = Api::namespaced(self.client.clone(), &key.namespace);
         let wrote = |pod: &PartialPod| self.control.writes.wrote(key, pod);
-        let owned = claim::settle(&sets, &*stored, &pods_api, claims, wrote).await?;
+        let owned = controller_ref::settle(&sets, &*stored, &pods_api, claims, wrote).await?;
         let scale = plan::scale(&set, owned.clone(), || self.related(&set), self.clock.now());
         let scaled = self.scale(key, &stored, scale).await;
         let terminating = plan::terminating(&set, &pods);
@@ -147,7 +146,7 @@ impl<K: Set> Controller<K> {
     fn related(&self, set: &ReplicaSet) -> Vec<Arc<PartialPod>> {
         let uid = |meta: &ObjectMeta| meta.uid.clone().unwrap_or_default();
         let mut uids = BTreeSet::from([uid(&set.metadata)]);
-        if let Some(owner) = claim::controller_of(&set.metadata) {
+        if let Some(owner) = controller_ref::controller_of(&set.metadata) {
             let siblings = self.sets_by_owner.controlled(&owner.uid);
             uids.extend(siblings.iter().map(|sibling| uid(sibling.meta())));
         }
@@ -159,7 +158,7 @@ impl<K: Set> Controller<K> {
         match scale {
             Scale::Nothing => Ok(()),
             Scale::Create(count) => {
-                let pod = plan::new_pod(&set.view(), claim::owner_reference(set));
+                let pod = plan::new_pod(&set.view(), controller_ref::owner_reference(set));
                 self.control.create(key, &about, &vec![pod; count]).await
             }
             Scale::Delete(victims) => self.control.delete(key, &about, &victims).await,

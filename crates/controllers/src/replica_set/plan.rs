@@ -1,4 +1,4 @@
-//! What a ReplicaSet needs: how many pods to make, which to delete, what its status is. Pure.
+//! Plans a ReplicaSet: the pods to create or delete, and the status. Pure.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference,
 use pod_rules::partial::{PartialContainerStatus, PartialPod};
 use pod_rules::status;
 
-use crate::claim::{self, Claims};
+use crate::controller_ref::{self, Claims};
 use crate::pod_control::Failure;
 
-/// Most pods that one pass makes or deletes.
+/// The most pods created or deleted in one reconcile.
 pub(crate) const BURST: usize = 500;
 /// How cheap a pod is to delete, relative to others of its set.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -28,14 +28,14 @@ pub(crate) fn claims(
     selector: &LabelSelector,
     pods: &[Arc<PartialPod>],
 ) -> Claims<PartialPod> {
-    claim::sort(&set.metadata, selector, pods.iter().filter(|pod| status::is_active(pod)))
+    controller_ref::sort(&set.metadata, selector, pods.iter().filter(|pod| status::is_active(pod)))
 }
 
 /// How many of the set's pods are being deleted and have not ended yet.
 pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<PartialPod>]) -> usize {
     let uid = set.metadata.uid.as_deref().unwrap_or_default();
     let ending = |pod: &&Arc<PartialPod>| status::is_deleting(pod) && !status::is_terminal(pod);
-    pods.iter().filter(ending).filter(|pod| claim::is_controlled_by(&pod.metadata, uid)).count()
+    pods.iter().filter(ending).filter(|pod| controller_ref::is_controlled_by(&pod.metadata, uid)).count()
 }
 
 /// What brings the set to its size.
@@ -43,7 +43,7 @@ pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<PartialPod>]) -> usize {
 pub(crate) enum Scale {
     /// The size is right, or the set is being deleted.
     Nothing,
-    /// Make this many pods.
+    /// Create this many pods.
     Create(usize),
     /// Delete these, in this order.
     Delete(Vec<Arc<PartialPod>>),
@@ -83,7 +83,7 @@ pub(crate) fn replicas(set: &ReplicaSet) -> i32 {
     set.spec.replicas.unwrap_or(1).max(0)
 }
 
-/// Sorts pods by how little is lost with them. `crowds` says how many related pods each node has.
+/// Sorts pods into deletion order. `crowds` has the number of related pods on each node.
 pub(crate) fn deletion_order(
     mut pods: Vec<Arc<PartialPod>>,
     crowds: &BTreeMap<&str, usize>,
@@ -207,7 +207,7 @@ fn min_ready_seconds(set: &ReplicaSet) -> i32 {
     set.spec.min_ready_seconds.unwrap_or(0)
 }
 
-/// A failure is told once and stays told, as it was first, until a pass succeeds.
+/// The `ReplicaFailure` condition keeps its first message until a reconcile succeeds.
 fn conditions(
     set: &ReplicaSet,
     failure: Option<&Failure>,
@@ -229,7 +229,7 @@ fn conditions(
     (!conditions.is_empty()).then_some(conditions)
 }
 
-/// Whether a status says something new. Zero and absent are the same.
+/// Whether the status needs a write. Zero and absent are equal.
 pub(crate) fn differs(old: Option<&ReplicaSetStatus>, new: &ReplicaSetStatus) -> bool {
     let numbers = |status: &ReplicaSetStatus| {
         [

@@ -1,5 +1,4 @@
-//! What the controller keeps at its size: ReplicaSets, and ReplicationControllers, which are ReplicaSets with an older
-//! selector and an older status.
+//! Adapts ReplicationControllers, which have an older selector and status, to the ReplicaSet controller.
 
 use std::borrow::Cow;
 
@@ -12,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::Serialize;
 
-/// Something with a number of equal pods.
+/// A ReplicaSet or ReplicationController.
 pub(crate) trait Set:
     Object + Serialize + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
 {

@@ -8,7 +8,7 @@ use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 
 use super::plan::{self, Scale};
-use crate::claim;
+use crate::controller_ref;
 use crate::pod_control::Failure;
 
 fn now() -> Timestamp {
@@ -192,7 +192,7 @@ fn whose_pods() {
 #[test]
 fn a_new_pod_is_the_template_and_knows_its_owner() {
     let set = set(json!({"replicas": 1}));
-    let pod = plan::new_pod(&set, claim::owner_reference(&set));
+    let pod = plan::new_pod(&set, controller_ref::owner_reference(&set));
     assert_eq!(pod.metadata.generate_name.as_deref(), Some("web-1-"));
     assert_eq!(pod.metadata.labels.as_ref().map(|labels| labels.len()), Some(2));
     let owner = &pod.metadata.owner_references.expect("an owner")[0];

@@ -11,7 +11,7 @@ use std::time::Duration;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Index, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PodResourceClaim, PodResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::finalizers::{self, Step};
 use crate::wiring::{self, Cache};
-use crate::{ByOwner, Informers, answers, claim};
+use crate::{ByOwner, Informers, api_errors, controller_ref};
 
 const WORKERS: usize = 8;
 /// How many names are tried for a generated claim.
@@ -42,11 +42,11 @@ struct Controller {
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    #[error("{}", answers::message(.0))]
+    #[error("{}", api_errors::message(.0))]
     Api(#[from] kube::Error),
     #[error("resource claim template {0:?}: resourceclaimtemplate.resource.k8s.io {0:?} not found")]
     NoTemplate(String),
-    #[error("create ResourceClaim: {}", answers::message(.0))]
+    #[error("create ResourceClaim: {}", api_errors::message(.0))]
     Create(kube::Error),
     #[error("create ResourceClaim: {NAME_ATTEMPTS} generated names are all taken")]
     NamesTaken,
@@ -54,7 +54,7 @@ enum Error {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let (pod_queue, claim_queue) = (Queue::new(), Queue::new());
+    let (pod_queue, claim_queue) = (WorkQueue::new(), WorkQueue::new());
     let (pods, claims) = (pod_queue.clone(), claim_queue.clone());
     informers.pods.on_change(move |change: Change<'_, PartialPod>| {
         if change.new.is_some_and(|pod| !resource_claims::entries(pod).is_empty()) {
@@ -66,7 +66,7 @@ pub fn start(context: &Context, informers: &Informers) {
             resource_claims::names(pod).for_each(|name| claims.add(key_beside(pod, name)));
         }
     });
-    wiring::wake_by(&claim_queue, &informers.resource_claims);
+    wiring::enqueue_on_change(&claim_queue, &informers.resource_claims);
     // A claim and a template may share a name; that only causes a needless pass.
     let users = informers.pods.index(|pod| {
         let templates = resource_claims::entries(pod)
@@ -103,7 +103,7 @@ pub fn start(context: &Context, informers: &Informers) {
 
 /// Queues the pods that refer to an object which changed.
 fn wake_users<K: component::api::Object>(
-    queue: &Queue<ObjectKey>,
+    queue: &WorkQueue<ObjectKey>,
     users: &Index<PartialPod>,
     objects: &Informer<K>,
 ) {
@@ -145,7 +145,9 @@ impl Controller {
                         resource_claim_name: Some(name),
                     }),
                 },
-                Err(Error::Create(error)) if answers::namespace_terminates(&error) => return Ok(Next::Done),
+                Err(Error::Create(error)) if api_errors::namespace_terminates(&error) => {
+                    return Ok(Next::Done);
+                }
                 Err(error) => {
                     let note = format!("PodResourceClaim {}: {error}", entry.name);
                     self.events.event(
@@ -212,7 +214,7 @@ impl Controller {
             let name = ObjectKey::of(&wanted).name;
             match api.create(&PostParams::default(), &wanted).await {
                 Ok(_) => return Ok(Some(name)),
-                Err(error) if answers::is_already_exists(&error) => {
+                Err(error) if api_errors::is_already_exists(&error) => {
                     if is_ours(&api.get(&name).await?) {
                         return Ok(Some(name));
                     }
@@ -282,7 +284,7 @@ impl Controller {
 
     /// Whether the claim belongs to a pod that is done. The garbage collector deletes the claims of pods that are gone.
     fn owner_is_done(&self, claim: &ResourceClaim) -> bool {
-        let Some(owner) = claim::controller_of(&claim.metadata) else { return false };
+        let Some(owner) = controller_ref::controller_of(&claim.metadata) else { return false };
         let key = ObjectKey::new(ObjectKey::of(claim).namespace, owner.name.as_str());
         self.pods
             .get(&key)

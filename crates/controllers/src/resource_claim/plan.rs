@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::partial::PartialPod;
 use pod_rules::{resource_claims, status};
 
-use crate::claim;
+use crate::controller_ref;
 
 /// On a generated claim: the name of its entry in the pod's `spec.resourceClaims`.
 const POD_CLAIM_NAME: &str = "resource.kubernetes.io/pod-claim-name";
@@ -30,7 +30,7 @@ pub(super) fn is_pod(consumer: &ResourceClaimConsumerReference) -> bool {
 pub(super) fn is_generated_for(claim: &ResourceClaim, pod: &PartialPod, entry: &str) -> bool {
     let annotation = claim.metadata.annotations.as_ref().and_then(|all| all.get(POD_CLAIM_NAME));
     annotation.is_some_and(|name| name == entry)
-        && claim::controller_of(&claim.metadata)
+        && controller_ref::controller_of(&claim.metadata)
             .is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
@@ -54,7 +54,7 @@ pub(super) fn generate(
         namespace: pod.metadata.namespace.clone(),
         labels: from.labels,
         annotations: Some(annotations),
-        owner_references: Some(vec![claim::owner_reference(pod)]),
+        owner_references: Some(vec![controller_ref::owner_reference(pod)]),
         ..ObjectMeta::default()
     };
     ResourceClaim { metadata, spec: Some(template.spec.unwrap_or_default()), status: None }

@@ -1,9 +1,10 @@
-//! The resource quota controller: counts what there is, so that quotas begin to be enforced, and get back what has gone.
+//! The resource quota controller: computes usage, which starts a quota's enforcement and releases the usage of deleted
+//! objects.
 //!
-//! Reads ResourceQuotas, pods, services, claims, and the metadata of all other kinds; writes the status of quotas, on top of
-//! the revision that it was counted for: the API server charges what is created to the same status in the same transaction,
-//! so a charge that came meanwhile makes the write fail, and one that came before is in what was counted. Woken by quotas
-//! that were never counted, and by what goes, ends or becomes smaller.
+//! Reads ResourceQuotas, pods, Services, PVCs, ResourceClaims and the metadata of all other kinds. Status writes are
+//! conditional. The API server charges a new object to the same status in the same transaction, so a concurrent charge
+//! fails the write and an earlier one is included in the count. Triggered by new quotas, and by objects that are
+//! deleted, finish or shrink.
 
 mod plan;
 #[cfg(test)]
@@ -17,7 +18,7 @@ use component::Api;
 use component::api::Object;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
@@ -31,21 +32,21 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::Informers;
-use crate::answers;
-use crate::resources::{Followed, Resources};
+use crate::api_errors;
+use crate::resources::{Resources, WatchedKind};
 use crate::wiring::{self, Cache};
 
-/// Quotas that are counted side by side.
+/// The number of concurrent reconciles.
 const WORKERS: usize = 5;
-/// How long a cache may take to show what was charged before it is asked for directly.
-const PATIENCE: Duration = Duration::from_millis(50);
-/// Objects that go together are one reason to count.
-const GATHER: Duration = Duration::from_millis(50);
-/// When to count again while others charge all the time.
-const AGAIN: Duration = Duration::from_millis(200);
-/// When to count again although nothing was heard: another API server than ours charges before it stores, and may leave a
-/// charge for what it then did not store.
-const RESYNC: Duration = Duration::from_secs(300);
+/// How long to wait for a cache to show a charged object before listing live.
+const CACHE_TIMEOUT: Duration = Duration::from_millis(50);
+/// Changes within this time cause one reconcile.
+const DEBOUNCE: Duration = Duration::from_millis(50);
+/// The retry delay after a conflict with a concurrent charge.
+const CONFLICT_RETRY: Duration = Duration::from_millis(200);
+/// The resync interval. Other API servers charge before they store, and may leave a charge for an object that was never
+/// stored.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Clone)]
 struct Controller {
@@ -59,7 +60,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
-    let queue = Queue::new();
+    let queue = WorkQueue::new();
     wake(&queue, informers, resources);
     let controller = Controller {
         context: context.clone(),
@@ -85,7 +86,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
     );
 }
 
-fn wake(queue: &Queue<ObjectKey>, informers: &Informers, resources: &Resources) {
+fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, resources: &Resources) {
     let keys = queue.clone();
     informers.resource_quotas.on_change(move |change| {
         let spec_changed = change.old.map(|old| &old.spec) != change.new.map(|new| &new.spec);
@@ -95,7 +96,7 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers, resources: &Resources) 
     });
     let (keys, quotas) = (queue.clone(), informers.resource_quotas.clone());
     informers.pods.on_change(move |change| {
-        if plan::may_give_back(change.old.map(|old| &**old), change.new.map(|new| &**new)) {
+        if plan::may_release(change.old.map(|old| &**old), change.new.map(|new| &**new)) {
             let namespace = change.latest().metadata.namespace.as_deref();
             wake_all(&keys, &quotas, namespace, |_| true);
         }
@@ -124,7 +125,7 @@ fn wake(queue: &Queue<ObjectKey>, informers: &Informers, resources: &Resources) 
 
 /// Queues the quotas of a namespace in which an object has changed or gone. What is new has been charged.
 fn wake_by_changes<K: Object>(
-    queue: &Queue<ObjectKey>,
+    queue: &WorkQueue<ObjectKey>,
     quotas: &Informer<ResourceQuota>,
     objects: &Informer<K>,
 ) {
@@ -136,9 +137,9 @@ fn wake_by_changes<K: Object>(
     });
 }
 
-/// Queues the quotas of a namespace that limit something under a name that matters.
+/// Queues the quotas of a namespace that limit a matching resource name.
 fn wake_all(
-    queue: &Queue<ObjectKey>,
+    queue: &WorkQueue<ObjectKey>,
     quotas: &Informer<ResourceQuota>,
     namespace: Option<&str>,
     matters: impl Fn(&str) -> bool,
@@ -147,12 +148,12 @@ fn wake_all(
     for quota in quotas.in_namespace(namespace) {
         let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
         if hard.is_some_and(|hard| hard.keys().any(|name| matters(name))) {
-            queue.add_after(ObjectKey::of(&*quota), GATHER);
+            queue.add_after(ObjectKey::of(&*quota), DEBOUNCE);
         }
     }
 }
 
-fn kind_of(followed: &Followed) -> Option<Kind> {
+fn kind_of(followed: &WatchedKind) -> Option<Kind> {
     Kind::of(&followed.kind.api.group, &followed.kind.api.plural).filter(|_| followed.kind.namespaced)
 }
 
@@ -176,15 +177,15 @@ impl Controller {
             let changed = ResourceQuota { status: Some(status), ..quota };
             match api.replace_status(&key.name, &PostParams::default(), &changed).await {
                 Ok(_) => {}
-                Err(error) if answers::is_not_found(&error) => return Ok(Next::Done),
-                Err(error) if answers::is_conflict(&error) => return Ok(Next::After(AGAIN)),
+                Err(error) if api_errors::is_not_found(&error) => return Ok(Next::Done),
+                Err(error) if api_errors::is_conflict(&error) => return Ok(Next::After(CONFLICT_RETRY)),
                 Err(error) => return Err(error),
             }
         }
-        Ok(Next::After(recheck.map_or(RESYNC, |recheck| recheck.min(RESYNC))))
+        Ok(Next::After(recheck.map_or(RESYNC_INTERVAL, |recheck| recheck.min(RESYNC_INTERVAL))))
     }
 
-    /// What all objects of the namespace use, and when some will use less although nobody tells.
+    /// The namespace's usage, and when it will drop without an event.
     async fn count(
         &self,
         namespace: &str,
@@ -231,7 +232,7 @@ impl Controller {
         Ok((sum, recheck))
     }
 
-    /// The objects of a namespace, none of those missing that were there at a revision.
+    /// A namespace's objects as JSON, at least as fresh as `revision`.
     async fn objects<K>(
         &self,
         cache: &Informer<K>,
@@ -242,17 +243,17 @@ impl Controller {
     where
         K: Object + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>,
     {
-        if tokio::time::timeout(PATIENCE, cache.reached(revision)).await.is_ok() {
+        if tokio::time::timeout(CACHE_TIMEOUT, cache.reached(revision)).await.is_ok() {
             return cache.in_namespace(namespace).iter().map(|object| to_json(object)).collect();
         }
         let api: Api<K> = Api::namespaced(self.context.client.clone(), namespace);
         api.list(&ListParams::default()).await?.items.iter().map(to_json).collect()
     }
 
-    /// How many objects of a kind there are in a namespace, none of those missing that were there at a revision.
-    async fn number(&self, followed: &Arc<Followed>, namespace: &str, revision: u64) -> kube::Result<i64> {
+    /// The number of a namespace's objects of a kind, at least as fresh as `revision`.
+    async fn number(&self, followed: &Arc<WatchedKind>, namespace: &str, revision: u64) -> kube::Result<i64> {
         let count = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
-        if tokio::time::timeout(PATIENCE, followed.objects.reached(revision)).await.is_ok() {
+        if tokio::time::timeout(CACHE_TIMEOUT, followed.objects.reached(revision)).await.is_ok() {
             return Ok(count(followed.objects.count(namespace)));
         }
         let api = followed.kind.metadata_api(&self.context.client, namespace);

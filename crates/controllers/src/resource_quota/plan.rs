@@ -1,4 +1,4 @@
-//! What a quota's status should say. Pure.
+//! Computes a ResourceQuota's status. Pure.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +22,8 @@ fn amounts(map: &Option<BTreeMap<String, Quantity>>) -> Option<&BTreeMap<String,
     map.as_ref().filter(|map| !map.is_empty())
 }
 
-/// Whether a pod may cost less, or soon will, after it has changed so. What it costs more has been charged.
-pub fn may_give_back(old: Option<&PartialPod>, new: Option<&PartialPod>) -> bool {
+/// Whether a pod's change may lower its usage, now or soon. Admission has charged any increase.
+pub fn may_release(old: Option<&PartialPod>, new: Option<&PartialPod>) -> bool {
     match (old, new) {
         (_, None) => true,
         (None, Some(_)) => false,

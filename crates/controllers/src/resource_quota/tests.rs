@@ -85,6 +85,6 @@ fn pods_that_give_back() {
         (Some(running.clone()), Some(pod("Running", true, 1)), true),
         (Some(running), Some(pod("Running", false, 2)), true),
     ] {
-        assert_eq!(plan::may_give_back(old.as_ref(), new.as_ref()), want, "{old:?} {new:?}");
+        assert_eq!(plan::may_release(old.as_ref(), new.as_ref()), want, "{old:?} {new:?}");
     }
 }

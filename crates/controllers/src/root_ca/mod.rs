@@ -1,8 +1,7 @@
-//! The root CA publisher: every namespace has a ConfigMap `kube-root-ca.crt` by which pods can tell that they talk to
-//! the real API server. What others change in it is put right again.
+//! The root CA publisher: keeps a ConfigMap `kube-root-ca.crt` in every namespace, with which pods verify the API
+//! server, and reverts changes to it.
 //!
-//! Reads Namespaces and the ConfigMaps of that name, writes the latter. Woken by changes of either; the key is the
-//! namespace.
+//! Reads Namespaces and those ConfigMaps, and is triggered by either. The key is the namespace.
 
 mod plan;
 #[cfg(test)]
@@ -13,18 +12,18 @@ use std::sync::Arc;
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::PostParams;
 
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found, namespace_terminates};
+use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
 use crate::informers::ROOT_CA;
 use crate::wiring::{self, Cache};
 use plan::Action;
 
-/// Namespaces that are looked at side by side.
+/// The number of concurrent reconciles.
 const WORKERS: usize = 2;
 
 #[derive(Clone)]
@@ -37,7 +36,7 @@ struct Publisher {
 
 /// Starts the publisher of a certificate authority in PEM.
 pub fn start(context: &Context, informers: &Informers, authority: &str) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.namespaces.on_change(move |change| keys.add(ObjectKey::of(&**change.latest()).name));
     let keys = queue.clone();
@@ -73,7 +72,7 @@ impl Publisher {
         };
         match written {
             Ok(_) => Ok(Next::Done),
-            // The change that was not seen yet wakes this key again.
+            // The unobserved change requeues the key.
             Err(error) if is_conflict(&error) || is_not_found(&error) || namespace_terminates(&error) => {
                 Ok(Next::Done)
             }

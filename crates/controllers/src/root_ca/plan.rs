@@ -1,4 +1,4 @@
-//! What the ConfigMap of a namespace lacks. Pure.
+//! Plans the root CA ConfigMap of a namespace. Pure.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ const DESCRIBED: &str = "Certificate authority by which pods verify the API serv
 /// What to do in a namespace.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// All is well, or the namespace takes nothing.
+    /// It is up to date, or the namespace is terminating.
     Nothing,
     /// There is none.
     Create(ConfigMap),

@@ -1,7 +1,7 @@
-//! The service account controller: every namespace has a ServiceAccount `default`, also after somebody deleted it.
+//! The service account controller: keeps a ServiceAccount `default` in every namespace.
 //!
-//! Reads Namespaces and ServiceAccounts, creates ServiceAccounts. Woken by changes of either; the key is the namespace.
-//! Tokens are not its business: pods ask for theirs.
+//! Reads Namespaces and ServiceAccounts, and is triggered by either. The key is the namespace. It creates no tokens:
+//! kubelets request those of pods.
 
 mod plan;
 #[cfg(test)]
@@ -10,16 +10,16 @@ mod tests;
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use kube::api::PostParams;
 
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found, namespace_terminates};
+use crate::api_errors::{is_conflict, is_not_found, namespace_terminates};
 use crate::wiring::{self, Cache};
 
-/// Namespaces that are looked at side by side.
+/// The number of concurrent reconciles.
 const WORKERS: usize = 2;
 
 #[derive(Clone)]
@@ -31,7 +31,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.namespaces.on_change(move |change| keys.add(ObjectKey::of(&**change.latest()).name));
     let keys = queue.clone();

@@ -1,4 +1,4 @@
-//! What is missing in a namespace. Pure.
+//! Decides whether a namespace needs its default ServiceAccount. Pure.
 
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

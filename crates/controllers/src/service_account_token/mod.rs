@@ -1,9 +1,9 @@
-//! Secrets of the type `kubernetes.io/service-account-token` get a token of the account that they name, for tools that cannot
-//! ask for one themselves. The API issues it, bound to the Secret: it ends with that, and with the account, and else in a
-//! lifetime. Only with a key of its own, as upstream's has one, does the controller sign tokens itself.
+//! The token controller: fills Secrets of type `kubernetes.io/service-account-token`, for tools that cannot use
+//! TokenRequest. The API server issues a very long-lived token bound to the Secret, which becomes invalid with the
+//! Secret or the account. Given a private key, as upstream's is, the controller signs legacy tokens itself.
 //!
-//! Reads Secrets of that type and ServiceAccounts, writes the former and deletes those whose account is gone. Woken by changes
-//! of either; the key is the Secret.
+//! Reads those Secrets and ServiceAccounts, and is triggered by either. Writes the Secrets, and deletes those of
+//! deleted accounts.
 
 mod plan;
 mod signer;
@@ -15,14 +15,14 @@ use std::sync::Arc;
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::{DeleteParams, PostParams, Preconditions};
 
 use crate::Informers;
-use crate::answers::{is_conflict, is_not_found};
+use crate::api_errors::{is_conflict, is_not_found};
 use crate::wiring::{self, Cache};
 use plan::Action;
 pub use signer::{Signer, SignerError};
@@ -40,9 +40,9 @@ struct Issuer {
 
 /// Starts the issuer; tokens come with this certificate authority in PEM, and are from `signer` if there is one.
 pub fn start(context: &Context, informers: &Informers, authority: &str, signer: Option<Arc<Signer>>) {
-    let queue: Queue<ObjectKey> = Queue::new();
+    let queue: WorkQueue<ObjectKey> = WorkQueue::new();
     let (secrets, accounts) = (&informers.account_tokens, &informers.service_accounts);
-    wiring::wake_by(&queue, secrets);
+    wiring::enqueue_on_change(&queue, secrets);
     let (keys, all) = (queue.clone(), secrets.clone());
     accounts.on_change(move |change| {
         let account = ObjectKey::of(&**change.latest());
@@ -74,7 +74,7 @@ impl Issuer {
         let accounts: Api<ServiceAccount> = Api::namespaced(self.client.clone(), &key.namespace);
         let account = match self.accounts.get(&ObjectKey::new(&*key.namespace, name)) {
             Some(account) => Some(account),
-            // It may just not have been seen yet, and what is deleted for that would not come back.
+            // The cache may be stale, and deleting the Secret cannot be undone.
             None => accounts.get_opt(name).await?.map(Arc::new),
         };
         let secrets: Api<Secret> = Api::namespaced(self.client.clone(), &key.namespace);
@@ -105,7 +105,7 @@ impl Issuer {
             }
         };
         match done {
-            // The change that was not seen yet wakes this key again.
+            // The unobserved change requeues the key.
             Err(error) if !is_conflict(&error) && !is_not_found(&error) => Err(error),
             _ => Ok(Next::Done),
         }

@@ -1,4 +1,4 @@
-//! What a Secret for an account's token lacks. Pure.
+//! Plans the contents of a service account token Secret. Pure.
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::authentication::v1::{BoundObjectReference, TokenRequest, TokenRequestSpec};
@@ -9,8 +9,8 @@ const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const TOKEN: &str = "token";
 const AUTHORITY: &str = "ca.crt";
 const NAMESPACE: &str = "namespace";
-/// The longest that the API lets a token be good.
-const SECONDS: i64 = 1 << 32;
+/// The longest token lifetime that the API accepts.
+const MAX_LIFETIME_SECONDS: i64 = 1 << 32;
 
 /// What to do about a Secret.
 #[derive(Clone, Debug, PartialEq)]
@@ -67,7 +67,7 @@ fn request(secret: &Secret) -> TokenRequest {
     };
     let spec = TokenRequestSpec {
         bound_object_ref: Some(bound),
-        expiration_seconds: Some(SECONDS),
+        expiration_seconds: Some(MAX_LIFETIME_SECONDS),
         ..TokenRequestSpec::default()
     };
     TokenRequest { spec: Some(spec), ..TokenRequest::default() }

@@ -1,5 +1,5 @@
-//! Tokens that this controller signs itself, as upstream's does: they have no end, and are good for as long as their Secret
-//! holds them.
+//! Signs legacy service account tokens, as upstream's token controller does. They do not expire, and are valid while
+//! their Secret holds them.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,14 +14,14 @@ use serde_json::json;
 
 const ISSUER: &str = "kubernetes/serviceaccount";
 
-/// Why a key is not used, or there is no token.
+/// An unusable key, or a failure to sign.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SignerError {
     /// Of a kind that tokens are not signed with.
     #[error("only RSA keys of 2048 bits or more and ECDSA keys on P-256 or P-384 are supported")]
     Key,
     /// The generator of random numbers failed.
-    #[error("a token could not be signed")]
+    #[error("failed to sign a service account token")]
     Signing,
 }
 
@@ -30,7 +30,7 @@ enum Key {
     Rsa(Box<RsaKeyPair>),
 }
 
-/// What signs.
+/// A token signing key.
 pub struct Signer {
     key: Key,
     header: String,

@@ -1,8 +1,8 @@
-//! The ServiceCIDR controller: a range of Services' addresses is ready once it has a finalizer, and stays, although it was
-//! deleted, while an address would be left in no range.
+//! The ServiceCIDR controller: a ServiceCIDR is ready once it has the finalizer, which keeps it after deletion while an
+//! IPAddress is in no other range.
 //!
-//! Reads ServiceCIDRs and the metadata of IPAddresses; writes the finalizer and the condition Ready of ServiceCIDRs. Woken by
-//! ServiceCIDRs, and by addresses that go. Which addresses a range gives out is the API server's to decide.
+//! Reads ServiceCIDRs and IPAddress metadata. Writes the finalizer and the `Ready` condition. Triggered by ServiceCIDRs
+//! and by deleted IPAddresses. The API server allocates the addresses.
 
 mod plan;
 #[cfg(test)]
@@ -14,7 +14,7 @@ use std::time::Duration;
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::PostParams;
@@ -28,7 +28,8 @@ const WORKERS: usize = 1;
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 /// The addresses, as [`crate::resources::Discovered::name`] has them.
 const ADDRESSES: &str = "ipaddresses.networking.k8s.io";
-/// How long a range stays at least after it was deleted: by then every API server knows, and what they gave out is seen here.
+/// The minimum time before a deleted ServiceCIDR is finalized. By then every API server has seen the deletion, and its
+/// allocations are visible here.
 const GRACE: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
@@ -36,13 +37,13 @@ struct Controller {
     context: Context,
     ranges: Informer<ServiceCIDR>,
     resources: Resources,
-    queue: Queue<ObjectKey>,
+    queue: WorkQueue<ObjectKey>,
 }
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.service_cidrs);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.service_cidrs);
     let controller = Controller {
         context: context.clone(),
         ranges: informers.service_cidrs.clone(),
@@ -71,7 +72,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
 }
 
 impl Controller {
-    /// Queues the ranges that wait for their end.
+    /// Queues the terminating ServiceCIDRs.
     fn wake_leaving(&self) {
         let ranges = self.ranges.list();
         let leaving = ranges.iter().filter(|range| range.metadata.deletion_timestamp.is_some());

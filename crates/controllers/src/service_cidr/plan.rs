@@ -1,4 +1,4 @@
-//! Which ranges are needed for the addresses that there are, and what is said of them. Pure.
+//! Decides which ServiceCIDRs are still needed, and their conditions. Pure.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Who a pod of a StatefulSet is: its name, its labels, its claims. Pure.
+//! The identity of a StatefulSet pod: its name, labels and PVCs. Pure.
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{
@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::partial::PartialPod;
 
-use crate::claim;
+use crate::controller_ref;
 use crate::revisions::REVISION_LABEL;
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -65,7 +65,7 @@ pub(crate) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str,
             labels: Some(labels),
             annotations: from.annotations,
             finalizers: from.finalizers,
-            owner_references: Some(vec![claim::owner_reference(set)]),
+            owner_references: Some(vec![controller_ref::owner_reference(set)]),
             ..ObjectMeta::default()
         },
         spec: Some(spec),
@@ -73,7 +73,7 @@ pub(crate) fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str,
     }
 }
 
-/// A claim of one pod.
+/// A PVC of one pod.
 pub(crate) struct Claim {
     /// The name of its template, which is the name of the pod's volume.
     pub template: String,

@@ -1,11 +1,11 @@
-//! Keeps pods with names, and claims that belong to the names.
+//! The StatefulSet controller.
 //!
-//! Reads StatefulSets, pods, ControllerRevisions and PersistentVolumeClaims. Writes pods (creates, deletes, adopts,
-//! releases), claims (creates, gives owners), revisions, the status of StatefulSets, and events. Woken by StatefulSets, by
-//! their pods, by orphaned pods, by the deletion of their PVCs, and when a ready pod becomes available.
+//! Reads StatefulSets, pods, ControllerRevisions and PVCs. Creates, deletes, adopts and releases pods; creates PVCs and
+//! sets their owners; writes revisions, status and events. Triggered by StatefulSets, their pods, orphan pods, the
+//! deletion of their PVCs, and a pod becoming available.
 //!
-//! A name is held until its pod is really gone: a pod that is being deleted on a node that does not answer is not replaced.
-//! Deliberately absent: deciding that it is gone; the pod garbage collector does for nodes that are out of service.
+//! A name is reused only after its pod object is deleted, so a terminating pod on an unreachable node is not replaced.
+//! Pod GC force-deletes it if the node is out of service.
 
 mod identity;
 mod plan;
@@ -23,7 +23,7 @@ use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -32,11 +32,11 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
 use crate::Informers;
-use crate::answers;
-use crate::claim::{self, CannotAdopt};
-use crate::expectations::{Expectations, NOT_SEEN};
+use crate::api_errors;
+use crate::controller_ref::{self, CannotAdopt};
+use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
-use crate::revisions::{self, Archive, History, Kept};
+use crate::revisions::{self, History, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
 use plan::{Action, Revisions};
 use retention::Replica;
@@ -52,7 +52,7 @@ enum Error {
     Adopt(#[from] CannotAdopt),
     #[error("spec.selector: {0}")]
     Selector(#[from] SelectorError),
-    #[error("the revision {0} does not hold a template")]
+    #[error("ControllerRevision {0} has no valid pod template")]
     Revision(String),
     #[error("pvc {0} is being deleted")]
     PvcGoingAway(String),
@@ -65,7 +65,7 @@ struct Controller {
     pods: Informer<PartialPod>,
     claims: Informer<PersistentVolumeClaim>,
     pods_by_owner: ByOwner<PartialPod>,
-    archive: Archive,
+    archive: RevisionStore,
     /// Writes of pods, by set.
     pod_writes: Expectations,
     /// Writes of the sets themselves.
@@ -74,11 +74,11 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.stateful_sets);
-    wiring::wake_by_dependents(&queue, &informers.stateful_sets, &informers.pods, |set, labels| {
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.stateful_sets);
+    wiring::enqueue_owners(&queue, &informers.stateful_sets, &informers.pods, |set, labels| {
         labels::selects(Some(&set.spec.selector), labels)
     });
     // A pod that waits for its old PVC to be deleted is created as soon as it is.
@@ -97,7 +97,7 @@ pub fn start(context: &Context, informers: &Informers) {
         pods: informers.pods.clone(),
         claims: informers.persistent_volume_claims.clone(),
         pods_by_owner: informers.pods_by_owner.clone(),
-        archive: Archive::new(context, informers, "controller.kubernetes.io/hash"),
+        archive: RevisionStore::new(context, informers, "controller.kubernetes.io/hash"),
         pod_writes: Expectations::default(),
         set_writes: Expectations::default(),
         claim_writes: Expectations::default(),
@@ -136,14 +136,14 @@ impl Controller {
         let seen = self.pods.revision();
         let pods = self.pods_by_owner.claimable(&set.metadata, &selector);
         if !self.is_fresh(key, seen, &pods) {
-            return Ok(NOT_SEEN);
+            return Ok(AWAIT_CACHE);
         }
         let member = |pod: &&Arc<PartialPod>| {
             identity::ordinal(&set, pod.metadata.name.as_deref().unwrap_or_default()).is_some()
         };
-        let claims = claim::sort(&set.metadata, &selector, pods.iter().filter(member));
+        let claims = controller_ref::sort(&set.metadata, &selector, pods.iter().filter(member));
         let wrote = |pod: &PartialPod| self.pod_writes.wrote(key, pod);
-        let owned = claim::settle(&self.sets_api(key), &*set, &api, claims, wrote).await?;
+        let owned = controller_ref::settle(&self.sets_api(key), &*set, &api, claims, wrote).await?;
         let Some((history, names)) = self.history(key, &set, &selector).await? else { return Ok(Next::Done) };
         let plan = plan::plan(&set, &names, &owned, self.clock.now());
         let mut done = Ok(());
@@ -178,7 +178,7 @@ impl Controller {
             && self.claim_writes.met(key, self.claims.revision(), |_| false)
     }
 
-    /// The set's revisions, the newest made to hold its template; `None` when that has to be tried anew.
+    /// Syncs the StatefulSet's revisions; `None` if that must be retried.
     async fn history(
         &self,
         key: &ObjectKey,
@@ -189,9 +189,9 @@ impl Controller {
         let collisions = told.collision_count.unwrap_or(0);
         let kept = self.archive.keep(key, set, selector, &set.spec.template, collisions).await?;
         let history = match kept {
-            Kept::History(history) => history,
-            Kept::Ending => return Ok(None),
-            Kept::Collision => {
+            Synced::History(history) => history,
+            Synced::Ending => return Ok(None),
+            Synced::Collision => {
                 let status = StatefulSetStatus { collision_count: Some(collisions + 1), ..told };
                 self.write_status(key, set, status).await?;
                 return Ok(None);
@@ -248,10 +248,14 @@ impl Controller {
                 self.tell(set, "SuccessfulCreate", format!("{what} successful"));
                 Ok(())
             }
-            Err(error) if answers::namespace_terminates(&error) => Ok(()),
-            // Maybe the name is taken by somebody else.
+            Err(error) if api_errors::namespace_terminates(&error) => Ok(()),
+            // Another pod may have the name.
             Err(error) => {
-                self.warn(set, "FailedCreate", format!("{what} failed error: {}", answers::message(&error)));
+                self.warn(
+                    set,
+                    "FailedCreate",
+                    format!("{what} failed error: {}", api_errors::message(&error)),
+                );
                 Err(error.into())
             }
         }
@@ -267,9 +271,13 @@ impl Controller {
                 Ok(())
             }
             // Another by now: the cache will show it.
-            Err(error) if answers::is_conflict(&error) => Ok(()),
+            Err(error) if api_errors::is_conflict(&error) => Ok(()),
             Err(error) => {
-                self.warn(set, "FailedDelete", format!("{what} failed error: {}", answers::message(&error)));
+                self.warn(
+                    set,
+                    "FailedDelete",
+                    format!("{what} failed error: {}", api_errors::message(&error)),
+                );
                 Err(error.into())
             }
         }
@@ -295,7 +303,7 @@ impl Controller {
                         let note = format!("create Claim {name} Pod {pod} in StatefulSet {set_name} success");
                         self.tell(set, "SuccessfulCreate", note);
                     }
-                    Err(error) if answers::is_already_exists(&error) => {}
+                    Err(error) if api_errors::is_already_exists(&error) => {}
                     Err(error) => return Err(error.into()),
                 }
                 continue;

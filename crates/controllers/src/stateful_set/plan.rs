@@ -1,4 +1,4 @@
-//! What a StatefulSet needs next: which pods to make, which to delete, and what its status is. Pure.
+//! Plans a StatefulSet: the pods to create and delete, and the status. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,17 +24,17 @@ pub(crate) struct Revisions {
 /// One thing to do.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Action {
-    /// Make the pod with this number from the revision of this name, its claims first.
+    /// Create the pod with this ordinal from the named revision, its PVCs first.
     Create(i32, String),
     /// Delete a pod.
     Delete(Arc<PartialPod>),
-    /// See to it that the claims of this pod, which stays, are there and belong to whom they should.
+    /// Ensure that the PVCs of this pod exist and have the right owners.
     Keep(i32, Arc<PartialPod>),
     /// Apply the retention policy to the PVCs of a pod that is to be scaled away.
     Condemn(i32, Arc<PartialPod>),
 }
 
-/// What one pass does.
+/// The actions of one reconcile.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
     pub actions: Vec<Action>,
@@ -43,7 +43,7 @@ pub(crate) struct Plan {
     pub wake: Option<Timestamp>,
 }
 
-struct World<'a> {
+struct Snapshot<'a> {
     set: &'a StatefulSet,
     revisions: &'a Revisions,
     now: Timestamp,
@@ -73,12 +73,12 @@ pub(crate) fn plan(
             None => drop(condemned.insert(ordinal, pod.clone())),
         }
     }
-    let world = World { set, revisions, now, slots, condemned };
+    let world = Snapshot { set, revisions, now, slots, condemned };
     let actions = if set.metadata.deletion_timestamp.is_some() { Vec::new() } else { world.actions() };
     Plan { actions, status: world.status(), wake: world.wake() }
 }
 
-impl World<'_> {
+impl Snapshot<'_> {
     /// In order: fill the slots, then scale down, then update. A set that keeps order does one thing at a time and
     /// waits for it.
     fn actions(&self) -> Vec<Action> {
@@ -238,7 +238,7 @@ fn is_running(pod: &PartialPod) -> bool {
     status::phase(pod) == "Running" && status::is_ready(pod)
 }
 
-/// Whether a status says something new. Zero and absent are the same.
+/// Whether the status needs a write. Zero and absent are equal.
 pub(crate) fn differs(old: Option<&StatefulSetStatus>, new: &StatefulSetStatus) -> bool {
     let numbers = |status: &StatefulSetStatus| {
         let parts = [

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use pod_rules::partial::PartialPod;
 
 use super::identity;
-use crate::claim;
+use crate::controller_ref;
 
 /// One ordinal of a StatefulSet, as its PVCs see it.
 #[derive(Clone, Copy)]
@@ -40,7 +40,7 @@ impl Replica<'_> {
     /// Whether something else controls the PVC, which keeps the policy from being applied to it.
     pub(crate) fn has_foreign_controller(&self, pvc: &PersistentVolumeClaim) -> bool {
         let foreign = |owner: &OwnerReference| !self.names_set(owner) && !self.names_pod(owner);
-        claim::controller_of(&pvc.metadata).is_some_and(foreign) && self.policy() != (false, false)
+        controller_ref::controller_of(&pvc.metadata).is_some_and(foreign) && self.policy() != (false, false)
     }
 
     /// Whether the PVC is being deleted or is about to be, so that a new pod must wait for a new one.
@@ -53,9 +53,9 @@ impl Replica<'_> {
     fn policy_owner(&self) -> Option<OwnerReference> {
         let (when_deleted, when_scaled) = self.policy();
         if when_scaled && self.condemned {
-            return self.pod.map(claim::owner_reference);
+            return self.pod.map(controller_ref::owner_reference);
         }
-        when_deleted.then(|| claim::owner_reference(self.set))
+        when_deleted.then(|| controller_ref::owner_reference(self.set))
     }
 
     /// Whether PVCs are deleted with the set, and whether they are deleted with a pod that is scaled away.

@@ -1,8 +1,8 @@
-//! The storage version migrator: all objects of a resource are written anew, unchanged, so that they are stored in the form
-//! that the API server stores now.
+//! The storage version migrator: rewrites all objects of a resource unchanged, so that they are stored in the current
+//! storage version.
 //!
-//! Reads StorageVersionMigrations, discovery, and the metadata of the resource's objects; writes those objects and the
-//! migration's status. Woken by changes of a migration. An object that changed meanwhile was written by who changed it.
+//! Reads StorageVersionMigrations, discovery and the objects' metadata. Writes the objects and the migration's status.
+//! An object that changed concurrently needs no rewrite.
 
 mod plan;
 #[cfg(test)]
@@ -11,21 +11,21 @@ mod tests;
 use component::Context;
 use component::controller::Next;
 use component::metadata_api::MetadataApi;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use kube::Api;
 use kube::api::{ApiResource, ListParams, Patch, PatchParams};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 
-use crate::answers::{is_conflict, is_not_found, message};
+use crate::api_errors::{is_conflict, is_not_found, message};
 use crate::resources::{Discovered, Resources, discover};
 use crate::wiring::{self, Cache};
 use plan::{Outcome, Phase};
 
-/// Migrations that go on side by side.
+/// The number of concurrent migrations.
 const WORKERS: usize = 2;
 /// Items in one page of a list.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// The migrations, as [`Discovered::name`] has them.
 const MIGRATIONS: &str = "storageversionmigrations.storagemigration.k8s.io";
 const MANAGER: &str = "storage-version-migrator-controller";
@@ -37,7 +37,7 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, resources: &Resources) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     resources.on_kind(move |followed| {
         if &*followed.name == MIGRATIONS {
@@ -77,7 +77,7 @@ impl Controller {
             Outcome::Complete => Phase::Succeeded,
             Outcome::Failed(why) => Phase::Failed(why),
         };
-        self.say(name, &phase, None).await
+        self.write_status(name, &phase, None).await
     }
 
     fn migrations(&self) -> Api<DynamicObject> {
@@ -91,8 +91,8 @@ impl Controller {
         Api::all_with(self.context.client.clone(), &api)
     }
 
-    /// Writes what has become of a migration, and from which revision on it looked, on the status that is there now.
-    async fn say(&self, name: &str, phase: &Phase, revision: Option<&str>) -> kube::Result<Next> {
+    /// Writes a migration's phase and starting revision onto its current status.
+    async fn write_status(&self, name: &str, phase: &Phase, revision: Option<&str>) -> kube::Result<Next> {
         let Some(current) = self.migrations().get_opt(name).await? else { return Ok(Next::Done) };
         let mut status = json!({"conditions": plan::conditions(&current, phase, self.context.clock.now())});
         if let Some(revision) = revision.filter(|_| current.data["status"]["resourceVersion"].is_null()) {
@@ -113,11 +113,11 @@ impl Controller {
     async fn migrate(&self, migration: &DynamicObject, kind: &Discovered) -> kube::Result<Outcome> {
         let name = migration.metadata.name.as_deref().unwrap_or_default();
         let all = MetadataApi::from(Api::all_with(self.context.client.clone(), &kind.api));
-        let mut parameters = ListParams::default().limit(PAGE);
+        let mut parameters = ListParams::default().limit(PAGE_SIZE);
         loop {
             let page = all.list_metadata(&parameters).await?;
             if parameters.continue_token.is_none() {
-                self.say(name, &Phase::Running, page.metadata.resource_version.as_deref()).await?;
+                self.write_status(name, &Phase::Running, page.metadata.resource_version.as_deref()).await?;
             }
             for object in &page.items {
                 if let Err(error) = self.write(kind, &object.metadata).await {

@@ -1,4 +1,4 @@
-//! What a migration's status says, and when it is over. Pure.
+//! The status of a StorageVersionMigration. Pure.
 
 use std::time::Duration;
 
@@ -6,23 +6,23 @@ use jiff::{SignedDuration, Timestamp};
 use kube::core::DynamicObject;
 use serde_json::{Value, json};
 
-/// How long a resource that is not there may take to appear: it may be a custom one that was made with its migration.
+/// How long to wait for an unknown resource: its CRD may have been created with the migration.
 const GRACE: SignedDuration = SignedDuration::from_mins(1);
-/// How soon to look for it again.
-const AGAIN: Duration = Duration::from_secs(5);
+/// The recheck interval meanwhile.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What came of a pass over the objects.
+/// The result of rewriting the objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Every object is written.
     Complete,
     /// One could not be.
     Failed(String),
-    /// Nobody wants it any more.
+    /// The migration was deleted.
     Gone,
 }
 
-/// What is true of a migration.
+/// The phase of a migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phase {
     Running,
@@ -56,7 +56,7 @@ pub fn wanted(migration: &DynamicObject) -> (&str, &str) {
 /// When to look again for a resource that is not there; nothing if it is not waited for.
 pub fn may_appear(migration: &DynamicObject, now: Timestamp) -> Option<Duration> {
     let made = migration.metadata.creation_timestamp.as_ref()?.0;
-    (now.duration_since(made) < GRACE).then_some(AGAIN)
+    (now.duration_since(made) < GRACE).then_some(RECHECK_INTERVAL)
 }
 
 /// The conditions of a migration of which this has become true: it alone, of those that are a migrator's.

@@ -1,7 +1,6 @@
-//! Deletes Jobs that have been over for as long as they say (`ttlSecondsAfterFinished`), with their pods.
+//! The TTL-after-finished controller: deletes finished Jobs and their pods after `ttlSecondsAfterFinished`.
 //!
-//! Reads Jobs and deletes them, each on condition that it is still the one, unchanged, that was looked at. Woken by Jobs, and
-//! when the time of one has come.
+//! Each deletion has UID and resourceVersion preconditions. Triggered by Jobs and by their expiry.
 
 #[cfg(test)]
 mod tests;
@@ -13,14 +12,14 @@ use api_machinery::clock::Clock;
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
 
 use crate::Informers;
-use crate::answers;
+use crate::api_errors;
 use crate::job;
 use crate::wiring::{self, Cache};
 
@@ -32,10 +31,10 @@ struct Controller {
     jobs: Informer<Job>,
 }
 
-/// Starts the controller on tasks of the context.
+/// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.jobs);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.jobs);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         clock: context.clock.clone(),
@@ -79,7 +78,9 @@ impl Controller {
         let api: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         match api.delete(&key.name, &parameters).await {
             // Gone, or changed meanwhile, perhaps to live longer: that change queues it again.
-            Err(error) if answers::is_not_found(&error) || answers::is_conflict(&error) => Ok(Next::Done),
+            Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => {
+                Ok(Next::Done)
+            }
             deleted => deleted.map(|()| Next::Done),
         }
     }

@@ -1,11 +1,11 @@
-//! A claim stays while pods use it. Woken by claims, and by pods that let go of one.
+//! PVC protection: a PVC is kept while pods use it. Triggered by PVCs, and by pods that stop using one.
 
 use std::time::Duration;
 
 use component::Api;
 use component::controller::Next;
 use component::informer::{Index, Informer, UNREADABLE_RECHECK};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::{ListParams, PostParams};
@@ -17,8 +17,8 @@ use crate::finalizers::{self, Step, written};
 use crate::indices::protected_pvcs;
 use crate::wiring::{self, Cache};
 
-/// How long the cache of pods may take to show what there was when the claim was deleted, before they are asked for directly.
-const PATIENCE: Duration = Duration::from_millis(50);
+/// How long to wait for the pod cache to reach the PVC's deletion before listing pods live.
+const CACHE_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[derive(Clone)]
 struct Controller {
@@ -30,8 +30,8 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.persistent_volume_claims);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.persistent_volume_claims);
     let keys = queue.clone();
     informers.pods.on_change(move |change| {
         let Some(old) = change.old else { return };
@@ -83,7 +83,7 @@ impl Controller {
         }
         let revision = claim.metadata.resource_version.as_deref().and_then(|text| text.parse().ok());
         let reached = self.pods.reached(revision.unwrap_or(u64::MAX));
-        if tokio::time::timeout(PATIENCE, reached).await.is_ok() {
+        if tokio::time::timeout(CACHE_TIMEOUT, reached).await.is_ok() {
             return Ok(cached());
         }
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);

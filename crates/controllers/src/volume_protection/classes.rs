@@ -1,12 +1,12 @@
-//! A VolumeAttributesClass stays while a volume has its attributes, or a claim wants them for its own. Woken by classes, and
-//! by volumes and claims that let go of one.
+//! VolumeAttributesClass protection: a class is kept while a PV or PVC refers to it. Triggered by classes, and by PVs
+//! and PVCs that stop referring to one.
 
 use std::collections::BTreeSet;
 
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
@@ -27,8 +27,8 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.volume_attributes_classes);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.volume_attributes_classes);
     let keys = queue.clone();
     informers.persistent_volumes.on_change(move |change| {
         let [old, new] = [change.old, change.new].map(|one| one.map(|one| plan::attributes_of_volume(one)));
@@ -60,7 +60,7 @@ pub fn start(context: &Context, informers: &Informers) {
 }
 
 /// Wakes the classes that were named and are not any more.
-fn wake(queue: &Queue<ObjectKey>, old: Option<BTreeSet<String>>, new: Option<BTreeSet<String>>) {
+fn wake(queue: &WorkQueue<ObjectKey>, old: Option<BTreeSet<String>>, new: Option<BTreeSet<String>>) {
     let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
     old.difference(&new).for_each(|name| queue.add(ObjectKey::new("", name.clone())));
 }

@@ -1,11 +1,11 @@
-//! The protection of volumes and claims: what is in use stays until it is not, although it was deleted.
+//! Storage object in use protection: finalizers keep a deleted object while it is in use.
 //!
-//! - [`claims`]: a claim stays while pods use it that have a node.
-//! - [`volumes`]: a PersistentVolume stays while a claim is bound to it.
-//! - [`classes`]: a VolumeAttributesClass stays while a volume has it, or a claim wants it.
+//! - [`claims`]: a PVC, while scheduled pods use it.
+//! - [`volumes`]: a PV, while it is bound.
+//! - [`classes`]: a VolumeAttributesClass, while a PV or PVC refers to it.
 //!
-//! Each reads its kind, and pods where they matter, and writes nothing but its own finalizer. The API server puts it on what
-//! is new (StorageObjectInUseProtection); what was made without gets it here.
+//! Each controller writes only its finalizer. Admission adds it to new objects, and these controllers to objects that
+//! lack it.
 
 pub mod claims;
 pub mod classes;
@@ -14,5 +14,5 @@ mod plan;
 mod tests;
 pub mod volumes;
 
-/// Objects that are looked at side by side.
+/// The number of concurrent reconciles.
 const WORKERS: usize = 2;

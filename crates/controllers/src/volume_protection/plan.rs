@@ -1,25 +1,24 @@
-//! Who uses what. Pure.
+//! Decides whether a PVC, PV or VolumeAttributesClass is in use. Pure.
 
 use std::collections::BTreeSet;
 
-use component::ObjectKey;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pod_rules::partial::PartialPod;
 use pod_rules::status::node_name;
 use pod_rules::volumes;
 
-/// Holds a claim.
+/// The PVC finalizer.
 pub const CLAIM: &str = "kubernetes.io/pvc-protection";
-/// Holds a VolumeAttributesClass.
+/// The VolumeAttributesClass finalizer.
 pub const CLASS: &str = "kubernetes.io/vac-protection";
-/// Holds a PersistentVolume.
+/// The PV finalizer.
 pub const VOLUME: &str = "kubernetes.io/pv-protection";
 
-/// Whether a pod uses a claim. A claim under the name of an ephemeral volume's may be somebody else's.
+/// Whether a scheduled pod uses a PVC. One with the name of an ephemeral volume's PVC may have another owner.
 pub fn uses(pod: &PartialPod, claim: &PersistentVolumeClaim) -> bool {
     let (meta, name) = (&pod.metadata, claim.metadata.name.as_ref());
     let has_node = meta.namespace == claim.metadata.namespace && !node_name(pod).is_empty();
-    let is_it = |used: volumes::Use| {
+    let is_it = |used: volumes::PvcUse| {
         Some(&used.claim) == name && (!used.ephemeral || volumes::made_for(pod, claim).is_ok())
     };
     has_node && volumes::uses(pod).into_iter().any(is_it)

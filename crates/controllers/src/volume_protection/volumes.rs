@@ -1,9 +1,9 @@
-//! A PersistentVolume stays while a claim is bound to it, as its status says. Woken by PersistentVolumes.
+//! PV protection: a PV is kept while its status is `Bound`. Triggered by PVs.
 
 use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::api::PostParams;
@@ -21,8 +21,8 @@ struct Controller {
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers) {
-    let queue = Queue::new();
-    wiring::wake_by(&queue, &informers.persistent_volumes);
+    let queue = WorkQueue::new();
+    wiring::enqueue_on_change(&queue, &informers.persistent_volumes);
     let controller =
         Controller { client: context.client.clone(), volumes: informers.persistent_volumes.clone() };
     wiring::run(

@@ -1,7 +1,5 @@
-//! ResourceQuotas: which objects a quota is about and what each costs. The API server charges with it what is written, the
-//! quota controller counts with it what is there, so that both always agree.
-//!
-//! Deliberately absent: deciding whether something is too much, which only the API server does.
+//! Quota evaluators: which objects a ResourceQuota covers and the usage of each. Admission and the quota controller
+//! share them, so they always agree. Only the API server enforces the limits.
 
 mod scope;
 mod usage;
@@ -18,22 +16,22 @@ use crate::amounts::{self, Amounts};
 /// How objects of a resource are counted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// By what they ask for.
+    /// By requests and limits.
     Pod,
-    /// By what they occupy of the cluster's edge.
+    /// By node ports and load balancers.
     Service,
-    /// By their size.
+    /// PVCs, by size.
     Claim,
     /// By the devices that they request of each DeviceClass.
     ResourceClaim,
-    /// Each is one, by this name and, for some of the core group, by another.
+    /// By object count, under this name and, for some core resources, a second one.
     Other(String, Option<&'static str>),
 }
 
-/// What never counts: events come and go by the thousand.
+/// Resources that are never counted: there are too many events.
 const IGNORED: [(&str, &str); 3] = [("", "events"), ("events.k8s.io", "events"), ("", "bindings")];
-/// What is counted by its plain name too.
-const PLAIN: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
+/// Core resources that are also counted without the `count/` prefix.
+const PLAIN_NAMES: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
 
 impl Kind {
     /// How a resource is counted; `None` if it is not.
@@ -46,14 +44,15 @@ impl Kind {
             ("", "services") => Kind::Service,
             ("", "persistentvolumeclaims") => Kind::Claim,
             ("resource.k8s.io", "resourceclaims") => Kind::ResourceClaim,
-            ("", plural) => {
-                Kind::Other(format!("count/{plural}"), PLAIN.iter().find(|name| **name == plural).copied())
-            }
+            ("", plural) => Kind::Other(
+                format!("count/{plural}"),
+                PLAIN_NAMES.iter().find(|name| **name == plural).copied(),
+            ),
             (group, plural) => Kind::Other(format!("count/{plural}.{group}"), None),
         })
     }
 
-    /// Whether objects of this kind have a part in what is counted under a name.
+    /// Whether objects of this kind contribute to a quota resource name.
     pub fn counts(&self, name: &str) -> bool {
         match self {
             Kind::Pod => usage::is_of_pods(name),
@@ -64,7 +63,7 @@ impl Kind {
         }
     }
 
-    /// What an object costs.
+    /// An object's usage.
     pub fn usage(&self, object: &Value, now: Timestamp) -> Amounts {
         match self {
             Kind::Pod => usage::of_pod(object, now),
@@ -88,16 +87,16 @@ impl Kind {
     }
 }
 
-/// What a ResourceQuota says.
+/// A parsed ResourceQuota.
 #[derive(Clone, Debug, Default)]
 pub struct Quota {
     /// Its name.
     pub name: String,
-    /// What is enforced, from the status.
+    /// `status.hard`.
     pub hard: Amounts,
-    /// What is used of it, from the status.
+    /// `status.used`.
     pub used: Amounts,
-    /// What shall be enforced, from the spec.
+    /// `spec.hard`.
     pub wanted: Amounts,
     scopes: Vec<Scope>,
 }
@@ -120,7 +119,7 @@ impl Quota {
         self.scopes.iter().all(|scope| kind.is_in(scope, object))
     }
 
-    /// What all objects of one kind use of what shall be enforced.
+    /// The total usage of these objects, for the names in `spec.hard`.
     pub fn count<'a>(
         &self,
         kind: &Kind,
@@ -137,7 +136,7 @@ impl Quota {
         sum
     }
 
-    /// Whether objects of this kind are never in its scopes, whatever they are like.
+    /// Whether the scopes exclude every object of this kind.
     pub fn excludes(&self, kind: &Kind) -> bool {
         !self.scopes.is_empty() && matches!(kind, Kind::Service | Kind::ResourceClaim | Kind::Other(..))
     }

@@ -1,4 +1,4 @@
-//! Scopes: which pods and claims a quota is about.
+//! Quota scopes: which pods and PVCs a ResourceQuota covers.
 
 use serde_json::Value;
 
@@ -34,7 +34,7 @@ impl Scope {
         plain.chain(selected).collect()
     }
 
-    /// Whether an object whose property has these values fits: at most one for pods, several for claims under way.
+    /// Whether an object with these values matches: pods have at most one, PVCs that are being modified several.
     fn fits(&self, found: &[&str]) -> bool {
         let listed = found.iter().any(|value| self.values.iter().any(|wanted| wanted == value));
         match self.operator.as_str() {
@@ -58,7 +58,7 @@ impl Scope {
             "NotTerminating" => !terminates(),
             "BestEffort" => best_effort(),
             "NotBestEffort" => !best_effort(),
-            "CrossNamespacePodAffinity" => looks_elsewhere(pod),
+            "CrossNamespacePodAffinity" => has_cross_namespace_affinity(pod),
             "PriorityClass" => {
                 let class = text(pod, "/spec/priorityClassName");
                 self.fits(if class.is_empty() { &[] } else { std::slice::from_ref(&class) })
@@ -79,8 +79,8 @@ impl Scope {
     }
 }
 
-/// Whether the pod wants to be with, or away from, pods of other namespaces.
-fn looks_elsewhere(pod: &Value) -> bool {
+/// Whether the pod has cross-namespace affinity or anti-affinity.
+fn has_cross_namespace_affinity(pod: &Value) -> bool {
     let elsewhere = |term: &Value| {
         items(term, "/namespaces").next().is_some()
             || term.get("namespaceSelector").is_some_and(|selector| !selector.is_null())

@@ -1,4 +1,4 @@
-//! What one object costs.
+//! The quota usage of one object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,7 +72,7 @@ pub(super) fn of_resource_claim(claim: &Value) -> Amounts {
     all
 }
 
-/// What these amounts are called where they are limited.
+/// Requests and limits under their quota resource names.
 fn computed(requests: &Amounts, limits: &Amounts) -> Amounts {
     let mut all = Amounts::new();
     for (name, amount) in requests {
@@ -89,7 +89,7 @@ fn computed(requests: &Amounts, limits: &Amounts) -> Amounts {
     all
 }
 
-/// A pod that has ended, or should have long ago, costs nothing but its place in the store.
+/// A terminal pod, or one past its deletion grace period, counts only for `count/pods`.
 pub(super) fn of_pod(pod: &Value, now: Timestamp) -> Amounts {
     let mut all = Amounts::new();
     if !has_ended(pod, now) {
@@ -100,7 +100,7 @@ pub(super) fn of_pod(pod: &Value, now: Timestamp) -> Amounts {
     all
 }
 
-/// When a pod that is being deleted stops to cost anything, whether it is gone by then or not.
+/// When a terminating pod stops counting, even if it still exists.
 pub fn given_up_at(pod: &Value) -> Option<Timestamp> {
     let grace = SignedDuration::from_secs(meta::deletion_grace_period_seconds(pod)?);
     meta::deletion_timestamp(pod)?.checked_add(grace).ok()
@@ -111,8 +111,7 @@ fn has_ended(pod: &Value, now: Timestamp) -> bool {
         || given_up_at(pod).is_some_and(|at| now > at)
 }
 
-/// Which of the required names containers do not speak about, and which containers these are: what is limited for CPU and
-/// memory has to be said of each.
+/// Lists the containers that lack a CPU or memory request or limit that the quota requires of each.
 pub fn missing_requests<'a>(pod: &Value, required: impl Iterator<Item = &'a str>) -> Option<String> {
     let pod_level = |list: &str| {
         pod.pointer(list)
@@ -149,7 +148,7 @@ pub(super) fn of_service(service: &Value) -> Amounts {
         i64::try_from(counted.count()).unwrap_or(i64::MAX)
     };
     let allocates = service.pointer("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
-    // Node ports may not have been given out yet: what is meant counts.
+    // Node ports may not be allocated yet, so count those that the spec implies.
     let (node_ports, balancers) = match text(service, "/spec/type") {
         "NodePort" => (ports(false), 0),
         "LoadBalancer" => (ports(!allocates), 1),

@@ -156,14 +156,14 @@ pub(crate) struct Reserved {
     /// For each new allocation, how its write ended.
     pub writes: Vec<(ObjectKey, WriteOutcome)>,
     /// The claims, as written, whose binding conditions are not met.
-    pub pending: Vec<ResourceClaim>,
+    pub unready: Vec<ResourceClaim>,
     pub result: Result<(), Error>,
 }
 
 impl ClaimWriter {
     /// Allocates claims and reserves them for a pod, stopping at the first failure.
     pub async fn reserve(&self, pod: &PartialPod, reservations: &[Reservation]) -> Reserved {
-        let mut reserved = Reserved { writes: Vec::new(), pending: Vec::new(), result: Ok(()) };
+        let mut reserved = Reserved { writes: Vec::new(), unready: Vec::new(), result: Ok(()) };
         for reservation in reservations {
             let (key, mut outcome) = (ObjectKey::of(&*reservation.claim), WriteOutcome::NotWritten);
             if reserved.result.is_ok() {
@@ -171,7 +171,7 @@ impl ClaimWriter {
                     timeout(WRITE_TIMEOUT, self.reserve_one(&key, pod, reservation, &mut outcome)).await;
                 match write.unwrap_or_else(|_| Err(Error::Timeout(key.clone()))) {
                     Ok(claim) if binding_conditions::are_met(&claim, self.clock.now()) == Ok(true) => {}
-                    Ok(claim) => reserved.pending.push(claim),
+                    Ok(claim) => reserved.unready.push(claim),
                     Err(error) => reserved.result = Err(error),
                 }
             }
@@ -222,15 +222,15 @@ impl ClaimWriter {
     pub async fn await_binding_conditions(
         &self,
         pod: &PartialPod,
-        mut pending: Vec<ResourceClaim>,
+        mut unready: Vec<ResourceClaim>,
     ) -> Result<(), Error> {
-        while !pending.is_empty() {
+        while !unready.is_empty() {
             tokio::time::sleep(BINDING_POLL_INTERVAL).await;
-            for written in std::mem::take(&mut pending) {
+            for written in std::mem::take(&mut unready) {
                 let key = ObjectKey::of(&written);
                 let Some(claim) = self.claims.get(&key) else { return Err(Error::Changed(key)) };
                 if resource_version(&claim) < resource_version(&written) {
-                    pending.push(written);
+                    unready.push(written);
                     continue;
                 }
                 if !resource_claims::is_reserved_for(&claim, pod) {
@@ -238,7 +238,7 @@ impl ClaimWriter {
                 }
                 match binding_conditions::are_met(&claim, self.clock.now()) {
                     Ok(true) => {}
-                    Ok(false) => pending.push(written),
+                    Ok(false) => unready.push(written),
                     Err(reason) => return self.release(pod, &claim).await.and(Err(Error::Binding(reason))),
                 }
             }

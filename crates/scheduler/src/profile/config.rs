@@ -1,5 +1,5 @@
-//! What a `KubeSchedulerConfiguration` says of profiles, read into [`Profile`]s. What is wrong is named by its field; so is what
-//! this scheduler does not do.
+//! Parses the profiles of a `KubeSchedulerConfiguration` into [`Profile`]s. Invalid and unsupported settings are errors
+//! that name their field.
 //!
 //! Source: the documentation of `kubescheduler.config.k8s.io/v1`.
 
@@ -14,9 +14,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::{FILTERS, NAME, Plugin, Profile, Profiles, SCORES, Strategy, Weighted, bit};
-use crate::relations::Spread;
+use crate::constraints::Spread;
 
-/// What is wrong with a configuration.
+/// An invalid or unsupported configuration field.
 #[derive(Debug, thiserror::Error)]
 #[error("{field}: {problem}")]
 pub struct ConfigError {
@@ -42,13 +42,13 @@ impl ConfigError {
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct ProfileConfiguration {
     scheduler_name: String,
-    /// Every node is looked at, whatever it says.
+    /// Validated, but every node is always scored.
     percentage_of_nodes_to_score: Option<i32>,
     plugins: Plugins,
     plugin_config: Vec<PluginConfig>,
 }
 
-/// Those points at which something can be switched. What a filter or a score prepares goes with it.
+/// The configurable extension points. A plugin's pre-filter and pre-score steps follow its filter and score.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 struct Plugins {
@@ -112,7 +112,7 @@ struct PluginConfig {
     args: Map<String, Value>,
 }
 
-/// Reads the section `profiles`. Without any there is the usual one.
+/// Parses `profiles`. An empty list gives the default profile.
 pub fn profiles(configured: &[ProfileConfiguration]) -> Result<Profiles, ConfigError> {
     if configured.is_empty() {
         return Ok(Profiles::default());
@@ -156,7 +156,7 @@ impl ProfileConfiguration {
 }
 
 impl Plugins {
-    /// What a point says goes before what `multiPoint` says.
+    /// A specific extension point overrides `multiPoint`.
     fn switch(&self, profile: &mut Profile) -> Result<(), ConfigError> {
         let is_on = |at: &PluginSet, plugin, otherwise: bool| {
             at.enables(plugin).is_some() || (otherwise && !at.disables(plugin))
@@ -187,11 +187,14 @@ impl Plugins {
         self.check(profile)
     }
 
-    /// Refuses what would have no effect, or another one than it says.
+    /// Rejects settings that would be ignored or would not do what they say.
     fn check(&self, profile: &Profile) -> Result<(), ConfigError> {
         let fixed = [Plugin::PrioritySort, Plugin::DefaultBinder, Plugin::SchedulingGates];
         if let Some(plugin) = fixed.into_iter().find(|plugin| self.multi_point.disabled_by_name(*plugin)) {
-            return Err(wrong("multiPoint.disabled", format_args!("{plugin:?} cannot be done without here")));
+            return Err(wrong(
+                "multiPoint.disabled",
+                format_args!("{plugin:?} cannot be disabled in this scheduler"),
+            ));
         }
         let scores = |plugin: Plugin| SCORES.iter().any(|(score, _)| *score == plugin);
         for (point, set, known) in [
@@ -202,19 +205,23 @@ impl Plugins {
             if let Some(one) = set.enabled.iter().find(|one| !known(one.name)) {
                 return Err(wrong(
                     format_args!("{point}.enabled"),
-                    format_args!("{:?} does not extend this point", one.name),
+                    format_args!("{:?} does not implement this extension point", one.name),
                 ));
             }
         }
-        let prepares = FILTERS.into_iter().find(|one| self.pre_filter.disables(*one) && profile.asks(*one));
+        let prepares =
+            FILTERS.into_iter().find(|one| self.pre_filter.disables(*one) && profile.has_filter(*one));
         if let Some(filter) = prepares {
-            return Err(wrong("preFilter.disabled", format_args!("the filter {filter:?} needs it")));
+            return Err(wrong(
+                "preFilter.disabled",
+                format_args!("required by the filter plugin {filter:?}"),
+            ));
         }
         let prepares = SCORES.into_iter().find(|(one, _)| {
             *one != Plugin::DynamicResources && self.pre_score.disables(*one) && profile.weight(*one) > 0
         });
         if let Some((score, _)) = prepares {
-            return Err(wrong("preScore.disabled", format_args!("the score {score:?} needs it")));
+            return Err(wrong("preScore.disabled", format_args!("required by the score plugin {score:?}")));
         }
         Ok(())
     }
@@ -341,7 +348,7 @@ impl Default for VolumeBindingArgs {
 }
 
 impl PluginConfig {
-    /// The arguments, whose API version and kind may be there and say nothing new.
+    /// The plugin's arguments, ignoring `apiVersion` and `kind`.
     fn args<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
         let mut args = self.args.clone();
         args.remove("apiVersion");
@@ -368,7 +375,7 @@ impl PluginConfig {
                     return Err(wrong("hardPodAffinityWeight", "not in valid range [0-100]"));
                 }
                 profile.hard_affinity = args.hard_pod_affinity_weight;
-                profile.ignores_likes = args.ignore_preferred_terms_of_existing_pods;
+                profile.ignores_preferred = args.ignore_preferred_terms_of_existing_pods;
                 Ok(())
             }
             Plugin::NodeAffinity => {
@@ -385,11 +392,11 @@ impl PluginConfig {
                 }
             }
             Plugin::VolumeBinding => {
-                profile.volume_patience =
+                profile.bind_timeout =
                     Duration::from_secs(self.args::<VolumeBindingArgs>()?.bind_timeout_seconds);
                 Ok(())
             }
-            plugin => Err(wrong("", format_args!("{plugin:?} takes none here"))),
+            plugin => Err(wrong("", format_args!("{plugin:?} takes no arguments in this scheduler"))),
         }
     }
 }
@@ -476,6 +483,6 @@ fn spread(args: SpreadArgs, profile: &mut Profile) -> Result<(), ConfigError> {
     }
     let (hard, soft) = args.default_constraints.iter().partition::<Vec<_>, _>(|one| Spread::is_required(one));
     profile.spread = hard.into_iter().map(Spread::by_default).collect();
-    profile.even = soft.into_iter().map(Spread::by_default).collect();
+    profile.soft_spread = soft.into_iter().map(Spread::by_default).collect();
     Ok(())
 }

@@ -1,8 +1,7 @@
-//! Profiles: by which rules pods get their nodes that ask for a scheduler of this name. What a file may say about them is in
-//! [`config`].
+//! Scheduler profiles: the plugins and arguments used for pods with a given `schedulerName`. [`config`] parses them.
 //!
-//! Source: the API's documentation of `KubeSchedulerProfile`, KEP 1451. Deliberately absent: plugins that are not in this
-//! binary, and extenders.
+//! Source: the API's documentation of `KubeSchedulerProfile`, KEP 1451. Out-of-tree plugins and extenders are not
+//! supported.
 
 pub mod config;
 
@@ -14,15 +13,14 @@ use k8s_openapi::api::core::v1::{Node, NodeAffinity};
 use pod_rules::affinity;
 use serde::Deserialize;
 
-use crate::relations::Spread;
+use crate::constraints::Spread;
 
-/// The name by which pods ask for this scheduler if they do not say another.
+/// The default `schedulerName`.
 pub const NAME: &str = "default-scheduler";
 /// The highest score that one plugin gives a node.
-pub const POINTS: i64 = 100;
+pub const MAX_SCORE: i64 = 100;
 
-/// Parts of a decision that have a name upstream. Those that only say no, or only give points, are in one list with those that do
-/// both.
+/// Upstream's in-tree plugins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[allow(missing_docs)] // The names say it.
 pub enum Plugin {
@@ -47,7 +45,7 @@ pub enum Plugin {
     DefaultBinder,
 }
 
-/// Those that say no to nodes.
+/// The filter plugins.
 const FILTERS: [Plugin; 13] = [
     Plugin::NodeUnschedulable,
     Plugin::NodeName,
@@ -64,7 +62,7 @@ const FILTERS: [Plugin; 13] = [
     Plugin::DynamicResources,
 ];
 
-/// Those that give nodes points, and what these weigh.
+/// The score plugins, with their default weights.
 const SCORES: [(Plugin, i64); 8] = [
     (Plugin::TaintToleration, 3),
     (Plugin::NodeAffinity, 2),
@@ -76,7 +74,7 @@ const SCORES: [(Plugin, i64); 8] = [
     (Plugin::ImageLocality, 1),
 ];
 
-/// A resource and what it weighs.
+/// A resource and its weight in scoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Weighted {
     /// Its name.
@@ -85,56 +83,56 @@ pub struct Weighted {
     pub weight: i64,
 }
 
-/// Which nodes have the best room.
+/// The scoring strategy of NodeResourcesFit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Strategy {
     /// The emptiest.
     LeastAllocated,
     /// The fullest.
     MostAllocated,
-    /// Points (0 to 100) by how much is used, in percent; straight lines between.
+    /// `RequestedToCapacityRatio`: (utilization in percent, score from 0 to 100), interpolated linearly.
     Ratio(Vec<(i64, i64)>),
 }
 
 /// One profile.
 #[derive(Debug)]
 pub struct Profile {
-    /// By which pods ask for it.
+    /// `schedulerName`.
     pub name: String,
-    /// A bit for each filter that is asked.
+    /// One bit per enabled filter.
     filters: u32,
     weights: BTreeMap<Plugin, i64>,
-    /// Whether pods of lower priority make room.
+    /// Whether preemption is enabled.
     pub preempts: bool,
-    /// How much of nodes is to be used.
+    /// The resource scoring strategy.
     pub strategy: Strategy,
-    /// Of which resources.
+    /// The resources that it scores.
     pub resources: Vec<Weighted>,
-    /// The resources of which equal parts are to be used.
+    /// The resources of NodeResourcesBalancedAllocation.
     pub balanced: Vec<String>,
-    /// Resources that nodes need not have, though pods ask for them; `example.com/*` for all of a group.
+    /// Resources that the filter ignores; `example.com/*` is a whole group.
     ignored: BTreeSet<String>,
-    /// How pods must be spread that do not say it themselves.
+    /// The default hard spread constraints.
     pub spread: Vec<Spread>,
-    /// How they would best be.
-    pub even: Vec<Spread>,
-    /// How much a pod attracts others that it must be near to.
+    /// The default soft spread constraints.
+    pub soft_spread: Vec<Spread>,
+    /// `hardPodAffinityWeight`.
     pub hard_affinity: i64,
-    /// Whether it does not count what pods on nodes would like.
-    pub ignores_likes: bool,
-    /// What holds for all pods, beside what they say.
+    /// `ignorePreferredTermsOfExistingPods`.
+    pub ignores_preferred: bool,
+    /// `addedAffinity`: node affinity for all pods of the profile.
     pub added_affinity: Option<NodeAffinity>,
-    /// Nodes on which room is looked for by preemption: this part of them in percent, and no fewer than that.
+    /// `minCandidateNodesPercentage` and `minCandidateNodesAbsolute` of preemption.
     pub candidates: (usize, usize),
-    /// How long volumes may take to be made.
-    pub volume_patience: Duration,
+    /// `bindTimeoutSeconds` of VolumeBinding.
+    pub bind_timeout: Duration,
 }
 
 impl Profile {
-    /// Upstream's rules, under a name.
+    /// Upstream's default profile with this name.
     pub fn new(name: &str) -> Profile {
         let resource = |name: &str| Weighted { resource: name.to_owned(), weight: 1 };
-        let even = [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
+        let soft_spread = [("kubernetes.io/hostname", 3), ("topology.kubernetes.io/zone", 5)];
         Profile {
             name: name.to_owned(),
             filters: FILTERS.iter().fold(0, |all, filter| all | bit(*filter)),
@@ -145,33 +143,36 @@ impl Profile {
             balanced: vec!["cpu".to_owned(), "memory".to_owned()],
             ignored: BTreeSet::new(),
             spread: Vec::new(),
-            even: even.into_iter().map(|(topology, skew)| Spread::of_siblings(topology, skew)).collect(),
+            soft_spread: soft_spread
+                .into_iter()
+                .map(|(topology, skew)| Spread::of_siblings(topology, skew))
+                .collect(),
             hard_affinity: 1,
-            ignores_likes: false,
+            ignores_preferred: false,
             added_affinity: None,
             candidates: (10, 100),
-            volume_patience: Duration::from_secs(600),
+            bind_timeout: Duration::from_secs(600),
         }
     }
 
-    /// Whether a filter is asked.
-    pub fn asks(&self, filter: Plugin) -> bool {
+    /// Whether a filter is enabled.
+    pub fn has_filter(&self, filter: Plugin) -> bool {
         self.filters & bit(filter) != 0
     }
 
-    /// What the points of a plugin weigh; 0 if nobody asks for them.
+    /// The weight of a score plugin; 0 if it is disabled.
     pub fn weight(&self, plugin: Plugin) -> i64 {
         self.weights.get(&plugin).copied().unwrap_or(0)
     }
 
-    /// Whether a node need not have a resource that a pod asks for.
+    /// Whether the filter ignores a resource.
     pub fn ignores(&self, resource: &str) -> bool {
         let group = || resource.split_once('/').map(|(group, _)| format!("{group}/*"));
         !self.ignored.is_empty()
             && (self.ignored.contains(resource) || group().is_some_and(|group| self.ignored.contains(&group)))
     }
 
-    /// Whether a node is one that pods of this profile may run on.
+    /// Whether a node matches the required part of `addedAffinity`.
     pub fn allows(&self, node: &Node) -> bool {
         let added = self.added_affinity.as_ref();
         let required =
@@ -195,7 +196,7 @@ impl Default for Profiles {
 }
 
 impl Profiles {
-    /// The one that pods ask for by this name; an empty one is the default's.
+    /// The profile for a `schedulerName`; empty means the default.
     pub fn get(&self, name: &str) -> Option<&Arc<Profile>> {
         self.0.get(if name.is_empty() { NAME } else { name })
     }

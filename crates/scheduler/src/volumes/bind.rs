@@ -1,4 +1,5 @@
-//! Writing down what was chosen for a pod's claims, and waiting until they are bound: a volume may have to be made first.
+//! The PreBind step of VolumeBinding: writes the chosen PVC bindings and waits for them, which may include
+//! provisioning.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 
 use super::{Choice, Volumes};
 
-/// Why claims were not bound; in the words that a pod's condition has.
+/// Why PVCs were not bound, as shown in the pod's condition.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{}", message(.0))]
@@ -23,7 +24,7 @@ pub(crate) enum Error {
     Timeout,
     #[error("persistentvolumeclaim {0:?} not found")]
     Gone(String),
-    /// Whoever makes volumes cannot make one there.
+    /// The provisioner cannot create a volume for the selected node.
     #[error("selectedNode annotation reset for PVC {0:?}")]
     Reset(String),
 }
@@ -43,19 +44,19 @@ pub(crate) enum Changed {
     Class(String),
 }
 
-/// What the API shows of claims, volumes and classes. Cheaply cloned.
+/// The informers of PVCs, PVs and StorageClasses. Cheaply cloned.
 #[derive(Clone)]
 pub(crate) struct Storage {
     client: kube::Client,
     pub claims: Informer<PersistentVolumeClaim>,
     pub volumes: Informer<PersistentVolume>,
     pub classes: Informer<StorageClass>,
-    /// Told whenever a claim changes.
-    news: watch::Receiver<()>,
+    /// Notified whenever a PVC changes.
+    pvc_changed: watch::Receiver<()>,
 }
 
 impl Storage {
-    /// Starts following; `mark` is told of everything that changes.
+    /// Starts the informers; `mark` is called for every change.
     pub fn start(context: &Context, mark: impl Fn(Changed) + Clone + Send + Sync + 'static) -> Self {
         let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
         let claims: Informer<PersistentVolumeClaim> =
@@ -64,7 +65,7 @@ impl Storage {
             Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
         let classes: Informer<StorageClass> =
             Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
-        let (sender, news) = watch::channel(());
+        let (sender, pvc_changed) = watch::channel(());
         let tell = mark.clone();
         claims.on_change(move |change| {
             tell(Changed::Claim(ObjectKey::of(&**change.latest())));
@@ -73,7 +74,7 @@ impl Storage {
         let tell = mark.clone();
         volumes.on_change(move |change| tell(Changed::Volume(ObjectKey::of(&**change.latest()).name)));
         classes.on_change(move |change| mark(Changed::Class(ObjectKey::of(&**change.latest()).name)));
-        Self { client: client.clone(), claims, volumes, classes, news }
+        Self { client: client.clone(), claims, volumes, classes, pvc_changed }
     }
 
     /// Returns when everything has been listed.
@@ -83,7 +84,7 @@ impl Storage {
         self.classes.synced().await;
     }
 
-    /// Takes in what changed, as it is now.
+    /// Copies the objects that changed into the scheduler's state.
     pub fn look(&self, changed: &BTreeSet<Changed>, known: &mut Volumes) {
         for changed in changed {
             match changed {
@@ -98,9 +99,9 @@ impl Storage {
         }
     }
 
-    /// Writes choices down, and waits until the claims are bound, which may take so long.
-    pub async fn bind(self, choices: Vec<Choice>, node: String, patience: Duration) -> Result<(), Error> {
-        match tokio::time::timeout(patience, self.write_and_wait(&choices, &node)).await {
+    /// Writes the choices and waits until the PVCs are bound, up to the timeout.
+    pub async fn bind(self, choices: Vec<Choice>, node: String, bind_timeout: Duration) -> Result<(), Error> {
+        match tokio::time::timeout(bind_timeout, self.write_and_wait(&choices, &node)).await {
             Ok(done) => done,
             Err(_) => Err(Error::Timeout),
         }
@@ -112,7 +113,7 @@ impl Storage {
             written = self.write(choice, node).await?.max(written);
         }
         loop {
-            self.news.mark_unchanged();
+            self.pvc_changed.mark_unchanged();
             let mut bound = true;
             for Choice { claim, volume } in choices {
                 let key = ObjectKey::of(&**claim);
@@ -131,13 +132,13 @@ impl Storage {
             if bound {
                 return Ok(());
             }
-            if self.news.changed().await.is_err() {
-                unreachable!("the informer of claims keeps the sender");
+            if self.pvc_changed.changed().await.is_err() {
+                unreachable!("the PVC informer keeps the sender");
             }
         }
     }
 
-    /// Writes one choice over the state that it was made on; returns the revision of the claim, if that was written.
+    /// Writes one choice with a resourceVersion precondition. Returns the PVC's revision if the PVC was written.
     async fn write(&self, choice: &Choice, node: &str) -> Result<u64, Error> {
         let parameters = PostParams::default();
         if let Some(volume) = &choice.volume {

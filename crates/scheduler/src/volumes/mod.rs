@@ -1,7 +1,7 @@
-//! Which volumes a pod's claims have, or could have, on a node. What is chosen here is assumed until the API shows it, so that
-//! the next decision does not choose it again.
+//! The VolumeBinding and VolumeRestrictions plugins: which PVs a pod's PVCs have or could get on a node. A choice is
+//! assumed until the informer shows it, so the next cycle does not choose the same PV.
 //!
-//! Only [`bind`] talks to the API. Deliberately absent: how many volumes a node can attach, and how much a provisioner has left.
+//! Only [`bind`] talks to the API. Attach limits and storage capacity tracking are not implemented.
 
 pub(crate) mod bind;
 
@@ -13,24 +13,24 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 use pod_rules::volumes::{self, annotation};
 
-use crate::demand::{Claim, Demand};
+use crate::pod_info::{PendingPod, PvcReference};
 use crate::profile::Plugin;
 
-/// What speaks against a node.
+/// Why a pod's volumes rule out a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflict {
-    /// Another pod has a claim that only one may have.
+    /// Another pod uses a `ReadWriteOncePod` PVC.
     Exclusive,
-    /// A volume cannot be reached from there.
+    /// A PV's node affinity does not match.
     Unreachable,
-    /// A volume is gone.
+    /// A bound PV does not exist.
     Gone,
-    /// No volume can be had there.
+    /// No PV can be bound or provisioned there.
     NoVolume,
 }
 
 impl Conflict {
-    /// The filter that says so.
+    /// The plugin that reports it.
     pub fn filter(self) -> Plugin {
         match self {
             Self::Exclusive => Plugin::VolumeRestrictions,
@@ -38,7 +38,7 @@ impl Conflict {
         }
     }
 
-    /// Upstream's words.
+    /// Upstream's message.
     pub fn reason(self) -> &'static str {
         match self {
             Self::Exclusive => {
@@ -52,37 +52,37 @@ impl Conflict {
     }
 }
 
-/// What has to be written for a claim before its pod can be bound.
+/// The binding to write for a PVC before its pod can be bound.
 #[derive(Clone, Debug)]
 pub struct Choice {
-    /// The claim as it was when this was decided.
+    /// The PVC as it was when this was decided.
     pub claim: Arc<PersistentVolumeClaim>,
-    /// Its volume, as it was then; without one, somebody makes one for the node.
+    /// The chosen PV; `None` to provision one for the node.
     pub volume: Option<Arc<PersistentVolume>>,
 }
 
-/// Chosen, and not shown by the API yet.
+/// A choice that the informer does not show yet.
 #[derive(Debug)]
 struct Assumed {
     node: String,
     volume: Option<String>,
 }
 
-/// Claims, volumes and classes, and who uses them.
+/// PVCs, PVs and StorageClasses, and the use of PVCs by pods.
 #[derive(Debug, Default)]
 pub struct Volumes {
     claims: BTreeMap<ObjectKey, Arc<PersistentVolumeClaim>>,
     volumes: BTreeMap<String, Arc<PersistentVolume>>,
     offers: BTreeMap<String, BTreeMap<String, Arc<PersistentVolume>>>,
     classes: BTreeMap<String, Arc<StorageClass>>,
-    /// How many pods with a node use a claim.
+    /// The number of scheduled pods that use each PVC.
     users: BTreeMap<ObjectKey, i64>,
     assumed: BTreeMap<ObjectKey, Assumed>,
     moved: bool,
 }
 
 impl Volumes {
-    /// A claim came, changed or went.
+    /// Adds, updates or removes a PVC.
     pub fn set_claim(&mut self, key: &ObjectKey, claim: Option<Arc<PersistentVolumeClaim>>) {
         self.moved = true;
         if claim.as_ref().is_none_or(|claim| volumes::is_bound(claim)) {
@@ -94,7 +94,7 @@ impl Volumes {
         }
     }
 
-    /// A volume came, changed or went.
+    /// Adds, updates or removes a PV.
     pub fn set_volume(&mut self, name: &str, volume: Option<Arc<PersistentVolume>>) {
         self.moved = true;
         if let Some(before) = self.volumes.remove(name) {
@@ -113,7 +113,7 @@ impl Volumes {
         }
     }
 
-    /// A class came, changed or went.
+    /// Adds, updates or removes a StorageClass.
     pub fn set_class(&mut self, name: &str, class: Option<Arc<StorageClass>>) {
         self.moved = true;
         match class {
@@ -122,13 +122,13 @@ impl Volumes {
         }
     }
 
-    /// Whether anything changed since this was last asked.
+    /// Whether anything changed since the last call.
     pub fn take_moved(&mut self) -> bool {
         std::mem::take(&mut self.moved)
     }
 
-    /// Pods with these claims came to a node (`sign` 1) or left one (-1).
-    pub fn count(&mut self, claims: &[Claim], sign: i64) {
+    /// Adds (`sign` 1) or removes (-1) a scheduled pod with these PVCs.
+    pub fn count(&mut self, claims: &[PvcReference], sign: i64) {
         for claim in claims {
             let users = self.users.entry(claim.key.clone()).or_default();
             *users += sign;
@@ -138,16 +138,16 @@ impl Volumes {
         }
     }
 
-    /// Whether a pod has a claim that only one pod may have: others that go make room for it wherever they were.
-    pub fn is_exclusive(&self, demand: &Demand) -> bool {
-        let mut known = demand.usage.claims.iter().filter_map(|claim| self.claims.get(&claim.key));
+    /// Whether a pod has a `ReadWriteOncePod` PVC, which a pod leaving any node may free.
+    pub fn is_exclusive(&self, pending: &PendingPod) -> bool {
+        let mut known = pending.usage.claims.iter().filter_map(|claim| self.claims.get(&claim.key));
         known.any(|claim| volumes::is_exclusive(claim))
     }
 
-    /// Why a pod cannot run on any node for now, in upstream's words.
-    pub fn refusal(&self, demand: &Demand) -> Option<String> {
-        demand.usage.claims.iter().find_map(|claim| self.refusal_of(demand, claim)).or_else(|| {
-            let immediate = demand.usage.claims.iter().any(|claim| {
+    /// Why no node can run the pod for now, as upstream words it.
+    pub fn refusal(&self, pending: &PendingPod) -> Option<String> {
+        pending.usage.claims.iter().find_map(|claim| self.refusal_of(pending, claim)).or_else(|| {
+            let immediate = pending.usage.claims.iter().any(|claim| {
                 let claim = self.claims.get(&claim.key);
                 claim.is_some_and(|claim| !volumes::is_bound(claim) && !self.waits_for_node(claim))
             });
@@ -155,7 +155,7 @@ impl Volumes {
         })
     }
 
-    fn refusal_of(&self, demand: &Demand, used: &Claim) -> Option<String> {
+    fn refusal_of(&self, pending: &PendingPod, used: &PvcReference) -> Option<String> {
         let name = &used.key.name;
         let Some(claim) = self.claims.get(&used.key) else {
             return Some(match used.ephemeral {
@@ -176,7 +176,7 @@ impl Volumes {
         if claim.metadata.deletion_timestamp.is_some() {
             return Some(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
-        used.ephemeral.then(|| volumes::made_for(&demand.pod, claim).err()).flatten()
+        used.ephemeral.then(|| volumes::made_for(&pending.pod, claim).err()).flatten()
     }
 
     fn class(&self, claim: &PersistentVolumeClaim) -> Option<&Arc<StorageClass>> {
@@ -188,14 +188,14 @@ impl Volumes {
         waits && volumes::volume_name(claim).is_none()
     }
 
-    /// What has to be written before a pod can be bound to a node.
+    /// The bindings to write before the pod can be bound to a node.
     ///
     /// # Errors
-    /// What speaks against the node.
-    pub fn choose(&self, demand: &Demand, node: &Node) -> Result<Vec<Choice>, Conflict> {
+    /// The pod's volumes rule out the node.
+    pub fn choose(&self, pending: &PendingPod, node: &Node) -> Result<Vec<Choice>, Conflict> {
         let (mut choices, mut taken) = (Vec::new(), BTreeSet::new());
         let claims =
-            demand.usage.claims.iter().filter_map(|used| Some((&used.key, self.claims.get(&used.key)?)));
+            pending.usage.claims.iter().filter_map(|used| Some((&used.key, self.claims.get(&used.key)?)));
         for (key, claim) in claims {
             if volumes::is_exclusive(claim) && self.users.contains_key(key) {
                 return Err(Conflict::Exclusive);
@@ -214,7 +214,7 @@ impl Volumes {
         Ok(choices)
     }
 
-    /// The volume that a claim without one gets on a node; none if it is to be made.
+    /// The PV for an unbound PVC on a node; `None` if one must be provisioned.
     fn volume_for(
         &self,
         key: &ObjectKey,
@@ -249,7 +249,7 @@ impl Volumes {
         }
     }
 
-    /// What was chosen for a node is nobody else's from now on.
+    /// Reserves the chosen PVs.
     pub fn assume(&mut self, choices: &[Choice], node: &str) {
         for Choice { claim, volume } in choices {
             let volume = volume.as_ref().and_then(|volume| volume.metadata.name.clone());
@@ -257,15 +257,15 @@ impl Volumes {
         }
     }
 
-    /// What was chosen for these claims was not written.
-    pub fn forget(&mut self, claims: &[Claim]) {
+    /// Forgets the choices for these PVCs, which were not written.
+    pub fn forget(&mut self, claims: &[PvcReference]) {
         for claim in claims {
             self.moved |= self.assumed.remove(&claim.key).is_some();
         }
     }
 }
 
-/// Whether a class has volumes for a node.
+/// Whether a node is within a StorageClass's `allowedTopologies`.
 fn is_allowed(topologies: Option<&[TopologySelectorTerm]>, node: &Node) -> bool {
     let label = |key: &String| node.metadata.labels.as_ref()?.get(key);
     let matches = |term: &TopologySelectorTerm| {

@@ -4,26 +4,26 @@ use scheduler::decide::{Decision, decide};
 use scheduler::preempt::{self, Budgets};
 use serde_json::{Value, json};
 
-use crate::{asking, columns, demand, place};
+use crate::{asking, cache, pending, place};
 
 /// The reasons of the one node there is, or nothing if the pod fits.
 fn reasons(node: &Value, pod: &Value) -> String {
-    let mut columns = columns(&[("n", node.clone())]);
+    let mut cache = cache(&[("n", node.clone())]);
     place(
-        &mut columns,
+        &mut cache,
         "there",
         "n",
         &json!({"spec": {"containers": [{"name": "c",
         "ports": [{"containerPort": 80, "hostPort": 80, "hostIP": "10.0.0.1"}],
         "resources": {"requests": {"cpu": "1", "memory": "1Gi", "example.com/gpu": "1"}}}]}}),
     );
-    let demand = demand(pod);
-    match decide(&columns, &demand) {
+    let pending = pending(pod);
+    match decide(&cache, &pending) {
         Decision::Assign(slots) => {
             assert_eq!(slots.len(), 1);
             String::new()
         }
-        Decision::Refuse(refusal) => refusal.nodes[0].1.reasons(&demand).join(", "),
+        Decision::Refuse(refusal) => refusal.nodes[0].1.reasons(&pending).join(", "),
     }
 }
 
@@ -90,14 +90,14 @@ fn every_filter_says_no_in_upstreams_words() {
 }
 
 fn message(nodes: &[(&str, Value)], pod: &Value) -> String {
-    let mut columns = columns(nodes);
-    place(&mut columns, "low", "low", &json!({"spec": {"priority": -5}}));
-    let demand = demand(pod);
-    match decide(&columns, &demand) {
+    let mut cache = cache(nodes);
+    place(&mut cache, "low", "low", &json!({"spec": {"priority": -5}}));
+    let pending = pending(pod);
+    match decide(&cache, &pending) {
         Decision::Assign(slots) => panic!("fits {slots:?}"),
         Decision::Refuse(refusal) => {
-            let attempt = preempt::attempt(&mut columns, &demand, &refusal.nodes, &Budgets::new(), None);
-            refusal.message(&demand, &attempt)
+            let attempt = preempt::attempt(&mut cache, &pending, &refusal.nodes, &Budgets::new(), None);
+            refusal.message(&pending, &attempt)
         }
     }
 }

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use component::ObjectKey;
 use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
-use scheduler::columns::Columns;
-use scheduler::demand::{Demand, Usage};
+use scheduler::cache::SchedulerCache;
+use scheduler::pod_info::{PendingPod, PodInfo};
 use scheduler::profile::Profile;
 use serde_json::{Value, json};
 
@@ -67,23 +67,23 @@ fn asking(requests: Value) -> Value {
 }
 
 /// What a pod asks for by the usual rules.
-fn asked(pod: Arc<PartialPod>) -> Demand {
-    Demand::of(pod, Arc::new(Profile::new("default-scheduler")))
+fn asked(pod: Arc<PartialPod>) -> PendingPod {
+    PendingPod::of(pod, Arc::new(Profile::new("default-scheduler")))
 }
 
-fn demand(over: &Value) -> Demand {
+fn pending(over: &Value) -> PendingPod {
     asked(pod("new", over))
 }
 
-fn columns(nodes: &[(&str, Value)]) -> Columns {
-    let mut columns = Columns::default();
+fn cache(nodes: &[(&str, Value)]) -> SchedulerCache {
+    let mut cache = SchedulerCache::default();
     for (name, over) in nodes {
-        columns.set_node(name, node(name, over));
+        cache.set_node(name, node(name, over));
     }
-    columns
+    cache
 }
 
-fn place(columns: &mut Columns, name: &str, on: &str, over: &Value) {
+fn place(cache: &mut SchedulerCache, name: &str, on: &str, over: &Value) {
     let pod = pod(name, over);
-    columns.place(&key(name), &format!("uid-{name}"), on, Usage::of(&pod), false);
+    cache.place(&key(name), &format!("uid-{name}"), on, PodInfo::of(&pod), false);
 }

@@ -2,46 +2,46 @@
 
 use pod_rules::labels;
 use scheduler::decide::{Decision, decide};
-use scheduler::preempt::{Attempt, Budget, Budgets, attempt};
+use scheduler::preempt::{Budget, Budgets, Preemption, attempt};
 use scheduler::scheduler::{Action, Reported, Scheduler};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::{columns, demand, key, merge, node, place, pod};
+use crate::{cache, key, merge, node, pending, place, pod};
 
 /// A pod of so many CPUs and this priority.
-fn asks(cpu: &str, priority: i32) -> Value {
+fn has_filter(cpu: &str, priority: i32) -> Value {
     json!({"metadata": {"labels": {"app": "x"}}, "spec": {"priority": priority,
         "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}})
 }
 
 /// Who goes for a pod, on nodes with four CPUs; `NAME CPU PRIORITY` for those that are there, named by their node first.
 fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> String {
-    let mut columns = columns(&[("a", json!({})), ("b", json!({}))]);
+    let mut cache = cache(&[("a", json!({})), ("b", json!({}))]);
     for (name, cpu, priority) in there {
-        place(&mut columns, name, &name[..1], &asks(cpu, *priority));
+        place(&mut cache, name, &name[..1], &has_filter(cpu, *priority));
     }
-    let demand = demand(new);
-    columns.learn(&demand);
-    let before = format!("{columns:?}");
-    let Decision::Refuse(refusal) = decide(&columns, &demand) else { return "fits".to_owned() };
-    let found = match attempt(&mut columns, &demand, &refusal.nodes, budgets, None) {
-        Attempt::Victims(_, victims) => {
+    let pending = pending(new);
+    cache.learn(&pending);
+    let before = format!("{cache:?}");
+    let Decision::Refuse(refusal) = decide(&cache, &pending) else { return "fits".to_owned() };
+    let found = match attempt(&mut cache, &pending, &refusal.nodes, budgets, None) {
+        Preemption::Victims(_, victims) => {
             victims.iter().map(|victim| victim.key.name.clone()).collect::<Vec<_>>().join(" ")
         }
-        Attempt::NotEligible(why) => why.to_owned(),
-        Attempt::Hopeless(_) => "hopeless".to_owned(),
-        Attempt::Off => unreachable!("the usual profile preempts"),
+        Preemption::NotEligible(why) => why.to_owned(),
+        Preemption::Hopeless(_) => "hopeless".to_owned(),
+        Preemption::Off => unreachable!("the usual profile preempts"),
     };
-    columns.learn(&demand);
-    assert_eq!(format!("{columns:?}"), before, "everybody is back, and so is what was known for the pod");
+    cache.learn(&pending);
+    assert_eq!(format!("{cache:?}"), before, "everybody is back, and so is what was known for the pod");
     found
 }
 
 #[test]
 fn the_fewest_and_the_least_important() {
     let none = Budgets::new();
-    let new = |cpu: &str| asks(cpu, 10);
+    let new = |cpu: &str| has_filter(cpu, 10);
     for (there, cpu, expected) in [
         (&[("a1", "4", 10), ("b1", "4", 20)][..], "1", "hopeless"),
         (&[("a1", "4", 5), ("b1", "4", 3)], "1", "b1"),
@@ -69,10 +69,14 @@ fn budgets_are_broken_last() {
         Budgets::from([(key("budget"), Budget { selector, allowed, leaving: Vec::new() })])
     };
     let there = [("a1", "2", 1), ("a2", "2", 1), ("b1", "4", 2)];
-    assert_eq!(victims(&there, &asks("4", 10), &budget(2)), "a1 a2");
-    assert_eq!(victims(&there, &asks("4", 10), &budget(1)), "b1", "one budget is broken there and none here");
+    assert_eq!(victims(&there, &has_filter("4", 10), &budget(2)), "a1 a2");
     assert_eq!(
-        victims(&there, &asks("4", 10), &budget(0)),
+        victims(&there, &has_filter("4", 10), &budget(1)),
+        "b1",
+        "one budget is broken there and none here"
+    );
+    assert_eq!(
+        victims(&there, &has_filter("4", 10), &budget(0)),
         "b1",
         "everybody breaks it: one does less than two"
     );
@@ -80,7 +84,7 @@ fn budgets_are_broken_last() {
 
 #[test]
 fn those_whom_it_must_not_be_near_to_go() {
-    let mut new = asks("1", 10);
+    let mut new = has_filter("1", 10);
     merge(
         &mut new,
         &json!({"spec": {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
@@ -106,15 +110,15 @@ async fn what_is_made_free_is_kept_for_whom_it_was() {
         merge(&mut over, &json!({"spec": {"nodeName": "a"}}));
         over
     };
-    scheduler.pod_changed(&key("low"), Some(pod("low", &on(&asks("4", 0)))), Instant::now());
-    scheduler.pod_changed(&key("high"), Some(pod("high", &asks("4", 10))), Instant::now());
+    scheduler.pod_changed(&key("low"), Some(pod("low", &on(&has_filter("4", 0)))), Instant::now());
+    scheduler.pod_changed(&key("high"), Some(pod("high", &has_filter("4", 10))), Instant::now());
     let action = scheduler.next(Instant::now(), |_| 0);
     assert_eq!(written(&mut scheduler, action), (vec!["low".to_owned()], "a".to_owned()));
     // It is on its way out: nothing is done twice, and nobody else takes its place.
-    let mut leaving = on(&asks("4", 0));
+    let mut leaving = on(&has_filter("4", 0));
     merge(&mut leaving, &json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}));
     scheduler.pod_changed(&key("low"), Some(pod("low", &leaving)), Instant::now());
-    scheduler.pod_changed(&key("other"), Some(pod("other", &asks("1", 5))), Instant::now());
+    scheduler.pod_changed(&key("other"), Some(pod("other", &has_filter("1", 5))), Instant::now());
     scheduler.pod_changed(&key("low"), None, Instant::now());
     scheduler.wake(Instant::now());
     let mut bound = Vec::new();

@@ -2,7 +2,7 @@
 
 use scheduler::Settings;
 use scheduler::decide::{Decision, decide};
-use scheduler::demand::Demand;
+use scheduler::pod_info::PendingPod;
 use scheduler::profile::Profiles;
 use scheduler::profile::config::{ProfileConfiguration, profiles};
 use scheduler::scheduler::{Action, Scheduler};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::scores::among;
-use crate::{asking, columns, key, node, place, pod};
+use crate::{asking, cache, key, node, place, pod};
 
 fn read(all: Value) -> Result<Profiles, String> {
     let all: Vec<ProfileConfiguration> = serde_json::from_value(all).map_err(|error| error.to_string())?;
@@ -18,9 +18,9 @@ fn read(all: Value) -> Result<Profiles, String> {
 }
 
 /// What a pod asks for by the only profile, which has this beside its name.
-fn demand(pod_over: &Value, profile: Value) -> Demand {
+fn pending(pod_over: &Value, profile: Value) -> PendingPod {
     let profiles = read(json!([profile])).expect("a profile");
-    Demand::of(pod("new", pod_over), profiles.get("").expect("the default").clone())
+    PendingPod::of(pod("new", pod_over), profiles.get("").expect("the default").clone())
 }
 
 fn args(plugin: &str, args: Value) -> Value {
@@ -45,10 +45,10 @@ fn what_points_are_given_for() {
         ("no points at all", no_scores, vec!["a", "b", "c"]),
     ];
     for (what, profile, expected) in cases {
-        let mut columns = columns(&[("a", json!({})), ("b", json!({})), ("c", json!({}))]);
-        place(&mut columns, "large", "a", &half);
-        place(&mut columns, "small", "b", &asking(json!({"cpu": "1", "memory": "2Gi"})));
-        assert_eq!(among(&mut columns, &demand(&little, profile)), expected, "{what}");
+        let mut cache = cache(&[("a", json!({})), ("b", json!({})), ("c", json!({}))]);
+        place(&mut cache, "large", "a", &half);
+        place(&mut cache, "small", "b", &asking(json!({"cpu": "1", "memory": "2Gi"})));
+        assert_eq!(among(&mut cache, &pending(&little, profile)), expected, "{what}");
     }
 }
 
@@ -87,10 +87,10 @@ fn what_filters_say() {
         (&json!({}), owned, spread, false),
     ];
     for (node, pod, profile, fits) in cases {
-        let mut columns = columns(&[("a", node.clone())]);
-        let demand = demand(&pod, profile.clone());
-        columns.learn(&demand);
-        assert_eq!(matches!(decide(&columns, &demand), Decision::Assign(_)), fits, "{node} {pod} {profile}");
+        let mut cache = cache(&[("a", node.clone())]);
+        let pending = pending(&pod, profile.clone());
+        cache.learn(&pending);
+        assert_eq!(matches!(decide(&cache, &pending), Decision::Assign(_)), fits, "{node} {pod} {profile}");
     }
 }
 
@@ -134,7 +134,7 @@ fn what_is_wrong_is_named() {
         (one(json!({"plugins": {"queueSort": {}}})), "unknown field `queueSort`"),
         (
             one(json!({"plugins": {"score": {"enabled": [{"name": "NodePorts"}]}}})),
-            "profiles[0].plugins.score.enabled: NodePorts does not extend this point",
+            "profiles[0].plugins.score.enabled: NodePorts does not implement this extension point",
         ),
         (
             one(json!({"plugins": {"preFilter": {"disabled": [{"name": "NodePorts"}]}}})),
@@ -142,7 +142,7 @@ fn what_is_wrong_is_named() {
         ),
         (
             one(json!({"plugins": {"multiPoint": {"disabled": [{"name": "DefaultBinder"}]}}})),
-            "profiles[0].plugins.multiPoint.disabled: DefaultBinder cannot be done without here",
+            "profiles[0].plugins.multiPoint.disabled: DefaultBinder cannot be disabled in this scheduler",
         ),
         (
             one(json!({"percentageOfNodesToScore": 101})),
@@ -170,7 +170,7 @@ fn what_is_wrong_is_named() {
         ),
         (
             one(args("ImageLocality", json!({}))),
-            "profiles[0].pluginConfig[0].args: ImageLocality takes none here",
+            "profiles[0].pluginConfig[0].args: ImageLocality takes no arguments in this scheduler",
         ),
         (
             one(args(

@@ -5,26 +5,26 @@ use api_machinery::entropy::Entropy;
 use scheduler::decide::{Decision, decide, refusals};
 use serde_json::{Value, json};
 
-use crate::{columns, demand, place};
+use crate::{cache, pending, place};
 
 /// The reasons of each node in order, `` for those that fit.
 fn reasons(nodes: &[(&str, Value)], there: &[(&str, Value)], pod: &Value) -> Vec<String> {
-    let mut columns = columns(nodes);
+    let mut cache = cache(nodes);
     for (namespace, team) in [("default", "a"), ("other", "b")] {
         let labels = [("team".to_owned(), team.to_owned())].into();
-        columns.crowd_mut().set_namespace(namespace, Some(labels));
+        cache.pod_index_mut().set_namespace(namespace, Some(labels));
     }
     for (position, (on, over)) in there.iter().enumerate() {
-        place(&mut columns, &format!("there-{position}"), on, over);
+        place(&mut cache, &format!("there-{position}"), on, over);
     }
-    let demand = demand(pod);
-    columns.learn(&demand);
-    let refused = refusals(&columns, &demand);
-    let fits = matches!(decide(&columns, &demand), Decision::Assign(_));
+    let pending = pending(pod);
+    cache.learn(&pending);
+    let refused = refusals(&cache, &pending);
+    let fits = matches!(decide(&cache, &pending), Decision::Assign(_));
     assert_eq!(fits, refused.len() < nodes.len());
     let told = |slot: usize| {
         let found = refused.iter().find(|(refused, _)| *refused == slot);
-        found.map_or_else(String::new, |(_, reject)| reject.reasons(&demand).join(", "))
+        found.map_or_else(String::new, |(_, reject)| reject.reasons(&pending).join(", "))
     };
     (0..nodes.len()).map(told).collect()
 }

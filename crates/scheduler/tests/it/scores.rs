@@ -2,29 +2,29 @@
 
 use std::sync::Arc;
 
-use scheduler::columns::Columns;
+use scheduler::cache::SchedulerCache;
 use scheduler::decide::{Decision, decide};
-use scheduler::demand::Demand;
+use scheduler::pod_info::PendingPod;
 use scheduler::profile::Profile;
 use serde_json::{Value, json};
 
-use crate::{asking, columns, demand, node, place, pod};
+use crate::{asking, cache, node, pending, place, pod};
 
 /// The best nodes among `a`, `b` and `c`.
 fn best(nodes: [Value; 3], there: &[(&str, Value)], pod: &Value) -> Vec<String> {
     let [a, b, c] = nodes;
-    let mut columns = columns(&[("a", a), ("b", b), ("c", c)]);
+    let mut cache = cache(&[("a", a), ("b", b), ("c", c)]);
     for (position, (on, over)) in there.iter().enumerate() {
-        place(&mut columns, &format!("there-{position}"), on, over);
+        place(&mut cache, &format!("there-{position}"), on, over);
     }
-    among(&mut columns, &demand(pod))
+    among(&mut cache, &pending(pod))
 }
 
 /// The best nodes for a pod.
-pub fn among(columns: &mut Columns, demand: &Demand) -> Vec<String> {
-    columns.learn(demand);
-    match decide(columns, demand) {
-        Decision::Assign(slots) => slots.into_iter().map(|slot| columns.name(slot).to_owned()).collect(),
+pub fn among(cache: &mut SchedulerCache, pending: &PendingPod) -> Vec<String> {
+    cache.learn(pending);
+    match decide(cache, pending) {
+        Decision::Assign(slots) => slots.into_iter().map(|slot| cache.name(slot).to_owned()).collect(),
         Decision::Refuse(refusal) => panic!("{refusal:?}"),
     }
 }
@@ -84,16 +84,16 @@ fn the_best_nodes() {
 fn nodes_are_looked_at_again_when_they_or_the_question_change() {
     let profile = Arc::new(Profile::new("default-scheduler"));
     let tolerating = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});
-    let of = |name: &str, over: &Value| Demand::of(pod(name, over), profile.clone());
+    let of = |name: &str, over: &Value| PendingPod::of(pod(name, over), profile.clone());
     let tainted = json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
-    let mut columns = columns(&[("a", tainted.clone()), ("b", json!({}))]);
-    assert_eq!(among(&mut columns, &of("first", &json!({}))), ["b"]);
-    assert_eq!(among(&mut columns, &of("second", &json!({}))), ["b"]);
-    assert_eq!(among(&mut columns, &of("tolerant", &tolerating)), ["a", "b"]);
-    columns.set_node("a", node("a", &json!({})));
-    columns.set_node("b", node("b", &tainted));
-    assert_eq!(among(&mut columns, &of("third", &json!({}))), ["a"]);
-    columns.set_node("c", node("c", &json!({})));
-    columns.remove_node("a");
-    assert_eq!(among(&mut columns, &of("fourth", &json!({}))), ["c"]);
+    let mut cache = cache(&[("a", tainted.clone()), ("b", json!({}))]);
+    assert_eq!(among(&mut cache, &of("first", &json!({}))), ["b"]);
+    assert_eq!(among(&mut cache, &of("second", &json!({}))), ["b"]);
+    assert_eq!(among(&mut cache, &of("tolerant", &tolerating)), ["a", "b"]);
+    cache.set_node("a", node("a", &json!({})));
+    cache.set_node("b", node("b", &tainted));
+    assert_eq!(among(&mut cache, &of("third", &json!({}))), ["a"]);
+    cache.set_node("c", node("c", &json!({})));
+    cache.remove_node("a");
+    assert_eq!(among(&mut cache, &of("fourth", &json!({}))), ["c"]);
 }

@@ -122,7 +122,7 @@ async fn an_answer_about_a_pod_of_before_changes_nothing() {
     world.pod("a", &json!({"metadata": {"uid": "another"}}));
     assert_eq!(world.bind(), pair("a", "n"));
     assert!(world.0.bind_failed(&key("a"), "uid-a", Some("gone".to_owned()), Instant::now()).is_none());
-    let placement = world.0.columns().placement(&key("a")).expect("the new one stays assumed");
+    let placement = world.0.cache().placement(&key("a")).expect("the new one stays assumed");
     assert_eq!((placement.uid, placement.assumed), ("another", true));
 }
 
@@ -238,8 +238,8 @@ async fn a_restart_learns_everything_from_what_it_sees() {
     assert_eq!(world.bind(), pair("new", "n"));
     world.0.node_changed("n", None);
     world.gone("new");
-    assert_eq!(world.0.columns().present(), 0);
-    assert_eq!(world.0.columns().slot("n"), None, "nothing is kept of what is gone");
+    assert_eq!(world.0.cache().present(), 0);
+    assert_eq!(world.0.cache().slot("n"), None, "nothing is kept of what is gone");
 }
 
 #[tokio::test]
@@ -261,7 +261,7 @@ async fn a_thousand_pods_on_a_hundred_nodes() {
         let (pod, _) = world.bind();
         world.0.bound(&key(&pod), &format!("uid-{pod}"));
     }
-    let (_, spread) = world.0.columns().crowd().groups().next().expect("siblings look the same");
+    let (_, spread) = world.0.cache().pod_index().groups().next().expect("siblings look the same");
     assert!(
         spread.len() == 100 && spread.iter().map(|(_, pods)| pods).all(|count| *count == 10),
         "{spread:?}"

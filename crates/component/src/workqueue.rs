@@ -1,5 +1,5 @@
-//! A queue of keys: each key is queued at most once and worked on by one worker at a time; a key that is added while it is
-//! worked on comes again afterwards. Keys can be delayed, and come back ever later after failures.
+//! A deduplicating, delaying, rate-limited workqueue, as in client-go. A key is queued at most once and processed by
+//! one worker at a time; a key added during processing is queued again afterwards. Failed keys back off exponentially.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,16 +9,18 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Delay after the first failure; it doubles with each further one.
-const FIRST_DELAY: Duration = Duration::from_millis(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 /// The longest delay after a failure.
-const LAST_DELAY: Duration = Duration::from_secs(1000);
+const MAX_BACKOFF: Duration = Duration::from_secs(1000);
 
-/// A shared, cheaply cloned handle of the queue.
-pub struct Queue<T> {
+pub use WorkQueue as Queue; // COMPAT
+
+/// A handle to a workqueue. Cheaply cloned.
+pub struct WorkQueue<T> {
     shared: Arc<Shared<T>>,
 }
 
-impl<T> Clone for Queue<T> {
+impl<T> Clone for WorkQueue<T> {
     fn clone(&self) -> Self {
         Self { shared: self.shared.clone() }
     }
@@ -31,10 +33,10 @@ struct Shared<T> {
 
 struct State<T> {
     ready: VecDeque<T>,
-    /// What is in `ready`, or waits in `again`.
+    /// The keys in `ready` or `again`.
     queued: BTreeSet<T>,
     working: BTreeSet<T>,
-    /// Added while worked on.
+    /// Keys that were added during processing.
     again: BTreeSet<T>,
     delayed: BTreeSet<(Instant, T)>,
     due: BTreeMap<T, Instant>,
@@ -42,13 +44,13 @@ struct State<T> {
     closed: bool,
 }
 
-impl<T: Ord + Clone> Default for Queue<T> {
+impl<T: Ord + Clone> Default for WorkQueue<T> {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl<T: Ord + Clone> Queue<T> {
+impl<T: Ord + Clone> WorkQueue<T> {
     /// An empty queue.
     pub fn new() -> Self {
         let state = State {
@@ -74,7 +76,7 @@ impl<T: Ord + Clone> Queue<T> {
         self.shared.changed.notify_one();
     }
 
-    /// Queues a key after a while, unless it is due earlier already.
+    /// Queues a key after a delay, unless it is due earlier already.
     pub fn add_after(&self, key: T, delay: Duration) {
         if delay.is_zero() {
             return self.add(key);
@@ -83,19 +85,24 @@ impl<T: Ord + Clone> Queue<T> {
         self.shared.changed.notify_one();
     }
 
-    /// Queues a key that failed: the later, the more often it failed in a row.
+    /// Queues a failed key, with a backoff that grows with its consecutive failures.
     pub fn add_rate_limited(&self, key: T) {
         let delay = {
             let mut state = self.state();
             let failures = state.failures.entry(key.clone()).or_default();
-            let delay = retry::Backoff::new(FIRST_DELAY, LAST_DELAY).delay(*failures);
+            let delay = retry::Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(*failures);
             *failures += 1;
             delay
         };
         self.add_after(key, delay);
     }
 
-    /// The key succeeded: its failures no longer count.
+    /// Whether the key has failed since its backoff was last reset.
+    pub(crate) fn is_retry(&self, key: &T) -> bool {
+        self.state().failures.contains_key(key)
+    }
+
+    /// Resets a key's backoff.
     pub fn forget(&self, key: &T) {
         self.state().failures.remove(key);
     }
@@ -110,7 +117,7 @@ impl<T: Ord + Clone> Queue<T> {
         self.len() == 0
     }
 
-    /// The next key, which must be given back with [`Queue::done`]; `None` after [`Queue::close`].
+    /// The next key, which must be passed to [`WorkQueue::done`] afterwards; `None` after [`WorkQueue::close`].
     pub async fn get(&self) -> Option<T> {
         loop {
             let changed = self.shared.changed.notified();
@@ -139,7 +146,7 @@ impl<T: Ord + Clone> Queue<T> {
         }
     }
 
-    /// Gives a key back. If it was added meanwhile it is queued again.
+    /// Finishes processing a key, and requeues it if it was added meanwhile.
     pub fn done(&self, key: &T) {
         let mut state = self.state();
         state.working.remove(key);
@@ -150,7 +157,7 @@ impl<T: Ord + Clone> Queue<T> {
         }
     }
 
-    /// Ends the queue: every [`Queue::get`] returns `None`.
+    /// Shuts the queue down: every [`WorkQueue::get`] returns `None`.
     pub fn close(&self) {
         self.state().closed = true;
         self.shared.changed.notify_waiters();
@@ -209,7 +216,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_key_is_queued_once_and_comes_again_if_added_while_worked_on() {
-        let queue = Queue::new();
+        let queue = WorkQueue::new();
         queue.add("a");
         queue.add("a");
         assert_eq!(queue.get().await, Some("a"));
@@ -224,7 +231,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delays_are_kept_and_the_earlier_one_wins() {
-        let queue = Queue::new();
+        let queue = WorkQueue::new();
         let start = Instant::now();
         queue.add_after("late", Duration::from_secs(60));
         queue.add_after("late", Duration::from_secs(10));
@@ -236,7 +243,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failures_come_back_ever_later_until_one_succeeds() {
-        let queue = Queue::new();
+        let queue = WorkQueue::new();
         let mut waits = Vec::new();
         for _ in 0..4 {
             let start = Instant::now();

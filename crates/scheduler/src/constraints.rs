@@ -1,6 +1,7 @@
-//! What a pod asks of the pods around it: affinity, anti-affinity, and how it is to be spread. Worked out once per pod.
+//! A pod's inter-pod affinity, anti-affinity and topology spread constraints, compiled once per pod.
 //!
-//! Source: the API's documentation of `PodAffinityTerm` and `TopologySpreadConstraint`; KEPs 895, 2249, 3022, 3094 and 3243.
+//! Source: the API's documentation of `PodAffinityTerm` and `TopologySpreadConstraint`; KEPs 895, 2249, 3022, 3094 and
+//! 3243.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -11,25 +12,25 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use pod_rules::labels::{self, Labels};
 use pod_rules::partial::{PartialPod, PartialPodSpec};
 
-/// What selectors see of a pod. Pods of one template share it.
+/// The fields of a pod that selectors match. Pods of one template share it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Identity {
+pub struct PodIdentity {
     /// Its namespace.
     pub namespace: String,
     /// Its labels.
     pub labels: Labels,
     /// UID of its controller; empty without one.
     pub owner: String,
-    /// Whether it is being deleted: such pods are not spread, but are still neighbours.
+    /// Terminating pods do not count for topology spread, but do for affinity.
     pub deleting: bool,
 }
 
-impl Identity {
-    /// That of a pod.
-    pub fn of(pod: &PartialPod) -> Identity {
+impl PodIdentity {
+    /// Extracts it from a pod.
+    pub fn of(pod: &PartialPod) -> PodIdentity {
         let owners = pod.metadata.owner_references.as_deref().unwrap_or_default();
         let controller = owners.iter().find(|owner| owner.controller == Some(true));
-        Identity {
+        PodIdentity {
             owner: controller.map(|owner| owner.uid.clone()).unwrap_or_default(),
             namespace: pod.metadata.namespace.clone().unwrap_or_default(),
             labels: pod.metadata.labels.clone().unwrap_or_default(),
@@ -38,42 +39,42 @@ impl Identity {
     }
 }
 
-/// Pods that are meant, and the label of nodes that says which are near to each other.
+/// A compiled `PodAffinityTerm`.
 #[derive(Debug)]
-pub struct Term {
-    /// Everything below, by which terms are compared.
+pub struct AffinityTerm {
+    /// A canonical form of the other fields, by which terms are compared.
     text: String,
     /// The namespaces by name.
     namespaces: Vec<String>,
     /// More namespaces, by their labels.
     namespace_selector: Compiled,
     selector: Compiled,
-    /// The label of nodes.
+    /// `topologyKey`.
     pub topology: String,
 }
 
-impl PartialEq for Term {
+impl PartialEq for AffinityTerm {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text
     }
 }
 
-impl Eq for Term {}
+impl Eq for AffinityTerm {}
 
-impl PartialOrd for Term {
+impl PartialOrd for AffinityTerm {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Term {
+impl Ord for AffinityTerm {
     fn cmp(&self, other: &Self) -> Ordering {
         self.text.cmp(&other.text)
     }
 }
 
-impl Term {
-    fn of(term: &PodAffinityTerm, pod: &Identity) -> Arc<Term> {
+impl AffinityTerm {
+    fn of(term: &PodAffinityTerm, pod: &PodIdentity) -> Arc<AffinityTerm> {
         let mut namespaces = term.namespaces.clone().unwrap_or_default();
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.push(pod.namespace.clone());
@@ -86,53 +87,59 @@ impl Term {
         }
         let namespace_selector = compile(term.namespace_selector.as_ref());
         let text = format!("{namespaces:?} {namespace_selector:?} {selector:?} {}", term.topology_key);
-        Arc::new(Term { text, namespaces, namespace_selector, selector, topology: term.topology_key.clone() })
+        Arc::new(AffinityTerm {
+            text,
+            namespaces,
+            namespace_selector,
+            selector,
+            topology: term.topology_key.clone(),
+        })
     }
 
-    /// Whether a pod is meant, whose namespace has these labels.
-    pub fn means(&self, pod: &Identity, namespace: Option<&Labels>) -> bool {
+    /// Whether the term matches a pod whose namespace has these labels.
+    pub fn matches_pod(&self, pod: &PodIdentity, namespace: Option<&Labels>) -> bool {
         let here =
             self.namespaces.contains(&pod.namespace) || labels::matches(&self.namespace_selector, namespace);
         here && labels::matches(&self.selector, Some(&pod.labels))
     }
 }
 
-/// What cannot be compiled was refused by the API server, and selects nothing.
+/// The API server rejects invalid selectors. One that is stored anyway selects nothing.
 fn compile(selector: Option<&LabelSelector>) -> Compiled {
     labels::compile(selector).unwrap_or_else(|_| Compiled::nothing())
 }
 
-/// Requirements that others have, or do not have, the pod's own values of these labels.
+/// The requirements for `matchLabelKeys` or `mismatchLabelKeys`.
 fn with_own(keys: &Option<Vec<String>>, operator: Operator, own: &Labels) -> Vec<Requirement> {
     let known = keys.iter().flatten().filter_map(|key| Some((key, own.get(key)?)));
     known.filter_map(|(key, value)| Requirement::new(key, operator, [value.clone()]).ok()).collect()
 }
 
-/// The pods that are to be spread.
+/// The pods that a spread constraint counts.
 #[derive(Debug, PartialEq, Eq)]
-enum Alike {
+enum SpreadSelector {
     /// Those with these labels.
     Selected(Compiled),
     /// Those of the same controller.
     Siblings,
 }
 
-/// How pods that are alike are to be spread.
+/// A compiled `TopologySpreadConstraint`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Spread {
-    /// The label of nodes that names a domain.
+    /// `topologyKey`.
     pub topology: String,
-    /// By how much domains may differ.
+    /// `maxSkew`.
     pub max_skew: i64,
-    /// So many domains there have to be before an empty one does not count.
+    /// `minDomains`: with fewer domains, the global minimum is zero.
     pub min_domains: usize,
-    /// Whether only nodes count that the pod's selector and affinity allow.
+    /// `nodeAffinityPolicy: Honor`.
     pub honors_affinity: bool,
-    /// Whether only nodes count whose taints the pod tolerates.
+    /// `nodeTaintsPolicy: Honor`.
     pub honors_taints: bool,
-    /// Whether a node counts that lacks the labels by which pods are spread otherwise. Nobody asked for these labels.
+    /// Whether a node may lack the other constraints' topology labels. True for the system defaults.
     pub lenient: bool,
-    alike: Alike,
+    alike: SpreadSelector,
 }
 
 impl Spread {
@@ -141,13 +148,13 @@ impl Spread {
         constraint.when_unsatisfiable == "DoNotSchedule"
     }
 
-    fn of(constraint: &TopologySpreadConstraint, pod: &Identity) -> Spread {
+    fn of(constraint: &TopologySpreadConstraint, pod: &PodIdentity) -> Spread {
         let more = with_own(&constraint.match_label_keys, Operator::In, &pod.labels);
-        let alike = Alike::Selected(compile(constraint.label_selector.as_ref()).and(more));
+        let alike = SpreadSelector::Selected(compile(constraint.label_selector.as_ref()).and(more));
         Spread { alike, ..Spread::by_default(constraint) }
     }
 
-    /// One for pods that do not say how they are to be spread: those of one controller are.
+    /// A profile's default constraint, which spreads the pods of one controller.
     pub fn by_default(constraint: &TopologySpreadConstraint) -> Spread {
         let honors = |policy: &Option<String>, otherwise| {
             policy.as_deref().map_or(otherwise, |policy| policy == "Honor")
@@ -159,11 +166,11 @@ impl Spread {
             honors_affinity: honors(&constraint.node_affinity_policy, true),
             honors_taints: honors(&constraint.node_taints_policy, false),
             lenient: false,
-            alike: Alike::Siblings,
+            alike: SpreadSelector::Siblings,
         }
     }
 
-    /// That pods of one controller had better be on nodes with different values of a label.
+    /// A soft constraint that spreads the pods of one controller.
     pub fn of_siblings(topology: &str, max_skew: i32) -> Spread {
         let constraint =
             TopologySpreadConstraint { topology_key: topology.to_owned(), max_skew, ..Default::default() };
@@ -171,68 +178,75 @@ impl Spread {
     }
 
     /// Whether a pod of the same namespace counts for another.
-    pub fn counts(&self, pod: &Identity, own: &Identity) -> bool {
+    pub fn counts(&self, pod: &PodIdentity, own: &PodIdentity) -> bool {
         !pod.deleting
             && match &self.alike {
-                Alike::Selected(selector) => labels::matches(selector, Some(&pod.labels)),
-                Alike::Siblings => pod.owner == own.owner,
+                SpreadSelector::Selected(selector) => labels::matches(selector, Some(&pod.labels)),
+                SpreadSelector::Siblings => pod.owner == own.owner,
             }
     }
 }
 
-/// All that one pod asks of others.
+/// All inter-pod constraints of a pod.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Relations {
-    /// Pods that it must be near to.
-    pub near: Vec<Arc<Term>>,
-    /// Pods that it must not be near to.
-    pub apart: Vec<Arc<Term>>,
-    /// Pods that it would like to be near to, or not to (negative), and how much.
-    pub likes: Vec<(Arc<Term>, i64)>,
-    /// How it must be spread.
+pub struct PodConstraints {
+    /// Required affinity.
+    pub affinity_terms: Vec<Arc<AffinityTerm>>,
+    /// Required anti-affinity.
+    pub anti_affinity: Vec<Arc<AffinityTerm>>,
+    /// Preferred affinity (positive weights) and anti-affinity (negative).
+    pub preferred_terms: Vec<(Arc<AffinityTerm>, i64)>,
+    /// `DoNotSchedule` spread constraints.
     pub spread: Vec<Spread>,
-    /// How it would like to be spread.
-    pub even: Vec<Spread>,
+    /// `ScheduleAnyway` spread constraints.
+    pub soft_spread: Vec<Spread>,
 }
 
-impl Relations {
-    /// Those of a pod; most have none.
-    pub fn of(pod: &PartialPod, identity: &Identity) -> Option<Arc<Relations>> {
+impl PodConstraints {
+    /// Compiles a pod's constraints; `None` for the many pods without any.
+    pub fn of(pod: &PartialPod, identity: &PodIdentity) -> Option<Arc<PodConstraints>> {
         let spec = pod.spec.as_ref()?;
-        let relations = Relations {
+        let constraints = PodConstraints {
             spread: spreads(spec, identity, true),
-            even: spreads(spec, identity, false),
+            soft_spread: spreads(spec, identity, false),
             ..terms(spec, identity)
         };
-        (relations != Relations::default()).then(|| Arc::new(relations))
+        (constraints != PodConstraints::default()).then(|| Arc::new(constraints))
     }
 
-    /// All that is said about single pods.
-    pub fn terms(&self) -> impl Iterator<Item = &Arc<Term>> {
-        self.near.iter().chain(&self.apart).chain(self.likes.iter().map(|(term, _)| term))
+    /// All affinity and anti-affinity terms.
+    pub fn terms(&self) -> impl Iterator<Item = &Arc<AffinityTerm>> {
+        self.affinity_terms
+            .iter()
+            .chain(&self.anti_affinity)
+            .chain(self.preferred_terms.iter().map(|(term, _)| term))
     }
 }
 
-fn terms(spec: &PartialPodSpec, identity: &Identity) -> Relations {
-    let mut relations = Relations::default();
-    let Some(affinity) = &spec.affinity else { return relations };
-    let term = |term: &PodAffinityTerm| Term::of(term, identity);
-    if let Some(near) = &affinity.pod_affinity {
-        let required = near.required_during_scheduling_ignored_during_execution.iter().flatten();
-        relations.near = required.map(term).collect();
-        let preferred = near.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        relations.likes.extend(preferred.map(|one| (term(&one.pod_affinity_term), i64::from(one.weight))));
+fn terms(spec: &PartialPodSpec, identity: &PodIdentity) -> PodConstraints {
+    let mut constraints = PodConstraints::default();
+    let Some(affinity) = &spec.affinity else { return constraints };
+    let term = |term: &PodAffinityTerm| AffinityTerm::of(term, identity);
+    if let Some(affinity_terms) = &affinity.pod_affinity {
+        let required = affinity_terms.required_during_scheduling_ignored_during_execution.iter().flatten();
+        constraints.affinity_terms = required.map(term).collect();
+        let preferred = affinity_terms.preferred_during_scheduling_ignored_during_execution.iter().flatten();
+        constraints
+            .preferred_terms
+            .extend(preferred.map(|one| (term(&one.pod_affinity_term), i64::from(one.weight))));
     }
-    if let Some(apart) = &affinity.pod_anti_affinity {
-        let required = apart.required_during_scheduling_ignored_during_execution.iter().flatten();
-        relations.apart = required.map(term).collect();
-        let preferred = apart.preferred_during_scheduling_ignored_during_execution.iter().flatten();
-        relations.likes.extend(preferred.map(|one| (term(&one.pod_affinity_term), -i64::from(one.weight))));
+    if let Some(anti_affinity) = &affinity.pod_anti_affinity {
+        let required = anti_affinity.required_during_scheduling_ignored_during_execution.iter().flatten();
+        constraints.anti_affinity = required.map(term).collect();
+        let preferred = anti_affinity.preferred_during_scheduling_ignored_during_execution.iter().flatten();
+        constraints
+            .preferred_terms
+            .extend(preferred.map(|one| (term(&one.pod_affinity_term), -i64::from(one.weight))));
     }
-    relations
+    constraints
 }
 
-fn spreads(spec: &PartialPodSpec, identity: &Identity, required: bool) -> Vec<Spread> {
+fn spreads(spec: &PartialPodSpec, identity: &PodIdentity, required: bool) -> Vec<Spread> {
     let constraints = spec.topology_spread_constraints.iter().flatten();
     let wanted = constraints.filter(|one| Spread::is_required(one) == required);
     wanted.map(|one| Spread::of(one, identity)).collect()

@@ -1,7 +1,7 @@
-//! Whose dependents are whose: a controller adopts what its selector matches and nobody controls, and releases what it
-//! controls and its selector no longer matches.
+//! Adoption and release by controller reference: an owner adopts orphans that its selector matches, and releases
+//! dependents that it no longer matches.
 //!
-//! Deciding is [`sort`]; the patches carry the dependent's uid, so that they never hit a namesake.
+//! [`sort`] decides. The patches include the dependent's UID, so they never affect another object of the same name.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use kube::api::{Patch, PatchParams};
 use pod_rules::labels;
 use serde_json::json;
 
-/// The reference that marks a dependent as controlled, and removed after its owner in foreground deletion.
+/// A controller reference to `owner`, with `blockOwnerDeletion`.
 pub(crate) fn owner_reference<K: kube::Resource<DynamicType = ()>>(owner: &K) -> OwnerReference {
     let meta = owner.meta();
     OwnerReference {
@@ -36,35 +36,35 @@ pub(crate) fn is_controlled_by(meta: &ObjectMeta, uid: &str) -> bool {
     controller_of(meta).is_some_and(|owner| owner.uid == uid)
 }
 
-/// How an object stands to an owner.
+/// How an object relates to an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Stance {
+pub(crate) enum Ownership {
     /// Controlled and selected.
     Owned,
-    /// Nobody's, and selected: to be adopted.
+    /// Selected and without a controller: adopt it.
     Orphan,
-    /// Controlled but no longer selected: to be let go.
+    /// Controlled but no longer selected: release it.
     Released,
-    /// None of the owner's business.
+    /// Unrelated.
     Foreign,
 }
 
-/// How an object stands to the owner `owner`, which selects by `selector`. One that is being deleted neither adopts nor
-/// releases, and what is being deleted is not adopted.
-pub(crate) fn stance(owner: &ObjectMeta, selector: &LabelSelector, object: &ObjectMeta) -> Stance {
+/// Classifies an object for an owner. A terminating owner neither adopts nor releases, and a terminating object is not
+/// adopted.
+pub(crate) fn ownership(owner: &ObjectMeta, selector: &LabelSelector, object: &ObjectMeta) -> Ownership {
     let selected = labels::matches(selector, object.labels.as_ref());
     let owner_ends = owner.deletion_timestamp.is_some();
     match controller_of(object) {
-        Some(controller) if Some(&controller.uid) != owner.uid.as_ref() => Stance::Foreign,
-        Some(_) if selected => Stance::Owned,
-        Some(_) if owner_ends => Stance::Foreign,
-        Some(_) => Stance::Released,
-        None if selected && !owner_ends && object.deletion_timestamp.is_none() => Stance::Orphan,
-        None => Stance::Foreign,
+        Some(controller) if Some(&controller.uid) != owner.uid.as_ref() => Ownership::Foreign,
+        Some(_) if selected => Ownership::Owned,
+        Some(_) if owner_ends => Ownership::Foreign,
+        Some(_) => Ownership::Released,
+        None if selected && !owner_ends && object.deletion_timestamp.is_none() => Ownership::Orphan,
+        None => Ownership::Foreign,
     }
 }
 
-/// Dependents, by what is to be done about whose they are.
+/// Objects grouped by [`Ownership`].
 #[derive(Debug, PartialEq)]
 pub(crate) struct Claims<K> {
     pub owned: Vec<Arc<K>>,
@@ -72,7 +72,7 @@ pub(crate) struct Claims<K> {
     pub release: Vec<Arc<K>>,
 }
 
-/// Sorts objects by how they stand to an owner.
+/// Groups objects by their relation to an owner.
 pub(crate) fn sort<'a, K: kube::Resource + 'a>(
     owner: &ObjectMeta,
     selector: &LabelSelector,
@@ -80,29 +80,29 @@ pub(crate) fn sort<'a, K: kube::Resource + 'a>(
 ) -> Claims<K> {
     let mut claims = Claims { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for object in objects {
-        match stance(owner, selector, object.meta()) {
-            Stance::Owned => claims.owned.push(object.clone()),
-            Stance::Orphan => claims.adopt.push(object.clone()),
-            Stance::Released => claims.release.push(object.clone()),
-            Stance::Foreign => {}
+        match ownership(owner, selector, object.meta()) {
+            Ownership::Owned => claims.owned.push(object.clone()),
+            Ownership::Orphan => claims.adopt.push(object.clone()),
+            Ownership::Released => claims.release.push(object.clone()),
+            Ownership::Foreign => {}
         }
     }
     claims
 }
 
-/// Why nothing may be adopted now.
+/// Why adoption failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CannotAdopt {
-    /// The cache is behind: another object has the owner's name by now, or it is being deleted.
-    #[error("the owner has been deleted or replaced meanwhile")]
+    /// The cache is stale: the owner was replaced or is being deleted.
+    #[error("cannot adopt: the owner was deleted or replaced")]
     OwnerChanged,
-    /// The API says no, or nothing.
+    /// A request failed.
     #[error(transparent)]
     Api(#[from] kube::Error),
 }
 
-/// Adopts and releases; returns the objects that are the owner's now. `wrote` is told of every write. Before anything is
-/// adopted in its name, the API itself, not the cache, is asked whether the owner is still there.
+/// Adopts and releases, calling `wrote` for each write, and returns the owner's dependents. Before adopting, it checks
+/// with a live read that the owner still exists.
 pub(crate) async fn settle<O, K>(
     owners: &Api<O>,
     owner: &O,
@@ -117,7 +117,7 @@ where
     settle_with(owners, owner, objects, claims, None, wrote).await
 }
 
-/// As [`settle`], where what is the owner's holds a finalizer of its controller's.
+/// As [`settle`], also adding a finalizer on adoption and removing it on release.
 pub(crate) async fn settle_with<O, K>(
     owners: &Api<O>,
     owner: &O,
@@ -171,7 +171,7 @@ where
     }
 }
 
-/// Patches an object; `None` if it has gone or changed hands meanwhile.
+/// Patches an object; `None` if it was deleted or its owners changed.
 async fn patch<K>(api: &Api<K>, object: &ObjectMeta, body: serde_json::Value) -> kube::Result<Option<K>>
 where
     K: Object,
@@ -179,7 +179,7 @@ where
     let name = object.name.as_deref().unwrap_or_default();
     match api.patch(name, &PatchParams::default(), &Patch::Strategic(body)).await {
         Ok(patched) => Ok(Some(patched)),
-        // Gone; or another object of that name (409), or other owners than we knew (422): the watch will tell.
+        // Deleted (404), replaced (409) or with other owners (422): the watch will show it.
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409 | 422) => Ok(None),
         Err(error) => Err(error),
     }
@@ -210,19 +210,19 @@ mod tests {
         let selector = LabelSelector::parse("app=web").expect("a literal");
         let table = [
             // label, controlled by, object ends, owner ends, stance
-            ("web", Some("me"), false, false, Stance::Owned),
-            ("web", Some("me"), true, true, Stance::Owned),
-            ("web", None, false, false, Stance::Orphan),
-            ("web", None, true, false, Stance::Foreign),
-            ("web", None, false, true, Stance::Foreign),
-            ("web", Some("other"), false, false, Stance::Foreign),
-            ("db", Some("me"), false, false, Stance::Released),
-            ("db", Some("me"), false, true, Stance::Foreign),
-            ("db", None, false, false, Stance::Foreign),
+            ("web", Some("me"), false, false, Ownership::Owned),
+            ("web", Some("me"), true, true, Ownership::Owned),
+            ("web", None, false, false, Ownership::Orphan),
+            ("web", None, true, false, Ownership::Foreign),
+            ("web", None, false, true, Ownership::Foreign),
+            ("web", Some("other"), false, false, Ownership::Foreign),
+            ("db", Some("me"), false, false, Ownership::Released),
+            ("db", Some("me"), false, true, Ownership::Foreign),
+            ("db", None, false, false, Ownership::Foreign),
         ];
         for (app, controller, object_ends, owner_ends, expected) in table {
             let owner = meta("", None, owner_ends);
-            let found = stance(&owner, &selector, &meta(app, controller, object_ends));
+            let found = ownership(&owner, &selector, &meta(app, controller, object_ends));
             assert_eq!(found, expected, "{app} {controller:?} {object_ends} {owner_ends}");
         }
     }

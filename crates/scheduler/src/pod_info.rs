@@ -1,4 +1,4 @@
-//! What one pod asks of a node, worked out once when the pod is seen and not again for every node.
+//! A pod's requests and constraints, computed once per pod instead of once per node.
 
 use std::sync::Arc;
 
@@ -9,56 +9,57 @@ use pod_rules::ports::{HostPort, host_ports};
 use pod_rules::resources::{self, Resources};
 use pod_rules::{affinity, resource_claims, taints, volumes};
 
+use crate::constraints::{PodConstraints, PodIdentity, Spread};
 use crate::images;
 use crate::profile::{Plugin, Profile};
-use crate::relations::{Identity, Relations, Spread};
 
-/// A claim that a pod uses.
+/// A PVC that a pod uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
-    /// Its name.
+pub struct PvcReference {
+    /// The PVC's namespace and name.
     pub key: ObjectKey,
-    /// Whether it is made for the pod.
+    /// Whether it belongs to a generic ephemeral volume.
     pub ephemeral: bool,
 }
 
-/// The claims that a pod uses.
-fn claims(pod: &PartialPod) -> Vec<Claim> {
+fn claims(pod: &PartialPod) -> Vec<PvcReference> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let claim =
-        |used: volumes::Use| Claim { key: ObjectKey::new(namespace, used.claim), ephemeral: used.ephemeral };
+    let claim = |used: volumes::PvcUse| PvcReference {
+        key: ObjectKey::new(namespace, used.claim),
+        ephemeral: used.ephemeral,
+    };
     volumes::uses(pod).into_iter().map(claim).collect()
 }
 
-/// What a pod takes from the node that it is on.
+/// The requests and constraints of a pod, pending or scheduled.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Usage {
-    /// What it asks for.
+pub struct PodInfo {
+    /// Resource requests.
     pub requests: Resources,
-    /// CPU in thousandths that it counts as in comparisons; never nothing.
+    /// Millicores used for scoring, with a default for containers without a request.
     pub counted_cpu: i64,
-    /// Memory in bytes that it counts as in comparisons; never nothing.
+    /// Bytes of memory used for scoring, with the same kind of default.
     pub counted_memory: i64,
-    /// Ports of the node.
+    /// Host ports.
     pub ports: Vec<HostPort>,
     /// Priority.
     pub priority: i32,
-    /// When it was created.
+    /// Creation time.
     pub created: Option<Timestamp>,
-    /// The claims that it uses.
-    pub claims: Vec<Claim>,
-    /// What others see of it.
-    pub identity: Arc<Identity>,
-    /// What it asks of others.
-    pub relations: Option<Arc<Relations>>,
+    /// PVCs.
+    pub claims: Vec<PvcReference>,
+    /// The fields that other pods' selectors match.
+    pub identity: Arc<PodIdentity>,
+    /// Inter-pod affinity and topology spread constraints.
+    pub constraints: Option<Arc<PodConstraints>>,
 }
 
-impl Usage {
-    /// What a pod takes.
-    pub fn of(pod: &PartialPod) -> Usage {
+impl PodInfo {
+    /// Computes it from a pod.
+    pub fn of(pod: &PartialPod) -> PodInfo {
         let counted = resources::nonzero_requests(pod);
-        let identity = Identity::of(pod);
-        Usage {
+        let identity = PodIdentity::of(pod);
+        PodInfo {
             requests: resources::requests(pod),
             counted_cpu: counted.milli_cpu,
             counted_memory: counted.memory,
@@ -66,26 +67,26 @@ impl Usage {
             priority: pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0),
             created: pod.metadata.creation_timestamp.as_ref().map(|time| time.0),
             claims: claims(pod),
-            relations: Relations::of(pod, &identity),
+            constraints: PodConstraints::of(pod, &identity),
             identity: Arc::new(identity),
         }
     }
 }
 
-/// A pod that needs a node.
+/// A pod that waits to be scheduled.
 #[derive(Clone, Debug)]
-pub struct Demand {
+pub struct PendingPod {
     /// The pod as it was last seen.
     pub pod: Arc<PartialPod>,
-    /// The rules that hold for it.
+    /// Its scheduler profile.
     pub profile: Arc<Profile>,
-    /// What it will take.
-    pub usage: Usage,
+    /// Its requests and constraints.
+    pub usage: PodInfo,
     /// The only nodes that can match, if the pod names them.
     pub named: Option<Vec<String>>,
-    /// Whether it says which nodes it may run on.
+    /// Whether it has a node selector or node affinity.
     pub selective: bool,
-    /// Whether it has preferences among nodes.
+    /// Whether it has preferred node affinity.
     pub preferring: bool,
     /// Whether it has ResourceClaims, and its profile allocates them.
     pub claims_devices: bool,
@@ -93,9 +94,9 @@ pub struct Demand {
     pub images: Vec<String>,
 }
 
-impl Demand {
-    /// What a pod asks for.
-    pub fn of(pod: Arc<PartialPod>, profile: Arc<Profile>) -> Demand {
+impl PendingPod {
+    /// Prepares a pod for scheduling.
+    pub fn of(pod: Arc<PartialPod>, profile: Arc<Profile>) -> PendingPod {
         let named = affinity::named_nodes(&pod);
         let named = named.map(|names| names.into_iter().map(str::to_owned).collect());
         let spec = pod.spec.as_ref();
@@ -105,9 +106,18 @@ impl Demand {
         });
         let preferring = affinity::has_preference(&pod);
         let claims = spec.and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
-        let claims_devices = !claims.is_empty() && profile.asks(Plugin::DynamicResources);
+        let claims_devices = !claims.is_empty() && profile.has_filter(Plugin::DynamicResources);
         let images = images::of(&pod);
-        Demand { usage: Usage::of(&pod), named, selective, preferring, claims_devices, images, profile, pod }
+        PendingPod {
+            usage: PodInfo::of(&pod),
+            named,
+            selective,
+            preferring,
+            claims_devices,
+            images,
+            profile,
+            pod,
+        }
     }
 
     /// The pod's UID.
@@ -115,45 +125,47 @@ impl Demand {
         self.pod.metadata.uid.as_deref().unwrap_or("")
     }
 
-    /// Whether where it can run depends on other pods.
+    /// Whether it has required inter-pod affinity, anti-affinity or spread constraints.
     pub fn is_relational(&self) -> bool {
-        let relations = self.usage.relations.as_deref();
-        relations.is_some_and(|relations| !(relations.near.is_empty() && relations.apart.is_empty()))
-            || !self.spreads().0.is_empty()
+        let constraints = self.usage.constraints.as_deref();
+        constraints.is_some_and(|constraints| {
+            !(constraints.affinity_terms.is_empty() && constraints.anti_affinity.is_empty())
+        }) || !self.spreads().0.is_empty()
     }
 
-    /// How it must be spread, and how it had best be. A pod that says nothing about it but has a controller goes by its
-    /// profile.
+    /// Its hard and soft spread constraints. A pod that has none but has a controller gets the profile's defaults.
     pub fn spreads(&self) -> (&[Spread], &[Spread]) {
-        match self.usage.relations.as_deref() {
-            Some(own) if !(own.spread.is_empty() && own.even.is_empty()) => (&own.spread, &own.even),
+        match self.usage.constraints.as_deref() {
+            Some(own) if !(own.spread.is_empty() && own.soft_spread.is_empty()) => {
+                (&own.spread, &own.soft_spread)
+            }
             _ if self.usage.identity.owner.is_empty() => (&[], &[]),
-            _ => (&self.profile.spread, &self.profile.even),
+            _ => (&self.profile.spread, &self.profile.soft_spread),
         }
     }
 
-    /// The labels of nodes that matter for it.
+    /// The topology keys of its constraints.
     pub fn topologies(&self) -> Vec<&str> {
         let (hard, soft) = self.spreads();
-        let terms = self.usage.relations.iter().flat_map(|own| own.terms());
+        let terms = self.usage.constraints.iter().flat_map(|own| own.terms());
         let spreads = hard.iter().chain(soft).map(|spread| spread.topology.as_str());
         terms.map(|term| term.topology.as_str()).chain(spreads).collect()
     }
 
-    /// The node that was promised to the pod when others were told to make room there.
+    /// `status.nominatedNodeName`, which preemption sets.
     pub fn nominated(&self) -> Option<&str> {
         let node = self.pod.status.as_ref()?.nominated_node_name.as_deref()?;
         Some(node).filter(|node| !node.is_empty())
     }
 
-    /// Whether a later state of the pod asks for something else.
+    /// Whether an update of the pod changes how it is scheduled.
     pub fn differs(&self, later: &PartialPod) -> bool {
         self.pod.spec != later.spec
             || self.pod.metadata.labels != later.metadata.labels
             || !resource_claims::references(&self.pod).eq(resource_claims::references(later))
     }
 
-    /// How many soft taints of a node the pod does not tolerate.
+    /// The number of `PreferNoSchedule` taints that the pod does not tolerate.
     pub fn soft_taints(&self, found: &[k8s_openapi::api::core::v1::Taint]) -> i64 {
         let untolerated = found.iter().filter(|taint| {
             taint.effect == taints::PREFER_NO_SCHEDULE

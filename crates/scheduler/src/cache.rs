@@ -1,7 +1,8 @@
-//! Nodes and what their pods take, in columns: one array per property, one slot per node. A pod that comes or goes changes
-//! a few numbers; nothing is rebuilt. Pods are in here from the moment a node is chosen (assumed), before the API agreed.
+//! The scheduler cache: nodes and their pods, stored in columns (one array per property, one slot per node). Adding or
+//! removing a pod updates a few numbers. A pod is assumed here as soon as its node is chosen, before the binding is
+//! confirmed.
 //!
-//! A slot also exists for a node that is not (yet, or any more) there while pods are known to be on it.
+//! A node that does not exist keeps a slot while pods are assigned to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,31 +12,31 @@ use k8s_openapi::api::core::v1::{Node, Taint};
 use pod_rules::ports::HostPort;
 use pod_rules::resources;
 
-use crate::crowd::Crowd;
-use crate::demand::{Demand, Usage};
 use crate::dra::DynamicResources;
-use crate::fit::{self, Fit};
+use crate::fit::{Fit, FitKey};
 use crate::images::Images;
-use crate::kept::Kept;
+use crate::memo::NodeMemo;
+use crate::node_match::{MatchKey, NodeMatch};
+use crate::pod_info::{PendingPod, PodInfo};
 use crate::resources::NodeResources;
-use crate::suitability::{self, Suitability};
+use crate::topology_index::PodTopologyIndex;
 use crate::volumes::Volumes;
 
-/// A pod on a node.
+/// A pod that is bound to a node, or assumed to be.
 #[derive(Debug)]
-pub struct Placed {
+pub struct ScheduledPod {
     /// UID of the pod.
     pub uid: String,
     slot: usize,
-    /// Whether the API has not said so yet.
+    /// Whether the binding is still unconfirmed.
     pub assumed: bool,
-    /// What it takes.
-    pub usage: Usage,
+    /// Its requests and constraints.
+    pub usage: PodInfo,
 }
 
-/// All nodes.
+/// All nodes, the pods on them, and the objects that filters read.
 #[derive(Debug, Default)]
-pub struct Columns {
+pub struct SchedulerCache {
     index: BTreeMap<String, usize>,
     vacant: Vec<usize>,
     names: Vec<String>,
@@ -45,28 +46,28 @@ pub struct Columns {
     pub resources: NodeResources,
     ports: Vec<Vec<HostPort>>,
     priorities: Vec<BTreeMap<i32, usize>>,
-    pods: BTreeMap<Arc<ObjectKey>, Box<Placed>>,
+    pods: BTreeMap<Arc<ObjectKey>, Box<ScheduledPod>>,
     pods_on: Vec<BTreeSet<Arc<ObjectKey>>>,
     images: Images,
-    crowd: Crowd,
+    pod_index: PodTopologyIndex,
     volumes: Volumes,
     /// ResourceClaims, DeviceClasses and ResourceSlices.
     pub dra: DynamicResources,
-    suitabilities: Kept<suitability::Asked, Suitability>,
-    fits: Kept<fit::Asked, Fit>,
+    node_matches: NodeMemo<MatchKey, NodeMatch>,
+    fits: NodeMemo<FitKey, Fit>,
 }
 
-/// Which pod is known to be on a node.
+/// The identity of a cached pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement<'a> {
     /// UID of the pod.
     pub uid: &'a str,
-    /// Whether the API has not said so yet.
+    /// Whether the binding is still unconfirmed.
     pub assumed: bool,
 }
 
-impl Columns {
-    /// How many slots there are, of nodes that are there or not.
+impl SchedulerCache {
+    /// The number of slots, including those without a node.
     pub fn slots(&self) -> usize {
         self.nodes.len()
     }
@@ -96,34 +97,34 @@ impl Columns {
         &self.images
     }
 
-    /// Who is where.
-    pub fn crowd(&self) -> &Crowd {
-        &self.crowd
+    /// Pods by topology domain.
+    pub fn pod_index(&self) -> &PodTopologyIndex {
+        &self.pod_index
     }
 
-    /// As [`Columns::crowd`], for what namespaces are.
-    pub fn crowd_mut(&mut self) -> &mut Crowd {
-        &mut self.crowd
+    /// As [`SchedulerCache::pod_index`], for namespace updates.
+    pub fn pod_index_mut(&mut self) -> &mut PodTopologyIndex {
+        &mut self.pod_index
     }
 
-    /// Claims and volumes.
+    /// PVCs, PVs and StorageClasses.
     pub fn volumes(&self) -> &Volumes {
         &self.volumes
     }
 
-    /// As [`Columns::volumes`], for what is seen of them.
+    /// As [`SchedulerCache::volumes`], for updates.
     pub fn volumes_mut(&mut self) -> &mut Volumes {
         &mut self.volumes
     }
 
-    /// Prepares what a decision about a pod will ask.
-    pub fn learn(&mut self, demand: &Demand) {
-        self.crowd.learn(&demand.topologies(), &self.nodes);
+    /// Computes the topology columns and memoized results that a scheduling cycle for this pod reads.
+    pub fn learn(&mut self, pending: &PendingPod) {
+        self.pod_index.learn(&pending.topologies(), &self.nodes);
         let (slots, nodes) = (self.slots(), &self.nodes);
-        let suits = |slot: usize| nodes[slot].as_ref().map(|node| Suitability::of(node, demand));
-        self.suitabilities.learn(demand, suitability::Asked::by(&demand.pod), slots, suits);
-        let fits = |slot: usize| nodes[slot].as_ref().map(|_| Fit::of(&self.resources, slot, demand));
-        self.fits.learn(demand, fit::Asked::by(demand), slots, fits);
+        let suits = |slot: usize| nodes[slot].as_ref().map(|node| NodeMatch::of(node, pending));
+        self.node_matches.learn(pending, MatchKey::by(&pending.pod), slots, suits);
+        let fits = |slot: usize| nodes[slot].as_ref().map(|_| Fit::of(&self.resources, slot, pending));
+        self.fits.learn(pending, FitKey::by(pending), slots, fits);
     }
 
     /// The taints of a node that is there.
@@ -132,32 +133,32 @@ impl Columns {
         node.and_then(|node| node.spec.as_ref()?.taints.as_deref()).unwrap_or_default()
     }
 
-    /// For the slot of a node, a part of how that suits a pod, whatever runs on it.
-    pub fn suitability<R: Default>(
+    /// Returns a function from a slot to a part of the node's [`NodeMatch`].
+    pub fn node_match<R: Default>(
         &self,
-        demand: &Demand,
-        part: impl Fn(&Suitability) -> R,
+        pending: &PendingPod,
+        part: impl Fn(&NodeMatch) -> R,
     ) -> impl Fn(usize) -> R {
-        let known = self.suitabilities.about(demand);
+        let known = self.node_matches.about(pending);
         move |slot| {
             self.node(slot)
-                .map_or_else(R::default, |node| known.read(slot, || Suitability::of(node, demand), &part))
+                .map_or_else(R::default, |node| known.read(slot, || NodeMatch::of(node, pending), &part))
         }
     }
 
-    /// For the slot of a node, a part of how a pod would fit there.
-    pub fn fit<R>(&self, demand: &Demand, part: impl Fn(&Fit) -> R) -> impl Fn(usize) -> R {
-        let known = self.fits.about(demand);
-        move |slot| known.read(slot, || Fit::of(&self.resources, slot, demand), &part)
+    /// Returns a function from a slot to a part of the pod's [`Fit`] there.
+    pub fn fit<R>(&self, pending: &PendingPod, part: impl Fn(&Fit) -> R) -> impl Fn(usize) -> R {
+        let known = self.fits.about(pending);
+        move |slot| known.read(slot, || Fit::of(&self.resources, slot, pending), &part)
     }
 
-    /// What was known about a node for some pod is not true any more.
+    /// Invalidates the memoized results of a node.
     fn forget(&mut self, slot: usize) {
-        self.suitabilities.forget(slot);
+        self.node_matches.forget(slot);
         self.fits.forget(slot);
     }
 
-    /// Ports that pods take on a node.
+    /// Host ports in use on a node.
     pub fn ports(&self, slot: usize) -> &[HostPort] {
         &self.ports[slot]
     }
@@ -168,11 +169,11 @@ impl Columns {
     }
 
     /// The pods of a slot.
-    pub fn pods_on(&self, slot: usize) -> impl Iterator<Item = (&ObjectKey, &Placed)> {
+    pub fn pods_on(&self, slot: usize) -> impl Iterator<Item = (&ObjectKey, &ScheduledPod)> {
         self.pods_on[slot].iter().filter_map(|key| Some((&**key, &**self.pods.get(key)?)))
     }
 
-    /// Where a pod is.
+    /// Looks up a bound or assumed pod.
     pub fn placement(&self, key: &ObjectKey) -> Option<Placement<'_>> {
         self.pods.get(key).map(|placed| Placement { uid: &placed.uid, assumed: placed.assumed })
     }
@@ -194,7 +195,7 @@ impl Columns {
         slot
     }
 
-    /// Gives a slot back that has neither a node nor pods.
+    /// Frees a slot that has neither a node nor pods.
     fn vacate(&mut self, slot: usize) {
         if self.nodes[slot].is_none() && self.resources.pod_count.requested[slot] == 0 {
             self.index.remove(&self.names[slot]);
@@ -203,7 +204,7 @@ impl Columns {
         }
     }
 
-    /// A node came or changed. If anything changed that decisions depend on, returns its slot, and what it was before.
+    /// Adds or updates a node. If the change matters to scheduling, returns its slot and its previous state.
     pub fn set_node(&mut self, name: &str, node: Arc<Node>) -> Option<(usize, Option<Arc<Node>>)> {
         let slot = self.slot_for(name);
         self.images.change(slot, self.nodes[slot].as_deref(), Some(&node));
@@ -212,7 +213,7 @@ impl Columns {
             return None;
         }
         self.resources.set_node(slot, Some(&node));
-        self.crowd.set_node(slot, Some(&node));
+        self.pod_index.set_node(slot, Some(&node));
         self.forget(slot);
         let before = self.nodes[slot].replace(node);
         if before.is_none() {
@@ -221,26 +222,26 @@ impl Columns {
         Some((slot, before))
     }
 
-    /// A node is gone; pods may still be known to be on it.
+    /// Removes a node. Its pods stay until they are removed.
     pub fn remove_node(&mut self, name: &str) {
         let Some(slot) = self.slot(name) else { return };
         if let Some(node) = self.nodes[slot].take() {
             self.images.change(slot, Some(&node), None);
             self.present -= 1;
         }
-        self.crowd.set_node(slot, None);
+        self.pod_index.set_node(slot, None);
         self.forget(slot);
         self.resources.set_node(slot, None);
         self.vacate(slot);
     }
 
-    /// A pod is on a node, or shall be (`assumed`). Returns the slot that it left or takes less of than before.
+    /// Adds or updates a bound or `assumed` pod. Returns the slot where capacity may have been freed.
     pub fn place(
         &mut self,
         key: &ObjectKey,
         uid: &str,
         node: &str,
-        mut usage: Usage,
+        mut usage: PodInfo,
         assumed: bool,
     ) -> Option<usize> {
         if let Some(known) = self.pods.get_mut(key)
@@ -253,19 +254,19 @@ impl Columns {
         }
         let left = self.remove_pod(key);
         let slot = self.slot_for(node);
-        usage.identity = self.crowd.shared(usage.identity);
+        usage.identity = self.pod_index.shared(usage.identity);
         self.count(slot, &usage, 1);
         self.ports[slot].extend(usage.ports.iter().cloned());
         *self.priorities[slot].entry(usage.priority).or_default() += 1;
         let key = Arc::new(key.clone());
         self.pods_on[slot].insert(key.clone());
-        self.pods.insert(key, Box::new(Placed { uid: uid.to_owned(), slot, assumed, usage }));
+        self.pods.insert(key, Box::new(ScheduledPod { uid: uid.to_owned(), slot, assumed, usage }));
         left
     }
 
-    /// A pod is gone, at its end, or was not bound. Returns the slot that has more room now.
+    /// Removes a pod that was deleted, finished or failed to bind. Returns the slot where capacity was freed.
     pub fn remove_pod(&mut self, key: &ObjectKey) -> Option<usize> {
-        let Placed { slot, usage, .. } = *self.pods.remove(key)?;
+        let ScheduledPod { slot, usage, .. } = *self.pods.remove(key)?;
         self.pods_on[slot].remove(key);
         self.count(slot, &usage, -1);
         for port in &usage.ports {
@@ -284,16 +285,16 @@ impl Columns {
         Some(slot)
     }
 
-    /// Adds (`sign` 1) or takes away (-1) what a pod takes.
-    fn count(&mut self, slot: usize, usage: &Usage, sign: i64) {
+    /// Adds (`sign` 1) or subtracts (-1) a pod.
+    fn count(&mut self, slot: usize, usage: &PodInfo, sign: i64) {
         self.fits.forget(slot);
         self.volumes.count(&usage.claims, sign);
-        self.crowd.count(slot, &usage.identity, usage.relations.as_ref(), sign);
+        self.pod_index.count(slot, &usage.identity, usage.constraints.as_ref(), sign);
         self.resources.count(slot, usage, sign);
     }
 }
 
-/// Whether two states of a node are the same to a scheduler: heartbeats are not news.
+/// Whether two states of a node are equal for scheduling. Heartbeats are ignored.
 fn same(a: &Node, b: &Node) -> bool {
     fn allocatable(node: &Node) -> Option<&resources::List> {
         node.status.as_ref()?.allocatable.as_ref()

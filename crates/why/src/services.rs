@@ -53,7 +53,7 @@ fn nobody(world: &World, spec: &k8s_openapi::api::core::v1::ServiceSpec) -> Caus
         return Cause::new(format!("no pod of the namespace has the labels {wanted}"))
             .fix("Let its selector and the labels of the pods' template be the same.");
     }
-    if there.iter().any(|pod| status::is_ready(pod)) {
+    if there.iter().any(status::is_ready) {
         let ports: Vec<String> =
             spec.ports.iter().flatten().filter_map(|port| port.target_port.as_ref()).map(port).collect();
         return Cause::new(format!(

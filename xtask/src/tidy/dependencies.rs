@@ -20,7 +20,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("field-support", &[]),
     ("pod-rules", &["api-machinery"]),
-    ("component", &["api-machinery"]),
+    ("component", &["api-machinery", "pod-rules"]),
     ("controllers", &["api-catalog", "api-machinery", "component", "pod-rules"]),
     ("cloud", &["api-machinery", "component", "pod-rules"]),
     ("scheduler", &["api-machinery", "cel", "component", "pod-rules"]),

@@ -119,7 +119,7 @@ impl<'a> Snapshot<'a> {
 
     /// The surplus pods of a node. During a surge it may keep an old pod until the new one is available.
     fn surplus(&self, pods: &[&'a Arc<PartialPod>]) -> Vec<&'a Arc<PartialPod>> {
-        let running: Vec<_> = pods.iter().copied().filter(|pod| status::is_active(pod)).collect();
+        let running: Vec<_> = pods.iter().copied().filter(status::is_active).collect();
         if !self.is_rolling() || self.surge() == 0 || running.len() < 2 {
             return running.into_iter().skip(1).collect();
         }

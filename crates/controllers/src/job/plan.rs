@@ -65,7 +65,7 @@ pub(crate) fn plan(job: &Job, pods: &[Arc<PartialPod>], now: Timestamp) -> Plan 
     if conditions::finished(job).is_some() || job.metadata.deletion_timestamp.is_some() {
         return Plan { release: tracked(), ..Plan::default() };
     }
-    let (active, rest): (Vec<_>, Vec<_>) = pods.iter().cloned().partition(|pod| status::is_active(pod));
+    let (active, rest): (Vec<_>, Vec<_>) = pods.iter().cloned().partition(status::is_active);
     let terminating = rest.into_iter().filter(|pod| !status::is_terminal(pod)).collect();
     Snapshot { job, spec, active, terminating, pods, tally: Tally::of(job, pods), now }.plan()
 }
@@ -326,7 +326,7 @@ impl Snapshot<'_> {
         let text = |indexes: &Indexes| Some(indexes::print(indexes));
         JobStatus {
             active: some(number(self.active.len())),
-            ready: Some(number(self.active.iter().filter(|pod| status::is_ready(pod)).count())),
+            ready: Some(number(self.active.iter().filter(status::is_ready).count())),
             terminating: Some(number(self.terminating.len())),
             succeeded: some(self.tally.succeeded),
             failed: some(self.tally.failed),

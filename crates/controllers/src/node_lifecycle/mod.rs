@@ -98,9 +98,7 @@ fn follow_pods(informers: &Informers, nodes: &WorkQueue<String>, pods: &WorkQueu
             pods.add(ObjectKey::of(&**change.latest()));
         }
         // It may be one that says it is ready on a node that is not.
-        if let Some(pod) =
-            change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(|old| is_ready(old)))
-        {
+        if let Some(pod) = change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(is_ready)) {
             nodes.add(node_name(pod).to_owned());
         }
     });

@@ -28,7 +28,7 @@ pub(crate) fn claims(
     selector: &LabelSelector,
     pods: &[Arc<PartialPod>],
 ) -> Claims<PartialPod> {
-    controller_ref::sort(&set.metadata, selector, pods.iter().filter(|pod| status::is_active(pod)))
+    controller_ref::sort(&set.metadata, selector, pods.iter().filter(status::is_active))
 }
 
 /// How many of the set's pods are being deleted and have not ended yet.
@@ -68,7 +68,7 @@ pub(crate) fn scale(
             let surplus = owned.len() - wanted;
             let related = related();
             let mut crowds: BTreeMap<&str, usize> = BTreeMap::new();
-            for pod in related.iter().filter(|pod| status::is_active(pod)) {
+            for pod in related.iter().filter(status::is_active) {
                 *crowds.entry(status::node_name(pod)).or_default() += 1;
             }
             let mut victims = deletion_order(owned, &crowds, now);

@@ -126,7 +126,7 @@ impl Controller {
     }
 
     async fn sync_pod(&self, key: &ObjectKey) -> Result<Next, Error> {
-        let Some(pod) = self.pods.get(key).filter(|pod| status::is_active(pod)) else {
+        let Some(pod) = self.pods.get(key).filter(status::is_active) else {
             return Ok(Next::Done);
         };
         let known = pod

@@ -42,7 +42,7 @@ pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, fol
             None => Ok(()),
         };
         if let Err(error) = kept {
-            tracing::warn!(%error, "trying again");
+            tracing::warn!(%error, "failed to reconcile local-path volumes; retrying");
             backoff.wait().await;
         } else if changed.changed().await.is_err() {
             return;

@@ -71,7 +71,7 @@ impl Paths {
         if let Some(links) = self.links_dir()
             && let Err(error) = log_links::remove_dead_links(&links)
         {
-            tracing::warn!(%error, folder = %links.display(), "failed to remove dangling container log links");
+            tracing::warn!(%error, directory = %links.display(), "failed to remove dangling container log links");
         }
     }
 }

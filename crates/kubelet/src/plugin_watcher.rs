@@ -48,7 +48,7 @@ impl PluginWatcher {
         let mut backoff = RETRY;
         loop {
             if let Err(error) = self.follow(&registry, &mut known).await {
-                tracing::warn!(%error, folder = %registry.display(), "failed to watch plugin registrations");
+                tracing::warn!(%error, directory = %registry.display(), "failed to watch plugin registrations");
             }
             backoff.wait().await;
         }

@@ -151,7 +151,7 @@ impl ContainerdManager {
             return Ok(None);
         }
         self.containerd.import_file(path, &LinuxRunner).await?;
-        tracing::info!(archive = %path.display(), "images imported");
+        tracing::info!(archive = %path.display(), "imported an image archive");
         Ok(Some(mark))
     }
 }

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use thiserror::Error;
 
 use super::configuration::TokenAttributes;
-use crate::api::{REQUEST_TIMEOUT, TIMED_OUT};
+use crate::api::request;
 use crate::pod::{namespace, spec};
 use crate::tokens::{TokenManager, TokenSpec};
 
@@ -57,9 +57,7 @@ pub(super) async fn account(
         return if wanted.needs_account() { Err(SkipReason::NoAccount) } else { Ok(None) };
     }
     let accounts = Api::<ServiceAccount>::namespaced(context.client.clone(), namespace(pod));
-    let found = tokio::time::timeout(REQUEST_TIMEOUT, accounts.get(name)).await;
-    let found = found.map_err(|_| SkipReason::Unread(TIMED_OUT.to_owned()))?;
-    let metadata = found.map_err(|error| SkipReason::Unread(error.to_string()))?.metadata;
+    let metadata = request(accounts.get(name)).await.map_err(SkipReason::Unread)?.metadata;
     let annotations = annotations(metadata.annotations.unwrap_or_default(), wanted)?;
     let uid = metadata.uid.unwrap_or_default();
     let audience = wanted.service_account_token_audience.as_str();

@@ -131,8 +131,8 @@ impl DeviceAllocations {
     }
 
     /// The candidates for a request, or why it cannot be satisfied.
-    pub fn offer(&self, device_request: &DeviceRequest<'_>) -> Result<Offer, String> {
-        let DeviceRequest { resource: name, count, left, .. } = *device_request;
+    pub fn offer(&self, request: &DeviceRequest<'_>) -> Result<Offer, String> {
+        let DeviceRequest { resource: name, count, left, .. } = *request;
         let Some(resource) = self.resources.get(name) else {
             return Err(format!("cannot allocate unregistered device {name}"));
         };
@@ -155,31 +155,27 @@ impl DeviceAllocations {
     }
 
     /// Allocates devices: first those that the pod has, then those that the plugin prefers, then any.
-    pub fn take(&mut self, device_request: &DeviceRequest<'_>, preferred: &[String]) -> Result<Ids, String> {
-        let Offer { kept, free } = self.offer(device_request)?;
+    pub fn take(&mut self, request: &DeviceRequest<'_>, preferred: &[String]) -> Result<Ids, String> {
+        let Offer { kept, free } = self.offer(request)?;
         let preferred = preferred.iter().filter(|id| free.contains(*id));
         let mut ids = kept;
         for id in preferred.chain(&free) {
-            if ids.len() == device_request.count {
+            if ids.len() == request.count {
                 break;
             }
             ids.insert(id.clone());
         }
         let given = Allocation { ids: ids.clone(), with: ContainerAllocateResponse::default() };
-        let container = self
-            .pods
-            .entry(device_request.uid.to_owned())
-            .or_default()
-            .entry(device_request.container.to_owned());
-        container.or_default().insert(device_request.resource.to_owned(), given);
+        let container =
+            self.pods.entry(request.uid.to_owned()).or_default().entry(request.container.to_owned());
+        container.or_default().insert(request.resource.to_owned(), given);
         Ok(ids)
     }
 
     /// Records the plugin's response to `Allocate`.
-    pub fn equip(&mut self, device_request: &DeviceRequest<'_>, with: ContainerAllocateResponse) {
-        let container =
-            self.pods.get_mut(device_request.uid).and_then(|pod| pod.get_mut(device_request.container));
-        if let Some(given) = container.and_then(|container| container.get_mut(device_request.resource)) {
+    pub fn equip(&mut self, request: &DeviceRequest<'_>, with: ContainerAllocateResponse) {
+        let container = self.pods.get_mut(request.uid).and_then(|pod| pod.get_mut(request.container));
+        if let Some(given) = container.and_then(|container| container.get_mut(request.resource)) {
             given.with = with;
         }
     }
@@ -278,7 +274,7 @@ mod tests {
         allocations
     }
 
-    fn device_request<'a>(uid: &'a str, count: usize, left: &'a Ids) -> DeviceRequest<'a> {
+    fn request<'a>(uid: &'a str, count: usize, left: &'a Ids) -> DeviceRequest<'a> {
         DeviceRequest { uid, container: "c", resource: GPU, count, left }
     }
 
@@ -307,7 +303,7 @@ mod tests {
             allocations.hold("other".to_owned(), [("c".to_owned(), [(GPU.to_owned(), given)].into())].into());
             let left = ids(left);
             let preferred: Vec<_> = preferred.split_whitespace().map(str::to_owned).collect();
-            let found = allocations.take(&device_request("u", count, &left), &preferred);
+            let found = allocations.take(&request("u", count, &left), &preferred);
             let expected = expected
                 .map(ids)
                 .map_err(|figures| format!("requested number of devices unavailable for {GPU}. {figures}"));
@@ -318,9 +314,9 @@ mod tests {
     #[test]
     fn nobody_has_a_device_twice_and_what_is_released_is_free() {
         let (mut allocations, none) = (allocations("a b"), Ids::new());
-        assert_eq!(allocations.take(&device_request("u", 1, &none), &[]), Ok(ids("a")));
-        assert_eq!(allocations.take(&device_request("v", 1, &none), &["a".to_owned()]), Ok(ids("b")));
-        assert!(allocations.take(&device_request("w", 1, &none), &[]).is_err());
+        assert_eq!(allocations.take(&request("u", 1, &none), &[]), Ok(ids("a")));
+        assert_eq!(allocations.take(&request("v", 1, &none), &["a".to_owned()]), Ok(ids("b")));
+        assert!(allocations.take(&request("w", 1, &none), &[]).is_err());
         assert_eq!(figures(&allocations), (2, 2), "what is used counts all the same");
         let health = |allocations: &DeviceAllocations| {
             let told = allocations
@@ -337,7 +333,7 @@ mod tests {
         assert_eq!(health(&allocations), ["b Unknown"]);
         allocations.list(GPU, 1, devices("a b"));
         allocations.release("u");
-        assert_eq!(allocations.take(&device_request("w", 1, &none), &[]), Ok(ids("a")));
+        assert_eq!(allocations.take(&request("w", 1, &none), &[]), Ok(ids("a")));
         assert_eq!(allocations.devices_of("w", "c"), [told(GPU, "a", None)]);
         assert!(
             allocations.devices_of("w", "other").is_empty() && allocations.devices_of("u", "c").is_empty()
@@ -351,7 +347,7 @@ mod tests {
         allocations.lose(GPU, 1);
         assert_eq!(figures(&allocations), (3, 0), "it may come back");
         let refused = format!("no healthy devices present; cannot allocate unhealthy devices {GPU}");
-        assert_eq!(allocations.take(&device_request("u", 1, &none), &[]), Err(refused));
+        assert_eq!(allocations.take(&request("u", 1, &none), &[]), Err(refused));
         assert_eq!(allocations.succeed(GPU), 2);
         allocations.forget(GPU, 1);
         assert_eq!(figures(&allocations), (3, 0), "there is another one already");

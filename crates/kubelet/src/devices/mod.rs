@@ -58,7 +58,6 @@ pub(crate) struct DeviceManager {
     context: Context,
     /// The directory of plugin sockets and the registration socket.
     directory: PathBuf,
-
     /// The checkpoint of resource names.
     names: PathBuf,
     state: Mutex<State>,
@@ -94,7 +93,6 @@ impl DeviceManager {
         Arc::new(Self {
             context,
             directory: config.data_dir.join(DEVICE_PLUGINS_DIR),
-
             names,
             amounts: watch::Sender::new(state.allocations.amounts()),
             news: watch::Sender::new(()),
@@ -192,9 +190,9 @@ impl DeviceManager {
                     continue;
                 }
                 let left = left.entry(resource.clone()).or_default();
-                let device_request =
+                let request =
                     DeviceRequest { uid, container: &container.name, resource: &resource, count, left };
-                let given = self.give(&device_request).await?;
+                let given = self.give(&request).await?;
                 // Later containers may reuse the devices of an init container, unless it is a sidecar.
                 if position < passing && !is_sidecar(container) {
                     left.extend(given);
@@ -208,21 +206,21 @@ impl DeviceManager {
         Ok(())
     }
 
-    async fn give(&self, device_request: &DeviceRequest<'_>) -> Result<Ids, String> {
-        self.wait_for_plugin(device_request.resource).await;
+    async fn give(&self, request: &DeviceRequest<'_>) -> Result<Ids, String> {
+        self.wait_for_plugin(request.resource).await;
         let (offer, plugin) = {
             let state = self.lock();
-            let plugin = state.plugins.get(device_request.resource).map(|(plugin, _)| plugin.clone());
-            (state.allocations.offer(device_request)?, plugin)
+            let plugin = state.plugins.get(request.resource).map(|(plugin, _)| plugin.clone());
+            (state.allocations.offer(request)?, plugin)
         };
-        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", device_request.resource))?;
-        let preferred = plugin.preferred(&offer, device_request.count).await;
+        let plugin = plugin.ok_or_else(|| format!("unknown Device Plugin {}", request.resource))?;
+        let preferred = plugin.preferred(&offer, request.count).await;
         let preferred = preferred
             .map_err(|error| format!("device plugin GetPreferredAllocation rpc failed with err: {error}"))?;
-        let ids = self.lock().allocations.take(device_request, &preferred)?;
+        let ids = self.lock().allocations.take(request, &preferred)?;
         let with = plugin.allocate(&ids).await.map_err(|error| error.to_string())?;
         let with = with.ok_or("no containers return in allocation response")?;
-        self.lock().allocations.equip(device_request, with);
+        self.lock().allocations.equip(request, with);
         Ok(ids)
     }
 

@@ -10,6 +10,7 @@ use pod_rules::resource_claims;
 use serde::{Deserialize, Serialize};
 
 use super::messages::{Claim, Device};
+use crate::files;
 
 /// One driver's part of a claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,13 +100,7 @@ pub(super) struct Checkpoint {
 impl Checkpoint {
     pub fn load(directory: PathBuf) -> Self {
         let mut checkpoint = Self { directory, claims: BTreeMap::new(), damage: None };
-        let files = match std::fs::read_dir(&checkpoint.directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            entries => {
-                entries.and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>())
-            }
-        };
-        let files = files.unwrap_or_else(|error| {
+        let files = files::list(&checkpoint.directory).unwrap_or_else(|error| {
             checkpoint.damage = Some(format!("cannot read {}: {error}", checkpoint.directory.display()));
             Vec::new()
         });
@@ -153,10 +148,7 @@ impl Checkpoint {
 
     pub fn remove(&mut self, claim: &ClaimState) -> Result<(), String> {
         let remove = || {
-            match std::fs::remove_file(self.file(claim)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                result => result?,
-            }
+            files::remove_file(&self.file(claim))?;
             std::fs::File::open(&self.directory)?.sync_all()
         };
         remove().map_err(|error: io::Error| format!("checkpoint ResourceClaim {}: {error}", claim.name))?;

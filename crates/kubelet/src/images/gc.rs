@@ -100,7 +100,6 @@ pub(crate) struct ImageGcManager {
     runtime: Arc<dyn Runtime>,
     events: EventRecorder,
     clock: Clock,
-
     /// A path on nodefs.
     data_dir: PathBuf,
     place: Mutex<Option<PathBuf>>,

@@ -53,7 +53,7 @@ fn read(
 ) -> Option<BTreeMap<String, Pod>> {
     let read = manifest::read(folder, config, clock.now(), before);
     read.map_err(
-        |error| tracing::warn!(folder = %folder.display(), %error, "failed to read the static pod directory"),
+        |error| tracing::warn!(directory = %folder.display(), %error, "failed to read the static pod directory"),
     )
     .ok()
 }
@@ -70,7 +70,7 @@ async fn keep_reading(
         let mut folder = match Folder::watch(&path) {
             Ok(folder) => folder,
             Err(error) => {
-                tracing::warn!(folder = %path.display(), %error, "failed to watch the static pod directory; retrying");
+                tracing::warn!(directory = %path.display(), %error, "failed to watch the static pod directory; retrying");
                 backoff.wait().await;
                 continue;
             }
@@ -89,7 +89,7 @@ async fn keep_reading(
                 });
             }
             if let Err(error) = folder.changed().await {
-                tracing::warn!(folder = %path.display(), %error, "lost the watch on the static pod directory; retrying");
+                tracing::warn!(directory = %path.display(), %error, "lost the watch on the static pod directory; retrying");
                 backoff.wait().await;
                 break;
             }

@@ -193,7 +193,7 @@ pub(crate) fn is_external(volume: &Volume) -> bool {
 pub(super) fn read_or_log<T>(path: &Path, read: impl FnOnce(&Path) -> io::Result<T>) -> Option<T> {
     let log = |error: &io::Error| {
         if error.kind() != io::ErrorKind::NotFound {
-            tracing::warn!(%error, ?path, "failed to measure disk usage");
+            tracing::warn!(%error, path = %path.display(), "failed to measure disk usage");
         }
     };
     read(path).inspect_err(log).ok()

@@ -67,14 +67,12 @@ pub(crate) struct Stats {
     /// The pods' cgroups.
     groups: PodGroups,
     node: String,
-
     data_dir: PathBuf,
     pods_dir: PathBuf,
     logs_dir: PathBuf,
     pods: Informer<Pod>,
     workers: WorkerRegistry,
     runtime: Arc<dyn Runtime>,
-
     external: ExternalVolumes,
     samples: Mutex<Option<SamplePair>>,
     disks: Mutex<Option<(tokio::time::Instant, Arc<Disks>)>>,
@@ -94,14 +92,12 @@ impl Stats {
             hierarchy,
             groups,
             node: config.node_name.clone(),
-
             data_dir: config.data_dir.clone(),
             pods_dir: config.paths().pods_dir(),
             logs_dir: config.paths().logs_dir(),
             pods,
             workers,
             runtime,
-
             external: ExternalVolumes::default(),
             samples: Mutex::default(),
             disks: Mutex::default(),

@@ -3,7 +3,7 @@
 use host::cgroup::Usage;
 use host::network::Passed;
 
-use super::{PodSample, Sample};
+use super::{ContainerSample, PodSample, Sample};
 use crate::metrics::{Kind, Page, seconds};
 
 /// `/metrics/resource`: CPU and memory of the node, pods and containers.
@@ -62,123 +62,6 @@ fn of_pod(pod: &PodSample) -> [(&str, &str); 2] {
     [("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
-/// A cgroup with cAdvisor's labels. A pod's has no container, and the root has no pod.
-struct Group<'a> {
-    container: &'a str,
-    id: String,
-    image: &'a str,
-    name: &'a str,
-    namespace: &'a str,
-    pod: &'a str,
-    usage: &'a Usage,
-}
-
-impl Group<'_> {
-    fn labels<'a>(&'a self, more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
-        let mut labels = vec![
-            ("container", self.container),
-            ("id", self.id.as_str()),
-            ("image", self.image),
-            ("name", self.name),
-            ("namespace", self.namespace),
-            ("pod", self.pod),
-        ];
-        labels.extend(more);
-        labels
-    }
-}
-
-fn groups<'a>(sample: &'a Sample, machine: &'a Usage) -> Vec<Group<'a>> {
-    let whole = |id: &str, usage| Group {
-        container: "",
-        id: id.to_owned(),
-        image: "",
-        name: "",
-        namespace: "",
-        pod: "",
-        usage,
-    };
-    let mut found = vec![whole("/", machine)];
-    for pod in &sample.pods {
-        let (namespace, name) = (pod.namespace.as_str(), pod.name.as_str());
-        found.push(Group { namespace, pod: name, ..whole(&pod.group, &pod.usage) });
-        found.extend(pod.containers.iter().map(|container| Group {
-            container: &container.name,
-            id: container.group.clone(),
-            image: &container.image,
-            name: &container.id,
-            namespace,
-            pod: name,
-            usage: &container.usage,
-        }));
-    }
-    found
-}
-
-type Series = (&'static str, Kind, &'static str, fn(&Usage) -> f64);
-
-/// The metrics of every cgroup.
-const SERIES: [Series; 15] = [
-    (
-        "container_cpu_usage_seconds_total",
-        Kind::Counter,
-        "Cumulative cpu time consumed in seconds.",
-        |usage| seconds(usage.cpu.total),
-    ),
-    (
-        "container_cpu_cfs_periods_total",
-        Kind::Counter,
-        "Number of elapsed enforcement period intervals.",
-        |usage| usage.cpu.periods as f64,
-    ),
-    (
-        "container_cpu_cfs_throttled_periods_total",
-        Kind::Counter,
-        "Number of throttled period intervals.",
-        |usage| usage.cpu.throttled_periods as f64,
-    ),
-    (
-        "container_cpu_cfs_throttled_seconds_total",
-        Kind::Counter,
-        "Total time duration the container has been throttled.",
-        |usage| seconds(usage.cpu.throttled),
-    ),
-    ("container_fs_reads_bytes_total", Kind::Counter, "Cumulative count of bytes read", |usage| {
-        usage.io.read_bytes as f64
-    }),
-    ("container_fs_reads_total", Kind::Counter, "Cumulative count of reads completed", |usage| {
-        usage.io.reads as f64
-    }),
-    ("container_fs_writes_bytes_total", Kind::Counter, "Cumulative count of bytes written", |usage| {
-        usage.io.written_bytes as f64
-    }),
-    ("container_fs_writes_total", Kind::Counter, "Cumulative count of writes completed", |usage| {
-        usage.io.writes as f64
-    }),
-    ("container_memory_cache", Kind::Gauge, "Number of bytes of page cache memory.", |usage| {
-        usage.memory.file as f64
-    }),
-    ("container_memory_rss", Kind::Gauge, "Size of RSS in bytes.", |usage| usage.memory.anonymous as f64),
-    ("container_memory_swap", Kind::Gauge, "Container swap usage in bytes.", |usage| {
-        usage.memory.swap as f64
-    }),
-    (
-        "container_memory_usage_bytes",
-        Kind::Gauge,
-        "Current memory usage in bytes, including all memory regardless of when it was accessed",
-        |usage| usage.memory.usage as f64,
-    ),
-    ("container_memory_working_set_bytes", Kind::Gauge, "Current working set in bytes.", |usage| {
-        usage.memory.working_set() as f64
-    }),
-    ("container_spec_memory_limit_bytes", Kind::Gauge, "Memory limit for the container.", |usage| {
-        usage.memory.limit.unwrap_or(0) as f64
-    }),
-    ("container_threads", Kind::Gauge, "Number of threads running inside the container", |usage| {
-        usage.processes as f64
-    }),
-];
-
 /// `/metrics/cadvisor`
 pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
     let mut page = Page::default();
@@ -187,14 +70,7 @@ pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
     machine.memory.usage = sample.memory.total.saturating_sub(sample.memory.free);
     machine.memory.inactive_file = sample.memory.inactive_file;
     machine.memory.anonymous = sample.memory.anonymous;
-    let groups = groups(sample, &machine);
-    for (name, kind, help, value) in SERIES {
-        let family = page.family(name, kind, help);
-        let more: &[_] = if name == "container_cpu_usage_seconds_total" { &[("cpu", "total")] } else { &[] };
-        for group in &groups {
-            family.add(&group.labels(more), value(group.usage), at);
-        }
-    }
+    cgroups(&mut page, sample, &machine);
     let help = "Start time of the container since unix epoch in seconds.";
     let family = page.family("container_start_time_seconds", Kind::Gauge, help);
     for pod in &sample.pods {
@@ -210,6 +86,57 @@ pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
     let help = "Amount of memory installed on the machine.";
     page.family("machine_memory_bytes", Kind::Gauge, help).add(&[], sample.memory.total as f64, at);
     page.text()
+}
+
+/// The metrics of the root cgroup and of those of pods and containers, with cAdvisor's labels.
+fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
+    const LABELS: [&str; 6] = ["container", "id", "image", "name", "namespace", "pod"];
+    let mut groups = vec![(["", "/", "", "", "", ""], machine)];
+    for pod in &sample.pods {
+        groups.push((["", &pod.group, "", "", &pod.namespace, &pod.name], &pod.usage));
+        for ContainerSample { name, group, image, id, usage, .. } in &pod.containers {
+            groups.push(([name, group, image, id, &pod.namespace, &pod.name].map(String::as_str), usage));
+        }
+    }
+    let mut family = |name: &'static str, help: &str, value: fn(&Usage) -> f64| {
+        let kind = if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge };
+        let cpu = (name == "container_cpu_usage_seconds_total").then_some(("cpu", "total"));
+        let family = page.family(name, kind, help);
+        for (values, usage) in &groups {
+            let labels: Vec<_> = LABELS.into_iter().zip(*values).chain(cpu).collect();
+            family.add(&labels, value(usage), Some(sample.at));
+        }
+    };
+    let help = "Cumulative cpu time consumed in seconds.";
+    family("container_cpu_usage_seconds_total", help, |usage| seconds(usage.cpu.total));
+    let help = "Number of elapsed enforcement period intervals.";
+    family("container_cpu_cfs_periods_total", help, |usage| usage.cpu.periods as f64);
+    let help = "Number of throttled period intervals.";
+    family("container_cpu_cfs_throttled_periods_total", help, |usage| usage.cpu.throttled_periods as f64);
+    let help = "Total time duration the container has been throttled.";
+    family("container_cpu_cfs_throttled_seconds_total", help, |usage| seconds(usage.cpu.throttled));
+    let help = "Cumulative count of bytes read";
+    family("container_fs_reads_bytes_total", help, |usage| usage.io.read_bytes as f64);
+    let help = "Cumulative count of reads completed";
+    family("container_fs_reads_total", help, |usage| usage.io.reads as f64);
+    let help = "Cumulative count of bytes written";
+    family("container_fs_writes_bytes_total", help, |usage| usage.io.written_bytes as f64);
+    let help = "Cumulative count of writes completed";
+    family("container_fs_writes_total", help, |usage| usage.io.writes as f64);
+    let help = "Number of bytes of page cache memory.";
+    family("container_memory_cache", help, |usage| usage.memory.file as f64);
+    let help = "Size of RSS in bytes.";
+    family("container_memory_rss", help, |usage| usage.memory.anonymous as f64);
+    let help = "Container swap usage in bytes.";
+    family("container_memory_swap", help, |usage| usage.memory.swap as f64);
+    let help = "Current memory usage in bytes, including all memory regardless of when it was accessed";
+    family("container_memory_usage_bytes", help, |usage| usage.memory.usage as f64);
+    let help = "Current working set in bytes.";
+    family("container_memory_working_set_bytes", help, |usage| usage.memory.working_set() as f64);
+    let help = "Memory limit for the container.";
+    family("container_spec_memory_limit_bytes", help, |usage| usage.memory.limit.unwrap_or(0) as f64);
+    let help = "Number of threads running inside the container";
+    family("container_threads", help, |usage| usage.processes as f64);
 }
 
 type Counter = (&'static str, &'static str, &'static str, fn(&Passed) -> u64);

@@ -3,33 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use k8s_openapi::api::core::v1::{Namespace, Service};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE, DNS_PORT, PolicyPod};
 use network_policy::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol};
 use serde_json::Value;
 
-use crate::Cause;
+use crate::explanation::Cause;
+use crate::snapshot::NetworkView;
 
 /// The most endpoints of one Service that are evaluated, counting each port.
 const MAX_BACKENDS: usize = 256;
-
-/// Policies and what they refer to, from all namespaces that the user may read. Empty unless one pod or Service is
-/// explained: blocking is what policies are for, so lists of troubled objects leave it out.
-#[derive(Clone, Debug, Default)]
-pub struct NetworkView {
-    /// NetworkPolicies.
-    pub policies: Vec<Policy>,
-    /// Pods.
-    pub pods: Vec<PolicyPod>,
-    /// Services.
-    pub services: Vec<Service>,
-    /// EndpointSlices.
-    pub slices: Vec<EndpointSlice>,
-    /// Namespaces.
-    pub namespaces: Vec<Namespace>,
-}
 
 /// A port of one endpoint of a Service.
 struct Backend<'a> {

@@ -1,19 +1,21 @@
-//! Services and Ingresses: whether there is anybody behind them, and somebody in front.
+//! Explains Services and Ingresses: their backends and external addresses.
 
 use k8s_openapi::api::core::v1::Service;
 use pod_rules::status;
 use serde_json::Value;
 
-use crate::{Cause, Verdict, World, pods};
+use crate::explanation::{Cause, Diagnosis};
+use crate::pods;
+use crate::snapshot::ClusterSnapshot;
 
-/// How a Service is, and what stands in its way.
-pub fn verdict(world: &World, service: &Service) -> Verdict {
+/// The state and problems of a Service.
+pub fn diagnose(snapshot: &ClusterSnapshot, service: &Service) -> Diagnosis {
     let name = service.metadata.name.as_deref().unwrap_or_default();
     let spec = service.spec.clone().unwrap_or_default();
     if spec.type_.as_deref() == Some("ExternalName") {
-        return ("is another name for a host elsewhere".to_owned(), Vec::new());
+        return ("is an alias for an external name".to_owned(), Vec::new());
     }
-    let slices = world.slices.iter().filter(|slice| {
+    let slices = snapshot.slices.iter().filter(|slice| {
         let labels = slice.metadata.labels.as_ref();
         labels.and_then(|labels| labels.get("kubernetes.io/service-name")).is_some_and(|of| of == name)
     });
@@ -25,21 +27,21 @@ pub fn verdict(world: &World, service: &Service) -> Verdict {
         .count();
     let mut causes = Vec::new();
     if ready == 0 {
-        causes.push(nobody(world, &spec));
+        causes.push(no_endpoints(snapshot, &spec));
     }
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     if spec.type_.as_deref() == Some("LoadBalancer") && balancer.is_none_or(Vec::is_empty) {
         causes.push(
-            Cause::new("nobody has given it an address for the outside")
+            Cause::new("no load balancer controller has assigned it an address")
                 .fix("Start the server with --load-balancer-pool, or run your cloud's controller manager."),
         );
     }
-    (format!("leads to {ready} pods"), causes)
+    (format!("has {ready} ready endpoints"), causes)
 }
 
-fn nobody(world: &World, spec: &k8s_openapi::api::core::v1::ServiceSpec) -> Cause {
+fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::ServiceSpec) -> Cause {
     let Some(selector) = spec.selector.as_ref().filter(|selector| !selector.is_empty()) else {
-        return Cause::new("it selects no pods, and nobody has made endpoints for it")
+        return Cause::new("it has no selector and no ready endpoints")
             .fix("Give it a selector, or create an EndpointSlice for it.");
     };
     let wanted: Vec<String> = selector.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -47,23 +49,24 @@ fn nobody(world: &World, spec: &k8s_openapi::api::core::v1::ServiceSpec) -> Caus
     let selected = |labels: &std::collections::BTreeMap<String, String>| {
         selector.iter().all(|(key, value)| labels.get(key) == Some(value))
     };
-    let there: Vec<_> =
-        world.pods.iter().filter(|pod| pod.metadata.labels.as_ref().is_some_and(selected)).cloned().collect();
+    let there: Vec<_> = snapshot
+        .pods
+        .iter()
+        .filter(|pod| pod.metadata.labels.as_ref().is_some_and(selected))
+        .cloned()
+        .collect();
     if there.is_empty() {
         return Cause::new(format!("no pod of the namespace has the labels {wanted}"))
-            .fix("Let its selector and the labels of the pods' template be the same.");
+            .fix("Make its selector match the labels of the pod template.");
     }
     if there.iter().any(status::is_ready) {
         let ports: Vec<String> =
             spec.ports.iter().flatten().filter_map(|port| port.target_port.as_ref()).map(port).collect();
-        return Cause::new(format!(
-            "there are ready pods, but not with the ports that it names: {}",
-            ports.join(", ")
-        ))
-        .fix("Let targetPort be a name or a number that the containers have.");
+        return Cause::new(format!("its ready pods do not have its target ports: {}", ports.join(", ")))
+            .fix("Set targetPort to the name or number of a container port.");
     }
     Cause::new(format!("none of the pods with the labels {wanted} is ready"))
-        .because(pods::troubles(world, &there))
+        .because(pods::problems(snapshot, &there))
 }
 
 fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> String {
@@ -74,26 +77,26 @@ fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> Str
     }
 }
 
-/// How an Ingress is, and what stands in its way.
-pub fn ingress(world: &World, ingress: &Value) -> Verdict {
+/// The state and problems of an Ingress.
+pub fn ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     let mut causes = Vec::new();
     let class = ingress.pointer("/spec/ingressClassName").and_then(Value::as_str);
     let addresses = ingress.pointer("/status/loadBalancer/ingress").and_then(Value::as_array);
     let taken = addresses.is_some_and(|addresses| !addresses.is_empty());
     if !taken {
         causes.push(match class {
-            Some(class) => Cause::new(format!("no controller for the class {class} has taken it"))
-                .fix("Install an ingress controller, and see that it runs."),
-            None => Cause::new("it names no class, and there is no default one")
+            Some(class) => {
+                Cause::new(format!("no controller of IngressClass {class} has assigned it an address"))
+                    .fix("Install an ingress controller, or check that it is running.")
+            }
+            None => Cause::new("it has no IngressClass, and there is no default one")
                 .fix("Set spec.ingressClassName (kubectl get ingressclass)."),
         });
     }
     for name in backends(ingress) {
-        let service = world.services.iter().find(|service| service.metadata.name.as_deref() == Some(name));
-        let cause = match service.map(|service| verdict(world, service)) {
-            None => {
-                Cause::new("is not there").fix("Create the Service, or let the Ingress name another one.")
-            }
+        let service = snapshot.services.iter().find(|service| service.metadata.name.as_deref() == Some(name));
+        let cause = match service.map(|service| diagnose(snapshot, service)) {
+            None => Cause::new("does not exist").fix("Create the Service, or change the Ingress backend."),
             Some((_, causes)) if causes.is_empty() => continue,
             Some((state, causes)) => Cause::new(state).because(causes),
         };

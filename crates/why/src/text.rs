@@ -1,24 +1,26 @@
-//! Explanations as people read them: a line for each cause, what it comes from below it, what mends it behind an arrow.
+//! Prints an explanation as an indented tree, with each fix after an arrow.
 
-use std::fmt::{Formatter, Result};
+use std::fmt::{Display, Formatter, Result};
 
+use crate::explanation::{Cause, Explanation};
 use crate::terminal::escape;
-use crate::{Cause, Explanation};
 
-/// More objects than this are only counted.
-const NAMED: usize = 3;
+/// The most objects that one cause names. The rest are counted.
+const MAX_NAMED_OBJECTS: usize = 3;
 
-pub fn write(explanation: &Explanation, out: &mut Formatter<'_>) -> Result {
-    let Explanation { kind, namespace, name, state, causes, unseen, .. } = explanation;
-    let place = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
-    writeln!(out, "{}", escape(&format!("{kind} {place}{name} {state}.")))?;
-    for cause in causes {
-        line(cause, 1, out)?;
+impl Display for Explanation {
+    fn fmt(&self, out: &mut Formatter<'_>) -> Result {
+        let Explanation { kind, namespace, name, state, causes, unseen, .. } = self;
+        let place = if namespace.is_empty() { String::new() } else { format!("{namespace}/") };
+        writeln!(out, "{}", escape(&format!("{kind} {place}{name} {state}.")))?;
+        for cause in causes {
+            line(cause, 1, out)?;
+        }
+        for unseen in unseen {
+            writeln!(out, "Could not list {}, so this explanation may be incomplete.", escape(unseen))?;
+        }
+        Ok(())
     }
-    for unseen in unseen {
-        writeln!(out, "You may not see {}; there may be more to say.", escape(unseen))?;
-    }
-    Ok(())
 }
 
 fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
@@ -27,7 +29,7 @@ fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
     if !cause.objects.is_empty() {
         write!(out, "{}: ", escape(&listed(&cause.objects)))?;
     }
-    // Messages of others may have several lines; a few are enough.
+    // Quoted messages can have many lines.
     let mut lines = cause.what.lines().map(escape);
     writeln!(out, "{}", lines.next().unwrap_or_default())?;
     for more in lines.take(5) {
@@ -43,8 +45,8 @@ fn line(cause: &Cause, depth: usize, out: &mut Formatter<'_>) -> Result {
 }
 
 fn listed(objects: &[String]) -> String {
-    let named = objects.iter().take(NAMED).map(String::as_str).collect::<Vec<_>>().join(", ");
-    match objects.len().saturating_sub(NAMED) {
+    let named = objects.iter().take(MAX_NAMED_OBJECTS).map(String::as_str).collect::<Vec<_>>().join(", ");
+    match objects.len().saturating_sub(MAX_NAMED_OBJECTS) {
         0 => named,
         more => format!("{named} and {more} more"),
     }

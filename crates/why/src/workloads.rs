@@ -1,11 +1,12 @@
-//! What makes pods: whether the pods are there, whether the API server takes them, and what keeps those that are there.
+//! Explains workloads: whether their pods were created, and why those are not available.
 
 use serde_json::Value;
 
-use crate::world::owned_by;
-use crate::{Cause, Verdict, World, pods, refusals};
+use crate::explanation::{Cause, Diagnosis};
+use crate::snapshot::{ClusterSnapshot, owned_by};
+use crate::{admission, pods};
 
-/// An object that makes pods.
+/// A Deployment, ReplicaSet, ReplicationController, StatefulSet, DaemonSet, Job or CronJob.
 struct Workload<'a>(&'a Value);
 
 impl Workload<'_> {
@@ -21,7 +22,7 @@ impl Workload<'_> {
         self.0.pointer(pointer) == Some(&Value::Bool(true))
     }
 
-    /// The message of a condition that holds.
+    /// The message of a condition that has this status.
     fn condition(&self, kind: &str, status: &str) -> Option<&str> {
         let conditions = self.0.pointer("/status/conditions").and_then(Value::as_array);
         let found =
@@ -29,27 +30,27 @@ impl Workload<'_> {
         Some(found["message"].as_str().unwrap_or_default())
     }
 
-    /// The UIDs of those whose pods are meant: itself, and its ReplicaSets or Jobs.
-    fn owners(&self, world: &World) -> Vec<String> {
+    /// The UIDs that own its pods: its own, and those of its ReplicaSets or Jobs.
+    fn owners(&self, snapshot: &ClusterSnapshot) -> Vec<String> {
         let own = self.text("/metadata/uid");
-        let sets = world
+        let sets = snapshot
             .replica_sets
             .iter()
             .map(|set| &set.metadata)
-            .chain(world.jobs.iter().map(|job| &job.metadata));
+            .chain(snapshot.jobs.iter().map(|job| &job.metadata));
         let below =
             sets.filter(|metadata| owned_by(metadata, own)).filter_map(|metadata| metadata.uid.clone());
         std::iter::once(own.to_owned()).chain(below).collect()
     }
 }
 
-/// How a workload is, and what stands in its way.
-pub fn verdict(world: &World, object: &Value) -> Verdict {
+/// The state and problems of a workload.
+pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Diagnosis {
     let workload = Workload(object);
     let kind = workload.text("/kind");
     let (wanted, there) = match kind {
-        "CronJob" => return cron_job(world, &workload),
-        "Job" => return job(world, &workload),
+        "CronJob" => return cron_job(snapshot, &workload),
+        "Job" => return job(snapshot, &workload),
         "DaemonSet" => {
             (workload.number("/status/desiredNumberScheduled"), workload.number("/status/numberAvailable"))
         }
@@ -69,52 +70,54 @@ pub fn verdict(world: &World, object: &Value) -> Verdict {
     }
     if workload.is("/spec/paused") {
         let name = workload.text("/metadata/name");
-        let paused = Cause::new("it is paused: changes of its template wait")
-            .fix(format!("kubectl rollout resume deployment/{name}"));
+        let paused =
+            Cause::new("its rollout is paused").fix(format!("kubectl rollout resume deployment/{name}"));
         return (state, vec![paused]);
     }
     if workload.number("/status/observedGeneration") < workload.number("/metadata/generation") {
-        let behind = Cause::new("the controller manager has not seen its last change yet")
-            .fix("If that lasts, see whether the controller manager runs.");
+        let behind = Cause::new("the controller manager has not observed its latest generation yet")
+            .fix("If this persists, check that the controller manager is running.");
         return (state, vec![behind]);
     }
-    (state, causes(world, &workload, wanted))
+    (state, causes(snapshot, &workload, wanted))
 }
 
-/// What keeps pods from being made, and those from running that are.
-fn causes(world: &World, workload: &Workload<'_>, wanted: i64) -> Vec<Cause> {
-    let owners = workload.owners(world);
-    let pods: Vec<_> = owners.iter().flat_map(|owner| world.pods_of(owner)).collect();
+/// Why pods are missing, and the problems of the existing ones.
+fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, wanted: i64) -> Vec<Cause> {
+    let owners = workload.owners(snapshot);
+    let pods: Vec<_> = owners.iter().flat_map(|owner| snapshot.pods_of(owner)).collect();
     let mut causes = Vec::new();
     if i64::try_from(pods.len()).unwrap_or(i64::MAX) < wanted {
-        let refused =
-            owners.iter().filter_map(|owner| world.warning(owner, |reason| reason == "FailedCreate")).next();
+        let refused = owners
+            .iter()
+            .filter_map(|owner| snapshot.warning(owner, |reason| reason == "FailedCreate"))
+            .next();
         let message = refused.and_then(|event| event.message.as_deref());
         let message = message.or_else(|| workload.condition("ReplicaFailure", "True"));
         causes.extend(message.map(|message| {
-            Cause::new(format!("only {} of its pods could be made", pods.len()))
-                .because(vec![refusals::explained(message)])
+            Cause::new(format!("only {} of its pods could be created", pods.len()))
+                .because(vec![admission::explained(message)])
         }));
     }
-    causes.extend(pods::troubles(world, &pods));
+    causes.extend(pods::problems(snapshot, &pods));
     if causes.is_empty() {
-        causes.push(Cause::new("its pods are on their way: nothing has gone wrong so far"));
+        causes.push(Cause::new("its pods are starting, with no errors so far"));
     }
     causes
 }
 
-fn job(world: &World, job: &Workload<'_>) -> Verdict {
+fn job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
     let done = format!(
-        "had {} pods succeed and {} fail",
+        "has {} succeeded and {} failed pods",
         job.number("/status/succeeded"),
         job.number("/status/failed")
     );
     if job.condition("Complete", "True").is_some() {
-        return ("has done its work".to_owned(), Vec::new());
+        return ("has completed".to_owned(), Vec::new());
     }
     if let Some(message) = job.condition("Failed", "True") {
-        let pods: Vec<_> = world.pods_of(job.text("/metadata/uid"));
-        let failed = Cause::new(format!("it was given up: {message}")).because(pods::troubles(world, &pods));
+        let pods: Vec<_> = snapshot.pods_of(job.text("/metadata/uid"));
+        let failed = Cause::new(format!("it has failed: {message}")).because(pods::problems(snapshot, &pods));
         return (done, vec![failed]);
     }
     if job.is("/spec/suspend") {
@@ -122,15 +125,18 @@ fn job(world: &World, job: &Workload<'_>) -> Verdict {
         let fix = format!("kubectl patch job {name} --type=merge -p '{{\"spec\":{{\"suspend\":false}}}}'");
         return (done, vec![Cause::new("it is suspended").fix(fix)]);
     }
-    let pods = world.pods_of(job.text("/metadata/uid"));
-    let causes = if pods.is_empty() { causes(world, job, 1) } else { pods::troubles(world, &pods) };
+    let pods = snapshot.pods_of(job.text("/metadata/uid"));
+    let causes = if pods.is_empty() { causes(snapshot, job, 1) } else { pods::problems(snapshot, &pods) };
     (done, causes)
 }
 
-fn cron_job(world: &World, cron: &Workload<'_>) -> Verdict {
+fn cron_job(snapshot: &ClusterSnapshot, cron: &Workload<'_>) -> Diagnosis {
     let last = cron.text("/status/lastScheduleTime");
-    let state =
-        if last.is_empty() { "has not been due yet".to_owned() } else { format!("was last due at {last}") };
+    let state = if last.is_empty() {
+        "has not been scheduled yet".to_owned()
+    } else {
+        format!("was last scheduled at {last}")
+    };
     if cron.is("/spec/suspend") {
         let name = cron.text("/metadata/name");
         let fix =
@@ -138,15 +144,16 @@ fn cron_job(world: &World, cron: &Workload<'_>) -> Verdict {
         return (state, vec![Cause::new("it is suspended").fix(fix)]);
     }
     let uid = cron.text("/metadata/uid");
-    let jobs = world.jobs.iter().filter(|job| owned_by(&job.metadata, uid));
+    let jobs = snapshot.jobs.iter().filter(|job| owned_by(&job.metadata, uid));
     let newest = jobs.max_by_key(|job| job.metadata.creation_timestamp.as_ref().map(|time| time.0));
     let about = |job: &k8s_openapi::api::batch::v1::Job| {
         let name = job.metadata.name.clone().unwrap_or_default();
         let value = serde_json::to_value(job).ok()?;
-        let (state, causes) = self::job(world, &Workload(&value));
+        let (state, causes) = self::job(snapshot, &Workload(&value));
         (!causes.is_empty()).then(|| Cause::new(state).about(format!("Job {name}")).because(causes))
     };
     let mut causes: Vec<Cause> = newest.and_then(about).into_iter().collect();
-    causes.extend(world.warning(uid, |_| true).map(|event| Cause::new(crate::world::said(event))));
+    causes
+        .extend(snapshot.warning(uid, |_| true).map(|event| Cause::new(crate::snapshot::event_text(event))));
     (state, causes)
 }

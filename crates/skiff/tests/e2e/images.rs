@@ -238,7 +238,7 @@ fn a_long_pull_is_told(cluster: &Cluster, folder: &Path) {
     let share: u32 = share.and_then(|share| share.parse().ok()).unwrap_or_else(|| panic!("{said}"));
     assert!((20..80).contains(&share), "{said}");
     let why = cluster.kubectl("get why pod.large -o yaml");
-    assert!(why.contains("it waits for its image") && why.contains('%'), "{why}");
+    assert!(why.contains("its image is being pulled") && why.contains('%'), "{why}");
     std::fs::write(folder.join("go"), "").expect("a file");
     succeeds(cluster, "large");
 }

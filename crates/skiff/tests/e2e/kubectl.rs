@@ -33,7 +33,7 @@ fn every_command_does_what_it_says() {
             cluster.kubeconfig().display()
         );
         let told = cluster.inside(&format!("{why} -n {namespace} pod/lost"));
-        assert!(told.contains("waits for a node."), "{told}");
+        assert!(told.contains("is not scheduled."), "{told}");
         cluster.kubectl(&format!("delete namespace {namespace} --timeout=60s"));
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use component::api::Decode;
 use serde::Deserialize;
 use serde_json::Value;
-use why::{DraView, NetworkView, World, explain};
+use why::{ClusterSnapshot, DraView, NetworkView, explain};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -27,8 +27,8 @@ fn shared<K: Decode>(objects: &[Value], kind: &str) -> Vec<Arc<K>> {
     typed(objects, kind).into_iter().map(Arc::new).collect()
 }
 
-fn world(objects: &[Value]) -> World {
-    World {
+fn snapshot(objects: &[Value]) -> ClusterSnapshot {
+    ClusterSnapshot {
         pods: shared(objects, "Pod"),
         replica_sets: typed(objects, "ReplicaSet"),
         jobs: typed(objects, "Job"),
@@ -54,7 +54,7 @@ fn world(objects: &[Value]) -> World {
             slices: typed(objects, "EndpointSlice"),
             namespaces: typed(objects, "Namespace"),
         },
-        ..World::default()
+        ..ClusterSnapshot::default()
     }
 }
 
@@ -64,7 +64,7 @@ fn stories() {
     let mut told = 0;
     for part in text.split("\n---\n") {
         let story: Story = serde_saphyr::from_str(part).unwrap_or_else(|error| panic!("{error}\n{part}"));
-        let said = explain(&world(&story.objects), &story.objects[0]).to_string();
+        let said = explain(&snapshot(&story.objects), &story.objects[0]).to_string();
         assert_eq!(said, story.says, "\n{said}\n--- instead of\n{}", story.says);
         told += 1;
     }

@@ -22,12 +22,12 @@ objects:
   spec: {taints: [{key: dedicated, value: gpu, effect: NoSchedule}]}
   status: {allocatable: {cpu: "4", memory: 64Gi, pods: "10"}}
 says: |
-  Pod default/big waits for a node.
-    no node can run it, of 3
-      Node a, Node b: too little memory: 16Gi asked, 8Gi free
-      -> Ask for less, or add a larger node.
-      Node c: keeps pods away that do not tolerate its taint dedicated=gpu:NoSchedule
-      -> Give the pod a toleration for it, or take the taint off: kubectl taint node NAME KEY-
+  Pod default/big is not scheduled.
+    0/3 nodes are available
+      Node a, Node b: insufficient memory: 16Gi requested, 8Gi free
+      -> Lower the requests, or add a larger node.
+      Node c: has the untolerated taint dedicated=gpu:NoSchedule
+      -> Add a toleration to the pod, or remove the taint: kubectl taint node NAME KEY-
 ---
 # ResourceClaims that do not exist.
 objects:
@@ -37,7 +37,7 @@ objects:
   spec: {containers: [{name: c}], resourceClaims: [{name: a, resourceClaimName: shared}, {name: b, resourceClaimTemplateName: gpu}]}
   status: {phase: Pending}
 says: |
-  Pod default/train waits for a node.
+  Pod default/train is not scheduled.
     its ResourceClaim shared does not exist
     -> Create it in the pod's namespace.
     no ResourceClaim has been created from the template gpu
@@ -65,12 +65,12 @@ objects:
   metadata: {name: theirs, namespace: other}
   status: {allocation: {devices: {results: [{request: card, driver: d, pool: a, device: gpu-0}]}}}
 says: |
-  Pod default/train waits for a node.
-    no node can run it, of 1
+  Pod default/train is not scheduled.
+    0/1 nodes are available
       Node a: too few free devices match request card of ResourceClaim default/mine
       -> Compare the requests with what drivers publish (kubectl get resourceslices -o yaml), or free devices.
 ---
-# Room is taken by others, and a node is cordoned.
+# Other pods use the capacity, and a node is cordoned.
 objects:
 - apiVersion: v1
   kind: Pod
@@ -85,11 +85,11 @@ objects:
 - {apiVersion: v1, kind: Node, metadata: {name: a}, status: {allocatable: {cpu: "4", memory: 8Gi, pods: "10"}}}
 - {apiVersion: v1, kind: Node, metadata: {name: b}, spec: {unschedulable: true}, status: {allocatable: {cpu: "4", memory: 8Gi, pods: "10"}}}
 says: |
-  Pod default/new waits for a node.
-    no node can run it, of 2
-      Node a: too little cpu: 2000m asked, 1000m free
-      -> Ask for less, end something else there, or add a node.
-      Node b: was told to take no new pods (cordoned)
+  Pod default/new is not scheduled.
+    0/2 nodes are available
+      Node a: insufficient cpu: 2000m requested, 1000m free
+      -> Lower the requests, delete other pods, or add a node.
+      Node b: is cordoned
       -> kubectl uncordon b
 ---
 objects:
@@ -99,9 +99,9 @@ objects:
   spec: {schedulingGates: [{name: example.com/wait}], containers: [{name: c}]}
   status: {phase: Pending}
 says: |
-  Pod default/gated waits for a node.
-    its scheduling gates are closed: example.com/wait
-    -> Whoever put them there has to remove them from spec.schedulingGates.
+  Pod default/gated is not scheduled.
+    it has scheduling gates: example.com/wait
+    -> The controller that added them must remove them from spec.schedulingGates.
 ---
 objects:
 - apiVersion: v1
@@ -110,11 +110,11 @@ objects:
   spec: {schedulerName: mine, containers: [{name: c}]}
   status: {phase: Pending}
 says: |
-  Pod default/other waits for a node.
-    it asks for the scheduler mine, which has not answered
-    -> See whether that scheduler runs, or take schedulerName away.
+  Pod default/other is not scheduled.
+    its scheduler mine has not processed it
+    -> Check that this scheduler is running, or remove schedulerName.
 ---
-# A Deployment whose image has a typing error: the chain goes through its ReplicaSet's pods, which are told of together.
+# A Deployment whose image has a typo: the pods of its ReplicaSet are reported together.
 objects:
 - apiVersion: apps/v1
   kind: Deployment
@@ -141,11 +141,11 @@ objects:
     - {name: c, image: "ngnix:1", imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ImagePullBackOff, message: "Back-off pulling image: not found"}}}
 says: |
   Deployment default/web has 0 of 2 pods available.
-    Pod web-1-a, Pod web-1-b: is being started
-      Container c: its image ngnix:1 is not there: Back-off pulling image: not found
-      -> See that the name and the tag are right.
+    Pod web-1-a, Pod web-1-b: is starting
+      Container c: its image ngnix:1 is not available: Back-off pulling image: not found
+      -> Check the image name and tag.
 ---
-# A digest may contain 404 (and 401, and 403), which says nothing of the registry's answer.
+# A digest may contain 404 (and 401, and 403), which is not the registry's status code.
 objects:
 - apiVersion: v1
   kind: Pod
@@ -156,9 +156,9 @@ objects:
     containerStatuses:
     - {name: c, image: "bad:1", imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ErrImagePull, message: "unexpected commit digest sha256:4014031388693b55b0d045c4dc4404ba"}}}
 says: |
-  Pod default/layer is being started.
-    Container c: its image bad:1 is not there: unexpected commit digest sha256:4014031388693b55b0d045c4dc4404ba
-    -> What the registry has is broken, or no image: build it and push it again.
+  Pod default/layer is starting.
+    Container c: its image bad:1 is not available: unexpected commit digest sha256:4014031388693b55b0d045c4dc4404ba
+    -> The image in the registry is corrupt: build it and push it again.
 ---
 objects:
 - apiVersion: apps/v1
@@ -170,26 +170,26 @@ objects:
     conditions: [{type: ReplicaFailure, status: "True", message: 'pods "web-x" is forbidden: exceeded quota: small, requested: pods=1, used: pods=1, limited: pods=1'}]
 says: |
   Deployment default/web has 0 of 3 pods available.
-    only 0 of its pods could be made
-      the namespace's quota is used up
-        the API server said: pods "web-x" is forbidden: exceeded quota: small, requested: pods=1, used: pods=1, limited: pods=1
-      -> Ask for less, end something else, or raise the ResourceQuota that is named.
+    only 0 of its pods could be created
+      a ResourceQuota of the namespace is exhausted
+        API error: pods "web-x" is forbidden: exceeded quota: small, requested: pods=1, used: pods=1, limited: pods=1
+      -> Request less, delete other objects, or raise the ResourceQuota.
 ---
 objects:
 - {apiVersion: apps/v1, kind: Deployment, metadata: {name: web, namespace: default, generation: 1}, spec: {replicas: 1, paused: true}, status: {availableReplicas: 1, observedGeneration: 1}}
 says: |
   Deployment default/web has 1 of 1 pods available.
-    it is paused: changes of its template wait
+    its rollout is paused
     -> kubectl rollout resume deployment/web
 ---
 objects:
 - {apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db, namespace: default, generation: 3}, spec: {replicas: 1}, status: {observedGeneration: 2}}
 says: |
   StatefulSet default/db has 0 of 1 pods available.
-    the controller manager has not seen its last change yet
-    -> If that lasts, see whether the controller manager runs.
+    the controller manager has not observed its latest generation yet
+    -> If this persists, check that the controller manager is running.
 ---
-# Killed for its memory, again and again.
+# Repeatedly OOM-killed.
 objects:
 - apiVersion: v1
   kind: Pod
@@ -206,10 +206,10 @@ objects:
       state: {waiting: {reason: CrashLoopBackOff, message: back-off}}
       lastState: {terminated: {exitCode: 137, reason: OOMKilled}}
 says: |
-  Pod default/eater runs, but is not ready.
-    Container c: it ends again and again (4 restarts so far), and waits longer each time
-      it used more memory than its limit of 64Mi
-      -> Raise resources.limits.memory, or let it use less.
+  Pod default/eater is running but not ready.
+    Container c: it is in CrashLoopBackOff (restarts: 4)
+      it was OOMKilled: it used more memory than its limit of 64Mi
+      -> Raise resources.limits.memory, or reduce its memory use.
 ---
 objects:
 - apiVersion: v1
@@ -227,9 +227,9 @@ objects:
   reason: Unhealthy
   message: "Readiness probe failed: HTTP probe failed with statuscode: 500"
 says: |
-  Pod default/probed runs, but is not ready.
-    Container c: it runs, and its readiness probe fails: Unhealthy: Readiness probe failed: HTTP probe failed with statuscode: 500
-    -> See whether the program listens where the probe asks, and what it says: kubectl logs
+  Pod default/probed is running but not ready.
+    Container c: it is running, but its readiness probe fails: Unhealthy: Readiness probe failed: HTTP probe failed with statuscode: 500
+    -> Check the probe's port and path, and the container's output: kubectl logs
 ---
 objects:
 - apiVersion: v1
@@ -242,10 +242,10 @@ objects:
     - {name: first, image: x, imageID: x, ready: false, restartCount: 1, state: {waiting: {reason: CrashLoopBackOff}}, lastState: {terminated: {exitCode: 127}}}
     containerStatuses: [{name: c, image: x, imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: PodInitializing}}}]
 says: |
-  Pod default/waiting is being started.
-    Init container first: it ends again and again (1 restarts so far), and waits longer each time
-      its command is not in the image, or is no program
-      -> See that command and args are right.
+  Pod default/waiting is starting.
+    Init container first: it is in CrashLoopBackOff (restarts: 1)
+      its command is missing from the image or not executable
+      -> Check its command and args.
 ---
 objects:
 - apiVersion: v1
@@ -257,37 +257,37 @@ objects:
     containerStatuses: [{name: c, image: x, imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ContainerCreating}}}]
 - {apiVersion: v1, kind: Event, metadata: {name: e1}, involvedObject: {uid: e}, type: Warning, reason: FailedMount, message: 'MountVolume.SetUp failed for volume "v" : secret "s" not found'}
 says: |
-  Pod default/mounting is being started.
-    Container c: it is being prepared, which fails: FailedMount: MountVolume.SetUp failed for volume "v" : secret "s" not found
-    -> Create what the volume is made of, or mark it as optional.
+  Pod default/mounting is starting.
+    Container c: its setup fails: FailedMount: MountVolume.SetUp failed for volume "v" : secret "s" not found
+    -> Create the volume's source, or mark it as optional.
 ---
 objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: lost, namespace: default, uid: e}, spec: {nodeName: n1, containers: [{name: c}]}, status: {phase: Pending}}
 - {apiVersion: v1, kind: Node, metadata: {name: n1}, status: {conditions: [{type: Ready, status: Unknown, message: Kubelet stopped posting node status.}]}}
 says: |
-  Pod default/lost is being started.
-    its node n1 is not well
-      its kubelet has not been heard of for a while: Kubelet stopped posting node status.
-      -> See whether the machine is on, reaches the API server, and runs a kubelet.
+  Pod default/lost is starting.
+    its node n1 is not ready
+      its kubelet has stopped reporting: Kubelet stopped posting node status.
+      -> Check that the machine is on, runs a kubelet and can reach the API server.
 ---
 objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: gone, namespace: default}, spec: {nodeName: n1, containers: [{name: c}]}, status: {phase: Failed, reason: Evicted, message: "The node was low on resource: memory."}}
 says: |
   Pod default/gone has failed.
     Evicted: The node was low on resource: memory.
-    -> Its node ran short. Ask for as much as it uses, so that it gets a node with room.
+    -> Its node was under resource pressure. Set requests that match its usage.
 ---
-# Deleted, and somebody's finalizer is still there.
+# Deleted, and a third party's finalizer remains.
 objects:
 - apiVersion: example.com/v1
   kind: Database
   metadata: {name: main, namespace: default, deletionTimestamp: "2026-01-01T00:00:00Z", finalizers: [example.com/backup]}
 says: |
   Database default/main is being deleted.
-    it was deleted, and is to be gone by 2026-01-01T00:00:00Z
+    its deletionTimestamp is 2026-01-01T00:00:00Z
       it waits for its finalizer example.com/backup
-        whoever put it there has to remove it, and has not yet: is that controller running?
-      -> If that controller is gone for good, take its finalizer away by hand: kubectl edit database main. What it guarded is then never cleaned up.
+        the controller that added it has not removed it yet; check that it is running
+      -> If that controller is permanently gone, remove the finalizer: kubectl edit database main. Its cleanup is then skipped.
 ---
 objects:
 - apiVersion: v1
@@ -296,10 +296,10 @@ objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: user, namespace: default}, spec: {containers: [{name: c}], volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]}}
 says: |
   PersistentVolumeClaim default/data is being deleted.
-    it was deleted, and is to be gone by 2026-01-01T00:00:00Z
+    its deletionTimestamp is 2026-01-01T00:00:00Z
       it waits for its finalizer kubernetes.io/pvc-protection
         Pod user: uses it
-      -> End the pods that use it.
+      -> Delete the pods that use it.
 ---
 objects:
 - apiVersion: v1
@@ -312,31 +312,31 @@ objects:
     - {type: NamespaceContentRemaining, status: "True", message: "Some resources are remaining: pods. has 1 resource instances"}
 says: |
   Namespace old is being deleted.
-    it was deleted, and is to be gone by 2026-01-01T00:00:00Z
+    its deletionTimestamp is 2026-01-01T00:00:00Z
       Some resources are remaining: pods. has 1 resource instances
 ---
 objects:
 - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, namespace: default}, spec: {storageClassName: fast}, status: {phase: Pending}}
 says: |
-  PersistentVolumeClaim default/data waits for a volume.
-    its storage class fast is not there
-    -> Name one that is there (kubectl get storageclass), or create it.
+  PersistentVolumeClaim default/data is not bound.
+    its StorageClass fast does not exist
+    -> Use an existing one (kubectl get storageclass), or create it.
 ---
 objects:
 - {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, namespace: default}, spec: {storageClassName: local-path}, status: {phase: Pending}}
 - {apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: local-path}, provisioner: x, volumeBindingMode: WaitForFirstConsumer}
 says: |
-  PersistentVolumeClaim default/data waits for a volume.
-    volumes of class local-path are made when a pod uses them, and none does yet
-    -> Nothing is wrong. Create a pod that uses the claim.
+  PersistentVolumeClaim default/data is not bound.
+    StorageClass local-path waits for the first consumer, and no pod uses the PVC
+    -> This is normal. Create a pod that uses the PVC.
 ---
 objects:
 - {apiVersion: v1, kind: Service, metadata: {name: web, namespace: default}, spec: {selector: {app: web}}}
 - {apiVersion: v1, kind: Pod, metadata: {name: p, namespace: default, labels: {app: wbe}}, spec: {containers: [{name: c}]}}
 says: |
-  Service default/web leads to 0 pods.
+  Service default/web has 0 ready endpoints.
     no pod of the namespace has the labels app=web
-    -> Let its selector and the labels of the pods' template be the same.
+    -> Make its selector match the labels of the pod template.
 ---
 objects:
 - apiVersion: networking.k8s.io/v1
@@ -345,37 +345,37 @@ objects:
   spec: {ingressClassName: nginx, rules: [{http: {paths: [{backend: {service: {name: web}}}]}}]}
 says: |
   Ingress default/front has no address.
-    no controller for the class nginx has taken it
-    -> Install an ingress controller, and see that it runs.
-    Service web: is not there
-    -> Create the Service, or let the Ingress name another one.
+    no controller of IngressClass nginx has assigned it an address
+    -> Install an ingress controller, or check that it is running.
+    Service web: does not exist
+    -> Create the Service, or change the Ingress backend.
 ---
 objects:
 - {apiVersion: batch/v1, kind: Job, metadata: {name: once, namespace: default, uid: j}, spec: {template: {}}, status: {failed: 7, conditions: [{type: Failed, status: "True", message: Job has reached the specified backoff limit}]}}
 says: |
-  Job default/once had 0 pods succeed and 7 fail.
-    it was given up: Job has reached the specified backoff limit
+  Job default/once has 0 succeeded and 7 failed pods.
+    it has failed: Job has reached the specified backoff limit
 ---
 objects:
 - {apiVersion: batch/v1, kind: CronJob, metadata: {name: nightly, namespace: default, uid: j}, spec: {suspend: true}}
 says: |
-  CronJob default/nightly has not been due yet.
+  CronJob default/nightly has not been scheduled yet.
     it is suspended
     -> kubectl patch cronjob nightly --type=merge -p '{"spec":{"suspend":false}}'
 ---
-# Kinds that nobody here knows speak through their conditions.
+# Unknown kinds are explained by their conditions.
 objects:
 - {apiVersion: example.com/v1, kind: Database, metadata: {name: main, namespace: default}, status: {conditions: [{type: Ready, status: "False", reason: NoDisk, message: the disk is full}]}}
 says: |
-  Database default/main is in trouble.
+  Database default/main has a problem.
     its condition Ready is False: NoDisk: the disk is full
 ---
 objects:
 - {apiVersion: v1, kind: ConfigMap, metadata: {name: c, namespace: default}}
 says: |
-  ConfigMap default/c says nothing of any trouble.
+  ConfigMap default/c reports no problem.
 ---
-# Its node is short of disk, which has nothing to do with it.
+# Its node has disk pressure, which is not the cause.
 objects:
 - apiVersion: v1
   kind: Pod
@@ -387,21 +387,21 @@ objects:
     - {name: c, image: x, imageID: x, ready: false, restartCount: 2, state: {waiting: {reason: CrashLoopBackOff}}, lastState: {terminated: {exitCode: 127}}}
 - {apiVersion: v1, kind: Node, metadata: {name: n1}, status: {conditions: [{type: Ready, status: "True"}, {type: DiskPressure, status: "True"}]}}
 says: |
-  Pod default/own runs, but is not ready.
-    Container c: it ends again and again (2 restarts so far), and waits longer each time
-      its command is not in the image, or is no program
-      -> See that command and args are right.
+  Pod default/own is running but not ready.
+    Container c: it is in CrashLoopBackOff (restarts: 2)
+      its command is missing from the image or not executable
+      -> Check its command and args.
 ---
-# Nor does it keep a pod from ending.
+# Nor does it keep a pod from terminating.
 objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: leaving, namespace: default, deletionTimestamp: "2026-01-01T00:00:30Z", deletionGracePeriodSeconds: 30}, spec: {nodeName: n1, containers: [{name: c}]}, status: {phase: Running}}
 - {apiVersion: v1, kind: Node, metadata: {name: n1}, status: {conditions: [{type: Ready, status: "True"}, {type: DiskPressure, status: "True"}]}}
 says: |
   Pod default/leaving is being deleted.
-    it was deleted, and is to be gone by 2026-01-01T00:00:30Z
-      its containers have 30 seconds to end by themselves
+    its deletionTimestamp is 2026-01-01T00:00:30Z
+      its containers have a grace period of 30 seconds
 ---
-# A large image on its way, and one that the registry has in pieces.
+# A large image that is being pulled, and a corrupt one.
 objects:
 - apiVersion: v1
   kind: Pod
@@ -417,10 +417,10 @@ objects:
 - {apiVersion: v1, kind: Event, metadata: {name: e3}, involvedObject: {uid: e, fieldPath: 'spec.containers{c}'}, type: Normal, reason: Pulling, message: 'Pulling image "r/large:1": 40% of 900 bytes', lastTimestamp: "2026-01-01T00:00:11Z"}
 - {apiVersion: v1, kind: Event, metadata: {name: e4}, involvedObject: {uid: e, fieldPath: 'spec.containers{d}'}, type: Warning, reason: Failed, message: 'Error: ErrImagePull', lastTimestamp: "2026-01-01T00:00:12Z"}
 says: |
-  Pod default/pulling is being started.
-    Container c: it waits for its image: Pulling image "r/large:1": 40% of 900 bytes
-    Container d: its image r/broken:1 is not there: failed to extract layer sha256:1: unexpected EOF
-    -> What the registry has is broken, or no image: build it and push it again.
+  Pod default/pulling is starting.
+    Container c: its image is being pulled: Pulling image "r/large:1": 40% of 900 bytes
+    Container d: its image r/broken:1 is not available: failed to extract layer sha256:1: unexpected EOF
+    -> The image in the registry is corrupt: build it and push it again.
 ---
 # A NetworkPolicy admits one client of a Service and blocks the other.
 objects:
@@ -437,7 +437,7 @@ objects:
   metadata: {name: only-web, namespace: shop}
   spec: {podSelector: {matchLabels: {app: db}}, ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}
 says: |
-  Service shop/db leads to 1 pods.
+  Service shop/db has 1 ready endpoints.
     Pod blog/web: ingress to target port 5432/TCP is blocked by NetworkPolicy shop/only-web
     -> If that is not intended, add an ingress rule for the client pod and that port.
 ---
@@ -456,6 +456,6 @@ objects:
     policyTypes: [Egress]
     egress: [{to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], ports: [{port: 53}]}]
 says: |
-  Pod shop/web runs and is ready.
+  Pod shop/web is running and ready.
     Service kube-system/kube-dns: egress to target port 53/UDP is blocked by NetworkPolicy shop/dns
     -> If that is not intended, add an egress rule for the Service's endpoints and that port.

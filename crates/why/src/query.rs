@@ -1,4 +1,4 @@
-//! Reads what an explanation needs, with the rights of whoever asks. What they may not read is said, and left out.
+//! Reads the objects that an explanation needs, with the user's permissions. Unreadable ones are reported and left out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,97 +14,99 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use pod_rules::{resource_claims, status};
 use serde_json::Value;
 
-use crate::{DraView, Explanation, NetworkView, World, explain};
+use crate::explanation::Explanation;
+use crate::rules::explain;
+use crate::snapshot::{ClusterSnapshot, DraView, NetworkView};
 
-/// Why there is no explanation.
+/// A failure to explain an object.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The API said no.
-    #[error("{}", said(.0))]
+    /// An API request failed.
+    #[error("{}", api_message(.0))]
     Api(#[from] kube::Error),
-    /// Nothing goes by this name.
+    /// The resource type is unknown.
     #[error("the server doesn't have a resource type {0:?}")]
     NoSuchKind(String),
-    /// No object is called that.
-    #[error("{0:?} is no name: it {1}")]
+    /// The object name is invalid.
+    #[error("invalid object name {0:?}: {1}")]
     Name(String, String),
-    /// No kind was named.
+    /// The argument is not of the form `KIND/NAME`.
     #[error("{0:?} is not of the form KIND/NAME")]
     Malformed(String),
 }
 
-fn said(error: &kube::Error) -> String {
+fn api_message(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
         other => other.to_string(),
     }
 }
 
-/// What somebody wants to know about.
+/// The object to explain, as the user named it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
-    /// Kind, plural, singular or short name; with the group if it takes that: `deployments.apps`.
+pub struct ObjectQuery {
+    /// Kind, plural, singular or short name, optionally with a group: `deployments.apps`.
     pub kind: String,
     /// The object's name.
     pub name: String,
 }
 
-impl Question {
-    /// Reads `KIND/NAME`.
+impl ObjectQuery {
+    /// Parses `KIND/NAME`.
     ///
     /// # Errors
-    /// It is something else.
-    pub fn parse(text: &str) -> Result<Question, Error> {
+    /// The text has another form.
+    pub fn parse(text: &str) -> Result<ObjectQuery, Error> {
         match text.split_once('/') {
             Some((kind, name)) if !kind.is_empty() && !name.is_empty() && !name.contains('/') => {
-                Ok(Question { kind: kind.to_owned(), name: name.to_owned() })
+                Ok(ObjectQuery { kind: kind.to_owned(), name: name.to_owned() })
             }
             _ => Err(Error::Malformed(text.to_owned())),
         }
     }
 }
 
-/// Where objects of a kind are.
-struct Place {
+/// The URL path of a resource, with `{}` in place of the namespace segment.
+struct ResourcePath {
     path: String,
     is_namespaced: bool,
 }
 
-/// Explains one object; `namespace` only matters to kinds that have one.
+/// Explains one object. `namespace` is ignored for cluster-scoped kinds.
 ///
 /// # Errors
-/// There is no such kind or object, or the asker may not read it.
-pub async fn ask(client: &Client, namespace: &str, question: &Question) -> Result<Explanation, Error> {
-    if let Some(wrong) = names::is_path_segment(&question.name).into_iter().next() {
-        return Err(Error::Name(question.name.clone(), wrong));
+/// The kind or object does not exist, or the user may not read it.
+pub async fn ask(client: &Client, namespace: &str, query: &ObjectQuery) -> Result<Explanation, Error> {
+    if let Some(wrong) = names::is_path_segment(&query.name).into_iter().next() {
+        return Err(Error::Name(query.name.clone(), wrong));
     }
-    let place = place(client, &question.kind).await?;
+    let place = discover(client, &query.kind).await?;
     let path = match place.is_namespaced {
         true => place.path.replace("{}", &format!("namespaces/{namespace}/")),
         false => place.path.replace("{}", ""),
     };
-    let name = utf8_percent_encode(&question.name, NON_ALPHANUMERIC);
+    let name = utf8_percent_encode(&query.name, NON_ALPHANUMERIC);
     let object = read(client, &format!("{path}/{name}")).await?;
     let about = match object["kind"].as_str() {
-        // What happens in a namespace matters to it, and its events are there.
-        Some("Namespace") => question.name.as_str(),
-        // Events about what has no namespace are in this one.
+        // A Namespace is explained by the objects and events in it.
+        Some("Namespace") => query.name.as_str(),
+        // Events of cluster-scoped objects are in the default namespace.
         _ if !place.is_namespaced => "default",
         _ => namespace,
     };
-    let mut world = look(client, Some(about)).await;
-    look_at_nodes(client, Some(about), &mut world).await;
+    let mut snapshot = read_snapshot(client, Some(about)).await;
+    read_scheduling_inputs(client, Some(about), &mut snapshot).await;
     if object["apiVersion"] == "v1" && matches!(object["kind"].as_str(), Some("Pod" | "Service")) {
-        world.network = read_network(client, about, &mut world.unseen).await;
+        snapshot.network = read_network(client, about, &mut snapshot.unseen).await;
     }
-    Ok(explain(&world, &object))
+    Ok(explain(&snapshot, &object))
 }
 
-/// Explains those objects that do not do what they should: what makes pods, pods that nobody made, claims and Services; of one
-/// namespace or, with as many requests, of all. Each comes with its namespace.
+/// Explains the workloads, unowned pods, PVCs and Services that have a problem, each with its namespace. All namespaces
+/// take as many requests as one.
 ///
 /// # Errors
-/// The API said no, or nothing at all.
+/// A list request failed.
 pub async fn troubled(client: &Client, namespace: Option<&str>) -> Result<Vec<(String, Explanation)>, Error> {
     let place = namespace.map(|namespace| format!("namespaces/{namespace}/")).unwrap_or_default();
     let mut objects = BTreeMap::<String, Vec<Value>>::new();
@@ -124,7 +126,7 @@ pub async fn troubled(client: &Client, namespace: Option<&str>) -> Result<Vec<(S
         let kind = kind.strip_suffix("List").unwrap_or(kind).to_owned();
         let Value::Array(items) = list["items"].take() else { continue };
         for mut object in items {
-            // Its owner's explanation speaks of it.
+            // Its owner's explanation covers it.
             if object.pointer("/metadata/ownerReferences/0").is_some() {
                 continue;
             }
@@ -137,13 +139,13 @@ pub async fn troubled(client: &Client, namespace: Option<&str>) -> Result<Vec<(S
     if objects.is_empty() {
         return Ok(Vec::new());
     }
-    let mut whole = look(client, namespace).await;
-    look_at_nodes(client, namespace, &mut whole).await;
-    let mut worlds = whole.apart();
+    let mut whole = read_snapshot(client, namespace).await;
+    read_scheduling_inputs(client, namespace, &mut whole).await;
+    let mut snapshots = whole.split_by_namespace();
     let mut found = Vec::new();
     for (namespace, objects) in objects {
-        let world = worlds.remove(&namespace).unwrap_or_else(|| whole.around());
-        let explained = objects.iter().map(|object| explain(&world, object));
+        let snapshot = snapshots.remove(&namespace).unwrap_or_else(|| whole.cluster_scoped());
+        let explained = objects.iter().map(|object| explain(&snapshot, object));
         let troubled = explained.filter(|explanation| !explanation.causes.is_empty());
         found.extend(troubled.map(|explanation| (namespace.clone(), explanation)));
     }
@@ -156,8 +158,8 @@ async fn read(client: &Client, path: &str) -> Result<Value, Error> {
     Ok(api_machinery::encode::parse_nested(text.as_bytes()).map_err(kube::Error::SerdeError)?)
 }
 
-/// Finds a kind by any of its names; the first group that has it counts, as for kubectl.
-async fn place(client: &Client, wanted: &str) -> Result<Place, Error> {
+/// Finds a resource by any of its names. As in kubectl, the first matching group wins.
+async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Error> {
     let wanted = wanted.to_lowercase();
     let (name, group) =
         wanted.split_once('.').map_or((wanted.as_str(), None), |(name, group)| (name, Some(group)));
@@ -185,7 +187,7 @@ async fn place(client: &Client, wanted: &str) -> Result<Place, Error> {
             let plural = found.resource.as_deref().unwrap_or_default();
             let root =
                 if known_group.is_empty() { "/api".to_owned() } else { format!("/apis/{known_group}") };
-            return Ok(Place {
+            return Ok(ResourcePath {
                 path: format!("{root}/{version_name}/{{}}{plural}"),
                 is_namespaced: found.scope.as_deref() == Some("Namespaced"),
             });
@@ -194,23 +196,23 @@ async fn place(client: &Client, wanted: &str) -> Result<Place, Error> {
     Err(Error::NoSuchKind(wanted))
 }
 
-/// Objects of a kind; none if the asker may not see them, which is noted.
-pub(crate) async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
+/// Lists objects. On failure, returns none and records the error in `unseen`.
+async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
     match api.list(&ListParams::default()).await {
         Ok(list) => list.items,
         Err(error) => {
-            unseen.push(format!("{what} ({})", said(&error)));
+            unseen.push(format!("{what} ({})", api_message(&error)));
             Vec::new()
         }
     }
 }
 
-pub(crate) fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
+fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
     all.into_iter().map(Arc::new).collect()
 }
 
-/// What there is in a namespace, or in all.
-async fn look(client: &Client, namespace: Option<&str>) -> World {
+/// Reads the objects of one namespace, or of all.
+async fn read_snapshot(client: &Client, namespace: Option<&str>) -> ClusterSnapshot {
     fn inside<K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
         client: &Client,
         namespace: Option<&str>,
@@ -221,7 +223,7 @@ async fn look(client: &Client, namespace: Option<&str>) -> World {
         }
     }
     let mut unseen = Vec::new();
-    World {
+    ClusterSnapshot {
         pods: shared(list(inside(client, namespace), "pods", &mut unseen).await),
         replica_sets: list(inside(client, namespace), "replicasets", &mut unseen).await,
         jobs: list(inside(client, namespace), "jobs", &mut unseen).await,
@@ -232,12 +234,12 @@ async fn look(client: &Client, namespace: Option<&str>) -> World {
         classes: shared(list(Api::all(client.clone()), "storageclasses", &mut unseen).await),
         nodes: shared(list(Api::all(client.clone()), "nodes", &mut unseen).await),
         unseen,
-        ..World::default()
+        ..ClusterSnapshot::default()
     }
 }
 
 /// Objects of all namespaces or, failing that, of one.
-pub(crate) async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> Vec<K>
+async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> Vec<K>
 where
     K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
 {
@@ -264,25 +266,41 @@ async fn read_network(client: &Client, namespace: &str, unseen: &mut Vec<String>
     }
 }
 
-/// What else matters to pods that wait for a node: who takes the room of nodes.
-async fn look_at_nodes(client: &Client, namespace: Option<&str>, world: &mut World) {
-    if !world.has_waiting_pods() {
+async fn read_dra(client: &Client, namespace: Option<&str>, unseen: &mut Vec<String>) -> DraView {
+    let before = unseen.len();
+    let claims = match namespace {
+        Some(namespace) => list_widest(client, namespace, unseen).await,
+        None => list(Api::all(client.clone()), "resourceclaims", unseen).await,
+    };
+    DraView {
+        claims: shared(claims),
+        classes: shared(list(Api::all(client.clone()), "deviceclasses", unseen).await),
+        slices: shared(list(Api::all(client.clone()), "resourceslices", unseen).await),
+        is_partial: unseen.len() > before,
+        // Older API servers do not have them.
+        taint_rules: shared(list(Api::all(client.clone()), "devicetaintrules", unseen).await),
+    }
+}
+
+/// Adds the objects that scheduling depends on, if any pod is unscheduled.
+async fn read_scheduling_inputs(client: &Client, namespace: Option<&str>, snapshot: &mut ClusterSnapshot) {
+    if !snapshot.has_waiting_pods() {
         return;
     }
-    let unseen = &mut world.unseen;
-    if world
+    let unseen = &mut snapshot.unseen;
+    if snapshot
         .pods
         .iter()
         .any(|pod| status::node_name(pod).is_empty() && !resource_claims::entries(pod).is_empty())
     {
-        world.dra = DraView::read(client, namespace, unseen).await;
+        snapshot.dra = read_dra(client, namespace, unseen).await;
     }
-    world.namespaces = shared(list(Api::all(client.clone()), "namespaces", unseen).await);
-    world.volumes = shared(list(Api::all(client.clone()), "persistentvolumes", unseen).await);
+    snapshot.namespaces = shared(list(Api::all(client.clone()), "namespaces", unseen).await);
+    snapshot.volumes = shared(list(Api::all(client.clone()), "persistentvolumes", unseen).await);
     if let Some(namespace) = namespace {
         let everywhere = list::<Pod>(Api::all(client.clone()), "pods of other namespaces", unseen).await;
         let others =
             everywhere.into_iter().filter(|pod| pod.metadata.namespace.as_deref() != Some(namespace));
-        world.others = others.map(Arc::new).collect();
+        snapshot.others = others.map(Arc::new).collect();
     }
 }

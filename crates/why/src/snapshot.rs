@@ -1,0 +1,194 @@
+//! The API objects that the rules read.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use component::api::Decode;
+use k8s_openapi::api::apps::v1::ReplicaSet;
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{
+    Event, Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Service,
+};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::resource::v1::{DeviceClass, DeviceTaintRule, ResourceClaim, ResourceSlice};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use network_policy::pod::PolicyPod;
+use network_policy::policy::Policy;
+use pod_rules::status;
+use serde_json::Value;
+
+/// The objects of one namespace, and the cluster-wide objects that affect its pods.
+#[derive(Clone, Debug, Default)]
+pub struct ClusterSnapshot {
+    /// Pods of the namespace.
+    pub pods: Vec<Arc<Pod>>,
+    /// Pods of other namespaces. Read only if a pod is unscheduled.
+    pub others: Vec<Arc<Pod>>,
+    /// ReplicaSets of the namespace.
+    pub replica_sets: Vec<ReplicaSet>,
+    /// Its Jobs.
+    pub jobs: Vec<Job>,
+    /// Its Services.
+    pub services: Vec<Service>,
+    /// Its EndpointSlices.
+    pub slices: Vec<EndpointSlice>,
+    /// Its PVCs.
+    pub claims: Vec<Arc<PersistentVolumeClaim>>,
+    /// Its Events.
+    pub events: Vec<Event>,
+    /// All nodes.
+    pub nodes: Vec<Arc<Node>>,
+    /// All namespaces.
+    pub namespaces: Vec<Arc<Namespace>>,
+    /// All PersistentVolumes.
+    pub volumes: Vec<Arc<PersistentVolume>>,
+    /// All StorageClasses.
+    pub classes: Vec<Arc<StorageClass>>,
+    /// ResourceClaims, DeviceClasses and ResourceSlices.
+    pub dra: DraView,
+    /// NetworkPolicies and what they refer to.
+    pub network: NetworkView,
+    /// The resources that could not be read.
+    pub unseen: Vec<String>,
+}
+
+/// The objects of Dynamic Resource Allocation. They are only read if a pod with ResourceClaims waits for a node.
+#[derive(Clone, Debug, Default)]
+pub struct DraView {
+    /// ResourceClaims of all namespaces, as far as the user may list them.
+    pub claims: Vec<Arc<ResourceClaim>>,
+    /// All DeviceClasses.
+    pub classes: Vec<Arc<DeviceClass>>,
+    /// All ResourceSlices.
+    pub slices: Vec<Arc<ResourceSlice>>,
+    /// All DeviceTaintRules.
+    pub taint_rules: Vec<Arc<DeviceTaintRule>>,
+    /// Whether some of these could not be listed.
+    pub is_partial: bool,
+}
+
+/// Policies and what they refer to, from all namespaces that the user may read. Empty unless one pod or Service is
+/// explained: blocking is what policies are for, so lists of troubled objects leave it out.
+#[derive(Clone, Debug, Default)]
+pub struct NetworkView {
+    /// NetworkPolicies.
+    pub policies: Vec<Policy>,
+    /// Pods.
+    pub pods: Vec<PolicyPod>,
+    /// Services.
+    pub services: Vec<Service>,
+    /// EndpointSlices.
+    pub slices: Vec<EndpointSlice>,
+    /// Namespaces.
+    pub namespaces: Vec<Namespace>,
+}
+
+/// Decodes an object; `None` if it is not of this kind.
+pub fn typed<K: Decode>(object: &Value) -> Option<K> {
+    K::decode(&object.to_string()).ok()
+}
+
+/// An event's reason and message.
+pub fn event_text(event: &Event) -> String {
+    let text = |field: &Option<String>| field.clone().unwrap_or_default();
+    format!("{}: {}", text(&event.reason), text(&event.message).trim())
+}
+
+/// Moves objects into the snapshots of their namespaces.
+fn sort<T>(
+    all: &mut Vec<T>,
+    snapshots: &mut BTreeMap<String, ClusterSnapshot>,
+    metadata: fn(&T) -> &ObjectMeta,
+    place: fn(&mut ClusterSnapshot) -> &mut Vec<T>,
+) {
+    for object in all.drain(..) {
+        let namespace = metadata(&object).namespace.clone().unwrap_or_default();
+        place(snapshots.entry(namespace).or_default()).push(object);
+    }
+}
+
+/// Whether an object belongs to the one with this UID.
+pub fn owned_by(metadata: &ObjectMeta, uid: &str) -> bool {
+    metadata.owner_references.iter().flatten().any(|owner| owner.uid == uid)
+}
+
+impl ClusterSnapshot {
+    /// Whether any pod is unscheduled.
+    pub(crate) fn has_waiting_pods(&self) -> bool {
+        self.pods.iter().any(|pod| status::node_name(pod).is_empty() && !status::is_terminal(pod))
+    }
+
+    /// The cluster-scoped part, which all namespaces share.
+    pub(crate) fn cluster_scoped(&self) -> ClusterSnapshot {
+        ClusterSnapshot {
+            classes: self.classes.clone(),
+            nodes: self.nodes.clone(),
+            unseen: self.unseen.clone(),
+            ..ClusterSnapshot::default()
+        }
+    }
+
+    /// Splits the snapshot into one per namespace.
+    pub(crate) fn split_by_namespace(&mut self) -> BTreeMap<String, ClusterSnapshot> {
+        let everywhere = self.pods.clone();
+        let mut snapshots = BTreeMap::new();
+        sort(&mut self.pods, &mut snapshots, |pod| &pod.metadata, |snapshot| &mut snapshot.pods);
+        sort(
+            &mut self.replica_sets,
+            &mut snapshots,
+            |set| &set.metadata,
+            |snapshot| &mut snapshot.replica_sets,
+        );
+        sort(&mut self.jobs, &mut snapshots, |job| &job.metadata, |snapshot| &mut snapshot.jobs);
+        sort(
+            &mut self.services,
+            &mut snapshots,
+            |service| &service.metadata,
+            |snapshot| &mut snapshot.services,
+        );
+        sort(&mut self.slices, &mut snapshots, |slice| &slice.metadata, |snapshot| &mut snapshot.slices);
+        sort(&mut self.claims, &mut snapshots, |claim| &claim.metadata, |snapshot| &mut snapshot.claims);
+        sort(&mut self.events, &mut snapshots, |event| &event.metadata, |snapshot| &mut snapshot.events);
+        for (namespace, snapshot) in &mut snapshots {
+            let shared = self.cluster_scoped();
+            (snapshot.classes, snapshot.nodes, snapshot.unseen) =
+                (shared.classes, shared.nodes, shared.unseen);
+            if snapshot.has_waiting_pods() {
+                snapshot.namespaces.clone_from(&self.namespaces);
+                snapshot.volumes.clone_from(&self.volumes);
+                snapshot.dra.clone_from(&self.dra);
+                let others =
+                    everywhere.iter().filter(|pod| pod.metadata.namespace.as_ref() != Some(namespace));
+                snapshot.others = others.chain(&self.others).cloned().collect();
+            }
+        }
+        snapshots
+    }
+
+    /// The latest warning event of an object with a matching reason.
+    pub fn warning(&self, uid: &str, wanted: impl Fn(&str) -> bool) -> Option<&Event> {
+        self.latest(uid, |event| {
+            event.type_.as_deref() == Some("Warning") && wanted(event.reason.as_deref().unwrap_or_default())
+        })
+    }
+
+    /// The latest matching event of an object. Events of the same second are ordered by name.
+    pub fn latest(&self, uid: &str, wanted: impl Fn(&Event) -> bool) -> Option<&Event> {
+        let about = self.events.iter().filter(|event| {
+            !uid.is_empty() && event.involved_object.uid.as_deref() == Some(uid) && wanted(event)
+        });
+        about.max_by_key(|event| {
+            let last = event.last_timestamp.as_ref().map(|time| time.0);
+            let time = last
+                .or(event.event_time.as_ref().map(|time| time.0))
+                .or(event.first_timestamp.as_ref().map(|time| time.0));
+            (time, &event.metadata.name)
+        })
+    }
+
+    /// The pods that belong to the one with this UID.
+    pub fn pods_of(&self, uid: &str) -> Vec<Arc<Pod>> {
+        self.pods.iter().filter(|pod| owned_by(&pod.metadata, uid)).cloned().collect()
+    }
+}

@@ -25,6 +25,8 @@ pub struct CrdSummary {
     pub approval: Option<String>,
     /// Whether its custom resources are due for deletion.
     pub cleanup: bool,
+    /// Whether the conversion webhook has a usable CA bundle, or needs none.
+    pub valid_ca_bundle: bool,
 }
 
 /// The status to write.
@@ -50,6 +52,7 @@ impl CrdSummary {
             conditions: status["conditions"].clone(),
             cleanup: meta::is_deleting(definition)
                 && meta::finalizers(definition).contains(&CLEANUP_FINALIZER),
+            valid_ca_bundle: api_catalog::has_valid_ca_bundle(definition),
             group,
         }
     }
@@ -78,6 +81,14 @@ pub fn desired_status<'a>(
         Some((reason, message)) => conditions.set("NamesAccepted", false, reason, message),
     }
     match (conflict.is_none(), summary.holds("Established")) {
+        (true, false) if !summary.valid_ca_bundle => {
+            conditions.set(
+                "Established",
+                false,
+                "InvalidCABundle",
+                "The conversion webhook CABundle is invalid",
+            );
+        }
         (true, false) => {
             conditions.set(
                 "Established",
@@ -250,6 +261,14 @@ mod tests {
         assert_eq!(said(&verdict, "Established"), established);
         let settled = CrdSummary { accepted: verdict.accepted, conditions: verdict.conditions, ..new };
         assert_eq!(desired_status(&settled, std::iter::empty(), "2027-01-01T00:00:00Z"), None);
+    }
+
+    #[test]
+    fn an_invalid_ca_bundle_prevents_establishing() {
+        let crd = json!({"spec": {"group": "example.com", "names": {"plural": "widgets"},
+            "conversion": {"webhook": {"clientConfig": {"caBundle": "Cg=="}}}}});
+        let status = desired_status(&CrdSummary::of(&crd), std::iter::empty(), NOW).expect("a new status");
+        assert!(said(&status, "Established").starts_with("False InvalidCABundle"));
     }
 
     #[test]

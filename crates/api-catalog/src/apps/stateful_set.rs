@@ -46,6 +46,7 @@ pub(crate) fn default(object: &mut Value) {
             && let Some(rolling) = at_mut(strategy, &["rollingUpdate"])
         {
             set_if_absent(rolling, "partition", 0);
+            set_if_absent(rolling, "maxUnavailable", 1);
         }
     }
     if let Some(policy) = object_at(spec, &["persistentVolumeClaimRetentionPolicy"]) {

@@ -1,7 +1,8 @@
 //! Deployments.
 
 use api_machinery::field::Errors;
-use api_machinery::resource::{Cell, Column, keep_all_but_status};
+use api_machinery::meta;
+use api_machinery::resource::{Cell, Column, keep_all_but_status, keep_status};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -46,6 +47,14 @@ pub(crate) fn default(deployment: &mut Value) {
     {
         set_if_absent(rolling, "maxUnavailable", "25%");
         set_if_absent(rolling, "maxSurge", "25%");
+    }
+}
+
+/// Annotations are copied to the ReplicaSets, so changing them advances the generation.
+pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
+    keep_status(new, old);
+    if !check::same(new["metadata"].get("annotations"), old["metadata"].get("annotations")) {
+        meta::set_generation(new, meta::generation(old) + 1);
     }
 }
 

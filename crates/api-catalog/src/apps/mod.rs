@@ -80,6 +80,7 @@ fn deployment(apps: &GroupVersion) -> Resource {
                 counts(new, old, &["replicas", "unavailableReplicas"], &of_replicas, "readyReplicas", e);
             },
             prepare_create: |object| set(object, "status", json!({})),
+            prepare_update: deployment::prepare_update,
             prepare_status: deployment::prepare_status,
             ..Rules::default()
         },

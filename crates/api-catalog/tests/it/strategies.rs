@@ -13,6 +13,7 @@ nodes | status | {status: {}} | /status/config | {} | /status/config | null
 services | update | {spec: {type: LoadBalancer, ports: [{nodePort: 30001}]}} | /spec/allocateLoadBalancerNodePorts | false | /spec/ports/0/nodePort | 30001
 services | update | {spec: {type: LoadBalancer, allocateLoadBalancerNodePorts: false, ports: [{nodePort: 30001}]}} | /spec/type | ClusterIP | /spec/ports/0/nodePort | null
 persistentvolumeclaims | update | {spec: {}} | /spec/dataSourceRef | {kind: A} | /spec/dataSource | {kind: A}
+deployments.apps | update | {metadata: {generation: 1}} | /metadata/annotations | {a: b} | /metadata/generation | 2
 deployments.apps | status | {} | /metadata/labels | {a: b} | /metadata/labels | null
 priorityclasses.scheduling.k8s.io | create | {} | /value | 1 | /metadata/generation | 1
 csidrivers.storage.k8s.io | update | {spec: {}} | /spec/podInfoOnMount | true | /metadata/generation | 1

@@ -305,8 +305,9 @@ impl Controller {
     ) -> Result<(), Error> {
         let annotations = json!({revision::REVISION: revision.to_string()});
         let patch = json!({"metadata": {"uid": deployment.metadata.uid, "annotations": annotations}});
-        match self.deployments_api(key).patch(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await
-        {
+        // Through the main resource, a changed annotation would advance the generation.
+        let api = self.deployments_api(key);
+        match api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await {
             Ok(written) => self.deployment_writes.wrote(key, &written),
             Err(error) if api_errors::is_not_found(&error) => {}
             Err(error) => return Err(error.into()),

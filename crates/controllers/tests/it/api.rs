@@ -214,7 +214,11 @@ impl State {
         }
         if subresource == "status" {
             new["spec"] = old["spec"].clone();
+            let annotations = new["metadata"]["annotations"].take();
             new["metadata"] = old["metadata"].clone();
+            if !annotations.is_null() {
+                new["metadata"]["annotations"] = annotations;
+            }
         } else {
             new["status"] = old["status"].clone();
             let more = i64::from(new["spec"] != old["spec"]);

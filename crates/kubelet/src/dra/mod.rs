@@ -167,6 +167,10 @@ impl DraManager {
             }
             None => {}
         }
+        // A recorded claim must be unprepared before its pod can be deleted, which takes the driver.
+        for (driver, _) in new.drivers.iter().filter(|(_, part)| !part.skips_prepare) {
+            self.plugins.require(driver)?;
+        }
         new.pods.insert(uid(pod).to_owned());
         self.checkpoint().add(&new).map(|()| new)
     }

@@ -51,6 +51,10 @@ pub(crate) struct Plugins {
     registered: watch::Sender<()>,
 }
 
+fn not_registered(driver: &str) -> String {
+    format!("DRA driver {driver} is not registered")
+}
+
 impl Plugins {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Vec<Weak<Plugin>>>> {
         let mut drivers = self.drivers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -93,6 +97,16 @@ impl Plugins {
         sockets
     }
 
+    /// Fails unless a plugin of the driver is registered.
+    pub fn require(&self, driver: &str) -> Result<(), String> {
+        let plugins = self.lock().get(driver).cloned().unwrap_or_default();
+        if plugins.iter().any(|plugin| plugin.upgrade().is_some()) {
+            Ok(())
+        } else {
+            Err(not_registered(driver))
+        }
+    }
+
     /// Calls the newest plugin of a driver that can be reached.
     async fn call<A: prost::Message + Default + 'static>(
         &self,
@@ -101,7 +115,7 @@ impl Plugins {
         claim: &Claim,
     ) -> Result<A, String> {
         let plugins = self.lock().get(driver).cloned().unwrap_or_default();
-        let mut failure = format!("DRA driver {driver} is not registered");
+        let mut failure = not_registered(driver);
         for plugin in plugins.into_iter().rev() {
             let target = plugin.upgrade().map(|plugin| (plugin.connection.clone(), method(plugin.service)));
             let Some((connection, path)) = target else { continue };

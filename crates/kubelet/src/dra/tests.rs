@@ -176,6 +176,7 @@ async fn a_pod_needs_a_reservation_and_a_working_driver() {
     refused("pod one (one) is not allowed to use ResourceClaim c (u1)").await;
     node.claim("c", "u1", &["one"]);
     refused("DRA driver gpu.example.com is not registered").await;
+    manager.unprepare("one").await.expect("a pod whose driver never ran can be deleted");
     assert!(manager.plugins.register(DRIVER, node.directory.path(), &["v1alpha4.Node".to_owned()]).is_err());
     let _old = node.register(&manager, V1);
     let _unreachable =

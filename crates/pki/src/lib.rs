@@ -8,9 +8,11 @@ mod etcd;
 mod files;
 mod issue;
 mod kubeconfig;
+mod pkcs8;
 
 pub use cluster::{Client, FRONT_PROXY, KUBELET_CLIENT, Names, Pki};
 pub use error::PkiError;
 pub use etcd::EtcdPki;
 pub use files::{write as write_private, write_if_changed};
 pub use issue::{Credential, DEFAULT_LIFETIME};
+pub use pkcs8::to_pkcs8;

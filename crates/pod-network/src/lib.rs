@@ -4,6 +4,7 @@
 //! Deliberately absent: pod addresses and the node's bridge (the kubelet's job), and NAT (kube-proxy's).
 
 pub mod difference;
+pub mod options;
 pub mod plan;
 #[cfg(test)]
 mod tests;

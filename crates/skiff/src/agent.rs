@@ -6,26 +6,25 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
-use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
 use component::identity::Identity;
+use component::options::Base;
+use data_dir::layout::AgentFiles;
+use data_dir::lock::RoleLock;
 use dns::forward::Upstreams;
 use host::network::Held;
 use host::nft::NftProgram;
+use join::agent::LocalNode;
 use kube_proxy::plan::Ranges;
 use kubelet::collectors::POD_LOGS;
 use kubelet::config::ServerTls;
+use kubelet::options::KubeletConfiguration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-use crate::components::kubelet_config::KubeletConfiguration;
-use crate::files::AgentFiles;
 use crate::flags::{AgentFlags, NodeFlags};
-use crate::join::{self, Base};
 use crate::load_balancers;
-use crate::tunnel;
+use crate::tasks::together;
 
 /// Where the kubelet answers the API server.
 const KUBELET_PORT: u16 = 10250;
@@ -36,15 +35,10 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let kubelet = SocketAddr::new(flags.node.address(), KUBELET_PORT);
     // The kubelet listens once the node has joined. That it cannot is said before, while nothing has been asked for.
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
-    let mut lock = crate::data_dir::RoleLock::acquire(&flags.node.data_dir, "agent")?;
+    let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
     check_kubelet_flags(&flags.node)?;
-    let tasks = TaskTracker::new();
-    let base = Base {
-        clock: Clock::system(),
-        entropy: Entropy::from_os(),
-        tasks: tasks.clone(),
-        shutdown: shutdown.clone(),
-    };
+    let base = Base::new(&shutdown);
+    let tasks = &base.tasks;
     let held = Held {
         pods: flags.node.cluster_cidr.clone(),
         services: flags.service_cidr.clone(),
@@ -86,7 +80,7 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     parts.spawn(async move { kube_proxy::run(proxy_context, proxy, nft).await.context("service proxy") });
 
-    let outcome = crate::together(parts, &shutdown).await;
+    let outcome = together(parts, &shutdown).await;
     tasks.close();
     tasks.wait().await;
     outcome
@@ -101,14 +95,22 @@ struct Credentials {
 
 /// From the server that the node joins, or from what a server left in the data directory; `None` when told to end first.
 async fn credentials(flags: &AgentFlags, base: &Base) -> Result<Option<Credentials>> {
-    let clients = vec![apiserver::pki::KUBELET_CLIENT.to_owned()];
+    let clients = vec![pki::KUBELET_CLIENT.to_owned()];
     if let Some(server) = &flags.join.server {
-        let Some(joined) = join::join(server, &flags.join, &flags.node, base).await? else { return Ok(None) };
-        let node = &flags.node;
-        let kubelet = SocketAddr::new(node.address(), KUBELET_PORT);
-        let (mode, name, context) =
-            (flags.join.egress_selector_mode, node.name()?, base.context(joined.client.clone()));
-        tunnel::start(&context, &joined, mode, &name, kubelet, &flags.service_cidr)?;
+        let node = LocalNode {
+            name: flags.node.name()?,
+            address: flags.node.address(),
+            data_dir: flags.node.data_dir.clone(),
+        };
+        let Some(joined) = join::agent::join(server, &flags.join, &node, base).await? else {
+            return Ok(None);
+        };
+        if flags.join.token.is_some() {
+            installer::secrets::migrate_own_unit().await;
+        }
+        let kubelet = SocketAddr::new(node.address, KUBELET_PORT);
+        let (mode, context) = (flags.join.egress_selector_mode, base.context(joined.client.clone()));
+        join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &flags.service_cidr)?;
         let tls = ServerTls {
             identity: joined.serving,
             client_ca: joined.authority.into_bytes(),

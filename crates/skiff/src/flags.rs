@@ -1,109 +1,20 @@
-//! The command line. Names are k3s's where k3s has one.
+//! Flags of `skiff server` and `skiff agent`. They have k3s's names where k3s has one.
 
-use std::ffi::{OsStr, OsString};
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, ValueEnum};
 use controllers::node_ipam::check_apart;
+use datastore::DatastoreFlags;
+use join::agent::EgressSelectorMode;
+use kubelet::options::{CloudNode, CredentialFlags};
+use pod_network::options::PodNetwork;
 
-use crate::bench::BenchFlags;
-use crate::cluster::ClusterFlags;
-use crate::components;
-use crate::components::announcer::AnnouncerFlags;
-use crate::components::cloud_controller_manager::CloudControllerManagerFlags;
-use crate::components::credentials::CredentialFlags;
-use crate::components::dns::DnsFlags;
-use crate::components::kube_apiserver::KubeApiserverFlags;
-use crate::components::kube_controller_manager::KubeControllerManagerFlags;
-use crate::components::kube_proxy::KubeProxyFlags;
-use crate::components::kube_scheduler::KubeSchedulerFlags;
-use crate::components::kubelet::{CloudNode, KubeletFlags};
-use crate::components::pod_network::PodNetworkFlags;
-use crate::datastore::DatastoreFlags;
-use crate::install::InstallFlags;
-use crate::join::JoinFlags;
-use crate::load_balancers::LoadBalancerFlags;
 use crate::policy_enforcement::{self, NetworkPolicyFlags};
-use crate::token::TokenFlags;
-use crate::uninstall::UninstallFlags;
-use crate::upgrade::UpgradeFlags;
-use crate::why::WhyFlags;
-
-/// Kubernetes as one small binary.
-#[derive(Parser)]
-#[command(version = api_machinery::VERSION, about)]
-pub struct Flags {
-    /// What is logged: error, warn, info, debug, trace, or a filter such as `info,kubelet=debug`
-    #[arg(long, global = true, env = "SKIFF_LOG", default_value = "info")]
-    pub log_level: String,
-    #[command(subcommand)]
-    pub command: Command,
-}
-
-/// Programs whose names others' manifests start. A link of such a name to this binary is that component.
-const STOCK: [&str; 6] = [
-    "kube-apiserver",
-    "kube-scheduler",
-    "kube-controller-manager",
-    "cloud-controller-manager",
-    "kubelet",
-    "kube-proxy",
-];
-
-/// What this binary was started with, as if by its own name.
-pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut words: Vec<OsString> = words.collect();
-    let name = words.first().and_then(|program| Path::new(program).file_name());
-    if let Some(name) = name.filter(|name| STOCK.iter().any(|stock| name == stock)).map(OsStr::to_owned) {
-        words.insert(1, name);
-    }
-    words
-}
-
-#[derive(Subcommand)]
-pub enum Command {
-    /// Run a control plane, and a node beside it
-    Server(ServerFlags),
-    /// Run a node (kubelet, service proxy, DNS) that joins a server, or has the credentials that one left in the data
-    /// directory
-    Agent(AgentFlags),
-    /// Make, list and delete the tokens that nodes join with
-    Token(TokenFlags),
-    /// Make and use clusters of several nodes on this machine
-    Cluster(ClusterFlags),
-    /// Run the API server alone
-    KubeApiserver(Box<KubeApiserverFlags>),
-    /// Run the scheduler alone
-    KubeScheduler(Box<KubeSchedulerFlags>),
-    /// Run the controllers alone
-    KubeControllerManager(Box<KubeControllerManagerFlags>),
-    /// Run the controllers of a cloud alone
-    CloudControllerManager(Box<CloudControllerManagerFlags>),
-    /// Run the kubelet alone
-    Kubelet(Box<KubeletFlags>),
-    /// Run the service proxy alone
-    KubeProxy(Box<KubeProxyFlags>),
-    /// Run the pod network of this node alone
-    PodNetwork(PodNetworkFlags),
-    /// Run alone what announces load balancers' addresses on the link of this node
-    Announcer(AnnouncerFlags),
-    /// Run the cluster's DNS of this node alone
-    Dns(Box<DnsFlags>),
-    /// Say why an object does not do what it should, and what would mend it
-    Why(WhyFlags),
-    /// Make load and measure
-    Bench(BenchFlags),
-    /// Install this binary and a systemd unit that runs it
-    Install(InstallFlags),
-    /// Replace what is installed by a newer version, while containers and Services go on; servers first, then agents
-    Upgrade(UpgradeFlags),
-    /// End and remove everything that Skiff made on this machine
-    Uninstall(UninstallFlags),
-}
 
 /// What a control plane needs.
 #[derive(Args, Clone, Debug)]
@@ -127,10 +38,10 @@ pub struct ServerFlags {
     #[arg(long, value_enum, default_value_t)]
     pub egress_selector_mode: EgressSelectorMode,
     /// How long the certificates are good that nodes ask for
-    #[arg(long, default_value = "8760h", value_parser = components::duration)]
+    #[arg(long, default_value = "8760h", value_parser = parse_setting)]
     pub cluster_signing_duration: Duration,
     /// Lifetime of the server's own certificates and kubeconfigs, which are renewed while it runs
-    #[arg(long, default_value = "8760h", value_parser = crate::server_certificates::parse_lifetime)]
+    #[arg(long, default_value = "8760h", value_parser = parse_lifetime)]
     pub certificate_lifetime: Duration,
     /// What comes with a cluster and shall not come with this one
     #[arg(long, value_enum, value_delimiter = ',')]
@@ -141,12 +52,20 @@ pub struct ServerFlags {
     /// Run no node beside the control plane
     #[arg(long)]
     pub disable_agent: bool,
-    #[command(flatten)]
-    pub load_balancers: LoadBalancerFlags,
+    /// Addresses for LoadBalancer Services, announced by ARP: FIRST-LAST, CIDR or ADDRESS, separated by commas
+    #[arg(long, env = "SKIFF_LOAD_BALANCER_POOL", value_delimiter = ',', value_name = "POOLS")]
+    pub load_balancer_pool: Vec<String>,
     #[command(flatten)]
     pub datastore: DatastoreFlags,
     #[command(flatten)]
     pub node: NodeFlags,
+}
+
+/// Parses `--certificate-lifetime`.
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = parse_setting(text)?;
+    let allowed = Duration::from_secs(10)..=Duration::from_hours(87_600);
+    if allowed.contains(&lifetime) { Ok(lifetime) } else { Err("must be between 10s and 87600h".to_owned()) }
 }
 
 fn config_file(text: &str) -> Result<PathBuf, String> {
@@ -227,12 +146,7 @@ pub struct NodeFlags {
 impl NodeFlags {
     /// The node's name: as given, else the host's in lower case.
     pub fn name(&self) -> Result<String> {
-        match &self.node_name {
-            Some(name) => Ok(name.clone()),
-            None => {
-                Ok(host::system::machine().context("cannot learn the host's name")?.hostname.to_lowercase())
-            }
-        }
+        self.node_name.clone().map_or_else(|| kubelet::options::node_name(None), Ok)
     }
 
     /// The node's address: as given, else that of the default route.
@@ -257,56 +171,6 @@ impl NodeFlags {
             }
         }
         Ok(())
-    }
-}
-
-/// How pods reach pods on other nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum PodNetwork {
-    /// Wrapped in VXLAN
-    Vxlan,
-    /// By routes alone; nodes must be on one link
-    Direct,
-    /// By routes alone to nodes on the same link, by VXLAN to others
-    Auto,
-}
-
-impl PodNetwork {
-    /// The network's own word for it.
-    pub fn mode(self) -> pod_network::Mode {
-        match self {
-            Self::Vxlan => pod_network::Mode::Vxlan,
-            Self::Direct => pod_network::Mode::Direct,
-            Self::Auto => pod_network::Mode::Auto,
-        }
-    }
-}
-
-/// What goes through tunnels between servers and nodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-pub enum EgressSelectorMode {
-    /// Nothing: there are none
-    Disabled,
-    /// What is for the kubelet
-    Agent,
-    /// What is for the kubelet and pods
-    #[default]
-    Pod,
-    /// What is for the kubelet, pods and Services
-    Cluster,
-}
-
-impl EgressSelectorMode {
-    /// The API server's own word for it.
-    pub fn mode(self) -> apiserver::egress::Mode {
-        use apiserver::egress::Mode;
-        match self {
-            Self::Disabled => Mode::Disabled,
-            Self::Agent => Mode::Agent,
-            Self::Pod => Mode::Pod,
-            Self::Cluster => Mode::Cluster,
-        }
     }
 }
 
@@ -372,22 +236,9 @@ impl AgentFlags {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use clap::Parser;
 
-    #[test]
-    fn a_link_with_a_components_name_is_that_component() {
-        let started = |line: &str| {
-            let words = command_line(line.split(' ').map(OsString::from));
-            words.join(OsStr::new(" ")).into_string().expect("text")
-        };
-        assert_eq!(
-            started("/usr/local/bin/kube-scheduler --v 2"),
-            "/usr/local/bin/kube-scheduler kube-scheduler --v 2"
-        );
-        for own in ["/usr/local/bin/skiff server", "skiff-1.2 kubelet", "dns"] {
-            assert_eq!(started(own), own);
-        }
-    }
+    use super::*;
 
     #[test]
     fn endpoints_are_addresses_of_tls_servers() {

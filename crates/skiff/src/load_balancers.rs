@@ -5,29 +5,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
-use clap::Args;
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
 use component::Context;
 use host::arp::{PacketSocket, Wire};
 
-use crate::datastore::run_while_leading;
 use crate::flags::ServerFlags;
-
-/// The name of the Lease, where servers elect one that gives addresses.
-const LEASE: &str = "cloud-controller-manager";
-
-/// What a server is told of load balancers.
-#[derive(Args, Clone, Debug, Default)]
-pub struct LoadBalancerFlags {
-    /// Addresses for Services of type LoadBalancer, which nodes announce on their link by ARP: FIRST-LAST, ADDRESS/BITS or
-    /// ADDRESS, several with commas between them
-    #[arg(long = "load-balancer-pool", env = "SKIFF_LOAD_BALANCER_POOL", value_delimiter = ',')]
-    pub pools: Vec<String>,
-}
 
 /// The provider of addresses, if there are any to give. `node` is the server's own address.
 pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMetal>>> {
-    let config = BareMetalConfig { pools: flags.load_balancers.pools.clone() };
+    let config = BareMetalConfig { pools: flags.load_balancer_pool.clone() };
     if config.pools.is_empty() {
         return Ok(None);
     }
@@ -46,19 +32,6 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
     Ok(Some(Arc::new(provider.addresses_only())))
 }
 
-/// Gives addresses until shutdown; where servers elect, while this one leads.
-pub async fn give(context: Context, provider: Arc<BareMetal>, elect: bool) -> Result<()> {
-    if elect {
-        // What was given is read anew from the Services by whoever begins to lead.
-        let run = |context| cloud::run(context, cloud::Config::new(provider.clone()));
-        return run_while_leading(context, LEASE, run).await;
-    }
-    cloud::run(context.clone(), cloud::Config::new(provider)).await;
-    context.tasks.close();
-    context.tasks.wait().await;
-    Ok(())
-}
-
 /// Answers on a link for the addresses that this node was elected for, until shutdown.
 pub async fn announce(context: Context, node_name: String, link: String) -> Result<()> {
     let open = || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn Wire>);
@@ -71,7 +44,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::flags::{Command, Flags};
+    use crate::cli::{Command, Flags};
 
     fn made(pool: &[&str]) -> Result<bool, String> {
         let words = ["skiff", "server", "--cluster-cidr", "10.42.0.0/16"].iter().chain(pool);

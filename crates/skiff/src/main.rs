@@ -1,17 +1,12 @@
 //! The one binary: flags and wiring, nothing else. What a component does is in its crate.
 
-mod admin_kubeconfig;
 mod agent;
 mod bench;
-mod cluster;
+mod cli;
 mod components;
-mod data_dir;
-mod datastore;
-mod files;
+#[cfg(test)]
+mod flag_reference;
 mod flags;
-mod install;
-mod install_secrets;
-mod join;
 mod load_balancers;
 mod local_storage;
 mod log_output;
@@ -19,19 +14,17 @@ mod node_process;
 mod policy_enforcement;
 mod server;
 mod server_certificates;
-mod token;
-mod tunnel;
-mod uninstall;
-mod upgrade;
+#[cfg(test)]
+mod start_tests;
+mod tasks;
 mod why;
 
 use std::pin::Pin;
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use clap::Parser;
-use flags::{Command, Flags};
-use tokio::task::JoinSet;
+use cli::{Command, Flags};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
@@ -39,7 +32,7 @@ use tracing_subscriber::EnvFilter;
 static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
 fn main() -> ExitCode {
-    let flags = Flags::parse_from(flags::command_line(std::env::args_os()));
+    let flags = Flags::parse_from(cli::command_line(std::env::args_os()));
     log(&flags.log_level);
     host::memory::settle();
     host::names::without_plugins();
@@ -80,7 +73,7 @@ fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
 fn run(command: Command) -> Result<()> {
     // These change the namespaces that they are in, which must be done before there are threads.
     if let Command::Cluster(flags) = &command
-        && let Some(outcome) = cluster::run_process(flags)
+        && let Some(outcome) = local_cluster::commands::run_process(flags)
     {
         return outcome;
     }
@@ -95,15 +88,17 @@ fn run(command: Command) -> Result<()> {
         let outcome = match command {
             Command::Server(flags) => server::run(flags, shutdown).await,
             Command::Agent(flags) => agent::run(flags, shutdown).await,
-            Command::Token(flags) => token::run(flags).await,
-            Command::Cluster(flags) => cluster::run(flags, shutdown).await,
+            Command::Token(flags) => join::token_command::run(flags).await,
+            Command::Cluster(flags) => local_cluster::commands::run(flags, shutdown).await,
             Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,
-            Command::KubeScheduler(flags) => components::kube_scheduler::run(*flags, shutdown).await,
+            Command::KubeScheduler(flags) => {
+                components::control_plane::kube_scheduler(*flags, shutdown).await
+            }
             Command::CloudControllerManager(flags) => {
-                components::cloud_controller_manager::run(*flags, shutdown).await
+                components::control_plane::cloud_controller_manager(*flags, shutdown).await
             }
             Command::KubeControllerManager(flags) => {
-                components::kube_controller_manager::run(*flags, shutdown).await
+                components::control_plane::kube_controller_manager(*flags, shutdown).await
             }
             Command::Kubelet(flags) => components::kubelet::run(*flags, shutdown).await,
             Command::KubeProxy(flags) => components::kube_proxy::run(*flags, shutdown).await,
@@ -112,9 +107,9 @@ fn run(command: Command) -> Result<()> {
             Command::Dns(flags) => components::dns::run(*flags, shutdown).await,
             Command::Bench(flags) => bench::run(flags, shutdown).await,
             Command::Why(flags) => why::run(flags).await,
-            Command::Install(flags) => install::run(flags).await,
-            Command::Upgrade(flags) => upgrade::run(flags).await,
-            Command::Uninstall(flags) => uninstall::run(flags).await,
+            Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
+            Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
+            Command::Uninstall(flags) => installer::uninstall::run(flags).await,
         };
         signals.abort();
         outcome
@@ -127,23 +122,6 @@ fn run(command: Command) -> Result<()> {
     });
     // A thread that waits for the node process to end would wait here for as long as the node lives.
     runtime.shutdown_background();
-    outcome
-}
-
-/// Waits until all parts have ended. One that ends before `shutdown` takes the others with it: the process is started
-/// again as a whole.
-async fn together(mut parts: JoinSet<Result<()>>, shutdown: &CancellationToken) -> Result<()> {
-    let mut outcome = Ok(());
-    while let Some(ended) = parts.join_next().await {
-        let ended = ended.context("a part of the process failed").and_then(|result| result);
-        let ended = if ended.is_ok() && !shutdown.is_cancelled() {
-            Err(anyhow!("a part of the process ended without being told to"))
-        } else {
-            ended
-        };
-        shutdown.cancel();
-        outcome = outcome.and(ended);
-    }
     outcome
 }
 

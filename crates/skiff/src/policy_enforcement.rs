@@ -62,7 +62,7 @@ impl NetworkPolicyFlags {
     pub async fn stop_outdated_agent(&self, lock: &Path) -> Result<()> {
         let file_id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
         let Some(lock) = file_id(lock) else { return Ok(()) };
-        crate::uninstall::end(|process| {
+        installer::processes::end(|process| {
             let arguments = process.arguments();
             arguments.get(1).is_some_and(|command| command == "agent")
                 && arguments.iter().any(|argument| argument == DISABLE_FLAG) != self.disable_network_policy

@@ -1,7 +1,7 @@
 //! `skiff server`: the control plane in one process, and a node process beside it.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
@@ -13,32 +13,33 @@ use apiserver::config::Authentication;
 use apiserver::gate::{self, GateConfig, cluster_gate};
 use apiserver::kubelets::TlsKubelets;
 use apiserver::limits::Limits;
-use apiserver::pki::{Names, Pki};
 use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies, ProxyClient, RequestHeader};
 use cloud::bare_metal::BareMetal;
 use component::Context;
+use component::options::{ConfigFile as _, refuse_url_credentials};
 use component::reload::Reloading;
 use controllers::certificates::{ApiServers, Authority};
 use controllers::node_ipam::{Allocations, NODE_PREFIXES};
+use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY};
+use data_dir::lock::RoleLock;
+use datastore::Datastore;
 use jiff::SignedDuration;
-use store::{EmbeddedStore, FileDisk, Options};
+use join::agent::{EgressSelectorMode, JoinFlags};
+use kubelet::options::KubeletConfiguration;
+use pki::{Names, Pki};
+use scheduler::options::KubeSchedulerConfiguration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::components::config_file::{ConfigFile as _, KubeSchedulerConfiguration};
-use crate::components::kubelet_config::KubeletConfiguration;
-use crate::data_dir::{self, RoleLock};
-use crate::datastore::{self, Datastore, run_while_leading};
 use crate::flags::{AgentFlags, Packaged, ServerFlags};
-use crate::install_secrets::refuse_url_credentials;
-use crate::join::JoinFlags;
 use crate::server_certificates::ServerCertificates;
+use crate::tasks::{run_in_server, together};
 use crate::why::Explainer;
-use crate::{load_balancers, local_storage, node_process, token};
+use crate::{load_balancers, local_storage, node_process};
 
 /// Who issues the tokens of service accounts.
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -64,7 +65,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut parts)?;
     let own = server.client(apiserver::bootstrap::identity());
-    token::first(&own, &plan.folder, pki.ca_certificate(), &plan.entropy).await?;
+    join::token_command::first(&own, &plan.folder, pki.ca_certificate(), &plan.entropy).await?;
     parts.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
     if plan.local_storage {
         parts.spawn(local_storage::run(own.clone(), shutdown.clone()));
@@ -77,7 +78,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         };
         parts.spawn(node_process::keep(agent, shutdown.clone()));
     }
-    let outcome = crate::together(parts, &shutdown).await;
+    let outcome = together(parts, &shutdown).await;
     server.stop().await;
     datastore.close().await?;
     outcome
@@ -136,7 +137,7 @@ impl Plan {
             shared_store: elects,
             runs_components: !elects,
             stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
-            egress: flags.egress_selector_mode.mode(),
+            egress: egress_mode(flags.egress_selector_mode),
             ..apiserver::Config::default()
         };
         let names = Names {
@@ -169,9 +170,8 @@ impl Plan {
         flags: &ServerFlags,
         lock: &mut RoleLock,
     ) -> Result<(Arc<ApiServer>, Datastore, ServerCertificates)> {
-        let store =
-            flags.datastore.check(Some(&self.folder), &[data_dir::CA, data_dir::SERVICE_ACCOUNT_KEY]).await?;
-        data_dir::require_issuers(&self.folder)?;
+        let store = flags.datastore.check(Some(&self.folder), &[CA, SERVICE_ACCOUNT_KEY]).await?;
+        data_dir::checks::require_issuers(&self.folder)?;
         let pki =
             Pki::load(&self.folder, &self.names, flags.certificate_lifetime, &self.clock, &self.entropy)?;
         let mut certificates = ServerCertificates::new(pki, flags)?;
@@ -234,18 +234,18 @@ impl Plan {
             tasks: TaskTracker::new(),
             shutdown: shutdown.clone(),
         };
-        let (scheduler, settings) = (context(gate::scheduler()), self.scheduler.clone());
-        parts.spawn(async move {
-            if elect {
-                let run = |context| scheduler::run(context, settings.clone());
-                return run_while_leading(scheduler, "kube-scheduler", run).await;
-            }
-            scheduler::run(scheduler.clone(), settings).await;
-            ended(scheduler.tasks).await
-        });
+        let settings = self.scheduler.clone();
+        let run = move |context| scheduler::run(context, settings.clone());
+        parts.spawn(run_in_server(context(gate::scheduler()), scheduler::options::NAME, elect, run));
         if let Some(addresses) = self.addresses.clone() {
-            let giver = context(gate::cloud_controller_manager());
-            parts.spawn(load_balancers::give(giver, addresses, elect));
+            // A new leader reads the assigned addresses from the Services.
+            let run = move |context| cloud::run(context, cloud::Config::new(addresses.clone()));
+            parts.spawn(run_in_server(
+                context(gate::cloud_controller_manager()),
+                cloud::options::NAME,
+                elect,
+                run,
+            ));
         }
         let controllers = context(gate::controller_manager());
         let authority = Authority::from_pem(pki.ca_certificate(), &pki.ca_key(), self.entropy.clone());
@@ -267,14 +267,8 @@ impl Plan {
             accounts: None,
             ..controllers::Config::default()
         };
-        parts.spawn(async move {
-            if elect {
-                let run = |context| controllers::run(context, config.clone());
-                return run_while_leading(controllers, "kube-controller-manager", run).await;
-            }
-            controllers::run(controllers.clone(), config).await;
-            ended(controllers.tasks).await
-        });
+        let run = move |context| controllers::run(context, config.clone());
+        parts.spawn(run_in_server(controllers, controllers::options::NAME, elect, run));
         Ok(())
     }
 }
@@ -292,19 +286,12 @@ fn node_ranges(flags: &ServerFlags) -> Result<Allocations> {
     Allocations::new(&[cluster], NODE_PREFIXES).context("--cluster-cidr")
 }
 
-/// The store below a data directory. Opening it takes it: there is one server at a time.
-pub fn embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
-    let folder = data_dir.join("server/db");
-    let encryption = datastore::encryption(data_dir)?;
-    let disk = FileDisk::new(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    let options = Options { encryption, ..Options::default() };
-    let store = EmbeddedStore::open(Arc::new(disk), options).context("cannot open the store")?;
-    Ok(Arc::new(store))
-}
-
-/// Waits for what a component started.
-async fn ended(tasks: TaskTracker) -> Result<()> {
-    tasks.close();
-    tasks.wait().await;
-    Ok(())
+fn egress_mode(mode: EgressSelectorMode) -> apiserver::egress::Mode {
+    use apiserver::egress::Mode;
+    match mode {
+        EgressSelectorMode::Disabled => Mode::Disabled,
+        EgressSelectorMode::Agent => Mode::Agent,
+        EgressSelectorMode::Pod => Mode::Pod,
+        EgressSelectorMode::Cluster => Mode::Cluster,
+    }
 }

@@ -8,27 +8,20 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use apiserver::pki::{Client, Pki, write_if_changed};
 use apiserver::serve::Tls;
 use component::identity::Identity;
+use data_dir::admin_kubeconfig;
+use data_dir::layout::AgentFiles;
+use pki::{Client, Pki, write_if_changed};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::admin_kubeconfig;
-use crate::files::AgentFiles;
 use crate::flags::ServerFlags;
 
 /// Expiry is polled because clocks are set and machines are suspended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A daily warning starts this many days before a CA expires.
 const CA_WARNING_DAYS: i64 = 365;
-
-/// Parses `--certificate-lifetime`.
-pub fn parse_lifetime(text: &str) -> Result<Duration, String> {
-    let lifetime = crate::components::duration(text)?;
-    let allowed = Duration::from_secs(10)..=Duration::from_hours(87_600);
-    if allowed.contains(&lifetime) { Ok(lifetime) } else { Err("must be between 10s and 87600h".to_owned()) }
-}
 
 /// The server's certificates and everything that uses them.
 pub struct ServerCertificates {

@@ -1,1 +1,381 @@
-//! Command-line flags and configuration file.
+//! Flags of `skiff kube-apiserver`, their validation, and the files that they name.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::duration::parse_setting;
+use api_machinery::entropy::Entropy;
+use api_machinery::range::Range;
+use clap::builder::PossibleValuesParser;
+use clap::{ArgAction, Args};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::config::Authentication;
+use crate::gate::{self, Methods};
+use crate::kubelets::TlsKubelets;
+use crate::limits::Limits;
+use crate::serve::Tls;
+use crate::tokens::Tokens;
+use crate::{ADMISSION_PLUGINS, RequestHeader};
+
+/// More requests than a server can hold in flight.
+const UNLIMITED_REQUESTS: usize = 1 << 24;
+
+/// What the API server is told.
+#[derive(Args, Clone, Debug)]
+pub struct KubeApiserverFlags {
+    /// Keep everything in a store of our own below this folder, which one server can have at a time; with etcd only the
+    /// keys that Secrets are encrypted with, the same for all servers: without them nothing is encrypted there
+    #[arg(long, required_unless_present = "etcd_servers")]
+    pub data_dir: Option<PathBuf>,
+    /// Addresses of an etcd's members, separated by commas, that servers share
+    #[arg(long, value_delimiter = ',')]
+    pub etcd_servers: Vec<String>,
+    /// Who signed the certificates of etcd's members
+    #[arg(long)]
+    pub etcd_cafile: Option<PathBuf>,
+    /// Certificate to show to etcd
+    #[arg(long, requires = "etcd_keyfile")]
+    pub etcd_certfile: Option<PathBuf>,
+    /// Its key
+    #[arg(long, requires = "etcd_certfile")]
+    pub etcd_keyfile: Option<PathBuf>,
+    /// Take over an etcd that a stock API server of this cluster has written to; both may go on with it side by side
+    #[arg(long, requires = "etcd_servers", conflicts_with = "data_dir")]
+    pub adopt_etcd: bool,
+    /// While etcd has no quorum, answer reads with the last known state and a warning instead of an error
+    #[arg(long)]
+    pub stale_reads_without_quorum: bool,
+    /// How long events stay after they were last written; 0s keeps them
+    #[arg(long, default_value = "1h0m0s", value_parser = parse_setting)]
+    pub event_ttl: Duration,
+    /// Address to listen on
+    #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
+    pub bind_address: IpAddr,
+    /// Port to listen on
+    #[arg(long, default_value_t = 6443)]
+    pub secure_port: u16,
+    /// Address that pods reach this server at; that of the default route by default
+    #[arg(long)]
+    pub advertise_address: Option<IpAddr>,
+    /// Certificate to serve with
+    #[arg(long)]
+    pub tls_cert_file: PathBuf,
+    /// Its key
+    #[arg(long)]
+    pub tls_private_key_file: PathBuf,
+    /// Who signs the certificates of clients; several authorities may be in the file
+    #[arg(long)]
+    pub client_ca_file: PathBuf,
+    /// Range of the Services' addresses; or two, of different families, the usual one first
+    #[arg(long, default_value = "10.0.0.0/24", value_delimiter = ',')]
+    pub service_cluster_ip_range: Vec<Range>,
+    /// Range of the Services' node ports
+    #[arg(long, default_value = "30000-32767", value_parser = ports)]
+    pub service_node_port_range: RangeInclusive<u16>,
+    /// Who issues tokens of service accounts, and for whom they are by default
+    #[arg(long)]
+    pub service_account_issuer: String,
+    /// Key that they are signed with and checked against: RSA of 2048 bits or more, or ECDSA on P-256 or P-384
+    #[arg(long)]
+    pub service_account_signing_key_file: PathBuf,
+    /// Files with keys that tokens are checked against as well, public or private: keys that were signed with before, or that
+    /// other servers sign with
+    #[arg(long)]
+    pub service_account_key_file: Vec<PathBuf>,
+    /// Tell whoever shows no credentials of health and version; otherwise nothing
+    #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
+    pub anonymous_auth: bool,
+    /// Let nodes that join show a bootstrap token
+    #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
+    pub enable_bootstrap_token_auth: bool,
+    /// Certificate that kubelets are asked with
+    #[arg(long)]
+    pub kubelet_client_certificate: PathBuf,
+    /// Its key
+    #[arg(long)]
+    pub kubelet_client_key: PathBuf,
+    /// Who signs the kubelets' certificates; without it whoever answers at a node's address is believed
+    #[arg(long)]
+    pub kubelet_certificate_authority: Option<PathBuf>,
+    /// Types of a node's addresses, of which the first that is there is its kubelet's; names are not looked up
+    #[arg(long, value_delimiter = ',', default_value = "Hostname,InternalDNS,InternalIP,ExternalDNS,ExternalIP",
+        value_parser = ["Hostname", "InternalDNS", "InternalIP", "ExternalDNS", "ExternalIP"])]
+    pub kubelet_preferred_address_types: Vec<String>,
+    /// Who signs the certificates of front proxies, which say in headers who asks; none is believed by default
+    #[arg(long)]
+    pub requestheader_client_ca_file: Option<PathBuf>,
+    /// Common names that front proxies may have; any by default
+    #[arg(long, value_delimiter = ',', requires = "requestheader_client_ca_file")]
+    pub requestheader_allowed_names: Vec<String>,
+    /// Headers with the name of who asks
+    #[arg(long, value_delimiter = ',', default_value = "X-Remote-User")]
+    pub requestheader_username_headers: Vec<String>,
+    /// Headers with the unique id of who asks
+    #[arg(long, value_delimiter = ',', default_value = "X-Remote-Uid")]
+    pub requestheader_uid_headers: Vec<String>,
+    /// Headers with the groups of who asks
+    #[arg(long, value_delimiter = ',', default_value = "X-Remote-Group")]
+    pub requestheader_group_headers: Vec<String>,
+    /// What the names of headers with further attributes begin with
+    #[arg(long, value_delimiter = ',', default_value = "X-Remote-Extra-")]
+    pub requestheader_extra_headers_prefix: Vec<String>,
+    /// Certificate with which aggregated servers are told who asks
+    #[arg(long, requires = "proxy_client_key_file")]
+    pub proxy_client_cert_file: Option<PathBuf>,
+    /// Its key
+    #[arg(long, requires = "proxy_client_cert_file")]
+    pub proxy_client_key_file: Option<PathBuf>,
+    /// Who decides; there is no other choice
+    #[arg(long, default_value = "Node,RBAC", value_parser = ["Node,RBAC"])]
+    pub authorization_mode: String,
+    /// Admission plugins that have to be there; all that there are always run
+    #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(ADMISSION_PLUGINS))]
+    pub enable_admission_plugins: Vec<String>,
+    /// Whether containers may be privileged; it is for the rules of their namespace to say that they may not
+    #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = ["true"])]
+    pub allow_privileged: String,
+    /// Reads by users at a time; 0 for no limit
+    #[arg(long, default_value_t = 400)]
+    pub max_requests_inflight: usize,
+    /// Writes by users at a time; 0 for no limit
+    #[arg(long, default_value_t = 200)]
+    pub max_mutating_requests_inflight: usize,
+}
+
+/// `30000-32767`
+fn ports(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let parsed =
+        text.split_once('-').and_then(|(first, last)| Some((first.parse().ok()?, last.parse().ok()?)));
+    let (first, last): (u16, u16) =
+        parsed.ok_or_else(|| format!("{text:?} is not a range such as 30000-32767"))?;
+    if first == 0 || first > last {
+        return Err(format!("{text:?} is not a range such as 30000-32767"));
+    }
+    Ok(first..=last)
+}
+
+/// One range, or one of each family.
+fn service_ranges(ranges: &[Range]) -> Result<(Range, Option<Range>)> {
+    let flag = "--service-cluster-ip-range";
+    if let Some(long) = ranges.iter().find(|range| !range.is_v4() && range.prefix() < 64) {
+        bail!("{flag}: shortest allowed prefix length for service CIDR is 64, got {}", long.prefix());
+    }
+    match ranges {
+        [] => bail!("{flag} must contain at least one valid cidr"),
+        [only] => Ok((*only, None)),
+        [first, second] if first.is_v4() == second.is_v4() => {
+            bail!("{flag}[0] and {flag}[1] must be of different IP family")
+        }
+        [first, second] => Ok((*first, Some(*second))),
+        _ => bail!("{flag} must not contain more than two entries"),
+    }
+}
+
+/// All certificates in a file, of which there must be one.
+fn certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
+    let pem = read(flag, path)?;
+    let found = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
+    let found = found.with_context(|| format!("{flag}: {}", path.display()))?;
+    if found.is_empty() {
+        bail!("{flag}: {} holds no certificate", path.display());
+    }
+    Ok(found)
+}
+
+fn key(flag: &str, path: &Path) -> Result<PrivateKeyDer<'static>> {
+    PrivateKeyDer::from_pem_slice(&read(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
+}
+
+impl KubeApiserverFlags {
+    /// The server's configuration. `default_address` is advertised unless a flag overrides it.
+    pub fn config(&self, default_address: IpAddr) -> Result<crate::Config> {
+        let (service_cidr, secondary_service_cidr) = service_ranges(&self.service_cluster_ip_range)?;
+        Ok(crate::Config {
+            service_cidr,
+            secondary_service_cidr,
+            node_ports: self.service_node_port_range.clone(),
+            advertise_address: self.advertise_address.unwrap_or(default_address),
+            port: self.secure_port,
+            // As upstream: whoever runs DNS makes its Service.
+            dns_address: None,
+            shared_store: !self.etcd_servers.is_empty(),
+            stale_reads_without_quorum: self.stale_reads_without_quorum,
+            event_ttl: if self.event_ttl.is_zero() { Duration::MAX } else { self.event_ttl },
+            kubelet_address_types: self.kubelet_preferred_address_types.clone(),
+
+            authentication: Authentication {
+                client_ca: read_text("--client-ca-file", &self.client_ca_file)?,
+                request_header: self.request_header()?,
+            },
+            ..crate::Config::default()
+        })
+    }
+
+    /// Loads the serving certificate and the client CAs.
+    pub fn tls(&self) -> Result<Tls> {
+        let chain = certificates("--tls-cert-file", &self.tls_cert_file)?;
+        let key = key("--tls-private-key-file", &self.tls_private_key_file)?;
+        let clients = certificates("--client-ca-file", &self.client_ca_file)?;
+        let flags = "--tls-cert-file, --tls-private-key-file, --client-ca-file";
+        let tls = Tls::new(chain, key, &clients).context(flags)?;
+        match self.request_header()? {
+            Some(rules) => tls
+                .with_front_proxies(Arc::new(rules))
+                .context("--requestheader-client-ca-file, --requestheader-allowed-names"),
+            None => Ok(tls),
+        }
+    }
+
+    fn request_header(&self) -> Result<Option<RequestHeader>> {
+        let Some(authorities) = &self.requestheader_client_ca_file else { return Ok(None) };
+        certificates("--requestheader-client-ca-file", authorities)?;
+        Ok(Some(RequestHeader {
+            authorities: read_text("--requestheader-client-ca-file", authorities)?,
+            allowed_names: self.requestheader_allowed_names.clone(),
+            username_headers: self.requestheader_username_headers.clone(),
+            uid_headers: self.requestheader_uid_headers.clone(),
+            group_headers: self.requestheader_group_headers.clone(),
+            extra_prefixes: self.requestheader_extra_headers_prefix.clone(),
+        }))
+    }
+
+    /// The client of kubelets. `pods` is the TLS configuration for proxying to pods.
+    pub fn kubelets(&self, pods: rustls::ClientConfig) -> Result<TlsKubelets> {
+        let authorities = self.kubelet_certificate_authority.as_deref();
+        let authorities =
+            authorities.map(|path| certificates("--kubelet-certificate-authority", path)).transpose()?;
+        let chain = certificates("--kubelet-client-certificate", &self.kubelet_client_certificate)?;
+        let key = key("--kubelet-client-key", &self.kubelet_client_key)?;
+        TlsKubelets::new(authorities.as_deref(), chain, key, pods)
+            .context("invalid TLS configuration for kubelets")
+    }
+
+    /// Loads the keys of service account tokens.
+    pub fn tokens(&self, entropy: &Entropy) -> Result<Tokens> {
+        let flag = "--service-account-signing-key-file";
+        let pem = read_keys(flag, &self.service_account_signing_key_file)?;
+        let mut tokens =
+            Tokens::from_pem(&pem, &self.service_account_issuer, entropy.clone()).context(flag)?;
+        for path in &self.service_account_key_file {
+            let flag = "--service-account-key-file";
+            let trusted = tokens.trust(&read_keys(flag, path)?);
+            trusted.with_context(|| format!("{flag}: {}", path.display()))?;
+        }
+        Ok(tokens)
+    }
+
+    /// The optional authentication methods that are enabled.
+    pub fn methods(&self) -> Methods {
+        Methods { anonymous: self.anonymous_auth, bootstrap_tokens: self.enable_bootstrap_token_auth }
+    }
+
+    /// The inflight limits.
+    pub fn limits(&self) -> Limits {
+        let limit = |count| if count == 0 { UNLIMITED_REQUESTS } else { count };
+        Limits {
+            readonly: limit(self.max_requests_inflight),
+            mutating: limit(self.max_mutating_requests_inflight),
+            ..Limits::default()
+        }
+    }
+}
+
+/// Reads the PEM file of a flag, with its private keys in PKCS #8.
+fn read_keys(flag: &str, path: &Path) -> Result<String> {
+    pki::to_pkcs8(&read_text(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
+}
+
+fn read(flag: &str, path: &Path) -> Result<Vec<u8>> {
+    std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
+}
+
+fn read_text(flag: &str, path: &Path) -> Result<String> {
+    String::from_utf8(read(flag, path)?).with_context(|| format!("{flag}: cannot read {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Only {
+        #[command(flatten)]
+        flags: KubeApiserverFlags,
+    }
+
+    /// What there is no default for.
+    const LEAST: &str = "kube-apiserver --tls-cert-file /a --tls-private-key-file /b --client-ca-file /c \
+                         --service-account-issuer https://a --service-account-signing-key-file /d \
+                         --kubelet-client-certificate /e --kubelet-client-key /f";
+
+    #[test]
+    fn what_is_always_so_can_be_asked_for_and_nothing_else() {
+        let parse = |more: &str| {
+            let only = Only::try_parse_from(format!("{LEAST} {more}").split_whitespace());
+            only.map(|only| only.flags).map_err(|error| error.to_string())
+        };
+        let flags = parse("--etcd-servers https://a:2379").expect("no folder is needed");
+        assert!(flags.methods().anonymous && !flags.methods().bootstrap_tokens);
+        let usual = "--data-dir /g --enable-bootstrap-token-auth --allow-privileged --enable-admission-plugins \
+                     NodeRestriction,PodSecurity --kubelet-preferred-address-types=InternalIP";
+        let flags = parse(usual).expect("flags");
+        assert!(flags.methods().bootstrap_tokens);
+        assert_eq!(flags.kubelet_preferred_address_types, ["InternalIP"]);
+        for (more, words) in [
+            ("", "--data-dir"),
+            ("--data-dir /g --allow-privileged=false", "[possible values: true]"),
+            (
+                "--data-dir /g --enable-admission-plugins AlwaysPullImages",
+                "[possible values: CertificateApproval",
+            ),
+            ("--data-dir /g --kubelet-preferred-address-types Name", "[possible values: Hostname"),
+        ] {
+            let said = parse(more).expect_err(more);
+            assert!(said.contains(words), "{more}: {said}");
+        }
+    }
+
+    #[test]
+    fn ranges_of_addresses() {
+        let ranges = |text: &str| {
+            let ranges: Vec<Range> = text.split(',').map(|range| range.parse().expect("a range")).collect();
+            service_ranges(&ranges)
+                .map(|(first, second)| (first.to_string(), second.map(|range| range.to_string())))
+        };
+        assert_eq!(ranges("10.0.0.0/24").ok(), Some(("10.0.0.0/24".to_owned(), None)));
+        assert_eq!(
+            ranges("fd00::/112,10.0.0.0/24").ok(),
+            Some(("fd00::/112".to_owned(), Some("10.0.0.0/24".to_owned())))
+        );
+        for bad in ["10.0.0.0/24,10.1.0.0/24", "10.0.0.0/24,fd00::/48", "10.0.0.0/24,fd00::/112,10.1.0.0/24"]
+        {
+            assert!(ranges(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn zero_turns_a_limit_off() {
+        let line = format!("{LEAST} --data-dir /g --max-requests-inflight 0 --event-ttl 0s");
+        let mut flags = Only::parse_from(line.split_whitespace()).flags;
+        assert_eq!((flags.limits().readonly, flags.limits().mutating), (UNLIMITED_REQUESTS, 200));
+        flags.client_ca_file = "/dev/null".into();
+
+        assert_eq!(flags.config(Ipv4Addr::LOCALHOST.into()).expect("valid").event_ttl, Duration::MAX);
+    }
+
+    #[test]
+    fn ranges_of_ports() {
+        assert_eq!(ports("30000-32767"), Ok(30000..=32767));
+        for bad in ["", "30000", "2-1", "0-5", "1-70000", "a-b"] {
+            assert!(ports(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,1 +1,13 @@
-//! Command-line flags and configuration file.
+//! Flags and configuration that components share, with upstream's names and defaults.
+
+mod base;
+mod config_file;
+mod leader_election;
+mod secure_serving;
+mod values;
+
+pub use base::Base;
+pub use config_file::{ClientConnection, ConfigFile};
+pub use leader_election::{LeaderElection, run_as_leader};
+pub use secure_serving::SecureServing;
+pub use values::{interval, optional_duration, read, read_text, read_yaml, refuse_url_credentials};

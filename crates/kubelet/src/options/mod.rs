@@ -1,1 +1,14 @@
-//! Command-line flags and configuration file.
+//! Flags and configuration files of the kubelet, and their validation.
+
+mod agent;
+mod config_file;
+mod credential_providers;
+mod eviction;
+mod flags;
+mod self_signed;
+mod values;
+
+pub use config_file::KubeletConfiguration;
+pub use credential_providers::CredentialFlags;
+pub use flags::{CloudNode, KubeletFlags};
+pub use values::node_name;

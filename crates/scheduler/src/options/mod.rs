@@ -1,1 +1,182 @@
-//! Command-line flags and configuration file.
+//! Flags and configuration file of `skiff kube-scheduler`. As upstream, the file overrides the flags.
+
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use clap::Args;
+use component::options::ClientConnection;
+use component::options::{ConfigFile, LeaderElection, SecureServing};
+
+use serde::Deserialize;
+
+use crate::Settings;
+use crate::profile::config::{ProfileConfiguration, profiles};
+use crate::queue::Backoff;
+
+/// The name of the component and of its Lease.
+pub const NAME: &str = "kube-scheduler";
+
+/// What the scheduler is told.
+#[derive(Args, Clone, Debug)]
+pub struct KubeSchedulerFlags {
+    /// How the API server is reached, and as whom
+    #[arg(long, required_unless_present = "config")]
+    pub kubeconfig: Option<PathBuf>,
+    /// A file with a KubeSchedulerConfiguration, which goes before flags
+    #[arg(long)]
+    pub config: Option<PathBuf>,
+    /// Port that health and metrics are served on; 0 for none
+    #[arg(long, default_value_t = 10259)]
+    pub secure_port: u16,
+    #[command(flatten)]
+    pub serving: SecureServing,
+    #[command(flatten)]
+    pub election: LeaderElection,
+}
+
+/// The section `leaderElection`.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct Election {
+    leader_elect: Option<bool>,
+    #[serde(deserialize_with = "optional_duration")]
+    lease_duration: Option<Duration>,
+    #[serde(deserialize_with = "optional_duration")]
+    renew_deadline: Option<Duration>,
+    #[serde(deserialize_with = "optional_duration")]
+    retry_period: Option<Duration>,
+    resource_lock: Option<String>,
+    resource_name: Option<String>,
+    resource_namespace: Option<String>,
+}
+
+/// The part of KubeSchedulerConfiguration that is done.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct KubeSchedulerConfiguration {
+    /// How to reach the API server.
+    pub client_connection: ClientConnection,
+    leader_election: Election,
+    profiles: Vec<ProfileConfiguration>,
+    pod_initial_backoff_seconds: Option<u64>,
+    pod_max_backoff_seconds: Option<u64>,
+    /// These two are validated and have no effect: one thread scores every node.
+    percentage_of_nodes_to_score: Option<i32>,
+    parallelism: Option<i32>,
+}
+
+impl ConfigFile for KubeSchedulerConfiguration {
+    const IS: (&'static str, &'static str) = ("kubescheduler.config.k8s.io/v1", "KubeSchedulerConfiguration");
+}
+
+impl KubeSchedulerConfiguration {
+    /// What is to be done differently from the usual.
+    pub fn settings(&self) -> Result<Settings> {
+        let within = |name: &str, value: Option<i32>, range: RangeInclusive<i32>| match value {
+            Some(value) if !range.contains(&value) => bail!("{name}: {value} is not in {range:?}"),
+            _ => Ok(()),
+        };
+        within("percentageOfNodesToScore", self.percentage_of_nodes_to_score, 0..=100)?;
+        within("parallelism", self.parallelism, 1..=i32::MAX)?;
+        let usual = Backoff::default();
+        let first = self.pod_initial_backoff_seconds.map_or(usual.first, Duration::from_secs);
+        let last = self.pod_max_backoff_seconds.map_or(usual.last, Duration::from_secs);
+        if first.is_zero() || last < first {
+            bail!(
+                "podMaxBackoffSeconds: must be greater than or equal to podInitialBackoffSeconds, which must be greater than 0"
+            );
+        }
+        Ok(Settings { profiles: profiles(&self.profiles)?, backoff: Backoff { first, last } })
+    }
+
+    /// The same for a scheduler that is part of a server, which knows how it is connected and whether it leads.
+    pub fn settings_inside(&self) -> Result<Settings> {
+        if self.client_connection.kubeconfig.is_some() || self.leader_election != Election::default() {
+            bail!("clientConnection and leaderElection are for a scheduler that runs alone");
+        }
+        self.settings()
+    }
+
+    /// Leader election by the flags, except for what the file says.
+    pub fn election(&self, flags: LeaderElection) -> Result<LeaderElection> {
+        let file = self.leader_election.clone();
+        if let Some(lock) = file.resource_lock.filter(|lock| lock != "leases") {
+            bail!("--config: leaderElection.resourceLock: {lock:?} is not supported, only leases is");
+        }
+        Ok(LeaderElection {
+            leader_elect: file.leader_elect.unwrap_or(flags.leader_elect),
+            leader_elect_lease_duration: file.lease_duration.unwrap_or(flags.leader_elect_lease_duration),
+            leader_elect_renew_deadline: file.renew_deadline.unwrap_or(flags.leader_elect_renew_deadline),
+            leader_elect_retry_period: file.retry_period.unwrap_or(flags.leader_elect_retry_period),
+            leader_elect_resource_name: file.resource_name.or(flags.leader_elect_resource_name),
+            leader_elect_resource_namespace: file
+                .resource_namespace
+                .unwrap_or(flags.leader_elect_resource_namespace),
+            leader_elect_resource_lock: flags.leader_elect_resource_lock,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Only {
+        #[command(flatten)]
+        flags: LeaderElection,
+    }
+
+    const SCHEDULER: &str = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
+
+    #[test]
+    fn a_schedulers_file_goes_before_its_flags() {
+        let line =
+            ["kube-scheduler", "--leader-elect-retry-period", "3s", "--leader-elect-lease-duration", "9s"];
+        let flags = Only::parse_from(line).flags;
+        let text = format!(
+            "{SCHEDULER}clientConnection: {{kubeconfig: /k}}\nleaderElection: {{leaderElect: true, leaseDuration: 20s, resourceName: own}}"
+        );
+        let file = KubeSchedulerConfiguration::parse(&text).expect("a configuration");
+        assert_eq!(file.client_connection.kubeconfig.as_deref(), Some(std::path::Path::new("/k")));
+        let merged = file.election(flags).expect("merged");
+        let seconds =
+            [merged.leader_elect_lease_duration, merged.leader_elect_retry_period].map(|time| time.as_secs());
+        assert_eq!(seconds, [20, 3]);
+        assert_eq!(merged.leader_elect_resource_name.as_deref(), Some("own"));
+    }
+
+    #[test]
+    fn what_is_not_done_is_an_error_that_names_it() {
+        for (text, words) in [
+            ("extenders: [{urlPrefix: 'http://there'}]", "extenders"),
+            ("profiles: [{plugins: {score: {enabled: [{name: Mine}]}}}]", "Mine"),
+            ("clientConnection: {qps: 50}", "qps"),
+            ("leaderElection: {leaseDuration: soon}", "not a duration"),
+        ] {
+            let error = KubeSchedulerConfiguration::parse(&format!("{SCHEDULER}{text}")).expect_err(text);
+            assert!(format!("{error:#}").contains(words), "{text}: {error:#}");
+        }
+        for (text, words) in [
+            ("parallelism: 0", "parallelism: 0 is not in"),
+            ("podInitialBackoffSeconds: 20", "podMaxBackoffSeconds: must be"),
+            ("profiles: [{}, {}]", "profiles[0].schedulerName: Required value"),
+            (
+                "profiles: [{schedulerName: a}, {schedulerName: a}]",
+                "profiles[1].schedulerName: Duplicate value: \"a\"",
+            ),
+            (
+                "profiles: [{pluginConfig: [{name: InterPodAffinity, args: {hardPodAffinityWeight: 101}}]}]",
+                "profiles[0].pluginConfig[0].args.hardPodAffinityWeight: not in valid range [0-100]",
+            ),
+        ] {
+            let file = KubeSchedulerConfiguration::parse(&format!("{SCHEDULER}{text}")).expect(text);
+            let error = file.settings().expect_err(text);
+            assert!(format!("{error:#}").contains(words), "{text}: {error:#}");
+        }
+    }
+}

@@ -6,9 +6,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use component::options::Base;
+use kubelet::options::node_name;
 use tokio_util::sync::CancellationToken;
 
 use crate::load_balancers;
+use crate::tasks::drain;
 
 /// What the announcer is told. Addresses are given by the cloud controller manager, with `--cloud-provider bare-metal`.
 #[derive(Args, Clone, Debug)]
@@ -26,12 +29,12 @@ pub struct AnnouncerFlags {
 
 /// Runs until shutdown, and then gives all addresses up.
 pub async fn run(flags: AnnouncerFlags, shutdown: CancellationToken) -> Result<()> {
-    let context = super::context(&flags.kubeconfig, &shutdown)?;
+    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
     let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
     let underlay = host::links::underlay(address).await.context("--node-ip")?;
-    let node_name = super::node_name(flags.hostname_override.as_deref())?;
+    let node_name = node_name(flags.hostname_override.as_deref())?;
     let outcome = load_balancers::announce(context.clone(), node_name, underlay.link).await;
     shutdown.cancel();
-    super::ended(&context).await;
+    drain(&context).await;
     outcome
 }

@@ -1,10 +1,11 @@
 //! Checks that the configuration structs agree with the field table.
 
+use component::options::ConfigFile;
 use field_support::table::{CONFIG, Support};
+use kube_proxy::options::KubeProxyConfiguration;
+use kubelet::options::KubeletConfiguration;
+use scheduler::options::KubeSchedulerConfiguration;
 use serde_json::{Value, json};
-
-use super::config_file::{ConfigFile, KubeProxyConfiguration, KubeSchedulerConfiguration};
-use super::kubelet_config::KubeletConfiguration;
 
 /// One document for each honoured field below a type, with a value that fits no field.
 fn ill_typed_documents(type_name: &str) -> Vec<Value> {
@@ -34,18 +35,6 @@ fn every_field_classed_as_honoured_is_decoded() {
     assert_decodes_honoured_fields::<KubeletConfiguration>();
     assert_decodes_honoured_fields::<KubeProxyConfiguration>();
     assert_decodes_honoured_fields::<KubeSchedulerConfiguration>();
-}
-
-#[test]
-fn false_and_zero_reach_the_kubelet() {
-    let text = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nenableServer: false\n\
-                enableDebuggingHandlers: false\nenableSystemLogHandler: false\ncpuCFSQuota: false\n\
-                resolvConf: ''\nmaxPods: 0\ncontainerRuntimeEndpoint: ''";
-    let mut config = kubelet::Config::new("n", "/d");
-    KubeletConfiguration::parse(text).expect("valid").apply_inside(&mut config).expect("applied");
-    let enabled = config.endpoints;
-    assert_eq!([enabled.server, enabled.debugging, enabled.system_logs, config.cpu_cfs_quota], [false; 4]);
-    assert_eq!((config.resolv_conf.to_str(), config.max_pods), (Some(""), 110));
 }
 
 #[test]

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use component::options::Base;
 use dns::forward::Upstreams;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;
+use crate::tasks::drain;
 
 /// What DNS is told.
 #[derive(Args, Clone, Debug)]
@@ -25,7 +27,7 @@ pub struct DnsFlags {
 
 /// Runs until shutdown.
 pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
-    let context = super::context(&flags.kubeconfig, &shutdown)?;
+    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
     flags.network.hold().await?;
     let address = IpAddr::V4(flags.network.cluster_dns);
     let config = dns::Config {
@@ -35,6 +37,6 @@ pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
     };
     let outcome = dns::run(context.clone(), config).await.context("DNS");
     shutdown.cancel();
-    super::ended(&context).await;
+    drain(&context).await;
     outcome
 }

@@ -6,10 +6,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
+use component::options::Base;
+use kubelet::options::node_name;
+use pod_network::options::PodNetwork;
 use tokio_util::sync::CancellationToken;
 
-use crate::flags::PodNetwork;
 use crate::policy_enforcement::NetworkPolicyFlags;
+use crate::tasks::{drain, together};
 
 /// What the pod network is told. The kubelets' pods have to fit: see the kubelet's `--network-plugin-mtu`.
 #[derive(Args, Clone, Debug)]
@@ -35,11 +38,11 @@ pub struct PodNetworkFlags {
 
 /// Runs until shutdown. Routes stay behind.
 pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<()> {
-    let context = super::context(&flags.kubeconfig, &shutdown)?;
+    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
     let own = component::connect::from_kubeconfig(&flags.node_kubeconfig).context("--node-kubeconfig")?;
     let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
     let config = pod_network::Config {
-        node_name: super::node_name(flags.hostname_override.as_deref())?,
+        node_name: node_name(flags.hostname_override.as_deref())?,
         mode: flags.pod_network.mode(),
         underlay: host::links::underlay(address).await.context("--node-ip")?,
     };
@@ -49,7 +52,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     flags.network_policy.start(&mut parts, context.clone(), config.node_name.clone(), None).await?;
     let network = pod_network::run(context.clone(), own, config);
     parts.spawn(async move { network.await.context("pod network") });
-    let outcome = crate::together(parts, &shutdown).await;
-    super::ended(&context).await;
+    let outcome = together(parts, &shutdown).await;
+    drain(&context).await;
     outcome
 }

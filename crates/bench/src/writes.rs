@@ -1,0 +1,167 @@
+//! What the API server itself spends on a request: authorization, admission, validation and a durable commit, without the
+//! network in front of it and the controllers behind it. Machines are shared, and the same work takes longer there at times but
+//! never shorter: what is told is the best of several rounds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use apiserver::ApiServer;
+use apiserver::types::UserInfo;
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use futures::{StreamExt, TryStreamExt, stream};
+use http::{Method, Request};
+use http_body_util::BodyExt;
+use kube::client::Body;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::measure::{figure, processor_time};
+
+/// Rounds of each kind of request, of which the best counts.
+const ROUNDS: u32 = 5;
+/// Requests in one round.
+const REQUESTS: u32 = 5000;
+/// Requests that are under way at the same time.
+const TOGETHER: usize = 16;
+/// How long a definition may take until it is served.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+const PODS: &str = "/api/v1/namespaces/default/pods";
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const BOATS: &str = "/apis/bench.skiff.dev/v1/namespaces/default/boats";
+
+/// What `skiff bench writes` is told.
+#[derive(Args, Clone, Debug)]
+pub struct WritesFlags {
+    /// What to measure instead of everything
+    #[arg(long, value_delimiter = ',', value_name = "REQUEST,…", value_parser = PossibleValuesParser::new(KINDS.map(|(name, _)| name)))]
+    only: Vec<String>,
+}
+
+/// A kind of request, by its number.
+type Asked = fn(u32) -> (Method, String, Option<Value>);
+
+const KINDS: [(&str, Asked); 5] = [
+    ("get", |_| (Method::GET, format!("{MAPS}/first"), None)),
+    ("create-config-map", |number| {
+        (Method::POST, MAPS.to_owned(), Some(config_map(&format!("map-{number}"))))
+    }),
+    ("create-pod", |number| (Method::POST, PODS.to_owned(), Some(pod(number)))),
+    ("create-custom-object", |number| (Method::POST, BOATS.to_owned(), Some(boat(number)))),
+    ("apply-fifty-fields", |number| {
+        let name = format!("applied-{}", number % (REQUESTS / 2));
+        (
+            Method::PATCH,
+            format!("{MAPS}/{name}?fieldManager=bench"),
+            Some(fifty(&name, number / (REQUESTS / 2))),
+        )
+    }),
+];
+
+/// Measures each kind of request.
+pub async fn run(flags: WritesFlags, server: &Arc<ApiServer>, shutdown: CancellationToken) -> Result<()> {
+    shutdown.run_until_cancelled(measure(server, &flags.only)).await.unwrap_or(Ok(()))
+}
+
+async fn measure(server: &Arc<ApiServer>, only: &[String]) -> Result<()> {
+    for (path, object) in [
+        (ACCOUNTS, json!({"metadata": {"name": "default"}})),
+        (MAPS, config_map("first")),
+        (DEFINITIONS, definition()),
+    ] {
+        ask(server, request(Method::POST, path, Some(&object))?).await?;
+    }
+    let defined = Instant::now();
+    while ask(server, request(Method::GET, BOATS, None)?).await.is_err() {
+        ensure!(defined.elapsed() < PATIENCE, "the definition is not served");
+        tokio::task::yield_now().await;
+    }
+    let wanted = |name: &str| only.is_empty() || only.iter().any(|only| only == name);
+    for (name, asked) in KINDS.into_iter().filter(|(name, _)| wanted(name)) {
+        let mut best = Duration::MAX;
+        for round in 0..ROUNDS {
+            let requests = (round * REQUESTS..(round + 1) * REQUESTS).map(asked);
+            // What it takes to write them down is not the server's.
+            let requests: Vec<_> = requests
+                .map(|(method, path, body)| request(method, &path, body.as_ref()))
+                .collect::<Result<_>>()?;
+            let began = processor_time()?;
+            let answers = stream::iter(requests).map(|request| ask(server, request));
+            answers.buffer_unordered(TOGETHER).try_collect::<()>().await?;
+            best = best.min(processor_time()? - began);
+        }
+        figure(name, format!("{:.3}", best.as_secs_f64() * 1000.0 / f64::from(REQUESTS)), "ms/request");
+    }
+    Ok(())
+}
+
+fn request(method: Method, path: &str, body: Option<&Value>) -> Result<Request<Body>> {
+    let media = if method == Method::PATCH { "application/apply-patch+yaml" } else { "application/json" };
+    let body = body.map(Value::to_string).unwrap_or_default();
+    let request = Request::builder().method(method).uri(path).header("content-type", media);
+    Ok(request.body(body.into_bytes().into())?)
+}
+
+async fn ask(server: &Arc<ApiServer>, request: Request<Body>) -> Result<()> {
+    let path = request.uri().path().to_owned();
+    let response =
+        server.call(UserInfo::new("bench", &["system:masters", "system:authenticated"]), request).await;
+    let status = response.status();
+    let answer = response.into_body().collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
+    ensure!(status.is_success(), "{path}: {}", String::from_utf8_lossy(&answer));
+    Ok(())
+}
+
+fn config_map(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"key": "value"}})
+}
+
+fn pod(number: u32) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("pod-{number}")},
+        "spec": {"containers": [{"name": "main", "image": "none"}]},
+    })
+}
+
+/// A ConfigMap with fifty fields that differ from one round to the next.
+fn fifty(name: &str, round: u32) -> Value {
+    let data: serde_json::Map<String, Value> =
+        (0..50).map(|field| (format!("field-{field}"), format!("value {round}").into())).collect();
+    json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data})
+}
+
+fn names() -> impl Iterator<Item = String> {
+    (0..50).map(|field| format!("field{field}"))
+}
+
+/// A resource with fifty fields and five rules.
+fn definition() -> Value {
+    let fields: serde_json::Map<String, Value> =
+        names().map(|name| (name, json!({"type": "string", "maxLength": 64}))).collect();
+    let rules: Vec<Value> =
+        (1..=5).map(|field| json!({"rule": format!("self.field{field} != self.field1{field}")})).collect();
+    let spec = json!({"type": "object", "properties": fields, "x-kubernetes-validations": rules});
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "boats.bench.skiff.dev"},
+        "spec": {
+            "group": "bench.skiff.dev", "scope": "Namespaced", "names": {"plural": "boats", "kind": "Boat"},
+            "versions": [{"name": "v1", "served": true, "storage": true,
+                "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}}],
+        },
+    })
+}
+
+fn boat(number: u32) -> Value {
+    let spec: serde_json::Map<String, Value> =
+        names().take(20).map(|name| (name.clone(), format!("value of {name}").into())).collect();
+    json!({
+        "apiVersion": "bench.skiff.dev/v1", "kind": "Boat",
+        "metadata": {"name": format!("boat-{number}")}, "spec": spec,
+    })
+}

@@ -1,0 +1,51 @@
+//! Builds the [`Context`] of a component that runs in a real process.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::Context;
+
+/// A context that has no client yet.
+pub struct Base {
+    /// The time.
+    pub clock: Clock,
+    /// Chance.
+    pub entropy: Entropy,
+    /// Owner of what is started.
+    pub tasks: TaskTracker,
+    /// When to end.
+    pub shutdown: CancellationToken,
+}
+
+impl Base {
+    /// The system clock, OS entropy and a new task tracker.
+    pub fn new(shutdown: &CancellationToken) -> Self {
+        Self {
+            clock: Clock::system(),
+            entropy: Entropy::from_os(),
+            tasks: TaskTracker::new(),
+            shutdown: shutdown.clone(),
+        }
+    }
+
+    /// The context of a component that runs as the user of `--kubeconfig`.
+    pub fn connect(&self, kubeconfig: &Path) -> Result<Context> {
+        Ok(self.context(crate::connect::from_kubeconfig(kubeconfig).context("--kubeconfig")?))
+    }
+
+    /// The context of a component with this client.
+    pub fn context(&self, client: kube::Client) -> Context {
+        Context {
+            client,
+            clock: self.clock.clone(),
+            entropy: self.entropy.clone(),
+            tasks: self.tasks.clone(),
+            shutdown: self.shutdown.clone(),
+        }
+    }
+}

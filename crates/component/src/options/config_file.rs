@@ -1,0 +1,50 @@
+//! Reads component configuration files. Their structs hold the honoured fields only: `field_support` reports every other
+//! field before they are decoded.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::decode::yaml;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::values::read_yaml;
+
+/// What such a file is.
+pub trait ConfigFile: serde::de::DeserializeOwned {
+    /// Its API version and kind.
+    const IS: (&'static str, &'static str);
+
+    /// Reads YAML or JSON. Logs a warning for each field without effect, and fails on refused fields.
+    fn parse(text: &str) -> Result<Self> {
+        let (version, kind) = Self::IS;
+        let invalid = || format!("not a {kind} that can be followed");
+        let document: Value = yaml::from_str(text).with_context(invalid)?;
+        let [is_version, is_kind] =
+            ["apiVersion", "kind"].map(|field| document[field].as_str().unwrap_or_default());
+        if is_version.is_empty() || is_kind.is_empty() {
+            bail!("not a {kind}: apiVersion or kind is missing: expected {version} {kind}");
+        }
+        if (is_version, is_kind) != Self::IS {
+            bail!("is {is_version} {is_kind}, and not {version} {kind}");
+        }
+        for warning in field_support::config::check(kind, &document).map_err(anyhow::Error::msg)? {
+            tracing::warn!("{kind}: {warning}");
+        }
+        // Decoded from the text, so that errors have line numbers and `cpu: 1` can be read as a string.
+        yaml::from_str(text).with_context(invalid)
+    }
+
+    /// Reads the file of `--config`.
+    fn read(path: &Path) -> Result<Self> {
+        let text = read_yaml("--config", path)?;
+        Self::parse(&text).with_context(|| format!("--config: {}", path.display()))
+    }
+}
+
+/// How the API server is reached.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub struct ClientConnection {
+    /// Path of the kubeconfig.
+    pub kubeconfig: Option<PathBuf>,
+}

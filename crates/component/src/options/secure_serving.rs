@@ -1,0 +1,130 @@
+//! The flags of the small HTTPS server for health and metrics that scheduler and controller manager have.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio_util::sync::CancellationToken;
+
+use super::values::read;
+use crate::Context;
+use crate::clients::Clients;
+use crate::health::{Metrics, Secured, Server, Tls};
+use crate::reload::Reloading;
+
+/// Flags with upstream's names; the port's default is each component's own.
+#[derive(Args, Clone, Debug)]
+pub struct SecureServing {
+    /// Address that health and metrics are served on
+    #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
+    pub bind_address: IpAddr,
+    /// Certificate to serve with; without it one is made that nobody signed and that is gone with the process
+    #[arg(long, requires = "tls_private_key_file")]
+    pub tls_cert_file: Option<PathBuf>,
+    /// Its key
+    #[arg(long, requires = "tls_cert_file")]
+    pub tls_private_key_file: Option<PathBuf>,
+    /// Who signs the certificates of clients, for those that show one to read metrics
+    #[arg(long)]
+    pub client_ca_file: Option<PathBuf>,
+    /// Who signs the certificates of front proxies, which say in headers who wants to read metrics
+    #[arg(long)]
+    pub requestheader_client_ca_file: Option<PathBuf>,
+    /// As whom the API server is asked who wants to read metrics; by default as --kubeconfig says
+    #[arg(long, requires = "authorization_kubeconfig")]
+    pub authentication_kubeconfig: Option<PathBuf>,
+    /// The same for whether they may; it must be the same file
+    #[arg(long, requires = "authentication_kubeconfig")]
+    pub authorization_kubeconfig: Option<PathBuf>,
+}
+
+impl SecureServing {
+    /// Serves on `port` until shutdown; on port 0 nothing is served.
+    pub async fn start(
+        &self,
+        port: u16,
+        context: &Context,
+        name: &'static str,
+        leading: &CancellationToken,
+    ) -> Result<()> {
+        if port == 0 {
+            return Ok(());
+        }
+        let files = [
+            &self.tls_cert_file,
+            &self.tls_private_key_file,
+            &self.client_ca_file,
+            &self.requestheader_client_ca_file,
+        ];
+        let flags = self.clone();
+        let tls = Reloading::from_files(files.into_iter().flatten().cloned(), move || flags.tls(name))?;
+        let server = Server::bind(SocketAddr::new(self.bind_address, port), Some(tls)).await?;
+        let leading = leading.clone();
+        let metrics: Metrics = Arc::new(move || leader_metrics(name, leading.is_cancelled()));
+        server.start(&self.reviewer(context)?, Some(metrics));
+        Ok(())
+    }
+
+    fn tls(&self, name: &str) -> Result<Secured> {
+        let (chain, key) = match (&self.tls_cert_file, &self.tls_private_key_file) {
+            (Some(chain), Some(key)) => {
+                (read("--tls-cert-file", chain)?, read("--tls-private-key-file", key)?)
+            }
+            _ => own_certificate(name)?,
+        };
+        Ok(Tls { chain: &chain, key: &key, clients: &self.clients()? }.build()?)
+    }
+
+    fn clients(&self) -> Result<Clients> {
+        let read =
+            |flag: &str, path: &Option<PathBuf>| path.as_deref().map(|path| read(flag, path)).transpose();
+        let users = read("--client-ca-file", &self.client_ca_file)?;
+        let front_proxies = read("--requestheader-client-ca-file", &self.requestheader_client_ca_file)?;
+        let clients = Clients::new(users.as_deref(), front_proxies.as_deref());
+        clients.map_err(anyhow::Error::msg).context("--client-ca-file, --requestheader-client-ca-file")
+    }
+
+    /// What asks the API server about clients.
+    fn reviewer(&self, context: &Context) -> Result<Context> {
+        let Some(file) = &self.authentication_kubeconfig else { return Ok(context.clone()) };
+        if self.authorization_kubeconfig.as_ref() != Some(file) {
+            bail!("--authentication-kubeconfig and --authorization-kubeconfig must be the same file");
+        }
+        let client = crate::connect::from_kubeconfig(file).context("--authentication-kubeconfig")?;
+        Ok(Context { client, ..context.clone() })
+    }
+}
+
+/// A certificate and key in PEM that nobody signed.
+fn own_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
+    let made = rcgen::generate_simple_self_signed(vec![name.to_owned(), "localhost".to_owned()])
+        .context("cannot make a certificate to serve with")?;
+    Ok((made.cert.pem().into_bytes(), made.signing_key.serialize_pem().into_bytes()))
+}
+
+/// `leader_election_master_status` in the Prometheus text format.
+fn leader_metrics(name: &'static str, is_leader: bool) -> String {
+    let status = Family::<[(&str, &str); 1], Gauge>::default();
+    status.get_or_create(&[("name", name)]).set(is_leader.into());
+    let help = "Gauge of if the reporting system is master of the relevant lease, 0 indicates backup, 1 indicates master. \
+        'name' is the string used to identify the lease";
+    let (mut registry, mut text) = (Registry::default(), String::new());
+    registry.register("leader_election_master_status", help, status);
+    encode(&mut text, &registry).expect("writing to a string");
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_leader_gauge_has_upstreams_form() {
+        let expected = "identify the lease.\n# TYPE leader_election_master_status gauge\n\
+            leader_election_master_status{name=\"a\"} 1\n";
+        let text = super::leader_metrics("a", true);
+        assert!(text.ends_with(expected), "{text}");
+    }
+}

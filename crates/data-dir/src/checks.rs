@@ -1,0 +1,137 @@
+//! Checks that a data directory is complete and not in use, before a start writes to it.
+//!
+//! A first start writes the cluster's keys, then the store, then the marker, then everything else. So whatever an interrupted
+//! first start leaves is accepted, and a later file without an earlier one means that something was lost.
+
+use std::io::ErrorKind;
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+
+use crate::layout::EMBEDDED_STORE;
+
+/// Where a cluster's objects are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreKind {
+    /// In the data directory.
+    Embedded,
+    /// In an etcd cluster.
+    Etcd,
+}
+
+impl StoreKind {
+    /// The contents of the marker: a format number and the kind.
+    fn marker(self) -> &'static str {
+        match self {
+            StoreKind::Embedded => "1 embedded\n",
+            StoreKind::Etcd => "1 etcd\n",
+        }
+    }
+}
+
+pub(crate) fn exists(path: &Path) -> Result<bool> {
+    path.try_exists().with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Whether the embedded store has a WAL segment or a snapshot.
+pub fn has_embedded_store(data_dir: &Path) -> Result<bool> {
+    let path = data_dir.join(EMBEDDED_STORE);
+    let entries = match std::fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
+        entries => entries.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    Ok(entries
+        .iter()
+        .any(|entry| entry.path().extension().is_some_and(|kind| kind == "log" || kind == "snap")))
+}
+
+/// Refuses to go on without key files that existing data depends on. `evidence` says what that data is.
+pub fn require_keys(data_dir: &Path, keys: &[&str], evidence: &str) -> Result<()> {
+    let mut missing = Vec::new();
+    for path in keys.iter().map(|key| data_dir.join(key)) {
+        if !exists(&path)? || path.metadata()?.len() == 0 {
+            missing.push(path.display().to_string());
+        }
+    }
+    if !missing.is_empty() {
+        bail!(
+            "missing or empty: {}, but {evidence}. New keys would lock out clients or leave Secrets unreadable. Restore \
+             the files from a backup or copy them from another server of the cluster; for a new cluster, use an empty \
+             --data-dir and an empty store",
+            missing.join(", ")
+        );
+    }
+    Ok(())
+}
+
+/// Refuses a missing CA beside certificates that it signed.
+pub fn require_issuers(data_dir: &Path) -> Result<()> {
+    for issued in ["server/tls/server.pem", "agent/kubelet.kubeconfig"].map(|file| data_dir.join(file)) {
+        if exists(&issued)? {
+            require_keys(data_dir, &[CA], &format!("it signed {}", issued.display()))?;
+        }
+    }
+    let [ca, client] =
+        ["ca", "client"].map(|name| data_dir.join(format!("server/tls/front-proxy-{name}.pem")));
+    if exists(&client)? && !exists(&ca)? {
+        bail!(
+            "{} is missing. Restore it from a backup, or remove {} to have both created again and then restart aggregated \
+             API servers",
+            ca.display(),
+            client.display()
+        );
+    }
+    Ok(())
+}
+
+/// Refuses to create an empty store for a data directory that has had one.
+pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
+    let (marker, token) = (data_dir.join(MARKER), data_dir.join(NODE_TOKEN));
+    let recorded = match std::fs::read(&marker) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        read => Some(read.with_context(|| format!("cannot read {}", marker.display()))?),
+    };
+    // Older versions wrote no marker. A token without this server's own certificate was copied from another server.
+    let was_used =
+        recorded.is_some() || (exists(&token)? && exists(&data_dir.join("server/tls/server.pem"))?);
+    let used_etcd = recorded.as_deref() == Some(StoreKind::Etcd.marker().as_bytes());
+    let problem = match kind {
+        _ if !was_used => return Ok(()),
+        // A move from the embedded store to etcd, which leaves the old store in place.
+        StoreKind::Etcd if !used_etcd && has_embedded_store(data_dir)? => return Ok(()),
+        StoreKind::Etcd => "this etcd is empty. Check its endpoints, or restore it from a backup".to_owned(),
+        StoreKind::Embedded if used_etcd => "its store is an etcd. Give its endpoints again".to_owned(),
+        StoreKind::Embedded => format!(
+            "its store {} is missing or empty. Mount it, or restore it from a backup",
+            data_dir.join(EMBEDDED_STORE).display()
+        ),
+    };
+    bail!(
+        "{} belongs to an existing cluster, but {problem}. To start with no objects instead, which terminates all pods, \
+         remove {} and {}, and move away any remains of {EMBEDDED_STORE}",
+        data_dir.display(),
+        marker.display(),
+        token.display()
+    )
+}
+
+/// Refuses the embedded store that a move to etcd left behind: nodes would terminate every pod created since.
+pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
+    let marker = data_dir.join(MARKER);
+    if exists(&marker)? && std::fs::read(&marker)? == StoreKind::Etcd.marker().as_bytes() {
+        bail!(
+            "{} was last used with etcd. Give its endpoints again, or remove {} to return to the older embedded store",
+            data_dir.display(),
+            marker.display()
+        );
+    }
+    Ok(())
+}
+
+/// Records that the directory has a store. A full disk must not prevent a start, so a failure is only logged.
+pub fn record_store(data_dir: &Path, kind: StoreKind) {
+    if let Err(error) = pki::write_if_changed(&data_dir.join(MARKER), kind.marker()) {
+        tracing::warn!(%error, "failed to record that the data directory has a store");
+    }
+}

@@ -1,0 +1,6 @@
+//! The data directory of a server or an agent: its layout, its lock, and the checks that run before a start writes to it.
+
+pub mod admin_kubeconfig;
+pub mod checks;
+pub mod layout;
+pub mod lock;

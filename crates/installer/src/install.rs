@@ -1,0 +1,178 @@
+//! `skiff install`: this binary into the system, and a systemd unit that runs it with the given flags. Installing again
+//! replaces both. What a running Skiff does is not touched until it is restarted.
+
+use std::ffi::OsString;
+use std::fmt::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use clap::Args;
+use component::options::refuse_url_credentials;
+
+use crate::secrets;
+use crate::service::{BINARY, ParseService, Service, UNITS, place, systemctl, systemd_runs, unit_name};
+
+/// What is installed where.
+#[derive(Args, Clone, Debug)]
+pub struct InstallFlags {
+    /// Install below this folder, for an image of a machine; nothing is started then
+    #[arg(long, default_value = "/")]
+    pub root: PathBuf,
+    /// What the unit runs: `server` or `agent`, with its flags
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, num_args = 1.., default_value = "server", value_name = "COMMAND")]
+    pub command: Vec<String>,
+}
+
+/// Writes the files, and starts the unit where systemd runs.
+pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
+    refuse_url_credentials(&flags.command)?;
+    let Service { role, token, .. } = parse(&flags.command)?;
+    let binary = flags.root.join(BINARY);
+    let own = std::env::current_exe().context("cannot find this program's own file")?;
+    if binary.canonicalize().ok().as_ref() != Some(&own) {
+        place(&own, &binary)?;
+    }
+    let name = unit_name(role);
+    let path = flags.root.join(UNITS).join(&name);
+    secrets::migrate_unit(&flags.root).await?;
+    let command = match token {
+        Some(token) => secrets::move_token(&flags.root, &flags.command, &token)?,
+        None => flags.command,
+    };
+    let text = unit(role, &Path::new("/").join(BINARY), &command);
+    let folder = path.parent().context("a unit is in a folder")?;
+    std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    host::files::write_atomic(&path, text.as_bytes(), 0o644)
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    println!("wrote {} and {}", binary.display(), path.display());
+    warn_of_unused_environment(&name);
+    if flags.root == Path::new("/") && systemd_runs() {
+        systemctl(&["daemon-reload"]).await?;
+        systemctl(&["enable", &name]).await?;
+        systemctl(&["restart", &name]).await?;
+        println!("{name} is enabled and started");
+    } else {
+        println!(
+            "systemd does not run here; where it does: systemctl daemon-reload && systemctl enable --now {name}"
+        );
+    }
+    Ok(())
+}
+
+/// Names the variables that affect Skiff in this shell and that the service does not get. Their values may be secret.
+fn warn_of_unused_environment(unit: &str) {
+    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
+        let is_proxy = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].contains(&name.to_uppercase().as_str());
+        if is_proxy || (name.starts_with("SKIFF_") && name != "SKIFF_TOKEN") {
+            eprintln!("warning: {name} is not passed to the service; use a flag, or `systemctl edit {unit}`");
+        }
+    }
+}
+
+/// The unit's text. `KillMode=process` and `Delegate=yes`: containers outlive every process of ours, and their cgroups are
+/// for us to make.
+fn unit(role: &str, binary: &Path, command: &[String]) -> String {
+    let what = if role == "server" { "Kubernetes control plane and node" } else { "Kubernetes node" };
+    let mut line = quoted(&OsString::from(binary));
+    for word in command {
+        write!(line, " {}", quoted(&OsString::from(word))).expect("writing to a string");
+    }
+    format!(
+        "[Unit]\n\
+         Description=Skiff: {what}\n\
+         Wants=network-online.target\n\
+         After=network-online.target\n\
+         \n\
+         [Service]\n\
+         Type=exec\n\
+         ExecStart={line}\n\
+         KillMode=process\n\
+         Delegate=yes\n\
+         Restart=always\n\
+         RestartSec=1s\n\
+         LimitNOFILE=1048576\n\
+         LimitNPROC=infinity\n\
+         LimitCORE=infinity\n\
+         TasksMax=infinity\n\
+         \n\
+         [Install]\n\
+         WantedBy=multi-user.target\n"
+    )
+}
+
+/// One word of a command line as systemd reads it: no specifier, no variable, no escape of its own.
+fn quoted(word: &OsString) -> String {
+    let word = word.to_string_lossy();
+    let mut out = String::from("\"");
+    for letter in word.chars() {
+        match letter {
+            '"' | '\\' => out.extend(['\\', letter]),
+            '%' | '$' => out.extend([letter, letter]),
+            '\n' => out.push_str("\\n"),
+            plain => out.push(plain),
+        }
+    }
+    out.push('"');
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(command: &[String]) -> Result<Service> {
+        let role = if command[0] == "agent" { "agent" } else { "server" };
+        let token = command.iter().skip_while(|word| *word != "--token").nth(1).cloned();
+        Ok(Service { role, token, ..Service::default() })
+    }
+
+    fn words(text: &str) -> Vec<String> {
+        text.split(' ').map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn the_unit_runs_the_command_as_it_was_given() {
+        let mut command = words("server --data-dir /d --node-name");
+        command.push("50% \"$x\" \\ y".to_owned());
+        let text = unit("server", Path::new("/usr/local/bin/skiff"), &command);
+        for line in [
+            r#"ExecStart="/usr/local/bin/skiff" "server" "--data-dir" "/d" "--node-name" "50%% \"$$x\" \\ y""#,
+            "KillMode=process",
+            "Delegate=yes",
+            "Restart=always",
+        ] {
+            assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_unit_holds_no_secret() {
+        let root = tempfile::tempdir().expect("a directory");
+        let install =
+            |line: &str| run(InstallFlags { root: root.path().to_owned(), command: words(line) }, parse);
+        install("agent --token id.secret --server https://a").await.expect("installed");
+        let error = install("agent --server https://user:secret@a").await.expect_err("a password");
+        assert!(!error.to_string().contains("secret"), "{error}");
+        let read = |path: &str| std::fs::read_to_string(root.path().join(path)).expect("a file");
+        let unit = read("etc/systemd/system/skiff-agent.service");
+        assert!(!unit.contains("secret") && unit.contains("--token-file"), "{unit}");
+        assert_eq!(read(secrets::TOKEN_FILE), "id.secret\n");
+    }
+
+    #[test]
+    fn an_installation_below_a_folder_is_complete_and_can_be_repeated() {
+        let root = tempfile::tempdir().expect("a folder");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        for port in ["7443", "8443"] {
+            let command = words(&format!("server --https-listen-port {port}"));
+            let flags = InstallFlags { root: root.path().to_owned(), command };
+            runtime.block_on(run(flags, parse)).expect("installed");
+            let unit = std::fs::read_to_string(root.path().join(UNITS).join("skiff-server.service"))
+                .expect("a unit");
+            assert!(unit.contains(port), "{unit}");
+        }
+        let own = std::fs::metadata(std::env::current_exe().expect("a file")).expect("a file");
+        let installed = std::fs::metadata(root.path().join(BINARY)).expect("a binary");
+        assert_eq!(installed.len(), own.len());
+    }
+}

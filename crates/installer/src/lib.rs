@@ -1,0 +1,8 @@
+//! `skiff install`, `skiff upgrade` and `skiff uninstall`: the binary and its systemd unit on one machine.
+
+pub mod install;
+pub mod processes;
+pub mod secrets;
+pub mod service;
+pub mod uninstall;
+pub mod upgrade;

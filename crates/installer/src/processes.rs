@@ -1,0 +1,74 @@
+//! Finds and terminates the Skiff processes of a data directory.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use host::process::Identity;
+
+/// How long a process may take to end when asked.
+const PATIENCE: Duration = Duration::from_secs(20);
+/// The directory that is meant when a command line names none.
+pub(crate) const DATA_DIR: &str = "/var/lib/skiff";
+
+/// Whether it is a Skiff process of this data directory, in this role if one is named.
+pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
+    let arguments = process.arguments();
+    let [program, command, rest @ ..] = arguments.as_slice() else { return false };
+    if Path::new(program).file_name().is_none_or(|name| name != "skiff") {
+        return false;
+    }
+    let named = data_dir_of(rest).unwrap_or_else(|| DATA_DIR.into());
+    let in_role = if role.is_empty() { command != "uninstall" } else { command == role };
+    let named = Path::new(&format!("/proc/{}/cwd", process.pid)).join(named);
+    let resolved = named.canonicalize().ok().zip(data_dir.canonicalize().ok());
+    in_role && (named == data_dir || resolved.is_some_and(|(named, ours)| named == ours))
+}
+
+/// The data directory that arguments name.
+fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
+    let flags = ["--data-dir", "-d", "--root-dir"];
+    let separate =
+        arguments.windows(2).find(|pair| flags.contains(&pair[0].as_str())).map(|pair| pair[1].as_str());
+    let joined = || {
+        let after = |argument: &'_ String| {
+            flags.iter().find_map(|flag| argument.strip_prefix(*flag)?.strip_prefix('=').map(str::to_owned))
+        };
+        arguments.iter().find_map(after)
+    };
+    separate.map(str::to_owned).or_else(joined).map(PathBuf::from)
+}
+
+/// Ends all such processes: asked first, killed after a while.
+pub async fn end(ours: impl Fn(&Identity) -> bool) -> Result<()> {
+    let own = i32::try_from(std::process::id()).unwrap_or(0);
+    let found: Vec<Identity> = host::process::all()
+        .context("cannot list processes")?
+        .into_iter()
+        .filter(|process| process.pid != own && ours(process))
+        .collect();
+    for process in &found {
+        process.terminate().with_context(|| format!("cannot end process {}", process.pid))?;
+    }
+    for process in &found {
+        if tokio::time::timeout(PATIENCE, process.exited()).await.is_err() {
+            process.kill().with_context(|| format!("cannot kill process {}", process.pid))?;
+            process.exited().await.with_context(|| format!("cannot watch process {}", process.pid))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_data_directory_is_found_in_arguments() {
+        let found = |text: &str| data_dir_of(&text.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        for text in ["--x --data-dir /d", "-d /d --y", "--data-dir=/d", "--node-ip 1.2.3.4 --root-dir /d"] {
+            assert_eq!(found(text).as_deref(), Some(Path::new("/d")), "{text}");
+        }
+        assert_eq!(found("--node-name --data-dirs=/d"), None);
+    }
+}

@@ -1,0 +1,109 @@
+//! Keeps secrets out of systemd units. Every user can read a unit, `systemctl show` and the service's command line, so the join
+//! token goes into a file that only root can read.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+
+use crate::service::{BINARY, Service, UNITS, place, systemctl, systemd_runs, unit_name};
+
+/// The join token of the installed agent, below the root directory.
+pub const TOKEN_FILE: &str = "etc/skiff-agent.token";
+
+/// Stores the token, which came from `command` or the environment, and returns the command that reads it from its file.
+pub fn move_token(root: &Path, command: &[String], token: &str) -> Result<Vec<String>> {
+    write_token(root, token)?;
+    let words: Vec<&str> = command.iter().map(String::as_str).collect();
+    let place = find_token(&words).map_or(words.len()..words.len(), |(place, _)| place);
+    let mut command = command.to_vec();
+    command.splice(place, ["--token-file".to_owned(), format!("/{TOKEN_FILE}")]);
+    Ok(command)
+}
+
+/// The words that give the token, in any of the flag's spellings, and the token.
+fn find_token<'a>(words: &[&'a str]) -> Option<(std::ops::Range<usize>, &'a str)> {
+    words.iter().enumerate().find_map(|(index, word)| match *word {
+        "--token" | "-t" => Some((index..index + 2, *words.get(index + 1)?)),
+        word => {
+            let token = ["--token=", "-t=", "-t"].iter().find_map(|flag| word.strip_prefix(flag))?;
+            Some((index..index + 1, token))
+        }
+    })
+}
+
+fn write_token(root: &Path, token: &str) -> Result<()> {
+    let path = root.join(TOKEN_FILE);
+    let written = std::fs::create_dir_all(path.parent().unwrap_or(root))
+        .and_then(|()| host::files::write_atomic(&path, format!("{}\n", token.trim()).as_bytes(), 0o600));
+    written.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Moves the token out of a unit that an older version wrote. That version understands the result, so a rollback works.
+pub async fn migrate_unit(root: &Path) -> Result<()> {
+    let path = root.join(UNITS).join(unit_name("agent"));
+    let unit = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        read => read.with_context(|| format!("cannot read {}", path.display()))?,
+    };
+    // `skiff install` quotes every word. A line in another form is the administrator's own.
+    let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=\""));
+    let Some((line, _)) = line.and_then(|line| line.rsplit_once('"')) else { return Ok(()) };
+    let words: Vec<&str> = line.split("\" \"").collect();
+    let Some((_, token)) = find_token(&words).filter(|(_, token)| !token.contains(['$', '%', '"'])) else {
+        return Ok(());
+    };
+    let command: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
+    let command = move_token(root, &command, &token.replace("\\n", ""))?;
+    host::files::write_atomic(&path, unit.replace(line, &command.join("\" \"")).as_bytes(), 0o644)
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    tracing::warn!(
+        "moved the join token from {} to /{TOKEN_FILE}; local users could read it, so consider `skiff token delete`",
+        path.display()
+    );
+    if root == Path::new("/") && systemd_runs() {
+        systemctl(&["daemon-reload"]).await?;
+    }
+    Ok(())
+}
+
+/// Migrates the unit if this is the installed binary, which an older `skiff upgrade` or the administrator may have replaced.
+pub async fn migrate_own_unit() {
+    let root = Path::new("/");
+    if std::env::current_exe().is_ok_and(|own| own == root.join(BINARY))
+        && let Err(error) = migrate_unit(root).await
+    {
+        tracing::error!(
+            error = format!("{error:#}"),
+            "failed to move the join token out of the systemd unit"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn older_units_lose_their_token_in_every_spelling() {
+        let unit = |flag: &str| {
+            format!("[Service]\nExecStart=\"/skiff\" \"agent\" \"{flag}\" \"-d\" \"/a b\"\nNice=1\n")
+        };
+        for flag in ["--token\" \"", "--token=", "-t\" \"", "-t=", "-t"] {
+            let root = tempfile::tempdir().expect("a directory");
+            let (units, token) = (root.path().join(UNITS), root.path().join(TOKEN_FILE));
+            std::fs::create_dir_all(&units).expect("created");
+            let path = units.join(unit_name("agent"));
+            std::fs::write(&path, unit(&format!("{flag}id.secret"))).expect("written");
+            for _ in 0..2 {
+                migrate_unit(root.path()).await.expect("migrated");
+                let migrated = std::fs::read_to_string(&path).expect("a unit");
+                assert_eq!(migrated, unit("--token-file\" \"/etc/skiff-agent.token"));
+                assert_eq!(std::fs::read_to_string(&token).expect("a token"), "id.secret\n");
+                assert_eq!(token.metadata().expect("metadata").mode() & 0o777, 0o600);
+            }
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! The installed service: its files, its command line, and systemctl.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+
+/// Where the binary goes.
+pub const BINARY: &str = "usr/local/bin/skiff";
+/// What `skiff upgrade` keeps beside it, until the new one is ready.
+pub const PREVIOUS: &str = "skiff.previous";
+/// Where units go.
+pub const UNITS: &str = "etc/systemd/system";
+/// Says that systemd runs this machine.
+const BOOTED: &str = "/run/systemd/system";
+/// The roles that can be installed.
+pub const ROLES: [&str; 2] = ["server", "agent"];
+
+/// What the command line of a service says.
+#[derive(Debug, Default)]
+pub struct Service {
+    /// `server` or `agent`.
+    pub role: &'static str,
+    /// The name of its node, unless it is a server without an agent.
+    pub node: Option<String>,
+    /// Its data directory.
+    pub data_dir: PathBuf,
+    /// The server that an agent joins.
+    pub server: Option<String>,
+    /// The token that an agent joins with.
+    pub token: Option<String>,
+}
+
+/// Parses a command line without the program's name. The binary provides this, since it defines the flags.
+pub type ParseService = fn(&[String]) -> Result<Service>;
+
+/// The unit that runs `role`.
+pub fn unit_name(role: &str) -> String {
+    format!("skiff-{role}.service")
+}
+
+/// Copies a program so that there is the old one or the new one at any time. The old one can be running.
+pub fn place(from: &Path, to: &Path) -> Result<()> {
+    let folder = to.parent().context("a program is in a folder")?;
+    std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    let bytes = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
+    host::files::write_atomic(to, &bytes, 0o755).with_context(|| format!("cannot write {}", to.display()))
+}
+
+/// Whether systemd runs this machine.
+pub fn systemd_runs() -> bool {
+    Path::new(BOOTED).exists()
+}
+
+/// Runs systemctl.
+pub async fn systemctl(arguments: &[&str]) -> Result<()> {
+    host::process::run("systemctl", arguments)
+        .await
+        .with_context(|| format!("systemctl {}", arguments.join(" ")))?;
+    Ok(())
+}

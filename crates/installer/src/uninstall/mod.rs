@@ -1,0 +1,228 @@
+//! `skiff uninstall`: the end of everything that Skiff made on this machine. Nothing is left: units, processes, containers,
+//! mounts, links, rules, routes, cgroups, data. Safe to repeat after it was interrupted.
+//!
+//! What belongs to us is known by the data directory (processes, mounts), by a name that begins with `skiff` (links,
+//! tables of the packet filter), and by the cgroup `kubepods` below the given root.
+
+mod data_dir;
+mod iptables;
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
+use host::cgroup::{Driver, Groups, Hierarchy};
+use host::process::Identity;
+use kubelet::collectors::{self, POD_LOGS};
+use kubelet::containerd::{Containerd, Layout};
+use kubelet::podspec::PodGroups;
+use serde_json::Value;
+
+use crate::processes::{DATA_DIR, end, is_skiff};
+use crate::service::{BINARY, PREVIOUS, ROLES, Service, UNITS, systemctl, systemd_runs, unit_name};
+
+/// What ours are named like.
+const PREFIX: &str = "skiff";
+
+/// What was installed, as far as it is not usual.
+#[derive(Args, Clone, Debug)]
+pub struct UninstallFlags {
+    /// The data directory of what shall be uninstalled
+    #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
+    pub data_dir: PathBuf,
+    /// Cgroup below which the pods' cgroups were made
+    #[arg(long, default_value = "/")]
+    pub cgroup_root: String,
+    /// Range of the pods' addresses
+    #[arg(long, default_value = "10.42.0.0/16")]
+    pub cluster_cidr: String,
+    /// Keep the data directory, images and the cluster's store included
+    #[arg(long)]
+    pub keep_data: bool,
+    /// Only remove the files that `skiff install --root` wrote below this folder
+    #[arg(long)]
+    pub root: Option<PathBuf>,
+}
+
+/// Takes everything away, in the order in which nothing comes back.
+pub async fn run(flags: UninstallFlags) -> Result<()> {
+    if let Some(root) = &flags.root {
+        return files(root);
+    }
+    let data_dir = std::path::absolute(&flags.data_dir).context("--data-dir")?;
+    let on_disk = data_dir::DataDir::resolve(&data_dir)?;
+    if systemd_runs() {
+        for role in ROLES.iter().filter(|role| Path::new("/").join(UNITS).join(unit_name(role)).exists()) {
+            systemctl(&["disable", "--now", &unit_name(role)]).await?;
+        }
+    }
+    // The server first: it would start the node process again.
+    for role in ["server", "agent", ""] {
+        end(|process| is_skiff(process, &data_dir, role)).await?;
+    }
+    containers(&data_dir).await?;
+    end(|process| mentions(process, &data_dir)).await?;
+    on_disk.unmount_own()?;
+    cgroups(&flags.cgroup_root, Layout::under(&data_dir).cgroup_driver()).await?;
+    network(&flags.cluster_cidr).await?;
+    if let Some(folder) =
+        Layout::under(&data_dir).socket.parent().filter(|folder| folder.starts_with("/run/skiff"))
+    {
+        data_dir::remove_tree(folder)?;
+    }
+    if !flags.keep_data {
+        on_disk.remove()?;
+    }
+    files(Path::new("/"))?;
+    if systemd_runs() {
+        systemctl(&["daemon-reload"]).await?;
+    }
+    println!("nothing of Skiff is left{}", if flags.keep_data { " but its data" } else { "" });
+    Ok(())
+}
+
+/// Units and binary.
+fn files(root: &Path) -> Result<()> {
+    let units = ROLES.iter().map(|role| root.join(UNITS).join(unit_name(role)));
+    let binary = root.join(BINARY);
+    let token = root.join(crate::secrets::TOKEN_FILE);
+    for path in units.chain([token, binary.with_file_name(PREVIOUS), binary]) {
+        match std::fs::remove_file(&path) {
+            Ok(()) => println!("removed {}", path.display()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error).with_context(|| format!("cannot remove {}", path.display())),
+        }
+    }
+    Ok(())
+}
+
+/// Whether one of its arguments is a file of the data directory: containerd, and what it starts for containers.
+fn mentions(process: &Identity, data_dir: &Path) -> bool {
+    let socket = Layout::under(data_dir).socket;
+    let program =
+        process.program().and_then(|program| Some(program.file_name()?.to_string_lossy().into_owned()));
+    let runtime = program.is_some_and(|name| name.starts_with("containerd") || name == "runc");
+    runtime
+        && process.arguments().iter().map(Path::new).any(|path| path.starts_with(data_dir) || path == socket)
+}
+
+/// The logs of this pod, where collectors look for them.
+fn logs(uid: &str) -> Result<()> {
+    let folder = Path::new(POD_LOGS);
+    for entry in std::fs::read_dir(folder).into_iter().flatten() {
+        let entry = entry.with_context(|| format!("cannot read {POD_LOGS}"))?;
+        if entry.file_name().to_string_lossy().rsplit_once('_').is_some_and(|(_, found)| found == uid) {
+            data_dir::remove_tree(&entry.path())?;
+        }
+    }
+    collectors::remove_dead_links(&collectors::links_beside(folder)).context("cannot remove links of logs")
+}
+
+/// All pods, through the runtime, which takes away their network and mounts; and then the runtime itself.
+async fn containers(data_dir: &Path) -> Result<()> {
+    let layout = Layout::under(data_dir);
+    if !layout.config().exists() {
+        return Ok(());
+    }
+    let usual = kubelet::Config::new("", data_dir);
+    let containerd = Containerd::new(data_dir, usual.containerd, usual.cni_plugins)?;
+    let containerd = containerd.with_cgroups_by(layout.cgroup_driver());
+    let running = containerd.ensure().await.context("the runtime is needed to take away its containers")?;
+    let client = cri::Client::new(&layout.socket);
+    let pods =
+        client.list_pod_sandbox(ListPodSandboxRequest::default()).await.context("cannot list pods")?.items;
+    for pod in &pods {
+        let pod_sandbox_id = pod.id.clone();
+        client
+            .stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id })
+            .await
+            .context("cannot stop a pod")?;
+        let pod_sandbox_id = pod.id.clone();
+        client
+            .remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id })
+            .await
+            .context("cannot remove a pod")?;
+        logs(pod.metadata.as_ref().map_or("", |metadata| &metadata.uid))?;
+    }
+    if !pods.is_empty() {
+        println!("removed {} pods", pods.len());
+    }
+    containerd.stop(running).await?;
+    Ok(())
+}
+
+async fn cgroups(root: &str, driver: Driver) -> Result<()> {
+    let hierarchy = Hierarchy::detect().context("cannot find cgroups")?;
+    let group = PodGroups::new(root, driver).all();
+    let removed = Groups::new(hierarchy, driver).remove(&group).await;
+    removed.with_context(|| format!("cannot remove the cgroup {group}"))
+}
+
+/// Links, virtual services, tables of the packet filter, and the route that held the pods' range.
+async fn network(cluster_cidr: &str) -> Result<()> {
+    host::ipvs::clear().await.context("cannot remove virtual services")?;
+    for link in listed("ip", &["-json", "link", "show"], &["/ifname"]).await? {
+        // A pair goes with its other end.
+        if link[0].starts_with(PREFIX) && ip(&["link", "delete", &link[0]]).await.is_err() {
+            let still = listed("ip", &["-json", "link", "show"], &["/ifname"]).await?;
+            if still.contains(&link) {
+                bail!("cannot remove the link {}", link[0]);
+            }
+        }
+    }
+    let routes = listed("ip", &["-json", "route", "show", "type", "unreachable"], &["/dst"]).await?;
+    if routes.iter().any(|route| route[0] == cluster_cidr) {
+        ip(&["route", "delete", "unreachable", cluster_cidr]).await?;
+    }
+    let tables =
+        host::process::run("nft", &["--json", "list", "tables"]).await.context("cannot list tables")?;
+    let tables: Value = serde_json::from_slice(&tables.stdout).context("nft printed something unexpected")?;
+    for table in tables["nftables"].as_array().into_iter().flatten().map(|entry| &entry["table"]) {
+        if let (Some(family), Some(name)) = (table["family"].as_str(), table["name"].as_str())
+            && name.starts_with(PREFIX)
+        {
+            host::process::run("nft", &["delete", "table", family, name])
+                .await
+                .with_context(|| format!("cannot remove the table {name}"))?;
+        }
+    }
+    iptables::clean().await
+}
+
+async fn ip(arguments: &[&str]) -> Result<()> {
+    host::process::run("ip", arguments).await.with_context(|| format!("ip {}", arguments.join(" ")))?;
+    Ok(())
+}
+
+/// Fields of every entry of a listing in JSON.
+async fn listed(program: &str, arguments: &[&str], fields: &[&str]) -> Result<Vec<Vec<String>>> {
+    let output =
+        host::process::run(program, arguments).await.with_context(|| format!("{program} {arguments:?}"))?;
+    let list: Value =
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{program} printed no JSON"))?;
+    let entries = list.as_array().into_iter().flatten();
+    Ok(entries
+        .map(|entry| {
+            let field =
+                |path: &&str| entry.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned();
+            fields.iter().map(field).collect()
+        })
+        .collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_go_and_may_be_gone_already() {
+        let root = tempfile::tempdir().expect("a folder");
+        let unit = root.path().join(UNITS).join("skiff-agent.service");
+        std::fs::create_dir_all(unit.parent().expect("a folder")).expect("a folder");
+        std::fs::write(&unit, "x").expect("a file");
+        files(root.path()).expect("removed");
+        assert!(!unit.exists());
+        files(root.path()).expect("again");
+    }
+}

@@ -1,0 +1,271 @@
+//! The honoured fields of upstream's KubeletConfiguration. The table in `field_support` classes all the others.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail};
+use api_machinery::duration::parse_setting;
+use component::options::{ConfigFile, read_text, read_yaml};
+use host::cgroup::Driver;
+use k8s_openapi::api::core::v1::Taint;
+use serde::Deserialize;
+
+use super::values::{set, size, socket};
+use crate::collectors::POD_LOGS;
+use crate::shutdown::{Period, Settings, Told};
+
+/// The fields that are done.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct KubeletConfiguration {
+    pub(super) address: Option<IpAddr>,
+    pub(super) port: Option<u16>,
+    enable_server: Option<bool>,
+    enable_debugging_handlers: Option<bool>,
+    enable_system_log_handler: Option<bool>,
+    #[serde(rename = "cpuCFSQuota")]
+    cpu_cfs_quota: Option<bool>,
+    resolv_conf: Option<PathBuf>,
+    pub(super) healthz_bind_address: Option<IpAddr>,
+    pub(super) healthz_port: Option<u16>,
+    #[serde(rename = "clusterDNS")]
+    pub(super) cluster_dns: Option<Vec<IpAddr>>,
+    pub(super) cluster_domain: Option<String>,
+    pub(super) container_runtime_endpoint: Option<String>,
+    pub(super) max_pods: Option<u32>,
+    #[serde(rename = "podCIDR")]
+    pub(super) pod_cidr: Option<String>,
+    #[serde(rename = "providerID")]
+    pub(super) provider_id: Option<String>,
+    pub(super) static_pod_path: Option<PathBuf>,
+    pod_logs_dir: Option<PathBuf>,
+    pub(super) allowed_unsafe_sysctls: Option<Vec<String>>,
+    container_log_max_size: Option<String>,
+    pub(super) container_log_max_files: Option<u16>,
+    pub(super) cgroup_root: Option<String>,
+    cgroup_driver: Option<CgroupDriver>,
+    pub(super) tls_cert_file: Option<PathBuf>,
+    pub(super) tls_private_key_file: Option<PathBuf>,
+    pub(super) register_with_taints: Option<Vec<Taint>>,
+    /// Whether to renew the client certificate.
+    pub rotate_certificates: Option<bool>,
+    /// Whether to request the serving certificate from the API server.
+    #[serde(rename = "serverTLSBootstrap", default)]
+    pub server_tls_bootstrap: bool,
+    #[serde(default)]
+    pub(super) authentication: Authentication,
+    pub(super) eviction_hard: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    pub(super) eviction_soft: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(super) eviction_soft_grace_period: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(super) eviction_minimum_reclaim: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(super) merge_default_eviction_settings: bool,
+    pub(super) eviction_pressure_transition_period: Option<String>,
+    pub(super) eviction_max_pod_grace_period: Option<u32>,
+    #[serde(rename = "imageGCHighThresholdPercent")]
+    pub(super) image_gc_high_threshold_percent: Option<u8>,
+    #[serde(rename = "imageGCLowThresholdPercent")]
+    pub(super) image_gc_low_threshold_percent: Option<u8>,
+    #[serde(rename = "imageMinimumGCAge")]
+    pub(super) image_minimum_gc_age: Option<String>,
+    #[serde(rename = "imageMaximumGCAge")]
+    pub(super) image_maximum_gc_age: Option<String>,
+    serialize_image_pulls: Option<bool>,
+    max_parallel_image_pulls: Option<usize>,
+    shutdown_grace_period: Option<String>,
+    shutdown_grace_period_critical_pods: Option<String>,
+    #[serde(default)]
+    shutdown_grace_period_by_pod_priority: Vec<ShutdownPeriod>,
+    #[serde(default)]
+    pub(super) kube_reserved: BTreeMap<String, String>,
+    #[serde(default)]
+    pub(super) system_reserved: BTreeMap<String, String>,
+}
+
+/// Who makes cgroups.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum CgroupDriver {
+    Cgroupfs,
+    Systemd,
+}
+
+impl From<CgroupDriver> for Driver {
+    fn from(driver: CgroupDriver) -> Self {
+        match driver {
+            CgroupDriver::Cgroupfs => Self::Cgroupfs,
+            CgroupDriver::Systemd => Self::Systemd,
+        }
+    }
+}
+
+/// How clients of the kubelet's server prove who they are.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(super) struct Authentication {
+    #[serde(default)]
+    pub(super) x509: X509,
+}
+
+/// What pods of some priority have when the machine shuts down.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+struct ShutdownPeriod {
+    priority: i32,
+    shutdown_grace_period_seconds: u32,
+}
+
+/// By a certificate.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct X509 {
+    #[serde(rename = "clientCAFile")]
+    pub(super) client_ca_file: Option<PathBuf>,
+}
+
+impl ConfigFile for KubeletConfiguration {
+    const IS: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1beta1", "KubeletConfiguration");
+}
+
+impl KubeletConfiguration {
+    /// Reads the file that a flag names.
+    pub fn of_file(flag: &str, path: &Path) -> Result<KubeletConfiguration> {
+        Self::parse(&read_yaml(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
+    }
+
+    /// Reads YAML or JSON.
+    pub fn parse(text: &str) -> Result<KubeletConfiguration> {
+        let mut found = <KubeletConfiguration as ConfigFile>::parse(text)?;
+        if found.pod_logs_dir.as_ref().is_some_and(|path| !path.is_absolute()) {
+            bail!("podLogsDir: must be an absolute path");
+        }
+        // Upstream cannot tell these zero values from unset fields, and applies its defaults.
+        found.port.take_if(|port| *port == 0);
+        found.max_pods.take_if(|count| *count == 0);
+        found.container_runtime_endpoint.take_if(|endpoint| endpoint.is_empty());
+        if found.container_log_max_files.is_some_and(|most| most < 2) {
+            bail!("containerLogMaxFiles: must be greater than 1");
+        }
+        found.container_log_max_size()?;
+        found.parallel_pulls()?;
+        found.shutdown()?;
+        Ok(found)
+    }
+
+    /// How many images may be pulled at the same time. Upstream pulls one after the other unless told otherwise, and one slow
+    /// registry then holds up every pod of the node.
+    fn parallel_pulls(&self) -> Result<Option<usize>> {
+        match (self.serialize_image_pulls, self.max_parallel_image_pulls) {
+            (_, Some(0)) => bail!("maxParallelImagePulls: must be a positive number"),
+            (Some(true), Some(2..)) => {
+                bail!("maxParallelImagePulls: cannot be larger than 1 unless serializeImagePulls is false")
+            }
+            (Some(true), _) => Ok(Some(1)),
+            (_, most) => Ok(most),
+        }
+    }
+
+    /// What pods get when the machine shuts down.
+    pub fn shutdown(&self) -> Result<Settings> {
+        let time = |field: &str, given: &Option<String>| {
+            let time = given.as_deref().map(parse_setting).transpose();
+            time.map(Option::unwrap_or_default).map_err(|words| anyhow!("{field}: {words}"))
+        };
+        let periods = self.shutdown_grace_period_by_pod_priority.iter();
+        let by_priority = periods.map(|period| Period {
+            priority: period.priority,
+            time: Duration::from_secs(period.shutdown_grace_period_seconds.into()),
+        });
+        let told = Told {
+            grace: time("shutdownGracePeriod", &self.shutdown_grace_period)?,
+            critical: time("shutdownGracePeriodCriticalPods", &self.shutdown_grace_period_critical_pods)?,
+            by_priority: by_priority.collect(),
+        };
+        Ok(Settings::new(&told)?)
+    }
+
+    /// Tells the kubelet what is said of its node. What flags may say, too, is left to them where it is more than a value.
+    pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
+        if let Some(endpoint) = &self.container_runtime_endpoint {
+            config.runtime_endpoint = Some(socket(endpoint)?);
+        }
+        if let Some(path) = self.resolv_conf.as_ref().filter(|path| !path.as_os_str().is_empty()) {
+            read_text("resolvConf", path)?;
+        }
+        set(&mut config.resolv_conf, &self.resolv_conf);
+        set(&mut config.endpoints.server, &self.enable_server);
+        set(&mut config.endpoints.debugging, &self.enable_debugging_handlers);
+        set(&mut config.endpoints.system_logs, &self.enable_system_log_handler);
+        set(&mut config.cpu_cfs_quota, &self.cpu_cfs_quota);
+        set(&mut config.cluster_dns, &self.cluster_dns);
+        set(&mut config.cluster_domain, &self.cluster_domain);
+        set(&mut config.cgroup_root, &self.cgroup_root);
+        set(&mut config.cgroup_driver, &self.cgroup_driver.map(Driver::from));
+        set(&mut config.max_pods, &self.max_pods);
+        set(&mut config.container_log_max_size, &self.container_log_max_size()?);
+        set(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
+        set(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
+        set(&mut config.taints, &self.register_with_taints);
+        config.static_pod_path.clone_from(&self.static_pod_path);
+        config.pod_logs_dir = Some(self.pod_logs_dir.clone().unwrap_or_else(|| POD_LOGS.into()));
+        config.pod_cidr.clone_from(&self.pod_cidr);
+        set(&mut config.parallel_pulls, &self.parallel_pulls()?);
+        config.shutdown = self.shutdown()?;
+        Ok(())
+    }
+
+    /// In bytes.
+    pub fn container_log_max_size(&self) -> Result<Option<u64>> {
+        let given = self.container_log_max_size.as_deref().map(size).transpose();
+        given.map_err(|words| anyhow!("containerLogMaxSize: {words}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_not_done_is_an_error_that_names_it() {
+        let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
+        KubeletConfiguration::parse(head).expect("nothing asked for");
+        let usual = "authentication: {webhook: {cacheTTL: 0s, enabled: true}}\n\
+                     authorization: {mode: Webhook, webhook: {cacheAuthorizedTTL: 0s, cacheUnauthorizedTTL: 0s}}\n\
+                     cpuManagerReconcilePeriod: 0s\nfailSwapOn: false\nimageMinimumGCAge: 0s\nmemorySwap: {}\n\
+                     logging: {flushFrequency: 0, options: {json: {infoBufferSize: \"0\"}}, verbosity: 0}\n\
+                     shutdownGracePeriod: 0s\nshutdownGracePeriodCriticalPods: 0s";
+        let found = KubeletConfiguration::parse(&format!("{head}{usual}")).expect("as kubeadm writes it");
+        assert!(found.shutdown().expect("sound").is_empty(), "no machine waits unless told to");
+        for (text, words) in [
+            ("protectKernelDefaults: true", "protectKernelDefaults"),
+            ("syncFrequency: 1m", "syncFrequency: not supported"),
+            ("failSwapOn: true", "failSwapOn"),
+            ("podLogsDir: logs", "podLogsDir: must be an absolute path"),
+            ("containerLogMaxFiles: 1", "containerLogMaxFiles"),
+            ("containerLogMaxSize: big", "containerLogMaxSize"),
+            ("cgroupDriver: openrc", "cgroupDriver"),
+            ("authentication: {anonymous: {enabled: true}}", "anonymous"),
+            ("authentication: {webhook: {enabled: false}}", "authentication.webhook.enabled"),
+            ("authentication: {webhook: {cacheTTL: 1m}}", "authentication.webhook.cacheTTL"),
+            ("authorization: {mode: AlwaysAllow}", "authorization.mode"),
+            ("readOnlyPort: 10255", "readOnlyPort"),
+            ("maxParallelImagePulls: 0", "maxParallelImagePulls: must be a positive number"),
+            (
+                "serializeImagePulls: true\nmaxParallelImagePulls: 2",
+                "maxParallelImagePulls: cannot be larger",
+            ),
+            ("shutdownGracePeriod: soon", "shutdownGracePeriod: \"soon\""),
+            ("shutdownGracePeriodCriticalPods: 9s", "shutdownGracePeriodCriticalPods: 9s must be <="),
+            ("shutdownGracePeriodByPodPriority: [{priority: 1, seconds: 2}]", "seconds"),
+            ("maxPods: many", "maxPods"),
+        ] {
+            let error = KubeletConfiguration::parse(&format!("{head}{text}")).expect_err(text);
+            assert!(format!("{error:#}").contains(words), "{text}: {error:#}");
+        }
+        assert!(KubeletConfiguration::parse("kind: Pod").is_err());
+    }
+}

@@ -1,0 +1,114 @@
+//! Flags about programs that know credentials for registries.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow};
+use clap::Args;
+use component::options::{ConfigFile, read_yaml};
+use serde::Deserialize;
+
+use crate::credentials::{Provider, ProviderConfiguration};
+
+const FLAG: &str = "--image-credential-provider-config";
+
+/// Where the programs are, and what they are for.
+#[derive(Args, Clone, Debug, Default)]
+pub struct CredentialFlags {
+    /// A file with a CredentialProviderConfig, or a folder of such files: which programs know credentials for which images
+    #[arg(long, requires = "image_credential_provider_bin_dir")]
+    pub image_credential_provider_config: Option<PathBuf>,
+    /// Folder of these programs
+    #[arg(long, requires = "image_credential_provider_config")]
+    pub image_credential_provider_bin_dir: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CredentialProviderConfig {
+    providers: Vec<ProviderConfiguration>,
+}
+
+impl ConfigFile for CredentialProviderConfig {
+    const IS: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1", "CredentialProviderConfig");
+}
+
+impl CredentialFlags {
+    /// The programs, in the order of their configuration.
+    pub fn providers(&self) -> Result<Vec<Provider>> {
+        let Some((config, directory)) = self
+            .image_credential_provider_config
+            .as_ref()
+            .zip(self.image_credential_provider_bin_dir.as_ref())
+        else {
+            return Ok(Vec::new());
+        };
+        let mut providers = Vec::new();
+        for file in files(config)? {
+            let text = read_yaml(FLAG, &file)?;
+            let told = CredentialProviderConfig::parse(&text)
+                .with_context(|| format!("{FLAG}: {}", file.display()))?;
+            providers.extend(told.providers);
+        }
+        Provider::all(&providers, directory).map_err(|words| anyhow!("{FLAG}: {}: {words}", config.display()))
+    }
+}
+
+/// The file itself, or those of a folder in the order of their names.
+fn files(path: &Path) -> Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let entries =
+        std::fs::read_dir(path).with_context(|| format!("{FLAG}: cannot read {}", path.display()))?;
+    let mut found = Vec::new();
+    for entry in entries {
+        let file = entry?.path();
+        if file.extension().is_some_and(|kind| ["json", "yaml", "yml"].iter().any(|known| kind == *known)) {
+            found.push(file);
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_read_in_order_and_errors_name_file_and_field() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let write = |name: &str, text: &str, mode| {
+            host::files::write_atomic(&directory.path().join(name), text.as_bytes(), mode).expect("written");
+        };
+        let config = |name: &str, more: &str| {
+            format!(
+                "apiVersion: kubelet.config.k8s.io/v1\nkind: CredentialProviderConfig\nproviders:\n- name: {name}\n  \
+                 matchImages: ['*.example']\n  defaultCacheDuration: 10m\n  \
+                 apiVersion: credentialprovider.kubelet.k8s.io/v1\n{more}"
+            )
+        };
+        write("one", "", 0o755);
+        write("two", "", 0o755);
+        write("2.yaml", &config("one", ""), 0o600);
+        write("1.yml", &config("two", "  args: [get]\n"), 0o600);
+        let flags = |config: PathBuf| CredentialFlags {
+            image_credential_provider_config: Some(config),
+            image_credential_provider_bin_dir: Some(directory.path().to_owned()),
+        };
+        assert!(CredentialFlags::default().providers().expect("none").is_empty());
+        assert_eq!(flags(directory.path().join("1.yml")).providers().expect("one").len(), 1);
+        let both = format!("{:?}", flags(directory.path().to_owned()).providers().expect("both"));
+        assert!(both.find("/two") < both.find("/one"), "{both}");
+        for (text, words) in [
+            (config("one", "  colour: red\n"), "colour"),
+            (config("three", ""), "providers[2].name: plugin binary executable"),
+            (config("one", ""), "providers[2].name: Duplicate value: \"one\""),
+            (config("one", "").replace("/v1\nkind", "/v2\nkind"), "kubelet.config.k8s.io/v2"),
+        ] {
+            write("3.json", &text, 0o600);
+            let error = format!("{:#}", flags(directory.path().to_owned()).providers().expect_err(words));
+            assert!(error.contains(words) && error.contains(FLAG), "{error}");
+        }
+    }
+}

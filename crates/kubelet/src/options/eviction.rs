@@ -1,0 +1,229 @@
+//! What the kubelet keeps free on its node, by flags and by the file of `--config`: eviction thresholds, reservations and
+//! the removal of images. What is wrong is refused under its name in the file.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use api_machinery::duration::parse_setting;
+use api_machinery::quantity::Quantity;
+use clap::Args;
+
+use super::config_file::KubeletConfiguration;
+use crate::config::Reserved;
+use crate::image_gc::ImageSettings;
+use crate::pressure::{Settings, Told};
+
+/// Amounts by name, as flags have them: `memory.available<100Mi`.
+type Pair = (String, String);
+
+/// The flags.
+#[derive(Args, Clone, Debug, Default)]
+pub struct RoomFlags {
+    /// Below these the node ends pods at once, such as memory.available<100Mi,nodefs.available<10%
+    #[arg(long, value_delimiter = ',', value_parser = below)]
+    pub eviction_hard: Option<Vec<Pair>>,
+    /// Below these it ends pods after a while
+    #[arg(long, value_delimiter = ',', value_parser = below)]
+    pub eviction_soft: Option<Vec<Pair>>,
+    /// After which while, such as memory.available=1m30s
+    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    pub eviction_soft_grace_period: Option<Vec<Pair>>,
+    /// How much more than the threshold there must be when pods had to go, such as nodefs.available=500Mi
+    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    pub eviction_minimum_reclaim: Option<Vec<Pair>>,
+    /// How long the node says that it is short of something after it was
+    #[arg(long, value_parser = parse_setting)]
+    pub eviction_pressure_transition_period: Option<Duration>,
+    /// The most seconds that a pod gets to end at a soft threshold
+    #[arg(long)]
+    pub eviction_max_pod_grace_period: Option<u32>,
+    /// Percent of the disk from which on images that nobody uses are removed
+    #[arg(long)]
+    pub image_gc_high_threshold: Option<u8>,
+    /// Percent of the disk down to which they are removed
+    #[arg(long)]
+    pub image_gc_low_threshold: Option<u8>,
+    /// How long an image stays in any case
+    #[arg(long, value_parser = parse_setting)]
+    pub minimum_image_ttl_duration: Option<Duration>,
+    /// Image of sandboxes, which is not removed; which one that is, the runtime's own configuration says
+    #[arg(long)]
+    pub pod_infra_container_image: Option<String>,
+    /// What the kubelet and the runtime need, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi
+    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    pub kube_reserved: Option<Vec<Pair>>,
+    /// What the rest of the system needs
+    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    pub system_reserved: Option<Vec<Pair>>,
+}
+
+impl RoomFlags {
+    /// Tells the kubelet, each flag before what the file says.
+    pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
+        config.pressure = self.pressure(file)?;
+        config.images = self.images(file)?;
+        for (field, flag, told) in [
+            ("kubeReserved", &self.kube_reserved, &file.kube_reserved),
+            ("systemReserved", &self.system_reserved, &file.system_reserved),
+        ] {
+            reserve(field, &either(flag, told), &mut config.reserved)?;
+        }
+        Ok(())
+    }
+
+    fn pressure(&self, file: &KubeletConfiguration) -> Result<Settings> {
+        let mut soft_grace = BTreeMap::new();
+        for (signal, text) in either(&self.eviction_soft_grace_period, &file.eviction_soft_grace_period) {
+            soft_grace.insert(signal, time("evictionSoftGracePeriod", &text)?);
+        }
+        let hard = self.eviction_hard.as_ref().map(|pairs| pairs.iter().cloned().collect());
+        let mut settings = Settings::new(&Told {
+            hard: hard.or_else(|| file.eviction_hard.clone()),
+            soft: either(&self.eviction_soft, &file.eviction_soft),
+            soft_grace,
+            minimum_reclaim: either(&self.eviction_minimum_reclaim, &file.eviction_minimum_reclaim),
+            merge_defaults: file.merge_default_eviction_settings,
+        })?;
+        let transition = file.eviction_pressure_transition_period.as_deref();
+        let transition = transition.map(|text| time("evictionPressureTransitionPeriod", text)).transpose()?;
+        // Zero selects the default in the file only.
+        let transition = transition.filter(|period| !period.is_zero());
+        if let Some(transition) = self.eviction_pressure_transition_period.or(transition) {
+            settings.transition = transition;
+        }
+        let most = self.eviction_max_pod_grace_period.or(file.eviction_max_pod_grace_period);
+        settings.max_pod_grace = Duration::from_secs(u64::from(most.unwrap_or(0)));
+        Ok(settings)
+    }
+
+    fn images(&self, file: &KubeletConfiguration) -> Result<ImageSettings> {
+        let usual = ImageSettings::default();
+        let high =
+            self.image_gc_high_threshold.or(file.image_gc_high_threshold_percent).unwrap_or(usual.high);
+        let low = self.image_gc_low_threshold.or(file.image_gc_low_threshold_percent).unwrap_or(usual.low);
+        for (field, percent) in [("imageGCHighThresholdPercent", high), ("imageGCLowThresholdPercent", low)] {
+            if percent > 100 {
+                bail!("{field}: {percent} must be between 0 and 100, inclusive");
+            }
+        }
+        if low >= high {
+            bail!("imageGCLowThresholdPercent: {low} must be less than imageGCHighThresholdPercent {high}");
+        }
+        let age = |field, text: &Option<String>| text.as_deref().map(|text| time(field, text)).transpose();
+        let least = age("imageMinimumGCAge", &file.image_minimum_gc_age)?.filter(|age| !age.is_zero());
+        let most = age("imageMaximumGCAge", &file.image_maximum_gc_age)?.unwrap_or(usual.most_age);
+        let least_age = self.minimum_image_ttl_duration.or(least).unwrap_or(usual.least_age);
+        if !most.is_zero() && most <= least_age {
+            bail!("imageMaximumGCAge: must be greater than imageMinimumGCAge");
+        }
+        let sandbox = self.pod_infra_container_image.clone();
+        Ok(ImageSettings { high, low, least_age, most_age: most, sandbox })
+    }
+}
+
+/// What the flag says, else the file.
+fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect())
+}
+
+fn time(field: &str, text: &str) -> Result<Duration> {
+    parse_setting(text).map_err(|words| anyhow::anyhow!("{field}: {words}"))
+}
+
+fn reserve(field: &str, amounts: &BTreeMap<String, String>, reserved: &mut Reserved) -> Result<()> {
+    for (name, text) in amounts {
+        let quantity = Quantity::parse(text).map_err(|error| anyhow::anyhow!("{field}: {name}: {error}"))?;
+        let (slot, amount) = match name.as_str() {
+            "cpu" => (&mut reserved.cpu_millis, quantity.millis()),
+            "memory" => (&mut reserved.memory, quantity.units()),
+            "ephemeral-storage" => (&mut reserved.ephemeral_storage, quantity.units()),
+            _ => bail!("{field}: cannot reserve {name:?} resource"),
+        };
+        match u64::try_from(amount) {
+            Ok(amount) => *slot += amount,
+            Err(_) => bail!("{field}: resource quantity for {name:?} cannot be negative: {text}"),
+        }
+    }
+    Ok(())
+}
+
+/// `signal<amount`
+fn below(text: &str) -> Result<(String, String), String> {
+    pair(text, '<')
+}
+
+/// `name=value`
+fn equal(text: &str) -> Result<(String, String), String> {
+    pair(text, '=')
+}
+
+fn pair(text: &str, between: char) -> Result<(String, String), String> {
+    let (name, value) =
+        text.split_once(between).ok_or_else(|| format!("{text:?} is not of the form name{between}value"))?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::pressure::Signal;
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Only {
+        #[command(flatten)]
+        flags: RoomFlags,
+    }
+
+    fn config(line: &str, file: &str) -> Result<crate::Config> {
+        let flags = Only::try_parse_from(format!("kubelet {line}").split_whitespace())?.flags;
+        let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
+        let mut config = crate::Config::new("n", "/d");
+        flags.apply(&KubeletConfiguration::parse(&format!("{head}{file}"))?, &mut config)?;
+        Ok(config)
+    }
+
+    #[test]
+    fn flags_go_before_the_file_and_the_file_before_the_defaults() {
+        assert_eq!(config("", "").expect("sound").pressure, Settings::default());
+        let file = "evictionHard: {memory.available: 1Gi, nodefs.available: 10%}\n\
+                    evictionSoft: {pid.available: 10%}\nevictionSoftGracePeriod: {pid.available: 1m30s}\n\
+                    evictionPressureTransitionPeriod: 30s\nevictionMaxPodGracePeriod: 7\n\
+                    kubeReserved: {cpu: 100m, memory: 1Gi}\nsystemReserved: {cpu: 150m}\n\
+                    imageGCHighThresholdPercent: 90\nimageMaximumGCAge: 24h\n";
+        let found = config("", file).expect("sound");
+        let kept = |config: &crate::Config| config.pressure.kept_back(Signal::MemoryAvailable, 1 << 40);
+        assert_eq!(kept(&found), 1 << 30);
+        assert_eq!((found.pressure.transition.as_secs(), found.pressure.max_pod_grace.as_secs()), (30, 7));
+        assert_eq!((found.reserved.cpu_millis, found.reserved.memory), (250, 1 << 30));
+        assert_eq!((found.images.high, found.images.low, found.images.most_age.as_secs()), (90, 80, 86400));
+        let line =
+            "--eviction-hard memory.available<2Gi --system-reserved cpu=1 --image-gc-high-threshold 95";
+        let found = config(line, file).expect("sound");
+        assert_eq!((kept(&found), found.reserved.cpu_millis, found.images.high), (2 << 30, 1100, 95));
+        let found = config("--eviction-pressure-transition-period 0s", file).expect("valid");
+        assert_eq!(found.pressure.transition, Duration::ZERO);
+    }
+
+    #[test]
+    fn what_is_wrong_is_refused_by_name() {
+        for (line, file, words) in [
+            ("--eviction-hard memory.free<1Gi", "", "evictionHard: unsupported eviction signal memory.free"),
+            ("", "evictionHard: {memory.available: lots}", "evictionHard: memory.available"),
+            ("", "evictionSoft: {memory.available: 1Gi}", "evictionSoftGracePeriod: grace period must be"),
+            ("", "evictionSoftGracePeriod: {memory.available: soon}", "evictionSoftGracePeriod"),
+            ("", "evictionPressureTransitionPeriod: soon", "evictionPressureTransitionPeriod"),
+            ("--image-gc-low-threshold 90", "", "imageGCLowThresholdPercent: 90 must be less than"),
+            ("", "imageGCHighThresholdPercent: 101", "imageGCHighThresholdPercent: 101 must be between"),
+            ("", "imageMaximumGCAge: 1m", "imageMaximumGCAge"),
+            ("--kube-reserved gpu=1", "", "kubeReserved: cannot reserve \"gpu\" resource"),
+            ("", "systemReserved: {memory: -1Gi}", "systemReserved: resource quantity"),
+            ("--eviction-hard memory.available", "", "--eviction-hard"),
+        ] {
+            let error = format!("{:#}", config(line, file).expect_err(words));
+            assert!(error.contains(words), "{line} {file}: {error}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Keeps the credentials current that a cluster has outside its servers: this machine's kubeconfig and etcd's certificates.
+//! Runs in the switch, the one process of a cluster that sees the files of all nodes.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use data_dir::admin_kubeconfig;
+
+use crate::etcd;
+use crate::layout::Layout;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Runs until the switch is killed.
+pub async fn run(layout: &Layout, servers: &[String]) -> Infallible {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        for result in [refresh_kubeconfig(layout, servers), etcd::renew(layout, servers)] {
+            if let Err(error) = result {
+                tracing::error!(error = format!("{error:#}"), "failed to renew the cluster's credentials");
+            }
+        }
+    }
+}
+
+/// Takes the admin credentials of the server that renewed last, since the others may be stopped.
+fn refresh_kubeconfig(layout: &Layout, servers: &[String]) -> Result<()> {
+    let files = servers.iter().map(|server| layout.data_dir(server).join(data_dir::layout::ADMIN_KUBECONFIG));
+    let newest = files.filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file))).max();
+    let Some((_, file)) = newest else { return Ok(()) };
+    let current =
+        std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
+    admin_kubeconfig::refresh(&layout.kubeconfig(), &current).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::clock::Clock;
+    use api_machinery::entropy::Entropy;
+    use pki::{Client, EtcdPki, Names, Pki, write_if_changed};
+
+    use super::*;
+
+    #[test]
+    fn the_kubeconfig_and_etcd_certificates_are_renewed() {
+        let root = tempfile::tempdir().expect("a directory");
+        let layout = Layout::new(root.path(), "test").expect("a layout");
+        let (servers, entropy) = (["node-1".to_owned()], Entropy::from_os());
+        let past = Clock::simulated(Clock::system().now() - Duration::from_hours(300 * 24));
+        let data = layout.data_dir("node-1");
+        let mut pki = Pki::load_or_create(&data, &Names::default(), &past, &entropy).expect("certificates");
+        write_if_changed(&layout.kubeconfig(), &pki.kubeconfig(Client::Admin, "https://switch"))
+            .expect("written");
+        assert!(pki.renew(&Clock::system(), &entropy).expect("renewed"));
+        pki.write_kubeconfigs("https://server").expect("written");
+        refresh_kubeconfig(&layout, &servers).expect("refreshed");
+        let read = |path: &std::path::Path| std::fs::read_to_string(path).expect("a file");
+        assert_eq!(read(&layout.kubeconfig()), pki.kubeconfig(Client::Admin, "https://switch"));
+
+        let ca = EtcdPki::load_or_create(&layout.folder.join("etcd-ca"), &past, &entropy).expect("a CA");
+        let (client, old) = (data.join("etcd/client.pem"), ca.client().expect("issued"));
+        write_if_changed(&client, &old).expect("written");
+        etcd::renew(&layout, &servers).expect("renewed");
+        assert_ne!(read(&client), old);
+        std::fs::remove_file(layout.folder.join("etcd-ca/ca.pem")).expect("removed");
+        let error = etcd::renew(&layout, &servers).expect_err("the CA is lost");
+        assert!(error.to_string().contains("ca.pem is missing"), "{error}");
+    }
+}

@@ -1,0 +1,142 @@
+//! The commands of the binary.
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use anyhow::{Result, anyhow, bail};
+use apiserver::options::KubeApiserverFlags;
+use clap::{Parser, Subcommand};
+use cloud::options::CloudControllerManagerFlags;
+use controllers::options::KubeControllerManagerFlags;
+use installer::install::InstallFlags;
+use installer::service::Service;
+use installer::uninstall::UninstallFlags;
+use installer::upgrade::UpgradeFlags;
+use join::token_command::TokenFlags;
+use kube_proxy::options::KubeProxyFlags;
+use kubelet::options::KubeletFlags;
+use local_cluster::commands::ClusterFlags;
+use scheduler::options::KubeSchedulerFlags;
+
+use crate::bench::BenchFlags;
+use crate::components::announcer::AnnouncerFlags;
+use crate::components::dns::DnsFlags;
+use crate::components::pod_network::PodNetworkFlags;
+use crate::flags::{AgentFlags, ServerFlags};
+use crate::why::WhyFlags;
+
+/// Kubernetes as one small binary.
+#[derive(Parser)]
+#[command(version = api_machinery::VERSION, about)]
+pub struct Flags {
+    /// What is logged: error, warn, info, debug, trace, or a filter such as `info,kubelet=debug`
+    #[arg(long, global = true, env = "SKIFF_LOG", default_value = "info")]
+    pub log_level: String,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// Programs whose names others' manifests start. A link of such a name to this binary is that component.
+const STOCK: [&str; 6] = [
+    "kube-apiserver",
+    "kube-scheduler",
+    "kube-controller-manager",
+    "cloud-controller-manager",
+    "kubelet",
+    "kube-proxy",
+];
+
+/// What this binary was started with, as if by its own name.
+pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut words: Vec<OsString> = words.collect();
+    let name = words.first().and_then(|program| Path::new(program).file_name());
+    if let Some(name) = name.filter(|name| STOCK.iter().any(|stock| name == stock)).map(OsStr::to_owned) {
+        words.insert(1, name);
+    }
+    words
+}
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Run a control plane, and a node beside it
+    Server(ServerFlags),
+    /// Run a node (kubelet, service proxy, DNS) that joins a server, or has the credentials that one left in the data
+    /// directory
+    Agent(AgentFlags),
+    /// Make, list and delete the tokens that nodes join with
+    Token(TokenFlags),
+    /// Make and use clusters of several nodes on this machine
+    Cluster(ClusterFlags),
+    /// Run the API server alone
+    KubeApiserver(Box<KubeApiserverFlags>),
+    /// Run the scheduler alone
+    KubeScheduler(Box<KubeSchedulerFlags>),
+    /// Run the controllers alone
+    KubeControllerManager(Box<KubeControllerManagerFlags>),
+    /// Run the controllers of a cloud alone
+    CloudControllerManager(Box<CloudControllerManagerFlags>),
+    /// Run the kubelet alone
+    Kubelet(Box<KubeletFlags>),
+    /// Run the service proxy alone
+    KubeProxy(Box<KubeProxyFlags>),
+    /// Run the pod network of this node alone
+    PodNetwork(PodNetworkFlags),
+    /// Run alone what announces load balancers' addresses on the link of this node
+    Announcer(AnnouncerFlags),
+    /// Run the cluster's DNS of this node alone
+    Dns(Box<DnsFlags>),
+    /// Say why an object does not do what it should, and what would mend it
+    Why(WhyFlags),
+    /// Make load and measure
+    Bench(BenchFlags),
+    /// Install this binary and a systemd unit that runs it
+    Install(InstallFlags),
+    /// Replace what is installed by a newer version, while containers and Services go on; servers first, then agents
+    Upgrade(UpgradeFlags),
+    /// End and remove everything that Skiff made on this machine
+    Uninstall(UninstallFlags),
+}
+
+/// Parses the command line of a systemd unit, for `install` and `upgrade`.
+pub fn parse_service(command: &[String]) -> Result<Service> {
+    let flags = Flags::try_parse_from(std::iter::once("skiff").chain(command.iter().map(String::as_str)));
+    let (role, has_node, node, join) =
+        match flags.map_err(|error| anyhow!("{}", error.to_string().trim_end()))?.command {
+            Command::Server(flags) => ("server", !flags.disable_agent, flags.node, Default::default()),
+            Command::Agent(flags) => ("agent", true, flags.node, flags.join),
+            _ => bail!("only `server` and `agent` can be installed"),
+        };
+    let name = has_node.then(|| node.name()).transpose()?;
+    Ok(Service { role, node: name, data_dir: node.data_dir, server: join.server, token: join.token })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_with_a_components_name_is_that_component() {
+        let started = |line: &str| {
+            let words = command_line(line.split(' ').map(OsString::from));
+            words.join(OsStr::new(" ")).into_string().expect("text")
+        };
+        assert_eq!(
+            started("/usr/local/bin/kube-scheduler --v 2"),
+            "/usr/local/bin/kube-scheduler kube-scheduler --v 2"
+        );
+        for own in ["/usr/local/bin/skiff server", "skiff-1.2 kubelet", "dns"] {
+            assert_eq!(started(own), own);
+        }
+    }
+
+    #[test]
+    fn a_command_that_could_not_run_is_not_installed() {
+        let parse = |line: &str| parse_service(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        let server = parse("server --data-dir /d").expect("a server");
+        assert_eq!((server.role, server.token), ("server", None));
+        assert_eq!(parse("agent -t id.secret").expect("an agent").token.as_deref(), Some("id.secret"));
+        let unknown = parse("server --unknown").expect_err("no such flag").to_string();
+        assert!(unknown.contains("--unknown"), "{unknown}");
+        assert!(parse("uninstall").expect_err("no service").to_string().contains("only `server`"));
+    }
+}

@@ -1,0 +1,86 @@
+//! Starts kube-scheduler, kube-controller-manager and cloud-controller-manager.
+
+use anyhow::{Context as _, Result};
+use cloud::options::CloudControllerManagerFlags;
+use component::Context;
+use component::kubeconfig::Kubeconfig;
+use component::options::{Base, ConfigFile as _, LeaderElection, SecureServing, run_as_leader};
+use component::service_account::Accounts;
+use controllers::options::KubeControllerManagerFlags;
+use scheduler::options::{KubeSchedulerConfiguration, KubeSchedulerFlags};
+use tokio_util::sync::CancellationToken;
+
+use crate::tasks::holder_identity;
+
+/// Runs until shutdown, or until another leads.
+pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationToken) -> Result<()> {
+    let file = match &flags.config {
+        Some(path) => KubeSchedulerConfiguration::read(path)?,
+        None => KubeSchedulerConfiguration::default(),
+    };
+    let kubeconfig = file.client_connection.kubeconfig.as_ref().or(flags.kubeconfig.as_ref());
+    let kubeconfig =
+        kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
+    let context = Base::new(&shutdown).connect(kubeconfig)?;
+    let election = file.election(flags.election)?;
+    let settings = file.settings().context("--config")?;
+    let run = |context| scheduler::run(context, settings);
+    serve_and_lead(&context, scheduler::options::NAME, (&flags.serving, flags.secure_port), &election, run)
+        .await
+}
+
+/// Runs until shutdown, or until another leads.
+pub async fn kube_controller_manager(
+    flags: KubeControllerManagerFlags,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
+    let mut config = flags.config()?;
+    let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?.endpoint;
+    let server: http::Uri = kubeconfig.server.parse().context("--kubeconfig")?;
+    config.api_servers.names.extend(server.host().map(str::to_owned));
+    config.api_servers.url = Some(kubeconfig.server);
+    config.api_servers.ca = Some(kubeconfig.authority);
+    if flags.use_service_account_credentials {
+        let accounts = Accounts::new(context.client.clone(), &flags.kubeconfig).context("--kubeconfig")?;
+        config.accounts = Some(accounts);
+    }
+    let run = |context| controllers::run(context, config);
+    serve_and_lead(
+        &context,
+        controllers::options::NAME,
+        (&flags.serving, flags.secure_port),
+        &flags.election,
+        run,
+    )
+    .await
+}
+
+/// Runs until shutdown, or until another leads.
+pub async fn cloud_controller_manager(
+    flags: CloudControllerManagerFlags,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
+    let config = flags.config(&context)?;
+    let run = |context| cloud::run(context, config);
+    serve_and_lead(&context, cloud::options::NAME, (&flags.serving, flags.secure_port), &flags.election, run)
+        .await
+}
+
+/// Serves health and metrics, and runs the component once it is the leader.
+async fn serve_and_lead<F: Future<Output = ()>>(
+    context: &Context,
+    name: &'static str,
+    (serving, port): (&SecureServing, u16),
+    election: &LeaderElection,
+    component: impl FnOnce(Context) -> F,
+) -> Result<()> {
+    let leading = CancellationToken::new();
+    serving.start(port, context, name, &leading).await?;
+    run_as_leader(election, context, name, holder_identity(context)?, |context| {
+        leading.cancel();
+        component(context)
+    })
+    .await
+}

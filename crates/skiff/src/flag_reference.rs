@@ -1,0 +1,65 @@
+//! Generates `docs/reference/flags.md` from the commands, and fails if the committed page is stale.
+
+use clap::{Arg, Command};
+
+use crate::cli::Flags;
+
+const UPDATE: &str = "SKIFF_UPDATE_DOCS=1 cargo nextest run -p skiff --bin skiff flag_reference";
+
+fn row(flag: &Arg) -> String {
+    let takes_value = flag.get_action().takes_values();
+    let names = [flag.get_short().map(|short| format!("`-{short}`, ")), Some(format!("`{flag}`"))];
+    let mut help = flag.get_help().map(ToString::to_string).unwrap_or_default();
+    assert!(!help.is_empty(), "{flag} has no help");
+    let values = flag.get_possible_values().into_iter().filter(|_| takes_value).map(|value| {
+        format!(
+            "`{}`{}",
+            value.get_name(),
+            value.get_help().map(|help| format!(" ({help})")).unwrap_or_default()
+        )
+    });
+    let values = values.collect::<Vec<_>>().join(", ");
+    if !values.is_empty() {
+        help += &format!(". Values: {values}");
+    }
+    let defaults = flag.get_default_values().iter().filter(|value| takes_value && !value.is_empty());
+    let default = match flag.is_required_set() {
+        true => "required".to_owned(),
+        false => defaults.map(|value| format!("`{}`", value.display())).collect(),
+    };
+    let variable = flag.get_env().map(|name| format!("`{}`", name.display())).unwrap_or_default();
+    let cells = [names.into_iter().flatten().collect(), default, variable, help.replace('<', "&lt;")];
+    format!("| {} |\n", cells.map(|cell| cell.replace('|', "\\|")).join(" | "))
+}
+
+/// A global flag is listed only for the command that declares it.
+fn section(command: &Command, parent: Option<&Command>) -> String {
+    let name = command.get_bin_name().unwrap_or("skiff");
+    let mut text = format!("\n## {name}\n\n{}.\n", command.get_about().expect(name));
+    let inherited = |flag: &Arg| parent.is_some_and(|parent| parent.get_arguments().any(|own| own == flag));
+    let flags = command.get_arguments().filter(|flag| !flag.is_hide_set() && flag.get_id() != "help");
+    let rows: String = flags.filter(|flag| !inherited(flag)).map(row).collect();
+    if !rows.is_empty() {
+        text += &format!("\n| Flag | Default | Environment | Description |\n|---|---|---|---|\n{rows}");
+    }
+    let subcommands = command.get_subcommands().filter(|sub| !sub.is_hide_set() && sub.get_name() != "help");
+    subcommands.fold(text, |text, sub| text + &section(sub, Some(command)))
+}
+
+#[test]
+fn the_flag_reference_is_current() {
+    let mut command = Flags::command();
+    command.build();
+    let page = format!(
+        "# Flags\n\nGenerated from the `--help` texts by `{UPDATE}`.\nThe flags of a command also apply to its subcommands.\n{}",
+        section(&command, None)
+    );
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/flags.md");
+    if std::env::var_os("SKIFF_UPDATE_DOCS").is_some() {
+        std::fs::write(path, &page).expect("the page is writable");
+    }
+    assert!(
+        std::fs::read_to_string(path).expect(path) == page,
+        "docs/reference/flags.md is stale; run {UPDATE}"
+    );
+}

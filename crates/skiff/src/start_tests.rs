@@ -1,0 +1,115 @@
+//! Starts of a server on incomplete data directories: which are refused, and that those change no file.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use clap::Parser;
+use data_dir::checks::{StoreKind, record_store};
+use data_dir::layout::{CA, EMBEDDED_STORE, MARKER, NODE_TOKEN, SERVICE_ACCOUNT_KEY, SHARED};
+use data_dir::lock::RoleLock;
+
+use crate::cli::{Command, Flags};
+
+async fn start_and_stop(data: &Path, more: &str) -> Result<()> {
+    let line = format!("skiff server --node-ip 192.0.2.1 --data-dir {} {more}", data.display());
+    let Command::Server(flags) = Flags::parse_from(line.split_whitespace()).command else { panic!("{line}") };
+    let (server, datastore) = crate::server::bare(&flags).await?;
+    server.stop().await;
+    datastore.close().await
+}
+
+fn snapshot(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(directory).expect("a directory") {
+        let path = entry.expect("an entry").path();
+        if path.is_dir() {
+            files.extend(snapshot(&path));
+            files.insert(path, Vec::new());
+        } else {
+            files.insert(path.clone(), fs::read(path).expect("a file"));
+        }
+    }
+    files
+}
+
+/// Starts with a name and a port that would rewrite certificates and kubeconfigs.
+async fn assert_refused(data: &Path, more: &str, expected: &str) {
+    let before = snapshot(data);
+    let flags = format!("--node-name other --https-listen-port 7443 {more}");
+    let error = format!("{:#}", start_and_stop(data, &flags).await.expect_err(expected));
+    assert!(error.contains(expected), "{expected}: {error}");
+    assert!(snapshot(data) == before, "files changed: {error}");
+}
+
+#[tokio::test]
+async fn lost_files_are_refused_and_nothing_changes() {
+    let root = tempfile::tempdir().expect("a directory");
+    let (data, aside) = (root.path().join("data"), root.path().join("aside"));
+    start_and_stop(&data, "").await.expect("a first start");
+    assert_eq!(fs::read_to_string(data.join(MARKER)).expect("a marker"), "1 embedded\n");
+    let keys = [CA, SERVICE_ACCOUNT_KEY, "server/cred/encryption.keys", "server/tls/front-proxy-ca.pem"];
+    for lost in keys.into_iter().chain([EMBEDDED_STORE, "server/tls", "server"]) {
+        let path = data.join(lost);
+        fs::rename(&path, &aside).expect("moved");
+        assert_refused(&data, "", lost).await;
+        if aside.is_dir() { fs::create_dir(&path) } else { fs::write(&path, "") }.expect("empty");
+        assert_refused(&data, "", "from a backup").await;
+        fs::rename(&aside, &path).expect("restored");
+    }
+    let lock = RoleLock::acquire(&data, "server").expect("free");
+    assert_refused(&data, "", "another server runs on").await;
+    drop(lock);
+    record_store(&data, StoreKind::Etcd);
+    assert_refused(&data, "", "was last used with etcd").await;
+    record_store(&data, StoreKind::Embedded);
+    let files = snapshot(&data.join(EMBEDDED_STORE));
+    let log = files.keys().find(|path| path.extension().is_some_and(|kind| kind == "log")).expect("a WAL");
+    fs::write(log, [0xff; 4096]).expect("damaged");
+    assert_refused(&data, "", "cannot open the store").await;
+
+    // An older version's directory has a token and no marker.
+    fs::rename(data.join(EMBEDDED_STORE), &aside).expect("moved");
+    fs::rename(data.join(MARKER), data.join(NODE_TOKEN)).expect("renamed");
+    assert_refused(&data, "", "belongs to an existing cluster").await;
+    fs::remove_file(data.join(NODE_TOKEN)).expect("removed");
+    start_and_stop(&data, "").await.expect("the remedy works");
+}
+
+#[tokio::test]
+async fn invalid_flags_create_nothing() {
+    let data = tempfile::tempdir().expect("a directory");
+    let file = data.path().join("file");
+    fs::write(&file, "").expect("written");
+    assert_refused(
+        data.path(),
+        &format!("--write-kubeconfig {}/below", file.display()),
+        "--write-kubeconfig",
+    )
+    .await;
+    assert_refused(data.path(), "--datastore-cafile /none", "--datastore-endpoint").await;
+    assert_refused(data.path(), "--datastore-endpoint ftp://etcd", "neither with https").await;
+    assert_refused(data.path(), "--datastore-endpoint ftp://user:secret@etcd", "password").await;
+}
+
+#[tokio::test]
+async fn interrupted_first_starts_copied_keys_and_damaged_leaves_are_accepted() {
+    let root = tempfile::tempdir().expect("a directory");
+    let first = root.path().join("first");
+    start_and_stop(&first, "").await.expect("a first start");
+    fs::write(first.join(NODE_TOKEN), "token").expect("written");
+    for count in 1..=SHARED.len() {
+        let data = root.path().join(count.to_string());
+        for file in &SHARED[..count] {
+            let contents = fs::read(first.join(file)).expect("a key");
+            pki::write_private(&data.join(file), &contents).expect("copied");
+        }
+        start_and_stop(&data, "").await.expect("it starts");
+        assert_eq!(fs::read(data.join(CA)).expect("a CA"), fs::read(first.join(CA)).expect("a CA"));
+    }
+    let admin = first.join("server/tls/admin.pem");
+    fs::write(&admin, "").expect("emptied");
+    start_and_stop(&first, "").await.expect("it starts");
+    assert!(fs::read_to_string(admin).expect("a file").contains("BEGIN CERTIFICATE"));
+}

@@ -1,0 +1,53 @@
+//! Runs the components of a process until shutdown, with or without leader election.
+
+use anyhow::{Context as _, Result, anyhow};
+use component::{Context, lease};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// Waits until all parts have ended. One that ends before `shutdown` takes the others with it: the process is started
+/// again as a whole.
+pub async fn together(mut parts: JoinSet<Result<()>>, shutdown: &CancellationToken) -> Result<()> {
+    let mut outcome = Ok(());
+    while let Some(ended) = parts.join_next().await {
+        let ended = ended.context("a part of the process failed").and_then(|result| result);
+        let ended = if ended.is_ok() && !shutdown.is_cancelled() {
+            Err(anyhow!("a part of the process ended without being told to"))
+        } else {
+            ended
+        };
+        shutdown.cancel();
+        outcome = outcome.and(ended);
+    }
+    outcome
+}
+
+/// Waits for the tasks that a component started.
+pub async fn drain(context: &Context) {
+    context.tasks.close();
+    context.tasks.wait().await;
+}
+
+/// A holder identity for leader election, unique to this call.
+pub fn holder_identity(context: &Context) -> Result<String> {
+    let hostname = host::system::machine().context("cannot learn the host's name")?.hostname;
+    Ok(format!("{hostname}_{}", context.entropy.uuid()))
+}
+
+/// Runs a component of `skiff server` until shutdown. With `elect` it runs whenever this server holds the Lease `name`:
+/// losing the Lease stops the component, not the server.
+pub async fn run_in_server<F: Future<Output = ()>>(
+    context: Context,
+    name: &str,
+    elect: bool,
+    component: impl Fn(Context) -> F,
+) -> Result<()> {
+    if elect {
+        let identity = holder_identity(&context)?;
+        lease::run_while_leading(context, name, &identity, component).await;
+    } else {
+        component(context.clone()).await;
+        drain(&context).await;
+    }
+    Ok(())
+}

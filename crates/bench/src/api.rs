@@ -1,5 +1,5 @@
-//! An API in this process that has Services with two endpoints each, lists them in pages and tells of changes, as the real one
-//! does: what a component costs is measured without what the API server costs.
+//! A fake in-process API with paginated lists and a watch of Services with two endpoints each, so that kube-proxy is
+//! measured without the API server's cost.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -22,8 +22,8 @@ pub const PORTS: (u16, u16) = (80, 8080);
 pub struct Api {
     services: Vec<String>,
     slices: Vec<String>,
-    tell: mpsc::UnboundedSender<String>,
-    told: Mutex<Option<mpsc::UnboundedReceiver<String>>>,
+    sender: mpsc::UnboundedSender<String>,
+    receiver: Mutex<Option<mpsc::UnboundedReceiver<String>>>,
 }
 
 fn metadata(kind: &str, number: u32, revision: u32) -> Value {
@@ -68,44 +68,44 @@ fn slice(number: u32, endpoints: &[Ipv4Addr], revision: u32) -> Value {
 }
 
 impl Api {
-    /// So many Services, with the addresses and endpoints that `place` gives each.
+    /// `place` returns the cluster IP and the endpoints of each Service.
     pub fn new(services: u32, place: impl Fn(u32) -> (Ipv4Addr, [Ipv4Addr; 2])) -> Arc<Self> {
-        let (tell, told) = mpsc::unbounded_channel();
+        let (sender, receiver) = mpsc::unbounded_channel();
         let objects = |number| {
             let (address, endpoints) = place(number);
             (service(number, address).to_string(), slice(number, &endpoints, 1).to_string())
         };
         let (services, slices) = (0..services).map(objects).unzip();
-        Arc::new(Self { services, slices, tell, told: Mutex::new(Some(told)) })
+        Arc::new(Self { services, slices, sender, receiver: Mutex::new(Some(receiver)) })
     }
 
-    /// A Service has other endpoints now: tells whoever follows.
+    /// Sends a watch event with a Service's new endpoints.
     pub fn change(&self, number: u32, endpoints: &[Ipv4Addr], revision: u32) -> Result<()> {
         let event = json!({"type": "MODIFIED", "object": slice(number, endpoints, revision)});
-        self.tell.send(format!("{event}\n")).context("nobody follows the endpoints any more")
+        self.sender.send(format!("{event}\n")).context("the EndpointSlice watch was closed")
     }
 
-    /// The way to it.
+    /// A client of this API.
     pub fn client(self: Arc<Self>) -> kube::Client {
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
-            let answer = self.answer(&request);
+            let answer = self.respond(&request);
             std::future::ready(Ok::<_, Infallible>(Response::new(answer)))
         });
         kube::Client::new(service, "default")
     }
 
-    fn answer(&self, request: &Request<kube::client::Body>) -> BoxBody<Bytes, Infallible> {
+    fn respond(&self, request: &Request<kube::client::Body>) -> BoxBody<Bytes, Infallible> {
         let query = request.uri().query().unwrap_or_default();
         let parameter =
             |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         let is_services = request.uri().path().ends_with("/services");
         if parameter("watch") == Some("true") {
             // Services do not change, and one watch of endpoints is enough.
-            let told = match is_services {
+            let receiver = match is_services {
                 true => None,
-                false => self.told.lock().unwrap_or_else(PoisonError::into_inner).take(),
+                false => self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take(),
             };
-            return changes(told);
+            return changes(receiver);
         }
         let objects = if is_services { &self.services } else { &self.slices };
         let number = |name| parameter(name).and_then(|number| number.parse().ok());
@@ -118,12 +118,12 @@ impl Api {
     }
 }
 
-/// Events as they are told, if they are, without an end.
-fn changes(told: Option<mpsc::UnboundedReceiver<String>>) -> BoxBody<Bytes, Infallible> {
-    let events = futures::stream::unfold(told, async |told| {
-        let mut told = told?;
-        let event = told.recv().await?;
-        Some((Ok(Frame::data(Bytes::from(event))), Some(told)))
+/// A watch response that never ends.
+fn changes(receiver: Option<mpsc::UnboundedReceiver<String>>) -> BoxBody<Bytes, Infallible> {
+    let events = futures::stream::unfold(receiver, async |receiver| {
+        let mut receiver = receiver?;
+        let event = receiver.recv().await?;
+        Some((Ok(Frame::data(Bytes::from(event))), Some(receiver)))
     });
     BodyExt::boxed(StreamBody::new(events.chain(futures::stream::pending())))
 }
@@ -151,14 +151,15 @@ mod tests {
             Informer::start(&tasks, stop.clone(), all, Selection::default());
         slices.synced().await;
         assert_eq!(slices.list().len(), 1200);
-        let (tell, mut told) = mpsc::unbounded_channel();
+        let (sender, mut receiver) = mpsc::unbounded_channel();
         slices.on_change(move |change| {
             let latest = change.latest();
-            tell.send((latest.metadata.name.clone(), latest.endpoints.iter().flatten().count()))
+            sender
+                .send((latest.metadata.name.clone(), latest.endpoints.iter().flatten().count()))
                 .expect("the test listens");
         });
         api.change(7, &[Ipv4Addr::LOCALHOST], 2).expect("somebody follows");
-        while told.recv().await != Some((Some("service-7".to_owned()), 1)) {}
+        while receiver.recv().await != Some((Some("service-7".to_owned()), 1)) {}
         stop.cancel();
     }
 }

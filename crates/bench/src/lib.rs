@@ -1,5 +1,5 @@
-//! `skiff bench`: makes load and measures, for `make bench`; a module for each kind of load. Every figure is printed on a line of
-//! its own: its name, its value and its unit. Deliberately absent: what is promised, which `scripts/bench` judges.
+//! The benchmarks of `skiff bench`, one module each. Every figure is printed as a line with its name, value and unit.
+//! `scripts/bench` compares the figures with their targets.
 
 mod api;
 mod measure;

@@ -9,10 +9,10 @@ pub fn figure(name: &str, value: impl Display, unit: &str) {
     println!("{name} {value} {unit}");
 }
 
-/// Processor time of this process and of the programs that it ran, so far.
+/// The CPU time of this process and its reaped children.
 pub fn processor_time() -> Result<Duration> {
-    let stat = std::fs::read_to_string("/proc/self/stat").context("cannot learn the processor time")?;
-    ticks(&stat).map(|ticks| Duration::from_millis(ticks * 10)).context("/proc/self/stat is not what it was")
+    let stat = std::fs::read_to_string("/proc/self/stat").context("cannot read /proc/self/stat")?;
+    ticks(&stat).map(|ticks| Duration::from_millis(ticks * 10)).context("cannot parse /proc/self/stat")
 }
 
 /// Clock ticks of a hundredth of a second: user, system, and both of the children that were waited for.
@@ -24,7 +24,7 @@ fn ticks(stat: &str) -> Option<u64> {
     (times.len() == 4).then(|| times.iter().sum())
 }
 
-/// The time that so many percent of `times` do not exceed.
+/// The given percentile of `times`.
 pub fn percentile(times: &mut [Duration], percent: usize) -> Duration {
     times.sort_unstable();
     times.get(times.len().saturating_sub(1) * percent / 100).copied().unwrap_or_default()

@@ -1,5 +1,5 @@
-//! Large clusters: many nodes that run nothing join a server and stay, or as long as it takes to place a number of pods on them.
-//! Rates are those of the server with all of this on the same machine; what the server itself spends, its own clock says.
+//! Large clusters: hollow nodes register and stay until interrupted, or until a number of pods is scheduled. The rates
+//! include the cost of running the nodes on the server's machine.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,8 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use component::informer::{Change, Informer, Selection};
-use component::options::Base;
-use component::{Api, Context, connect};
+use component::options::BaseContext;
+use component::{Api, Context};
 use futures::{StreamExt, TryStreamExt, stream};
 use hollow_node::{HollowNode, MOST, NodeScript, Presence};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -21,36 +21,36 @@ use tokio_util::sync::CancellationToken;
 
 use crate::measure::{figure, seconds};
 
-/// How long anything may take before the measurement is given up.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// Nodes that share a connection: each has a watch, and a server serves only so many requests on one.
+/// Timeout of each step of the benchmark.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// Each node has a watch, and a server limits the streams of a connection.
 const NODES_PER_CONNECTION: usize = 50;
-/// Where the pods are.
+/// The namespace of the pods.
 const NAMESPACE: &str = "default";
 const LABEL: &str = "skiff.dev/bench";
 
-/// What `skiff bench nodes` is told.
+/// Flags of `skiff bench nodes`.
 #[derive(Args, Clone, Debug)]
 pub struct NodesFlags {
-    /// How many nodes join, in three zones
+    /// Number of hollow nodes, spread over three zones
     #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(MOST)))]
     nodes: u16,
-    /// Whose server they join, as whom
+    /// Kubeconfig for the API server
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     kubeconfig: PathBuf,
-    /// Pods to create and to wait for; without any, the nodes stay until this is interrupted
+    /// Number of pods to create and wait for; without it the nodes stay until interrupted
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     pods: Option<u32>,
-    /// Pods that are created at the same time
+    /// Number of concurrent pod creations
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1000))]
     clients: u16,
-    /// Pods must be spread evenly over the zones
+    /// Give the pods a topology spread constraint over the zones
     #[arg(long)]
     spread: bool,
-    /// The nodes leave alone what is placed on them, so that placing is all that is measured
+    /// Do not start the pods, so that only scheduling is measured
     #[arg(long, requires = "pods")]
     only_place: bool,
-    /// The nodes stay when the pods are placed, until this is interrupted
+    /// Keep the nodes after the pods are scheduled, until interrupted
     #[arg(long, requires = "pods")]
     stay: bool,
 }
@@ -89,9 +89,9 @@ fn pod(number: u32, spread: bool) -> Value {
     pod
 }
 
-/// Lets nodes join, and measures if there are pods to place.
+/// Registers the nodes, and measures scheduling if `--pods` is set.
 pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
-    let base = Base::new(&shutdown.child_token());
+    let base = BaseContext::new(&shutdown.child_token());
     let (tasks, stop) = (&base.tasks, &base.shutdown);
     let context = || base.connect(&flags.kubeconfig);
     let own = context()?;
@@ -99,8 +99,8 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     let mut nodes = Vec::new();
     for some in (1..=flags.nodes).collect::<Vec<_>>().chunks(NODES_PER_CONNECTION) {
         let context = context()?;
-        // Until one connection is known to speak HTTP/2, every request makes its own.
-        context.client.apiserver_version().await.context("the server does not answer")?;
+        // Until HTTP/2 is negotiated, every request opens its own connection.
+        context.client.apiserver_version().await.context("cannot reach the API server")?;
         let scripts = some.iter().map(|number| script(*number));
         if flags.only_place {
             scripts.for_each(|script| Presence::start(context.clone(), script));
@@ -110,7 +110,8 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     }
     let measuring = async {
         let all = Api::all(own.client.clone());
-        let ready = Tally::of(&Informer::start(tasks, stop.clone(), all, Selection::default()), takes_pods);
+        let ready =
+            MatchCounter::of(&Informer::start(tasks, stop.clone(), all, Selection::default()), takes_pods);
         ready.reaches(usize::from(flags.nodes)).await.context("the nodes did not become ready")?;
         figure("nodes-ready", seconds(began.elapsed()), "s");
         if let Some(pods) = flags.pods {
@@ -129,14 +130,15 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
     outcome
 }
 
-/// Creates the pods, and waits until each has a node and runs there, if they run.
+/// Creates the pods, and waits until all are scheduled and, unless `--only-place` is set, running.
 async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
     let those = |fields: &str| {
         let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields.to_owned()) };
         let all = Api::all(context.client.clone());
-        Tally::of(&Informer::start_outlines(&context.tasks, context.shutdown.clone(), all, selection), |_| {
-            true
-        })
+        MatchCounter::of(
+            &Informer::start_outlines(&context.tasks, context.shutdown.clone(), all, selection),
+            |_| true,
+        )
     };
     let bound = those("spec.nodeName!=");
     let running = (!flags.only_place).then(|| those("status.phase=Running"));
@@ -154,10 +156,10 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
     };
     let all = usize::try_from(pods)?;
     let placing = async {
-        bound.reaches(all).await.context("not every pod got a node")?;
+        bound.reaches(all).await.context("not all pods were scheduled")?;
         figure("pods-placed", rate(began), "pods/s");
         if let Some(running) = running {
-            running.reaches(all).await.context("not every pod runs")?;
+            running.reaches(all).await.context("not all pods are running")?;
             figure("pods-running", rate(began), "pods/s");
         }
         anyhow::Ok(())
@@ -165,7 +167,7 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
     tokio::try_join!(creating, placing).map(drop)
 }
 
-/// Whether a node is ready, and the control plane has taken away the taint that says otherwise.
+/// Whether a node is Ready and its not-ready taint is gone.
 fn takes_pods(node: &Node) -> bool {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
@@ -173,10 +175,10 @@ fn takes_pods(node: &Node) -> bool {
         && conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// Counts the objects that something is true of.
-struct Tally(watch::Receiver<usize>);
+/// Counts an informer's objects that match a predicate.
+struct MatchCounter(watch::Receiver<usize>);
 
-impl Tally {
+impl MatchCounter {
     fn of<K: component::api::Object>(
         objects: &Informer<K>,
         test: impl Fn(&K) -> bool + Send + Sync + 'static,
@@ -195,9 +197,9 @@ impl Tally {
 
     async fn reaches(&self, wanted: usize) -> Result<()> {
         let mut counted = self.0.clone();
-        let reached = timeout(PATIENCE, counted.wait_for(|count| *count >= wanted)).await;
+        let reached = timeout(TIMEOUT, counted.wait_for(|count| *count >= wanted)).await;
         let now = *self.0.borrow();
-        reached.with_context(|| format!("{now} of {wanted} after {} s", PATIENCE.as_secs()))??;
+        reached.with_context(|| format!("{now} of {wanted} after {} s", TIMEOUT.as_secs()))??;
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
-//! What one server answers: reads, durable creates, a long list, changes to many watchers, a Deployment that grows. Clients share
-//! the machine with the server, so their own processor time is told, too. Objects stay where they are: the cluster is for this.
+//! One server's throughput: reads, durable creates, a long list, watch fan-out and a Deployment's scale-up. The clients
+//! share the server's machine, so their CPU time is reported too. The objects are not deleted: use a disposable
+//! cluster.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,55 +20,61 @@ use tokio_util::sync::CancellationToken;
 
 use crate::measure::{figure, milliseconds, percentile, processor_time};
 
-/// How long anything that has an end may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout of each step of the benchmark.
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Clients that share a connection, as those of one program do.
 const CLIENTS_PER_CONNECTION: usize = 16;
 /// A ConfigMap that every cluster has.
 const READ: &str = "/api/v1/namespaces/default/configmaps/kube-root-ca.crt";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
-/// What `skiff bench requests` is told.
+/// Flags of `skiff bench requests`.
 #[derive(Args, Clone, Debug)]
 pub struct RequestsFlags {
-    /// Whose server answers, and to whom
+    /// Kubeconfig for the API server
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     kubeconfig: PathBuf,
-    /// Clients that ask at the same time
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1000))]
     clients: u16,
-    /// How long each rate is measured
+    /// Duration of each rate measurement
     #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=60))]
     seconds: u64,
-    /// Who watches while objects change
+    /// Number of concurrent watches
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1000))]
     watchers: u16,
-    /// Replicas that a Deployment grows to
+    /// Number of replicas of the Deployment
     #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     replicas: u32,
-    /// What to measure instead of everything
+    /// Run only these measurements
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
-    only: Vec<Part>,
+    only: Vec<Measurement>,
 }
 
-/// What can be measured alone.
+/// The measurements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Part {
+enum Measurement {
+    /// GET of one ConfigMap
     Gets,
+    /// Creation of ConfigMaps
     ConfigMaps,
+    /// Creation of pods
     Pods,
+    /// A long list of ConfigMaps
     List,
+    /// Watch fan-out
     Watch,
+    /// Scale-up of a Deployment
     Deployment,
 }
 
-/// Measures everything, one after the other.
+/// Runs the selected measurements in order.
 pub async fn run(flags: RequestsFlags, shutdown: CancellationToken) -> Result<()> {
     let all = async {
         let load = Load::new(&flags)?;
-        let parts = if flags.only.is_empty() { Part::value_variants() } else { &flags.only };
+        let parts = if flags.only.is_empty() { Measurement::value_variants() } else { &flags.only };
         for part in parts {
             load.measure(*part, &flags).await?;
         }
@@ -80,7 +87,7 @@ fn config_map(name: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"text": "x".repeat(1000)}})
 }
 
-/// One that no scheduler looks at.
+/// A pod that no scheduler handles.
 fn pod(number: u32) -> Value {
     json!({
         "metadata": {"name": format!("pod-{number}")},
@@ -101,7 +108,7 @@ fn deployment(replicas: u32) -> Value {
     })
 }
 
-/// A connection, and what is asked on it.
+/// One connection to the server.
 #[derive(Clone)]
 struct Client(kube::Client);
 
@@ -125,7 +132,7 @@ impl Client {
         Ok(response.into_body().collect().await?.to_bytes())
     }
 
-    /// Reads a watch until it has told so many events, or ends; gives how many it told.
+    /// Reads up to `events` events of a watch, and returns how many arrived.
     async fn follow(&self, path: &str, events: usize) -> Result<usize> {
         let mut body = self.send(Request::get(path).body(Body::empty())?).await?.into_body();
         let mut seen = 0;
@@ -149,29 +156,29 @@ impl Load {
         Ok(Self { clients: clients.collect::<Result<_, _>>()?, time: Duration::from_secs(flags.seconds) })
     }
 
-    async fn measure(&self, part: Part, flags: &RequestsFlags) -> Result<()> {
+    async fn measure(&self, part: Measurement, flags: &RequestsFlags) -> Result<()> {
         let clients = flags.clients;
         match part {
-            Part::Gets => {
+            Measurement::Gets => {
                 let get = async |client: &Client, _| client.get(READ).await;
                 self.rate("gets", clients, get).await
             }
-            Part::ConfigMaps => {
+            Measurement::ConfigMaps => {
                 for clients in [1, clients] {
                     let create = async |client: &Client, number| {
-                        client.post(MAPS, &config_map(&format!("map-{clients}-{number}"))).await
+                        client.post(CONFIG_MAPS, &config_map(&format!("map-{clients}-{number}"))).await
                     };
                     self.rate(&format!("config-maps-by-{clients}"), clients, create).await?;
                 }
                 Ok(())
             }
-            Part::Pods => {
+            Measurement::Pods => {
                 let create = async |client: &Client, number| client.post(PODS, &pod(number)).await;
                 self.rate("pods", clients, create).await
             }
-            Part::List => self.list().await,
-            Part::Watch => self.watch(flags.watchers).await,
-            Part::Deployment => self.grow(flags.replicas).await,
+            Measurement::List => self.list().await,
+            Measurement::Watch => self.watch(flags.watchers).await,
+            Measurement::Deployment => self.grow(flags.replicas).await,
         }
     }
 
@@ -183,7 +190,7 @@ impl Load {
         self.client(0).post(path, object).await.map(drop)
     }
 
-    /// So many clients do the same again and again, each time with another number.
+    /// Measures the rate of a request that `clients` clients repeat, each time with a new number.
     async fn rate(
         &self,
         name: &str,
@@ -198,7 +205,7 @@ impl Load {
             while Instant::now() < end {
                 let asked = Instant::now();
                 let answer = ask(self.client(client), numbers.fetch_add(1, Ordering::Relaxed));
-                timeout(PATIENCE, answer).await.context("no answer")??;
+                timeout(TIMEOUT, answer).await.context("no answer")??;
                 times.push(asked.elapsed());
             }
             anyhow::Ok(times)
@@ -213,12 +220,12 @@ impl Load {
         Ok(())
     }
 
-    /// Everything that has been created by now in one answer, the best of ten.
+    /// Measures a list of all ConfigMaps created so far; the best of ten.
     async fn list(&self) -> Result<()> {
         let (mut best, mut size) = (Duration::MAX, 0);
         for _ in 0..10 {
             let asked = Instant::now();
-            size = self.client(0).get(&format!("{MAPS}?limit=6000")).await?.len();
+            size = self.client(0).get(&format!("{CONFIG_MAPS}?limit=6000")).await?.len();
             best = best.min(asked.elapsed());
         }
         figure("list-size", format!("{:.1}", size as f64 / 1e6), "MB");
@@ -226,12 +233,14 @@ impl Load {
         Ok(())
     }
 
-    /// Every watcher is told of every change.
+    /// Measures the delivery of every change to every watcher.
     async fn watch(&self, watchers: u16) -> Result<()> {
         const CHANGES: usize = 1000;
-        let revision: Value = serde_json::from_slice(&self.client(0).get(&format!("{MAPS}?limit=1")).await?)?;
-        let revision = revision["metadata"]["resourceVersion"].as_str().context("a list has a revision")?;
-        let path = format!("{MAPS}?watch=true&resourceVersion={revision}");
+        let revision: Value =
+            serde_json::from_slice(&self.client(0).get(&format!("{CONFIG_MAPS}?limit=1")).await?)?;
+        let revision =
+            revision["metadata"]["resourceVersion"].as_str().context("the list has no resourceVersion")?;
+        let path = format!("{CONFIG_MAPS}?watch=true&resourceVersion={revision}");
         let (path, began) = (&path, Instant::now());
         let following = stream::iter(0..watchers).map(|watcher| async move {
             let told = self.client(watcher).follow(path, CHANGES).await?;
@@ -240,28 +249,28 @@ impl Load {
         });
         let following = following.buffer_unordered(watchers.into()).try_collect::<()>();
         let changing = stream::iter(0..CHANGES).map(|number| async move {
-            self.create(MAPS, &json!({"metadata": {"name": format!("told-{number}")}})).await
+            self.create(CONFIG_MAPS, &json!({"metadata": {"name": format!("told-{number}")}})).await
         });
         let changing = changing.buffer_unordered(CLIENTS_PER_CONNECTION).try_collect::<()>();
-        timeout(PATIENCE, async { tokio::try_join!(following, changing) })
+        timeout(TIMEOUT, async { tokio::try_join!(following, changing) })
             .await
-            .context("not every change was told")??;
+            .context("timed out waiting for watch events")??;
         let events = CHANGES as f64 * f64::from(watchers);
         figure("watch-events", format!("{:.0}", events / began.elapsed().as_secs_f64()), "events/s");
         Ok(())
     }
 
-    /// From the creation of a Deployment until all its pods are there. Nobody changes them, so each is told once.
+    /// Measures the time from a Deployment's creation until all its pods exist. Each pod causes one event.
     async fn grow(&self, replicas: u32) -> Result<()> {
         let path = format!("{PODS}?watch=true&labelSelector=app%3Dgrows&resourceVersion=0");
         let began = Instant::now();
         self.create(DEPLOYMENTS, &deployment(replicas)).await?;
-        // Some servers end a watch that falls behind; the next one begins with all pods that are there.
+        // A server may close a watch that falls behind; the next one starts with all existing pods.
         let all = async {
             while self.client(0).follow(&path, replicas as usize).await? < replicas as usize {}
             anyhow::Ok(())
         };
-        timeout_at(began + PATIENCE, all).await.context("a Deployment did not get its pods")??;
+        timeout_at(began + TIMEOUT, all).await.context("timed out waiting for the Deployment's pods")??;
         figure("deployment", crate::measure::seconds(began.elapsed()), "s");
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! The service proxy as it is, on the real kernel, in a network of its own, with an API that has many Services. A figure ends when
-//! a connection arrives where it should.
+//! kube-proxy on the real kernel, in its own network namespace, against a fake API with many Services. A measurement
+//! ends when a connection reaches the expected endpoint.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use component::options::Base;
+use component::options::BaseContext;
 use futures::FutureExt;
 use host::network::Held;
 use host::nft::NftProgram;
@@ -22,18 +22,18 @@ use tokio_util::sync::CancellationToken;
 use crate::api::{Api, PORTS};
 use crate::measure::{figure, milliseconds, percentile, processor_time, seconds};
 
-/// How long anything may take before the measurement is given up.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Connections that may reach another endpoint than the one that is looked for, one of two.
-const TRIES: usize = 64;
+/// Timeout of each step of the benchmark.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Connections to try before concluding that one of two endpoints is not reached.
+const MAX_CONNECTION_ATTEMPTS: usize = 64;
 
-/// What `skiff bench services` is told.
+/// Flags of `skiff bench services`.
 #[derive(Args, Clone, Debug)]
 pub struct ServicesFlags {
-    /// How many Services there are, of two endpoints each
+    /// Number of Services, with two endpoints each
     #[arg(default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=60_000))]
     services: u32,
-    /// How many changes of one endpoint are measured
+    /// Number of endpoint changes to measure
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..))]
     changes: u32,
 }
@@ -52,46 +52,48 @@ fn endpoints(service: u32) -> [Ipv4Addr; 2] {
     [pod(service * 2), pod(service * 2 + 1)]
 }
 
-/// A machine on which every pod answers.
-struct Machine {
+/// A network namespace in which one listener answers for every pod IP.
+struct FakeNode {
     pods: TcpListener,
     monitor: Monitor,
 }
 
-impl Machine {
+impl FakeNode {
     async fn make(ranges: &Ranges, dns: Ipv4Addr) -> Result<Self> {
         let held = Held { pods: ranges.pods.clone(), services: ranges.services.clone(), local: vec![dns] };
-        host::network::hold(&held).await.context("cannot hold the pod and service ranges")?;
+        host::network::hold(&held)
+            .await
+            .context("cannot install the routes for the pod and Service CIDRs")?;
         host::process::run("ip", &["route", "add", "local", &ranges.pods, "dev", "lo"]).await?;
         Ok(Self {
             pods: TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORTS.1))
                 .await
-                .context("cannot play the pods")?,
-            monitor: Monitor::open().context("cannot watch the packet filter")?,
+                .context("cannot listen on the endpoint port")?,
+            monitor: Monitor::open().context("cannot monitor nftables")?,
         })
     }
 
     /// Which pod a connection to a Service reaches; none, if it is refused.
     async fn reached(&self, number: u32) -> Result<Option<Ipv4Addr>> {
         let to = SocketAddr::from((service(number), PORTS.0));
-        let Ok(stream) = timeout(PATIENCE, TcpStream::connect(to)).await.context("nobody answers")? else {
+        let Ok(stream) = timeout(TIMEOUT, TcpStream::connect(to)).await.context("nobody answers")? else {
             return Ok(None);
         };
-        let (accepted, _) = self.pods.accept().await.context("the pods cannot answer")?;
-        // What it was, and not what it is worth: thousands of connections would wait for a while each.
+        let (accepted, _) = self.pods.accept().await.context("cannot accept a connection to an endpoint")?;
+        // Avoids thousands of sockets in TIME_WAIT.
         stream.set_zero_linger().context("the connection")?;
         match accepted.local_addr().context("the connection")? {
             SocketAddr::V4(address) => Ok(Some(*address.ip())),
-            SocketAddr::V6(address) => bail!("{address} is no pod's"),
+            SocketAddr::V6(address) => bail!("{address} is not a pod IP"),
         }
     }
 
-    /// Until connections to a Service reach this pod, if among others. Looked at whenever the packet filter has changed.
+    /// Waits until connections to a Service reach this pod, checking after each nftables change.
     async fn until_reached(&mut self, number: u32, pod: Ipv4Addr) -> Result<()> {
         let waiting = async {
             loop {
-                self.monitor.next().await.context("cannot watch the packet filter")?;
-                for _ in 0..TRIES {
+                self.monitor.next().await.context("cannot monitor nftables")?;
+                for _ in 0..MAX_CONNECTION_ATTEMPTS {
                     match self.reached(number).await? {
                         Some(reached) if reached == pod => return Ok(()),
                         Some(_) => {}
@@ -100,13 +102,13 @@ impl Machine {
                 }
             }
         };
-        timeout(PATIENCE, waiting).await.with_context(|| format!("Service {number} did not lead to {pod}"))?
+        timeout(TIMEOUT, waiting).await.with_context(|| format!("Service {number} did not route to {pod}"))?
     }
 
-    /// What was told so far is no news.
+    /// Discards pending nftables notifications.
     fn forget(&mut self) -> Result<()> {
         while let Some(told) = self.monitor.next().now_or_never() {
-            told.context("cannot watch the packet filter")?;
+            told.context("cannot monitor nftables")?;
         }
         Ok(())
     }
@@ -116,9 +118,9 @@ impl Machine {
 pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()> {
     let ranges = Ranges { pods: "10.64.0.0/10".to_owned(), services: "10.43.0.0/16".to_owned() };
     let dns = Ipv4Addr::new(10, 43, 0, 10);
-    let mut machine = Machine::make(&ranges, dns).await?;
+    let mut machine = FakeNode::make(&ranges, dns).await?;
     let api = Api::new(flags.services, |number| (service(number), endpoints(number)));
-    let context = Base::new(&shutdown.child_token()).context(api.clone().client());
+    let context = BaseContext::new(&shutdown.child_token()).context(api.clone().client());
     let (tasks, stop) = (context.tasks.clone(), context.shutdown.clone());
     let config = Config {
         node_name: "node-1".to_owned(),
@@ -137,9 +139,9 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     };
     let outcome = tokio::select! {
         outcome = measuring => outcome,
-        Some(ended) = proxy.join_next() => match ended.context("the service proxy failed")? {
-            Ok(()) => Err(anyhow::anyhow!("ended before the end of the measurement")),
-            Err(error) => Err(error).context("service proxy"),
+        Some(ended) = proxy.join_next() => match ended.context("kube-proxy panicked")? {
+            Ok(()) => Err(anyhow::anyhow!("kube-proxy exited before the end of the measurement")),
+            Err(error) => Err(error).context("kube-proxy"),
         },
     };
     stop.cancel();
@@ -149,10 +151,10 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     outcome
 }
 
-/// From the start of a proxy that knows nothing until connections to Services arrive. All of them are in one transaction, so
-/// that one shows it for all; then all are tried.
+/// Measures the time from kube-proxy's start until Services work. They are programmed in one transaction, so one is
+/// timed and then all are checked.
 async fn programmed(
-    machine: &mut Machine,
+    machine: &mut FakeNode,
     flags: &ServicesFlags,
     busy: Duration,
     began: Instant,
@@ -164,7 +166,7 @@ async fn programmed(
         let reached = machine.reached(number).await?;
         ensure!(
             reached.is_some_and(|pod| endpoints(number).contains(&pod)),
-            "Service {number} leads to {reached:?}"
+            "Service {number} does not route to its endpoints"
         );
     }
     figure("programmed", seconds(took), "s");
@@ -172,8 +174,8 @@ async fn programmed(
     Ok(())
 }
 
-/// From an event that one endpoint of a Service has become another until a connection reaches it.
-async fn changed(machine: &mut Machine, flags: &ServicesFlags, api: &Api) -> Result<()> {
+/// Measures the time from an endpoint change until a connection reaches the new endpoint.
+async fn changed(machine: &mut FakeNode, flags: &ServicesFlags, api: &Api) -> Result<()> {
     let mut times = Vec::new();
     let busy = processor_time()?;
     for change in 0..flags.changes {

@@ -1,6 +1,5 @@
-//! What the API server itself spends on a request: authorization, admission, validation and a durable commit, without the
-//! network in front of it and the controllers behind it. Machines are shared, and the same work takes longer there at times but
-//! never shorter: what is told is the best of several rounds.
+//! The API server's CPU time per request (authorization, admission, validation and a durable commit), without network
+//! or controllers. Reports the best of several rounds, since other load on the machine only adds time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,32 +23,32 @@ use crate::measure::{figure, processor_time};
 const ROUNDS: u32 = 5;
 /// Requests in one round.
 const REQUESTS: u32 = 5000;
-/// Requests that are under way at the same time.
-const TOGETHER: usize = 16;
-/// How long a definition may take until it is served.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Concurrent requests.
+const CONCURRENCY: usize = 16;
+/// How long to wait until the CRD is served.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const BOATS: &str = "/apis/bench.skiff.dev/v1/namespaces/default/boats";
 
-/// What `skiff bench writes` is told.
+/// Flags of `skiff bench writes`.
 #[derive(Args, Clone, Debug)]
 pub struct WritesFlags {
-    /// What to measure instead of everything
+    /// Run only these measurements
     #[arg(long, value_delimiter = ',', value_name = "REQUEST,…", value_parser = PossibleValuesParser::new(KINDS.map(|(name, _)| name)))]
     only: Vec<String>,
 }
 
-/// A kind of request, by its number.
-type Asked = fn(u32) -> (Method, String, Option<Value>);
+/// Builds the request with a given sequence number.
+type RequestBuilder = fn(u32) -> (Method, String, Option<Value>);
 
-const KINDS: [(&str, Asked); 5] = [
-    ("get", |_| (Method::GET, format!("{MAPS}/first"), None)),
+const KINDS: [(&str, RequestBuilder); 5] = [
+    ("get", |_| (Method::GET, format!("{CONFIG_MAPS}/first"), None)),
     ("create-config-map", |number| {
-        (Method::POST, MAPS.to_owned(), Some(config_map(&format!("map-{number}"))))
+        (Method::POST, CONFIG_MAPS.to_owned(), Some(config_map(&format!("map-{number}"))))
     }),
     ("create-pod", |number| (Method::POST, PODS.to_owned(), Some(pod(number)))),
     ("create-custom-object", |number| (Method::POST, BOATS.to_owned(), Some(boat(number)))),
@@ -57,7 +56,7 @@ const KINDS: [(&str, Asked); 5] = [
         let name = format!("applied-{}", number % (REQUESTS / 2));
         (
             Method::PATCH,
-            format!("{MAPS}/{name}?fieldManager=bench"),
+            format!("{CONFIG_MAPS}/{name}?fieldManager=bench"),
             Some(fifty(&name, number / (REQUESTS / 2))),
         )
     }),
@@ -71,14 +70,14 @@ pub async fn run(flags: WritesFlags, server: &Arc<ApiServer>, shutdown: Cancella
 async fn measure(server: &Arc<ApiServer>, only: &[String]) -> Result<()> {
     for (path, object) in [
         (ACCOUNTS, json!({"metadata": {"name": "default"}})),
-        (MAPS, config_map("first")),
-        (DEFINITIONS, definition()),
+        (CONFIG_MAPS, config_map("first")),
+        (CRDS, crd()),
     ] {
-        ask(server, request(Method::POST, path, Some(&object))?).await?;
+        send(server, request(Method::POST, path, Some(&object))?).await?;
     }
     let defined = Instant::now();
-    while ask(server, request(Method::GET, BOATS, None)?).await.is_err() {
-        ensure!(defined.elapsed() < PATIENCE, "the definition is not served");
+    while send(server, request(Method::GET, BOATS, None)?).await.is_err() {
+        ensure!(defined.elapsed() < TIMEOUT, "timed out waiting for the CRD to be served");
         tokio::task::yield_now().await;
     }
     let wanted = |name: &str| only.is_empty() || only.iter().any(|only| only == name);
@@ -86,13 +85,13 @@ async fn measure(server: &Arc<ApiServer>, only: &[String]) -> Result<()> {
         let mut best = Duration::MAX;
         for round in 0..ROUNDS {
             let requests = (round * REQUESTS..(round + 1) * REQUESTS).map(asked);
-            // What it takes to write them down is not the server's.
+            // Encoding the requests is not the server's cost.
             let requests: Vec<_> = requests
                 .map(|(method, path, body)| request(method, &path, body.as_ref()))
                 .collect::<Result<_>>()?;
             let began = processor_time()?;
-            let answers = stream::iter(requests).map(|request| ask(server, request));
-            answers.buffer_unordered(TOGETHER).try_collect::<()>().await?;
+            let answers = stream::iter(requests).map(|request| send(server, request));
+            answers.buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             best = best.min(processor_time()? - began);
         }
         figure(name, format!("{:.3}", best.as_secs_f64() * 1000.0 / f64::from(REQUESTS)), "ms/request");
@@ -107,7 +106,7 @@ fn request(method: Method, path: &str, body: Option<&Value>) -> Result<Request<B
     Ok(request.body(body.into_bytes().into())?)
 }
 
-async fn ask(server: &Arc<ApiServer>, request: Request<Body>) -> Result<()> {
+async fn send(server: &Arc<ApiServer>, request: Request<Body>) -> Result<()> {
     let path = request.uri().path().to_owned();
     let response =
         server.call(UserInfo::new("bench", &["system:masters", "system:authenticated"]), request).await;
@@ -139,8 +138,8 @@ fn names() -> impl Iterator<Item = String> {
     (0..50).map(|field| format!("field{field}"))
 }
 
-/// A resource with fifty fields and five rules.
-fn definition() -> Value {
+/// A CRD with fifty fields and five CEL rules.
+fn crd() -> Value {
     let fields: serde_json::Map<String, Value> =
         names().map(|name| (name, json!({"type": "string", "maxLength": 64}))).collect();
     let rules: Vec<Value> =

@@ -1,9 +1,7 @@
-//! The small server of a component that is no server otherwise: `/healthz`, `/livez` and `/readyz` for everybody,
-//! `/metrics` for whom the API server allows it: somebody with a bearer token that it knows, or with a certificate that counts
-//! here, who has the right to get that path.
+//! A component's health and metrics server. `/healthz`, `/livez` and `/readyz` are public. `/metrics` needs a bearer
+//! token or a client certificate, and is authorized by a SubjectAccessReview.
 //!
-//! Over TLS or, for what only listens on loopback, without. Nothing here decides whether a component is well: one that is
-//! not ends, and answers no more.
+//! TLS is optional, for loopback listeners. There are no health checks: an unhealthy component exits.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -31,45 +29,42 @@ use crate::clients::{Client, Clients};
 use crate::reload::Reloading;
 use crate::reviews::{self, Wanted};
 
-/// Connections at a time; more wait.
+/// Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 64;
-/// How long a client may take to introduce itself, and for the head of a request.
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// How long the API server may take to say who asks.
-const REVIEW: Duration = Duration::from_secs(10);
+/// Timeout of the TLS handshake, and of reading a request's headers.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout of the TokenReview and the SubjectAccessReview together.
+const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why there is no server.
+/// Why the server could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum HealthError {
-    /// The address cannot be listened at.
-    #[error("cannot listen on {address}: {source}")]
+    /// Binding the address failed.
+    #[error("cannot listen on {address}")]
     Listen {
-        /// Where.
+        /// The address.
         address: SocketAddr,
-        /// What the system said.
+        /// The cause.
         source: std::io::Error,
     },
-    /// The certificate or the key cannot be used.
-    #[error("the serving certificate: {0}")]
+    /// The certificate or the key is invalid.
+    #[error("invalid serving certificate: {0}")]
     Tls(String),
 }
 
-/// How a server is known, and how it knows others.
+/// The server's TLS settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Tls<'a> {
-    /// Its certificate and those above it, in PEM.
+    /// The certificate chain, in PEM.
     pub chain: &'a [u8],
-    /// Its key, in PEM.
+    /// The private key, in PEM.
     pub key: &'a [u8],
-    /// Whose certificates count.
+    /// The client CAs.
     pub clients: &'a Clients,
 }
 
 impl Tls<'_> {
-    /// Parses and validates the certificate and the key.
-    ///
-    /// # Errors
-    /// They are invalid or do not belong together.
+    /// Parses the certificate and the key, and checks that they match.
     pub fn build(self) -> Result<Secured, HealthError> {
         secured(self).map_err(HealthError::Tls)
     }
@@ -82,32 +77,26 @@ pub struct Secured {
     clients: Clients,
 }
 
-/// A server that listens already.
+/// A server whose address is bound.
 pub struct Server {
     listener: TcpListener,
     tls: Option<Reloading<Secured>>,
 }
 
-/// What `/metrics` says; without it there is no such path.
+/// Renders `/metrics`. Without it the path is not served.
 pub type Metrics = Arc<dyn Fn() -> String + Send + Sync>;
 
-type Answer = Response<Full<Bytes>>;
+type TextResponse = Response<Full<Bytes>>;
 
 impl Server {
-    /// Listens at `address`.
-    ///
-    /// # Errors
-    /// The address is taken.
+    /// Binds the address.
     pub async fn bind(address: SocketAddr, tls: Option<Reloading<Secured>>) -> Result<Server, HealthError> {
         let listener =
             TcpListener::bind(address).await.map_err(|source| HealthError::Listen { address, source })?;
         Ok(Server { listener, tls })
     }
 
-    /// Where it listens.
-    ///
-    /// # Errors
-    /// What the system says.
+    /// The bound address.
     pub fn address(&self) -> std::io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -155,37 +144,37 @@ fn secured(tls: Tls<'_>) -> Result<Secured, String> {
 async fn connection(stream: TcpStream, tls: Option<Secured>, context: Context, metrics: Option<Metrics>) {
     let seconds = u64::try_from(context.clock.now().as_second()).unwrap_or(0);
     let now = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-    let service = |asker: Client| {
+    let service = |peer: Client| {
         service_fn(move |request: Request<Incoming>| {
-            let (asker, client, metrics) = (asker.clone(), context.client.clone(), metrics.clone());
-            async move { Ok::<_, Infallible>(answer(&request, &asker, &client, metrics.as_ref()).await) }
+            let (peer, client, metrics) = (peer.clone(), context.client.clone(), metrics.clone());
+            async move { Ok::<_, Infallible>(respond(&request, &peer, &client, metrics.as_ref()).await) }
         })
     };
     let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HANDSHAKE_TIMEOUT);
     let served = match tls {
         None => builder.serve_connection(TokioIo::new(stream), service(Client::Unknown)).await,
-        Some(tls) => match tokio::time::timeout(HANDSHAKE, tls.acceptor.accept(stream)).await {
+        Some(tls) => match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.acceptor.accept(stream)).await {
             Ok(Ok(stream)) => {
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let asker = tls.clients.of(chain, now);
-                builder.serve_connection(TokioIo::new(stream), service(asker)).await
+                let peer = tls.clients.of(chain, now);
+                builder.serve_connection(TokioIo::new(stream), service(peer)).await
             }
-            Ok(Err(error)) => return tracing::debug!(%error, "a client could not be understood"),
-            Err(_) => return tracing::debug!("a client did not introduce itself in time"),
+            Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed"),
+            Err(_) => return tracing::debug!("TLS handshake timed out"),
         },
     };
     if let Err(error) = served {
-        tracing::debug!(%error, "a connection ended badly");
+        tracing::debug!(%error, "connection closed with an error");
     }
 }
 
-async fn answer<B>(
+async fn respond<B>(
     request: &Request<B>,
-    asker: &Client,
+    peer: &Client,
     client: &kube::Client,
     metrics: Option<&Metrics>,
-) -> Answer {
+) -> TextResponse {
     let known = match request.uri().path() {
         "/healthz" | "/livez" | "/readyz" => None,
         "/metrics" if metrics.is_some() => metrics,
@@ -195,15 +184,15 @@ async fn answer<B>(
         return text(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed\n");
     }
     let Some(metrics) = known else { return text(StatusCode::OK, "ok") };
-    let known = asker.user(request.headers());
-    match tokio::time::timeout(REVIEW, may_read_metrics(client, known, request.headers())).await {
+    let known = peer.user(request.headers());
+    match tokio::time::timeout(REVIEW_TIMEOUT, may_read_metrics(client, known, request.headers())).await {
         Ok(Ok(Allowed::Yes)) => text(StatusCode::OK, metrics()),
         Ok(Ok(Allowed::Unknown)) => text(StatusCode::UNAUTHORIZED, "Unauthorized\n"),
         Ok(Ok(Allowed::No(user))) => {
             text(StatusCode::FORBIDDEN, format!("Forbidden (user={user}, verb=get, path=/metrics)\n"))
         }
         Ok(Err(error)) => {
-            tracing::warn!(%error, "the API server could not be asked who may read metrics");
+            tracing::warn!(%error, "failed to authorize a metrics request");
             text(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error\n")
         }
         Err(_) => text(StatusCode::INTERNAL_SERVER_ERROR, "Internal Server Error\n"),
@@ -216,7 +205,7 @@ enum Allowed {
     Unknown,
 }
 
-/// Asks the API server whether somebody may get `/metrics`: who is known already, or whoever's token it says it is.
+/// Authorizes `GET /metrics` for the user of the client certificate, or else of the bearer token.
 async fn may_read_metrics(
     client: &kube::Client,
     known: Option<UserInfo>,
@@ -234,7 +223,7 @@ async fn may_read_metrics(
     Ok(if allowed { Allowed::Yes } else { Allowed::No(user.username.unwrap_or_default()) })
 }
 
-fn text(status: StatusCode, words: impl Into<Bytes>) -> Answer {
+fn text(status: StatusCode, words: impl Into<Bytes>) -> TextResponse {
     let mut response = Response::new(Full::new(words.into()));
     *response.status_mut() = status;
     let plain = http::HeaderValue::from_static("text/plain; charset=utf-8");

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::layout::EMBEDDED_STORE;
+use crate::layout::{CA, EMBEDDED_STORE, MARKER, NODE_TOKEN};
 
 /// Where a cluster's objects are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
         // A move from the embedded store to etcd, which leaves the old store in place.
         StoreKind::Etcd if !used_etcd && has_embedded_store(data_dir)? => return Ok(()),
         StoreKind::Etcd => "this etcd is empty. Check its endpoints, or restore it from a backup".to_owned(),
-        StoreKind::Embedded if used_etcd => "its store is an etcd. Give its endpoints again".to_owned(),
+        StoreKind::Embedded if used_etcd => "its store is an etcd. Pass the etcd endpoints again".to_owned(),
         StoreKind::Embedded => format!(
             "its store {} is missing or empty. Mount it, or restore it from a backup",
             data_dir.join(EMBEDDED_STORE).display()
@@ -121,7 +121,7 @@ pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
     let marker = data_dir.join(MARKER);
     if exists(&marker)? && std::fs::read(&marker)? == StoreKind::Etcd.marker().as_bytes() {
         bail!(
-            "{} was last used with etcd. Give its endpoints again, or remove {} to return to the older embedded store",
+            "{} was last used with etcd. Pass the etcd endpoints again, or remove {} to return to the older embedded store",
             data_dir.display(),
             marker.display()
         );

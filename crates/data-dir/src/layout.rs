@@ -1,4 +1,4 @@
-//! Where things are below the data directory: what the server writes for a node, and the node reads.
+//! Paths below the data directory.
 
 use std::path::{Path, PathBuf};
 
@@ -20,30 +20,30 @@ pub const ADMIN_KUBECONFIG: &str = "server/cred/admin.kubeconfig";
 /// The files that all servers of a cluster share. The first server creates them.
 pub const SHARED: [&str; 4] = [CA, SERVICE_ACCOUNT_KEY, ENCRYPTION_KEYS, NODE_TOKEN];
 
-/// Credentials of the node process.
+/// The credentials that a server writes for its own agent.
 pub struct AgentFiles {
     /// The kubelet's kubeconfig.
     pub kubelet_kubeconfig: PathBuf,
-    /// The service proxy's kubeconfig, which DNS uses too.
+    /// kube-proxy's kubeconfig, which DNS uses too.
     pub proxy_kubeconfig: PathBuf,
-    /// The certificate of the kubelet's own server.
+    /// The kubelet's serving certificate.
     pub serving_certificate: PathBuf,
-    /// Its key.
+    /// The key of the serving certificate.
     pub serving_key: PathBuf,
-    /// Who signs the certificates of its clients.
+    /// The CA of the kubelet's clients.
     pub client_ca: PathBuf,
 }
 
 impl AgentFiles {
-    /// Below this data directory.
+    /// The files below this data directory.
     pub fn below(data_dir: &Path) -> Self {
-        let folder = data_dir.join("agent");
+        let directory = data_dir.join("agent");
         Self {
-            kubelet_kubeconfig: folder.join("kubelet.kubeconfig"),
-            proxy_kubeconfig: folder.join("kube-proxy.kubeconfig"),
-            serving_certificate: folder.join("serving-kubelet.crt"),
-            serving_key: folder.join("serving-kubelet.key"),
-            client_ca: folder.join("client-ca.crt"),
+            kubelet_kubeconfig: directory.join("kubelet.kubeconfig"),
+            proxy_kubeconfig: directory.join("kube-proxy.kubeconfig"),
+            serving_certificate: directory.join("serving-kubelet.crt"),
+            serving_key: directory.join("serving-kubelet.key"),
+            client_ca: directory.join("client-ca.crt"),
         }
     }
 }

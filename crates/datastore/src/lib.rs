@@ -12,42 +12,45 @@ use component::identity::Identity;
 use component::options::refuse_url_credentials;
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{EMBEDDED_STORE, ENCRYPTION_KEYS};
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use sha2::Digest as _;
-use store::{EmbeddedStore, Encryption, EtcdOptions, EtcdStore, EtcdTls, Store};
+use sha2::{Digest as _, Sha256};
+use store::{
+    EmbeddedStore, Encryption, EtcdOptions, EtcdStore, EtcdTls, FileDisk, Options, Store, StoreError,
+};
 
-/// What is encrypted at rest.
-const ENCRYPTED: &str = "/registry/secrets/";
+/// The key prefix that is encrypted at rest.
+const ENCRYPTED_PREFIX: &str = "/registry/secrets/";
 
-/// How long an etcd may take that starts at the same time.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long to wait for an etcd that is still starting.
+const ETCD_STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where objects are kept.
+/// Flags that select the store.
 #[derive(Args, Clone, Debug, Default)]
 pub struct DatastoreFlags {
-    /// Addresses of an etcd's members, such as https://10.0.0.1:2379, separated by commas; a store of our own by default
+    /// Comma-separated etcd endpoints, such as https://10.0.0.1:2379; by default the embedded store is used
     #[arg(long, env = "SKIFF_DATASTORE_ENDPOINT", hide_env_values = true, value_delimiter = ',')]
     pub datastore_endpoint: Vec<String>,
-    /// Who signed the certificates of etcd's members
+    /// CA file for verifying etcd's certificates
     #[arg(long, env = "SKIFF_DATASTORE_CAFILE")]
     pub datastore_cafile: Option<PathBuf>,
-    /// Certificate to show to etcd
+    /// Client certificate file for etcd
     #[arg(long, env = "SKIFF_DATASTORE_CERTFILE", requires = "datastore_keyfile")]
     pub datastore_certfile: Option<PathBuf>,
-    /// Its key
+    /// Private key file for --datastore-certfile
     #[arg(long, env = "SKIFF_DATASTORE_KEYFILE", requires = "datastore_certfile")]
     pub datastore_keyfile: Option<PathBuf>,
     /// Whether to take over an etcd that a stock API server left.
     #[arg(skip)]
     pub adopt: bool,
-    /// While etcd has no quorum, answer reads with the last known state and a warning instead of an error
+    /// While etcd has no quorum, serve reads from the last known state with a warning instead of failing
     #[arg(long)]
     pub stale_reads_without_quorum: bool,
 }
 
 /// An open store.
 pub enum Datastore {
-    /// Ours alone.
+    /// In the data directory, for one server.
     Embedded(Arc<EmbeddedStore>),
     /// Shared with other servers.
     Etcd(Arc<EtcdStore>),
@@ -62,15 +65,15 @@ impl Datastore {
         }
     }
 
-    /// Whether other servers may be at it too.
+    /// Whether other servers may use it too.
     pub fn is_shared(&self) -> bool {
         matches!(self, Datastore::Etcd(_))
     }
 
-    /// Finishes what was begun.
+    /// Finishes pending writes and closes the embedded store.
     pub async fn close(&self) -> Result<()> {
         match self {
-            Datastore::Embedded(store) => store.close().await.context("the store did not close"),
+            Datastore::Embedded(store) => store.close().await.context("cannot close the store"),
             Datastore::Etcd(_) => Ok(()),
         }
     }
@@ -96,7 +99,7 @@ impl CheckedDatastore<'_> {
 }
 
 impl DatastoreFlags {
-    /// Opens the store of the cluster that this CA belongs to. Without a folder for keys nothing is encrypted in etcd.
+    /// Checks and opens the store of this CA's cluster. Without a data directory nothing is encrypted in etcd.
     pub async fn open(&self, data_dir: Option<&Path>, ca: &str) -> Result<Datastore> {
         self.check(data_dir, &[]).await?.open(ca).await
     }
@@ -113,9 +116,7 @@ impl DatastoreFlags {
         if kind == StoreKind::Embedded
             && (self.datastore_cafile.is_some() || self.datastore_certfile.is_some())
         {
-            bail!(
-                "--datastore-cafile and --datastore-certfile say how to reach the etcd of --datastore-endpoint, which is missing"
-            );
+            bail!("--datastore-cafile and --datastore-certfile require --datastore-endpoint");
         }
         let checked = CheckedDatastore { flags: self, data_dir, kind, tls: self.tls()? };
         let Some(directory) = data_dir else { return Ok(checked) };
@@ -127,7 +128,7 @@ impl DatastoreFlags {
         if kind == StoreKind::Etcd {
             let options = EtcdOptions {
                 tls: checked.tls.clone(),
-                patience: PATIENCE,
+                patience: ETCD_STARTUP_TIMEOUT,
                 ..EtcdOptions::new(self.datastore_endpoint.clone(), "")
             };
             let owner =
@@ -150,23 +151,23 @@ impl DatastoreFlags {
 
     async fn connect(&self, data_dir: Option<&Path>, ca: &str, tls: Option<EtcdTls>) -> Result<Datastore> {
         if self.datastore_endpoint.is_empty() {
-            let data_dir = data_dir.context("--data-dir is needed for a store of our own")?;
+            let data_dir = data_dir.context("the embedded store requires --data-dir")?;
             return match embedded_store(data_dir) {
-                Err(error) => Err(explained(error, data_dir)),
+                Err(error) => Err(with_advice(error, data_dir)),
                 Ok(store) => Ok(Datastore::Embedded(store)),
             };
         }
         let (encryption, shared) = match data_dir {
             Some(data_dir) => {
                 warn_of_unused_store(data_dir);
-                let folder = data_dir.join("server");
+                let directory = data_dir.join("server");
                 (
                     encryption(data_dir)?,
-                    format!("servers of one cluster share the files below {}", folder.display()),
+                    format!("servers of one cluster share the files below {}", directory.display()),
                 )
             }
             None => {
-                let words = "without --data-dir nothing is encrypted there; --adopt-etcd takes over what a stock API server left";
+                let words = "without --data-dir Secrets are not encrypted; --adopt-etcd adopts an upstream API server's data";
                 (Encryption::default(), words.to_owned())
             }
         };
@@ -176,7 +177,7 @@ impl DatastoreFlags {
             adopt: self.adopt,
             translate: Some(Arc::new(move |key, value| others.read(key, value))),
             encryption,
-            patience: PATIENCE,
+            patience: ETCD_STARTUP_TIMEOUT,
             ..EtcdOptions::new(self.datastore_endpoint.clone(), identity(ca)?)
         };
         let store = EtcdStore::open(options).await;
@@ -196,7 +197,7 @@ impl DatastoreFlags {
             return Ok(None);
         };
         let ca = read("--datastore-cafile", ca)?;
-        let tls = EtcdTls::from_pem(&ca, None).context("the way to etcd")?;
+        let tls = EtcdTls::from_pem(&ca, None).context("--datastore-cafile: invalid CA bundle")?;
         let (Some(certificate), Some(key)) = (&self.datastore_certfile, &self.datastore_keyfile) else {
             return Ok(Some(tls));
         };
@@ -210,27 +211,31 @@ fn warn_of_unused_store(data_dir: &Path) {
     let unused = data_dir.join(EMBEDDED_STORE);
     if unused.is_dir() {
         tracing::warn!(
-            "{} holds a store of an earlier start without --datastore-endpoint; it is left alone, and what is in it is not in \
-             etcd",
+            "ignoring the embedded store in {}; its objects are not migrated to etcd",
             unused.display()
         );
     }
 }
 
-/// The keys of what is encrypted at rest, made at the first start.
+/// Loads the encryption keys, creating them at the first start.
 fn encryption(data_dir: &Path) -> Result<Encryption> {
     let random = store::system_random();
-    Ok(Encryption::from_key_file(&data_dir.join(ENCRYPTION_KEYS), vec![ENCRYPTED.to_owned()], &random)?)
+    Ok(Encryption::from_key_file(
+        &data_dir.join(ENCRYPTION_KEYS),
+        vec![ENCRYPTED_PREFIX.to_owned()],
+        &random,
+    )?)
 }
 
-/// What a cluster is known by: its certificate authority.
+/// The cluster's ID: the hash of its CA certificate.
 fn identity(ca: &str) -> Result<String> {
-    let certificate = CertificateDer::from_pem_slice(ca.as_bytes()).context("the cluster's CA")?;
+    let certificate =
+        CertificateDer::from_pem_slice(ca.as_bytes()).context("invalid cluster CA certificate")?;
     Ok(format!("{:x}", Sha256::digest(&certificate)))
 }
 
-/// What to do about a data directory that is taken.
-fn explained(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
+/// Adds advice to the error of a store that is in use.
+fn with_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
     let taken = error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::InUse(_))));
     if !taken {
         return error;
@@ -242,11 +247,11 @@ fn explained(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
     ))
 }
 
-/// The store below a data directory. Opening it takes it: there is one server at a time.
+/// Opens the embedded store, which locks it against other servers.
 fn embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
-    let folder = data_dir.join(EMBEDDED_STORE);
+    let directory = data_dir.join(EMBEDDED_STORE);
     let encryption = encryption(data_dir)?;
-    let disk = FileDisk::new(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    let disk = FileDisk::new(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let options = Options { encryption, ..Options::default() };
     let store = EmbeddedStore::open(Arc::new(disk), options).context("cannot open the store")?;
     Ok(Arc::new(store))
@@ -258,11 +263,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_second_server_on_a_data_directory_hears_what_to_do() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let flags = DatastoreFlags::default();
-        let first = flags.open(Some(folder.path()), "").await.expect("the first one");
+        let first = flags.open(Some(directory.path()), "").await.expect("the first one");
         assert!(!first.is_shared());
-        let Err(error) = flags.open(Some(folder.path()), "").await else {
+        let Err(error) = flags.open(Some(directory.path()), "").await else {
             panic!("a second one must be refused")
         };
         let words = format!("{error:#}");
@@ -272,18 +277,18 @@ mod tests {
             assert!(words.contains(expected), "{expected}: {words}");
         }
         first.close().await.expect("closed");
-        flags.open(Some(folder.path()), "").await.expect("free again");
+        flags.open(Some(directory.path()), "").await.expect("free again");
     }
 
     #[tokio::test]
     async fn flags_that_make_no_sense_are_refused() {
-        let folder = tempfile::tempdir().expect("a folder");
+        let directory = tempfile::tempdir().expect("a directory");
         let flags = DatastoreFlags { datastore_cafile: Some("/ca".into()), ..DatastoreFlags::default() };
-        let Err(error) = flags.open(Some(folder.path()), "").await else { panic!("refused") };
+        let Err(error) = flags.open(Some(directory.path()), "").await else { panic!("refused") };
         assert!(error.to_string().contains("--datastore-endpoint"), "{error}");
         let endpoint = vec!["https://127.0.0.1:1".to_owned()];
         let flags = DatastoreFlags { datastore_endpoint: endpoint, ..flags };
-        let Err(error) = flags.open(Some(folder.path()), "").await else { panic!("refused") };
+        let Err(error) = flags.open(Some(directory.path()), "").await else { panic!("refused") };
         assert!(error.to_string().contains("--datastore-cafile: cannot read /ca"), "{error}");
     }
 }

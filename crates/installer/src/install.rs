@@ -1,5 +1,5 @@
-//! `skiff install`: this binary into the system, and a systemd unit that runs it with the given flags. Installing again
-//! replaces both. What a running Skiff does is not touched until it is restarted.
+//! `skiff install`: installs this binary and a systemd unit that runs it with the given flags. Installing again
+//! replaces both; a running Skiff is unaffected until it restarts.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -10,15 +10,17 @@ use clap::Args;
 use component::options::refuse_url_credentials;
 
 use crate::secrets;
-use crate::service::{BINARY, ParseService, Service, UNITS, place, systemctl, systemd_runs, unit_name};
+use crate::service::{
+    BINARY, ParseService, Service, UNITS, install_binary, systemctl, systemd_runs, unit_name,
+};
 
-/// What is installed where.
+/// Flags of `skiff install`.
 #[derive(Args, Clone, Debug)]
 pub struct InstallFlags {
-    /// Install below this folder, for an image of a machine; nothing is started then
+    /// Install below this directory, such as a machine image, without starting the service
     #[arg(long, default_value = "/")]
     pub root: PathBuf,
-    /// What the unit runs: `server` or `agent`, with its flags
+    /// Command for the unit to run: `server` or `agent`, with its flags
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, num_args = 1.., default_value = "server", value_name = "COMMAND")]
     pub command: Vec<String>,
 }
@@ -28,9 +30,9 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
     let Service { role, token, .. } = parse(&flags.command)?;
     let binary = flags.root.join(BINARY);
-    let own = std::env::current_exe().context("cannot find this program's own file")?;
+    let own = std::env::current_exe().context("cannot find the running executable")?;
     if binary.canonicalize().ok().as_ref() != Some(&own) {
-        place(&own, &binary)?;
+        install_binary(&own, &binary)?;
     }
     let name = unit_name(role);
     let path = flags.root.join(UNITS).join(&name);
@@ -40,8 +42,8 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         None => flags.command,
     };
     let text = unit(role, &Path::new("/").join(BINARY), &command);
-    let folder = path.parent().context("a unit is in a folder")?;
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    let directory = path.parent().context("the unit's path has no parent directory")?;
+    std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     host::files::write_atomic(&path, text.as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", path.display()))?;
     println!("wrote {} and {}", binary.display(), path.display());
@@ -53,7 +55,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         println!("{name} is enabled and started");
     } else {
         println!(
-            "systemd does not run here; where it does: systemctl daemon-reload && systemctl enable --now {name}"
+            "the service was not started; under systemd, run: systemctl daemon-reload && systemctl enable --now {name}"
         );
     }
     Ok(())
@@ -69,8 +71,7 @@ fn warn_of_unused_environment(unit: &str) {
     }
 }
 
-/// The unit's text. `KillMode=process` and `Delegate=yes`: containers outlive every process of ours, and their cgroups are
-/// for us to make.
+/// The unit's text. `KillMode=process` lets containers outlive Skiff, and `Delegate=yes` lets it manage their cgroups.
 fn unit(role: &str, binary: &Path, command: &[String]) -> String {
     let what = if role == "server" { "Kubernetes control plane and node" } else { "Kubernetes node" };
     let mut line = quoted(&OsString::from(binary));
@@ -100,7 +101,7 @@ fn unit(role: &str, binary: &Path, command: &[String]) -> String {
     )
 }
 
-/// One word of a command line as systemd reads it: no specifier, no variable, no escape of its own.
+/// Quotes an argument so that systemd expands no specifier, variable or escape in it.
 fn quoted(word: &OsString) -> String {
     let word = word.to_string_lossy();
     let mut out = String::from("\"");
@@ -161,7 +162,7 @@ mod tests {
 
     #[test]
     fn an_installation_below_a_folder_is_complete_and_can_be_repeated() {
-        let root = tempfile::tempdir().expect("a folder");
+        let root = tempfile::tempdir().expect("a directory");
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         for port in ["7443", "8443"] {
             let command = words(&format!("server --https-listen-port {port}"));

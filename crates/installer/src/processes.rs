@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use host::process::Identity;
 
-/// How long a process may take to end when asked.
-const PATIENCE: Duration = Duration::from_secs(20);
-/// The directory that is meant when a command line names none.
+/// Time between SIGTERM and SIGKILL.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
+/// The default data directory.
 pub(crate) const DATA_DIR: &str = "/var/lib/skiff";
 
 /// Whether it is a Skiff process of this data directory, in this role if one is named.
@@ -39,8 +39,8 @@ fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
     separate.map(str::to_owned).or_else(joined).map(PathBuf::from)
 }
 
-/// Ends all such processes: asked first, killed after a while.
-pub async fn end(ours: impl Fn(&Identity) -> bool) -> Result<()> {
+/// Sends SIGTERM to the matching processes, and SIGKILL to those that outlast the timeout.
+pub async fn terminate_all(ours: impl Fn(&Identity) -> bool) -> Result<()> {
     let own = i32::try_from(std::process::id()).unwrap_or(0);
     let found: Vec<Identity> = host::process::all()
         .context("cannot list processes")?
@@ -48,10 +48,10 @@ pub async fn end(ours: impl Fn(&Identity) -> bool) -> Result<()> {
         .filter(|process| process.pid != own && ours(process))
         .collect();
     for process in &found {
-        process.terminate().with_context(|| format!("cannot end process {}", process.pid))?;
+        process.terminate().with_context(|| format!("cannot terminate process {}", process.pid))?;
     }
     for process in &found {
-        if tokio::time::timeout(PATIENCE, process.exited()).await.is_err() {
+        if tokio::time::timeout(TERMINATION_TIMEOUT, process.exited()).await.is_err() {
             process.kill().with_context(|| format!("cannot kill process {}", process.pid))?;
             process.exited().await.with_context(|| format!("cannot watch process {}", process.pid))?;
         }

@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 
-/// Where the binary goes.
+/// The installed binary, relative to the root directory.
 pub const BINARY: &str = "usr/local/bin/skiff";
-/// What `skiff upgrade` keeps beside it, until the new one is ready.
+/// The backup of the binary that `skiff upgrade` keeps until the new one is ready.
 pub const PREVIOUS: &str = "skiff.previous";
-/// Where units go.
+/// The directory of systemd units.
 pub const UNITS: &str = "etc/systemd/system";
-/// Says that systemd runs this machine.
-const BOOTED: &str = "/run/systemd/system";
+/// Exists if systemd is running.
+const SYSTEMD_MARKER: &str = "/run/systemd/system";
 /// The roles that can be installed.
 pub const ROLES: [&str; 2] = ["server", "agent"];
 
@@ -38,17 +38,17 @@ pub fn unit_name(role: &str) -> String {
     format!("skiff-{role}.service")
 }
 
-/// Copies a program so that there is the old one or the new one at any time. The old one can be running.
-pub fn place(from: &Path, to: &Path) -> Result<()> {
-    let folder = to.parent().context("a program is in a folder")?;
-    std::fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+/// Copies a binary atomically. The old one may be running.
+pub fn install_binary(from: &Path, to: &Path) -> Result<()> {
+    let directory = to.parent().context("the binary's path has no parent directory")?;
+    std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let bytes = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
     host::files::write_atomic(to, &bytes, 0o755).with_context(|| format!("cannot write {}", to.display()))
 }
 
-/// Whether systemd runs this machine.
+/// Whether systemd is running.
 pub fn systemd_runs() -> bool {
-    Path::new(BOOTED).exists()
+    Path::new(SYSTEMD_MARKER).exists()
 }
 
 /// Runs systemctl.

@@ -1,9 +1,7 @@
-//! `skiff upgrade`: a newer binary in place of the installed one, while everything goes on. The server is restarted first and
-//! then the node process; containers and packet rules are touched by neither. When the new one does not become ready, the old
-//! one is put back.
+//! `skiff upgrade`: replaces the installed binary, then restarts the server and the agent. Containers and packet rules
+//! are not touched, so the node is not drained. If the new version does not become ready, the old one is restored.
 //!
-//! One machine at a time, servers first: which machines there are is for the caller to know. Deliberately absent: anything
-//! that moves pods away, since none notices.
+//! Upgrades one machine. The caller upgrades the servers first, then the agents.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,24 +13,23 @@ use host::process::ProcessError;
 use join::skew::{self, Skew};
 use serde_json::Value;
 
-use crate::processes::{end, is_skiff};
+use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
-    BINARY, PREVIOUS, ParseService, ROLES, Service, UNITS, place, systemctl, systemd_runs, unit_name,
+    BINARY, PREVIOUS, ParseService, ROLES, Service, UNITS, install_binary, systemctl, systemd_runs, unit_name,
 };
 
-/// How long after a question that had another answer than the wanted one it is asked again: there is nothing to watch while
-/// a server is away.
-const AGAIN: Duration = Duration::from_millis(250);
-/// One question is answered within this time.
-const ANSWERED: Duration = Duration::from_secs(5);
+/// Interval of readiness polls. There is nothing to watch while the server restarts.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout of one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What becomes of this machine.
+/// Flags of `skiff upgrade`.
 #[derive(Args, Clone, Debug)]
 pub struct UpgradeFlags {
-    /// The new binary; by default the one that runs this command
+    /// New binary to install; defaults to the running one
     #[arg(long)]
     pub binary: Option<PathBuf>,
-    /// Seconds until what was restarted must be ready; otherwise the old binary is put back
+    /// Seconds to wait for readiness before rolling back
     #[arg(long, default_value_t = 120)]
     pub timeout: u64,
 }
@@ -41,31 +38,31 @@ pub struct UpgradeFlags {
 pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     let installed = Path::new("/").join(BINARY);
     let has_unit = |role: &&str| Path::new("/").join(UNITS).join(unit_name(role)).exists();
-    let role = ROLES.into_iter().find(has_unit).context("nothing is installed here (skiff install)")?;
+    let role = ROLES.into_iter().find(has_unit).context("Skiff is not installed; run `skiff install`")?;
     if !systemd_runs() {
-        bail!("systemd does not run this machine: replace {}, and restart what runs it", installed.display());
+        bail!("systemd is not running; replace {} and restart Skiff manually", installed.display());
     }
     let new = match flags.binary {
         Some(file) => file.canonicalize().with_context(|| format!("--binary {}", file.display()))?,
-        None => std::env::current_exe().context("cannot find this program's own file")?,
+        None => std::env::current_exe().context("cannot find the running executable")?,
     };
     if installed.canonicalize().is_ok_and(|installed| installed == new) {
-        bail!("{} is what is installed: give the new one by --binary", new.display());
+        bail!("{} is the installed binary; pass the new one with --binary", new.display());
     }
     let (from, to) = (version_of(&installed).await?, version_of(&new).await?);
     skew::upgrade(&from, &to).map_err(anyhow::Error::msg)?;
-    let machine = Installed::find(role, parse, Duration::from_secs(flags.timeout))?;
+    let machine = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
     machine.check(&to).await?;
     crate::secrets::migrate_unit(Path::new("/")).await?;
     replace(&machine, &installed, &new, &from, &to).await?;
-    println!("{} is of version {to} now, before of {from}", unit_name(role));
+    println!("upgraded {} from {from} to {to}", unit_name(role));
     Ok(())
 }
 
-/// What a program says that it is, if that is Skiff.
+/// The version of a Skiff binary.
 async fn version_of(program: &Path) -> Result<String> {
     let name = program.display();
-    let words = program.to_str().with_context(|| format!("{name} is not a name in UTF-8"))?;
+    let words = program.to_str().with_context(|| format!("the path {name} is not valid UTF-8"))?;
     let output = host::process::run(words, &["--version"]).await.map_err(|error| match error {
         ProcessError::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
             anyhow::anyhow!("{name} is not executable (chmod +x)")
@@ -75,47 +72,47 @@ async fn version_of(program: &Path) -> Result<String> {
     let said = String::from_utf8_lossy(&output.stdout);
     match said.trim().strip_prefix("skiff ") {
         Some(version) if version.starts_with('v') => Ok(version.to_owned()),
-        _ => bail!("{name} is not Skiff: asked for its version, it says {:?}", said.trim()),
+        _ => bail!("{name} is not Skiff: --version printed {:?}", said.trim()),
     }
 }
 
-/// A machine on which something is restarted; a trait so that tests can be one.
-trait Machine {
+/// Restarts the service. A trait so that tests can fake it.
+trait Restart {
     /// Restarts everything from the file that is installed now, and waits until it is ready in this version.
     async fn restart(&self, version: &str) -> Result<()>;
 }
 
-/// Puts the new file in place of the installed one, or leaves the old one there and running.
-async fn replace(machine: &impl Machine, installed: &Path, new: &Path, from: &str, to: &str) -> Result<()> {
+/// Installs the new binary and restarts, rolling back on failure.
+async fn replace(machine: &impl Restart, installed: &Path, new: &Path, from: &str, to: &str) -> Result<()> {
     let previous = installed.with_file_name(PREVIOUS);
-    place(installed, &previous)?;
-    place(new, installed)?;
+    install_binary(installed, &previous)?;
+    install_binary(new, installed)?;
     if let Err(error) = machine.restart(to).await {
         std::fs::rename(&previous, installed)
-            .with_context(|| format!("{error:#}; and then {} cannot be put back", previous.display()))?;
-        println!("putting the old one back: {}", why::terminal::escape(&format!("{error:#}")));
+            .with_context(|| format!("{error:#}; cannot restore {}", previous.display()))?;
+        println!("rolling back: {}", why::terminal::escape(&format!("{error:#}")));
         machine.restart(from).await.with_context(|| {
-            format!("{error:#}; the old one, {from}, was put back and does not become ready either")
+            format!("{error:#}; rolled back to {from}, which did not become ready either")
         })?;
-        return Err(error.context(format!("{to} does not work here; {from} was put back and is ready")));
+        return Err(error.context(format!("upgrade to {to} failed; rolled back to {from}, which is ready")));
     }
     std::fs::remove_file(&previous).with_context(|| format!("cannot remove {}", previous.display()))
 }
 
-/// This machine, as `skiff install` left it.
-struct Installed {
+/// The service that `skiff install` set up on this machine.
+struct InstalledService {
     role: &'static str,
-    /// Of the node on it, if there is one.
+    /// The name of its node, if it has one.
     node: Option<String>,
     data_dir: PathBuf,
-    /// The server that the node has joined, which knows this machine as the node.
+    /// The server that an agent has joined.
     joined: Option<String>,
     limit: Duration,
 }
 
-impl Installed {
-    /// Learns from what runs how it was told to run.
-    fn find(role: &'static str, parse: ParseService, limit: Duration) -> Result<Installed> {
+impl InstalledService {
+    /// Reads the flags of the running service.
+    fn find(role: &'static str, parse: ParseService, limit: Duration) -> Result<InstalledService> {
         let binary = Path::new("/").join(BINARY);
         let running =
             host::process::all().context("cannot list processes")?.into_iter().find_map(|process| {
@@ -125,36 +122,37 @@ impl Installed {
                 ours.then_some(words)
             });
         let unit = unit_name(role);
-        let running = running.with_context(|| format!("{unit} does not run: start it first"))?;
+        let running = running.with_context(|| format!("{unit} is not running; start it first"))?;
         let Service { node, data_dir, server, .. } =
-            parse(&running[1..]).with_context(|| format!("the command line of {unit}"))?;
+            parse(&running[1..]).with_context(|| format!("cannot parse the command line of {unit}"))?;
         if role == "agent" && server.is_none() {
-            bail!("the agent has joined no server: upgrade the server whose node it is");
+            bail!("the agent was started without --server; upgrade the server that runs it");
         }
-        Ok(Installed { role, node, data_dir, joined: server, limit })
+        Ok(InstalledService { role, node, data_dir, joined: server, limit })
     }
 
-    /// Whether the new version goes with the rest of the cluster.
+    /// Checks the new version against the version skew policy.
     async fn check(&self, new: &str) -> Result<()> {
-        let needed = "what runs is asked first, and does not answer";
+        let needed = "cannot check the version skew with the API server";
         if self.role == "agent" {
-            let server = self.ask("/version").await.context(needed)?;
+            let server = self.get_json("/version").await.context(needed)?;
             let server = server["gitVersion"].as_str().unwrap_or_default();
             return skew::node_upgrade(new, server).map_err(anyhow::Error::msg);
         }
-        let nodes = self.ask("/api/v1/nodes").await.context(needed)?;
+        let nodes = self.get_json("/api/v1/nodes").await.context(needed)?;
         for node in nodes["items"].as_array().into_iter().flatten() {
             let version = node["status"]["nodeInfo"]["kubeletVersion"].as_str().unwrap_or_default();
-            if let Skew::Refused(why) = skew::judge(version, new) {
+            if let Skew::Refused(why) = skew::check_node(version, new) {
                 bail!("node {}: {why}", node["metadata"]["name"].as_str().unwrap_or_default());
             }
         }
         Ok(())
     }
 
-    /// An object of the API.
-    async fn ask(&self, path: &str) -> Result<Value> {
-        serde_json::from_str(&self.text(path).await?).with_context(|| format!("{path} is no JSON"))
+    /// Gets a JSON document from the API server.
+    async fn get_json(&self, path: &str) -> Result<Value> {
+        serde_json::from_str(&self.text(path).await?)
+            .with_context(|| format!("the response to {path} is not JSON"))
     }
 
     async fn text(&self, path: &str) -> Result<String> {
@@ -163,43 +161,45 @@ impl Installed {
             None => component::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
         };
         let request = http::Request::get(path).body(Vec::new()).context("a request")?;
-        let answer = tokio::time::timeout(ANSWERED, client.request_text(request)).await;
-        answer.with_context(|| format!("no answer to {path} within {ANSWERED:?}"))?.context(path.to_owned())
+        let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
+        answer
+            .with_context(|| format!("no response to {path} within {REQUEST_TIMEOUT:?}"))?
+            .context(path.to_owned())
     }
 
     /// Whether the server is ready in this version.
     async fn server_ready(&self, version: &str) -> Result<()> {
-        let found = self.ask("/version").await?;
+        let found = self.get_json("/version").await?;
         if found["gitVersion"] != version {
-            bail!("the server is of version {}", found["gitVersion"]);
+            bail!("the server has version {}", found["gitVersion"]);
         }
         self.text("/readyz").await.map(|_| ())
     }
 
-    /// When the node last said that it lives.
+    /// The `renewTime` of the node's Lease.
     async fn renewed(&self, node: &str) -> Result<Value> {
         let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{node}");
-        Ok(self.ask(&path).await?["spec"]["renewTime"].take())
+        Ok(self.get_json(&path).await?["spec"]["renewTime"].take())
     }
 
-    /// Whether the node is ready in this version, and has said since then that it lives.
+    /// Whether the node is Ready at this version, and has renewed its Lease after `since`.
     async fn node_ready(&self, node: &str, version: &str, since: &Value) -> Result<()> {
-        let status = self.ask(&format!("/api/v1/nodes/{node}")).await?["status"].take();
+        let status = self.get_json(&format!("/api/v1/nodes/{node}")).await?["status"].take();
         let found = &status["nodeInfo"]["kubeletVersion"];
         if found != version {
-            bail!("node {node} is of version {found}");
+            bail!("node {node} has version {found}");
         }
         let mut conditions = status["conditions"].as_array().into_iter().flatten();
         if !conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True") {
             bail!("node {node} is not ready");
         }
         if self.renewed(node).await? == *since {
-            bail!("node {node} says nothing");
+            bail!("node {node} has not renewed its Lease");
         }
         Ok(())
     }
 
-    /// Asks until the answer is yes.
+    /// Polls until the check passes or the timeout expires.
     async fn until<F: Future<Output = Result<()>>>(&self, question: impl Fn() -> F) -> Result<()> {
         let deadline = tokio::time::Instant::now() + self.limit;
         loop {
@@ -207,28 +207,28 @@ impl Installed {
                 Err(error) if tokio::time::Instant::now() >= deadline => {
                     return Err(error.context(format!("not ready within {:?}", self.limit)));
                 }
-                Err(_) => tokio::time::sleep(AGAIN).await,
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 Ok(()) => return Ok(()),
             }
         }
     }
 }
 
-impl Machine for Installed {
+impl Restart for InstalledService {
     async fn restart(&self, version: &str) -> Result<()> {
         systemctl(&["restart", &unit_name(self.role)]).await?;
         if self.role == "server" {
             self.until(|| self.server_ready(version)).await?;
-            println!("the server is ready in version {version}");
+            println!("the server is ready at version {version}");
         }
         let Some(node) = &self.node else { return Ok(()) };
         if self.role == "server" {
-            // The server starts it again, from the file that is installed now.
-            end(|process| is_skiff(process, &self.data_dir, "agent")).await?;
+            // The server restarts the agent from the new binary.
+            terminate_all(|process| is_skiff(process, &self.data_dir, "agent")).await?;
         }
         let since = self.renewed(node).await?;
         self.until(|| self.node_ready(node, version, &since)).await?;
-        println!("node {node} is ready in version {version}");
+        println!("node {node} is ready at version {version}");
         Ok(())
     }
 }
@@ -239,10 +239,10 @@ mod tests {
 
     use super::*;
 
-    /// Where nothing starts from a file that says so.
+    /// Starts only if the binary's contents are the expected version.
     struct Fake(PathBuf);
 
-    impl Machine for Fake {
+    impl Restart for Fake {
         async fn restart(&self, version: &str) -> Result<()> {
             let found = std::fs::read_to_string(&self.0)?;
             if found != version {
@@ -258,8 +258,8 @@ mod tests {
 
     #[test]
     fn what_does_not_become_ready_is_taken_back() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (installed, new) = (folder.path().join("skiff"), folder.path().join("new"));
+        let directory = tempfile::tempdir().expect("a directory");
+        let (installed, new) = (directory.path().join("skiff"), directory.path().join("new"));
         let machine = Fake(installed.clone());
         for (content, works) in [("broken", false), ("v2", true)] {
             std::fs::write(&installed, "v1").expect("a file");
@@ -267,12 +267,12 @@ mod tests {
             let outcome = runtime().block_on(replace(&machine, &installed, &new, "v1", "v2"));
             let now = std::fs::read_to_string(&installed).expect("a file");
             assert_eq!((outcome.is_ok(), now.as_str()), (works, if works { "v2" } else { "v1" }));
-            assert!(!folder.path().join(PREVIOUS).exists());
+            assert!(!directory.path().join(PREVIOUS).exists());
             if let Err(error) = outcome {
                 let said = format!("{error:#}");
                 assert_eq!(
                     said,
-                    "v2 does not work here; v1 was put back and is ready: \"broken\" does not start"
+                    "upgrade to v2 failed; rolled back to v1, which is ready: \"broken\" does not start"
                 );
             }
         }
@@ -280,15 +280,11 @@ mod tests {
 
     #[test]
     fn what_is_not_skiff_says_so() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let file = folder.path().join("program");
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("program");
         let cases = [
             ("#!/bin/sh\necho skiff v1.2.3+skiff-4.5.6", 0o755, "v1.2.3+skiff-4.5.6"),
-            (
-                "#!/bin/sh\necho other 1.0",
-                0o755,
-                "is not Skiff: asked for its version, it says \"other 1.0\"",
-            ),
+            ("#!/bin/sh\necho other 1.0", 0o755, "is not Skiff: --version printed \"other 1.0\""),
             ("#!/bin/sh\nexit 3", 0o755, "cannot be run on this machine"),
             ("#!/bin/sh\necho skiff v1", 0o644, "is not executable"),
         ];
@@ -299,7 +295,7 @@ mod tests {
             let said = runtime().block_on(version_of(&file)).unwrap_or_else(|error| format!("{error:#}"));
             assert!(said.contains(wanted), "{text:?}: {said}");
         }
-        let gone = runtime().block_on(version_of(&folder.path().join("gone"))).expect_err("no file");
+        let gone = runtime().block_on(version_of(&directory.path().join("gone"))).expect_err("no file");
         assert!(format!("{gone:#}").contains("No such file"), "{gone:#}");
     }
 }

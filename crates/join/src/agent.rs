@@ -1,45 +1,47 @@
-//! Joining a cluster with a token: find out which cluster it is (`discover`), be issued a certificate as a node
-//! (`certificates`), and from then on be that node. What was issued is kept in `DATA_DIR/agent/pki`, so that a node that
-//! starts again needs no token.
+//! Joins an agent to a cluster: discovers the cluster with a bootstrap token, then requests the node's certificates.
+//! They are kept in `DATA_DIR/agent/pki`, so a restart needs no token.
 //!
-//! The kubelet is the node. Service proxy, DNS and pod network need to read what a kubelet may not, so the node asks for a
-//! second client certificate for them (docs/adr/0009).
+//! kube-proxy, DNS and the pod network read objects that a kubelet may not, so they get a second client certificate
+//! (docs/adr/0009).
 
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, ValueEnum};
+use component::Api;
 use component::identity::Identity;
-use component::options::{Base, refuse_url_credentials};
+use component::options::{BaseContext, refuse_url_credentials};
+use k8s_openapi::api::core::v1::Node;
 
-use crate::certificates::{Kept, Pair, Purpose};
+use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
+use crate::discovery;
+use crate::skew::{self, Skew};
 use crate::token::JoinToken;
 
-/// Where a node that has joined keeps its certificates, below its data directory.
-const FOLDER: &str = "agent/pki";
-/// The certificate that it is a client with, and its key.
+/// The directory of a joined node's certificates, below the data directory.
+const PKI_DIR: &str = "agent/pki";
+/// The kubelet's client certificate and key.
 const CLIENT: &str = "kubelet-client.pem";
-/// The CA of its cluster.
+/// The cluster's CA.
 const AUTHORITY: &str = "ca.crt";
 
-/// How a node finds the cluster that it joins.
+/// Flags for joining a cluster.
 #[derive(Args, Clone, Debug, Default)]
 pub struct JoinFlags {
-    /// Server to join, such as https://192.0.2.1:6443
+    /// URL of the server to join, such as https://192.0.2.1:6443
     #[arg(long, short = 's', env = "SKIFF_URL", hide_env_values = true)]
     pub server: Option<String>,
-    /// Token to join with, from DATA_DIR/server/node-token or `skiff token create`; not needed once the node has joined
+    /// Join token, from DATA_DIR/server/node-token or `skiff token create`; not needed once the node has joined
     #[arg(long, short = 't', env = "SKIFF_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
-    /// File that holds the token
+    /// File that contains the join token
     #[arg(long, env = "SKIFF_TOKEN_FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
-    /// What the cluster's CA is known by, for a token that does not say: sha256: and the hash of its public key
+    /// Hash of the cluster CA's public key, as sha256:HEX; required for a token of the form ID.SECRET
     #[arg(long)]
     pub ca_cert_hash: Option<String>,
-    /// What servers may reach on this node through the tunnels that it opens to them
+    /// Traffic that servers may send through this node's tunnels
     #[arg(long, value_enum, default_value_t)]
     pub egress_selector_mode: EgressSelectorMode,
 }
@@ -81,30 +83,35 @@ pub struct LocalNode {
     pub data_dir: PathBuf,
 }
 
-/// What a node has that joined.
+/// The clients and certificates of a node that has joined.
 pub struct Joined {
     /// The server that it joined.
     pub server: String,
-    /// The certificate that it is a client with.
+    /// The kubelet's client certificate.
     pub identity: Arc<Identity>,
-    /// The API as the node.
+    /// The kubelet's client.
     pub client: kube::Client,
-    /// The API as the node's service proxy, DNS and pod network.
+    /// The client of kube-proxy, DNS and the pod network.
     pub network: kube::Client,
-    /// The certificate of the kubelet's server; it comes once the node is registered.
+    /// The kubelet's serving certificate, which is issued once the node is registered.
     pub serving: Arc<Identity>,
-    /// Who signs the certificates of the kubelet's clients, PEM.
+    /// The cluster's CA, in PEM.
     pub authority: String,
 }
 
-/// Joins, or goes on as the node that joined before; `None` when told to end first. `context` is without a client.
-pub async fn join(server: &str, flags: &JoinFlags, node: &LocalNode, base: &Base) -> Result<Option<Joined>> {
+/// Joins, or resumes with the stored certificates, and starts their rotation. `None` if shutdown comes first.
+pub async fn join(
+    server: &str,
+    flags: &JoinFlags,
+    node: &LocalNode,
+    base: &BaseContext,
+) -> Result<Option<Joined>> {
     refuse_url_credentials([server]).context("--server")?;
     let name = node.name.clone();
-    let folder = node.data_dir.join(FOLDER);
-    let (path, authority_path) = (folder.join(CLIENT), folder.join(AUTHORITY));
-    let before = Pair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
-    let why = before.as_ref().map_or(Some(NEW.to_owned()), |(pair, _)| unusable(pair, &name, base));
+    let directory = node.data_dir.join(PKI_DIR);
+    let (path, authority_path) = (directory.join(CLIENT), directory.join(AUTHORITY));
+    let before = CertificatePair::read(&path)?.zip(std::fs::read_to_string(&authority_path).ok());
+    let why = before.as_ref().map_or(Some(NOT_JOINED.to_owned()), |(pair, _)| unusable(pair, &name, base));
     let (pair, authority) = match (before, why) {
         (Some(found), None) => found,
         (_, why) => {
@@ -120,13 +127,13 @@ pub async fn join(server: &str, flags: &JoinFlags, node: &LocalNode, base: &Base
     let identity = pair.identity()?;
     let client = component::connect::with_identity(server, authority.as_bytes(), identity.clone())
         .context("--server")?;
-    let network_path = folder.join("network.pem");
-    let network_pair = match Pair::read(&network_path)?.filter(|pair| is_valid(pair, base)) {
+    let network_path = directory.join("network.pem");
+    let network_pair = match CertificatePair::read(&network_path)?.filter(|pair| is_valid(pair, base)) {
         Some(pair) => pair,
         None => {
             let asking = certificates::request(&client, &name, &Purpose::Network);
             let Some(pair) = base.shutdown.run_until_cancelled(asking).await else { return Ok(None) };
-            let pair = pair.context("a certificate for the service proxy")?;
+            let pair = pair.context("cannot obtain kube-proxy's client certificate")?;
             pair.write(&network_path)?;
             pair
         }
@@ -134,12 +141,12 @@ pub async fn join(server: &str, flags: &JoinFlags, node: &LocalNode, base: &Base
     let network_identity = network_pair.identity()?;
     let network = component::connect::with_identity(server, authority.as_bytes(), network_identity.clone())
         .context("--server")?;
-    let serving_path = folder.join("kubelet-serving.pem");
+    let serving_path = directory.join("kubelet-serving.pem");
     let serving = Arc::new(Identity::default());
-    if let Some(pair) = Pair::read(&serving_path)? {
+    if let Some(pair) = CertificatePair::read(&serving_path)? {
         serving
             .replace(pair.certificate.as_bytes(), pair.key.as_bytes())
-            .context("the serving certificate")?;
+            .context("cannot load the kubelet's serving certificate")?;
     }
     let context = base.context(client.clone());
 
@@ -150,27 +157,28 @@ pub async fn join(server: &str, flags: &JoinFlags, node: &LocalNode, base: &Base
         (Purpose::Network, network_path, network_identity),
         (names, serving_path, serving.clone()),
     ] {
-        let kept = Kept { node: name.clone(), purpose, path, identity, bootstrap: bootstrap.clone() };
-        context.tasks.spawn(kept.keep(context.clone()));
+        let rotator =
+            CertificateRotator { node: name.clone(), purpose, path, identity, bootstrap: bootstrap.clone() };
+        context.tasks.spawn(rotator.rotate(context.clone()));
     }
 
     Ok(Some(Joined { server: server.to_owned(), identity, client, network, serving, authority }))
 }
 
-/// The API as the node that has joined and has this data directory.
+/// A client with the node certificate in this data directory.
 pub fn as_node(server: &str, data_dir: &Path) -> Result<kube::Client> {
-    let (path, authority) = (data_dir.join(FOLDER).join(CLIENT), data_dir.join(FOLDER).join(AUTHORITY));
-    let pair = Pair::read(&path)?.with_context(|| format!("there is no {}", path.display()))?;
+    let (path, authority) = (data_dir.join(PKI_DIR).join(CLIENT), data_dir.join(PKI_DIR).join(AUTHORITY));
+    let pair = CertificatePair::read(&path)?.with_context(|| format!("{} does not exist", path.display()))?;
     let authority =
         std::fs::read(&authority).with_context(|| format!("cannot read {}", authority.display()))?;
     component::connect::with_identity(server, &authority, pair.identity()?).context("--server")
 }
 
-/// What a node hears that has nothing to join with.
-const NEW: &str = "this node has not joined yet: give --token to join with";
+/// The error of a node that has neither a certificate nor a token.
+const NOT_JOINED: &str = "this node has not joined yet; pass --token";
 
-/// Why a certificate from an earlier time is of no use to this node now, if so.
-pub(crate) fn unusable(pair: &Pair, name: &str, base: &Base) -> Option<String> {
+/// Why a stored certificate cannot be used, if it cannot.
+pub(crate) fn unusable(pair: &CertificatePair, name: &str, base: &BaseContext) -> Option<String> {
     let named = pem::parse(&pair.certificate).is_ok_and(|block| {
         x509_parser::parse_x509_certificate(block.contents()).is_ok_and(|(_, parsed)| {
             let mut names = parsed.subject().iter_common_name();
@@ -178,36 +186,35 @@ pub(crate) fn unusable(pair: &Pair, name: &str, base: &Base) -> Option<String> {
         })
     });
     if !named {
-        return Some(format!("this node has not joined as {name:?} yet: give --token to join with"));
+        return Some(format!("this node has not joined as {name:?} yet; pass --token"));
     }
     let Ok((begins, ends)) = pair.validity() else {
-        return Some("this node's certificate cannot be read: give --token to join with".to_owned());
+        return Some("this node's certificate is invalid; pass --token to join again".to_owned());
     };
     let now = base.clock.now();
     if begins <= now && now < ends {
         return None;
     }
     Some(format!(
-        "this node's certificate is good from {} to {}, and its clock says {}: if that is wrong, set the clock (is NTP \
-         running?); if it is right, give --token to join with",
+        "this node's certificate is valid from {} to {}, but its clock says {}; set the clock (is NTP running?), or pass --token to join again",
         api_machinery::clock::rfc3339(begins),
         api_machinery::clock::rfc3339(ends),
         api_machinery::clock::rfc3339(now),
     ))
 }
 
-fn is_valid(pair: &Pair, base: &Base) -> bool {
+fn is_valid(pair: &CertificatePair, base: &BaseContext) -> bool {
     let now = base.clock.now();
     pair.validity().is_ok_and(|(begins, ends)| begins <= now && now < ends)
 }
 
-/// From a token to a certificate and the CA.
+/// Uses the token to obtain the client certificate and the CA.
 async fn bootstrap(
     server: &str,
     token: &JoinToken,
     name: &str,
-    base: &Base,
-) -> Result<Option<(Pair, String)>> {
+    base: &BaseContext,
+) -> Result<Option<(CertificatePair, String)>> {
     let found = discovery::discover(server, token, || base.clock.now(), &base.shutdown).await?;
     let Some(found) = found else { return Ok(None) };
     let client = component::connect::with_token(server, found.authority.as_bytes(), &token.bearer());
@@ -218,11 +225,10 @@ async fn bootstrap(
             && is_ready(&node)
         {
             bail!(
-                "the name {name:?} is taken by a node that is alive; give this one another with --node-name, or delete \
-                 the other (kubectl delete node {name}) after stopping it"
+                "the name {name:?} is taken by a Ready node; choose another with --node-name, or stop that node and delete it (kubectl delete node {name})"
             );
         }
-        agree(&client.apiserver_version().await?.git_version)?;
+        check_skew(&client.apiserver_version().await?.git_version)?;
         certificates::request(&client, name, &Purpose::Client).await
     };
     let Some(result) = base.shutdown.run_until_cancelled(asking).await else { return Ok(None) };
@@ -235,10 +241,9 @@ async fn bootstrap(
     Ok(Some((pair, found.authority)))
 }
 
-/// Whether this node's version goes with the server's. A node that has joined is not asked again: it goes on when its
-/// server is away, too.
-fn agree(server: &str) -> Result<()> {
-    match skew::judge(api_machinery::VERSION, server) {
+/// Checks the version skew. Only done at the join, since a node must be able to restart while its server is down.
+fn check_skew(server: &str) -> Result<()> {
+    match skew::check_node(api_machinery::VERSION, server) {
         Skew::None => Ok(()),
         Skew::Warned(words) => {
             tracing::warn!("{words}");
@@ -253,17 +258,17 @@ fn is_ready(node: &Node) -> bool {
     conditions.into_iter().flatten().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// What goes through tunnels between servers and nodes.
+/// The traffic that goes through tunnels from servers to nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum EgressSelectorMode {
-    /// Nothing: there are none
+    /// No tunnels
     Disabled,
-    /// What is for the kubelet
+    /// Traffic to the kubelet
     Agent,
-    /// What is for the kubelet and pods
+    /// Traffic to the kubelet and pods
     #[default]
     Pod,
-    /// What is for the kubelet, pods and Services
+    /// Traffic to the kubelet, pods and Services
     Cluster,
 }
 
@@ -276,21 +281,21 @@ mod tests {
 
     use super::*;
 
-    fn pair(name: &str) -> Pair {
+    fn pair(name: &str) -> CertificatePair {
         let key = KeyPair::generate().expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.distinguished_name.push(DnType::CommonName, format!("system:node:{name}"));
         params.not_before = rcgen::date_time_ymd(2026, 3, 1);
         params.not_after = rcgen::date_time_ymd(2026, 4, 1);
         let certificate = params.self_signed(&key).expect("a certificate").pem();
-        Pair { certificate, key: key.serialize_pem() }
+        CertificatePair { certificate, key: key.serialize_pem() }
     }
 
     #[test]
     fn a_node_whose_clock_is_wrong_hears_of_the_clock() {
         let begins: jiff::Timestamp = "2026-03-01T00:00:00Z".parse().expect("a time");
         let why = |name: &str, at: SignedDuration| {
-            let base = Base {
+            let base = BaseContext {
                 clock: Clock::simulated(begins + at),
                 entropy: Entropy::seeded(1),
                 tasks: tokio_util::task::TaskTracker::new(),
@@ -301,7 +306,7 @@ mod tests {
         assert_eq!(why("a", SignedDuration::from_mins(5)), "");
         let behind = why("a", SignedDuration::from_mins(-55));
         for words in
-            ["its clock says 2026-02-28T23:05:00Z", "good from 2026-03-01T00:00:00Z", "set the clock"]
+            ["its clock says 2026-02-28T23:05:00Z", "valid from 2026-03-01T00:00:00Z", "set the clock"]
         {
             assert!(behind.contains(words), "{behind}");
         }

@@ -1,5 +1,5 @@
-//! Certificates by CertificateSigningRequest: keys are made here and never leave the node, what the controllers sign comes
-//! back by watch, and is renewed between 70% and 90% of its life while everything runs.
+//! Requests and rotates a node's certificates by CertificateSigningRequest. Keys never leave the node. A certificate is
+//! renewed between 70% and 90% of its lifetime.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -21,40 +21,40 @@ use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use retry::Backoff;
 
-/// Between attempts.
+/// Backoff of failed requests.
 const RETRY: Backoff = Backoff::from_millis(200, 60_000);
-/// A deadline is looked at again after this time at the latest: machines are suspended and clocks are set.
-const NAP: Duration = Duration::from_secs(60);
-/// How long a server lets a watch go on. A pending request is logged this often.
+/// The longest sleep before the clock is read again: machines are suspended and clocks are set.
+const MAX_SLEEP: Duration = Duration::from_secs(60);
+/// Timeout of each watch. A pending CSR is logged this often.
 const WATCH_SECONDS: u32 = 30;
 /// Renewal starts at least this long before expiry, or at half of a shorter lifetime.
 const MIN_RENEWAL_MARGIN: SignedDuration = SignedDuration::from_mins(1);
 /// A registered node's request that is pending for this long is taken to need manual approval.
 const AUTO_APPROVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a node has certificates for.
+/// The certificates of a node.
 #[derive(Clone, Debug)]
 pub enum Purpose {
-    /// To be a client of the API server.
+    /// The kubelet's client certificate.
     Client,
-    /// To be a client of the API server as the node's service proxy and pod network.
+    /// The client certificate of kube-proxy and the pod network.
     Network,
-    /// To be a server, at these names and addresses.
+    /// The kubelet's serving certificate, for these names and addresses.
     Serving(Vec<String>, Vec<IpAddr>),
 }
 
 /// A certificate and its key in PEM.
 #[derive(Clone)]
-pub struct Pair {
+pub struct CertificatePair {
     /// The certificate.
     pub certificate: String,
     /// The key.
     pub key: String,
 }
 
-impl Pair {
-    /// From the file in which both are; `None` if there is none.
-    pub fn read(path: &Path) -> Result<Option<Pair>> {
+impl CertificatePair {
+    /// Reads the file that holds both; `None` if it does not exist.
+    pub fn read(path: &Path) -> Result<Option<CertificatePair>> {
         let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -65,45 +65,45 @@ impl Pair {
             let found: Vec<pem::Pem> = blocks.iter().filter(|block| wanted(block.tag())).cloned().collect();
             pem::encode_many_config(&found, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
         };
-        let pair = Pair {
+        let pair = CertificatePair {
             certificate: part(&|tag| tag == "CERTIFICATE"),
             key: part(&|tag| tag.ends_with("PRIVATE KEY")),
         };
         Ok(Some(pair))
     }
 
-    /// Writes both into one file, which is whole or not there.
+    /// Writes both into one file, atomically.
     pub fn write(&self, path: &Path) -> Result<()> {
         let text = format!("{}{}", self.certificate, self.key);
         pki::write_private(path, text.as_bytes()).map_err(Into::into)
     }
 
-    /// As what TLS uses.
+    /// The pair as a TLS identity.
     pub fn identity(&self) -> Result<Arc<Identity>> {
         Identity::from_pem(self.certificate.as_bytes(), self.key.as_bytes()).context("a certificate")
     }
 
-    /// From when until when it is good.
+    /// The certificate's `notBefore` and `notAfter`.
     pub fn validity(&self) -> Result<(Timestamp, Timestamp)> {
         let block = pem::parse(&self.certificate).context("a certificate")?;
         let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).context("a certificate")?;
-        let at = |second: i64| Timestamp::from_second(second).context("the dates of a certificate");
+        let at = |second: i64| Timestamp::from_second(second).context("invalid certificate validity period");
         let validity = parsed.validity();
         Ok((at(validity.not_before.timestamp())?, at(validity.not_after.timestamp())?))
     }
 }
 
-/// When a certificate is renewed: `chance`, between 0 and 1, chooses a moment between 70% and 90% of its life.
-pub fn renewal((begins, ends): (Timestamp, Timestamp), chance: f64) -> Timestamp {
+/// When a certificate is renewed: `jitter`, between 0 and 1, chooses a moment between 70% and 90% of its life.
+pub fn renewal((begins, ends): (Timestamp, Timestamp), jitter: f64) -> Timestamp {
     let life = ends.duration_since(begins).as_secs_f64();
-    let seconds = life * (0.7 + 0.2 * chance.clamp(0.0, 1.0));
+    let seconds = life * (0.7 + 0.2 * jitter.clamp(0.0, 1.0));
     let latest = ends - MIN_RENEWAL_MARGIN.min(ends.duration_since(begins) / 2);
     latest.min(begins + SignedDuration::from_secs(seconds as i64))
 }
 
-/// Asks for a certificate and waits for it, however long it takes somebody to approve it.
-pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Result<Pair> {
-    let key = KeyPair::generate().context("cannot make a key")?;
+/// Creates a CSR and waits for its certificate, without a timeout: approval may be manual.
+pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Result<CertificatePair> {
+    let key = KeyPair::generate().context("cannot generate a private key")?;
     let mut params = CertificateParams::new(Vec::new()).context("a request")?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     let (group, name) = match purpose {
@@ -137,10 +137,10 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
     let api: Api<CertificateSigningRequest> = Api::all(client.clone());
     let made = api.create(&PostParams::default(), &wanted).await?;
     let certificate = wait(&api, made).await?;
-    Ok(Pair { certificate, key: key.serialize_pem() })
+    Ok(CertificatePair { certificate, key: key.serialize_pem() })
 }
 
-/// The certificate of a request, once it is there.
+/// Watches a CSR until it is signed or refused.
 async fn wait(api: &Api<CertificateSigningRequest>, mut known: CertificateSigningRequest) -> Result<String> {
     let name = known.metadata.name.clone().unwrap_or_default();
     tracing::debug!(request = name, "waiting for a certificate");
@@ -159,13 +159,13 @@ async fn wait(api: &Api<CertificateSigningRequest>, mut known: CertificateSignin
                         return Ok(certificate);
                     }
                 }
-                WatchEvent::Deleted(_) => bail!("the request {name} was deleted before it was signed"),
+                WatchEvent::Deleted(_) => bail!("CSR {name} was deleted before it was signed"),
                 WatchEvent::Error(_) | WatchEvent::Bookmark(_) => break,
             }
         }
         tracing::info!(
             request = name,
-            "still waiting for a certificate; `kubectl describe csr` says why, `kubectl certificate approve` approves it"
+            "still waiting for a certificate; see `kubectl describe csr`, and approve it with `kubectl certificate approve`"
         );
         known = api.get(&name).await?;
     }
@@ -177,33 +177,33 @@ fn outcome(request: &CertificateSigningRequest) -> Result<Option<String>> {
     for condition in conditions.into_iter().flatten() {
         if matches!(condition.type_.as_str(), "Denied" | "Failed") {
             let why = condition.message.clone().or(condition.reason.clone()).unwrap_or_default();
-            bail!("the request for a certificate was refused ({}): {why}", condition.type_);
+            bail!("the CSR was not signed ({}): {why}", condition.type_);
         }
     }
     let certificate = status.and_then(|status| status.certificate.as_ref());
     let Some(certificate) = certificate.filter(|certificate| !certificate.0.is_empty()) else {
         return Ok(None);
     };
-    Ok(Some(String::from_utf8(certificate.0.clone()).context("the certificate is not text")?))
+    Ok(Some(String::from_utf8(certificate.0.clone()).context("the issued certificate is not PEM")?))
 }
 
-/// A certificate that is kept good.
-pub struct Kept {
-    /// Whose.
+/// Rotates one certificate.
+pub struct CertificateRotator {
+    /// The node's name.
     pub node: String,
-    /// What for.
+    /// Which certificate it is.
     pub purpose: Purpose,
-    /// Where it is kept.
+    /// The file of the certificate and its key.
     pub path: PathBuf,
-    /// Who uses it.
+    /// Receives each new certificate.
     pub identity: Arc<Identity>,
     /// A client with the join token, to replace a client certificate that expired during an outage.
     pub bootstrap: Option<kube::Client>,
 }
 
-impl Kept {
-    /// Renews it whenever it is time, until shutdown. Its first one comes the same way.
-    pub async fn keep(self, context: Context) {
+impl CertificateRotator {
+    /// Requests the first certificate if there is none, and renews it when it is due, until shutdown.
+    pub async fn rotate(self, context: Context) {
         let shutdown = context.shutdown.clone();
         shutdown.run_until_cancelled(self.forever(&context)).await;
     }
@@ -214,7 +214,7 @@ impl Kept {
             let due = self.due(context);
             let left = due.duration_since(context.clock.now());
             if left > SignedDuration::ZERO && !self.lacks_addresses() {
-                tokio::time::sleep(left.unsigned_abs().min(NAP)).await;
+                tokio::time::sleep(left.unsigned_abs().min(MAX_SLEEP)).await;
                 continue;
             }
             match self.renew(context).await {
@@ -224,7 +224,7 @@ impl Kept {
                     tracing::warn!(
                         purpose = self.word(),
                         error = format!("{error:#}"),
-                        "no new certificate; trying again"
+                        "failed to renew a certificate; retrying"
                     );
                     backoff.wait().await;
                 }
@@ -240,15 +240,16 @@ impl Kept {
         }
     }
 
-    /// When the next one is needed: at once if there is none.
+    /// When renewal is due: now, if there is no certificate.
     fn due(&self, context: &Context) -> Timestamp {
-        let validity = Pair::read(&self.path).and_then(|pair| pair.map(|pair| pair.validity()).transpose());
+        let validity =
+            CertificatePair::read(&self.path).and_then(|pair| pair.map(|pair| pair.validity()).transpose());
         match validity {
-            // The same certificate has the same moment, whenever it is asked for.
-            Ok(Some(validity)) => renewal(validity, chance_of(validity)),
+            // The jitter is derived from the certificate, so it is the same at every check.
+            Ok(Some(validity)) => renewal(validity, jitter_of(validity)),
             Ok(None) => context.clock.now(),
             Err(error) => {
-                tracing::warn!(error = format!("{error:#}"), "a certificate cannot be used and is replaced");
+                tracing::warn!(error = format!("{error:#}"), "replacing an invalid certificate");
                 context.clock.now()
             }
         }
@@ -268,11 +269,11 @@ impl Kept {
         }
     }
 
-    /// Whether the serving certificate is still the one of [`Kept::serve_by_name`].
+    /// Whether the serving certificate is still the one of [`CertificateRotator::serve_by_name`].
     fn lacks_addresses(&self) -> bool {
         let Purpose::Serving(_, wanted) = &self.purpose else { return false };
         let has_address = || {
-            let block = pem::parse(Pair::read(&self.path).ok()??.certificate).ok()?;
+            let block = pem::parse(CertificatePair::read(&self.path).ok()??.certificate).ok()?;
             let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
             let names = &parsed.subject_alternative_name().ok()??.value.general_names;
             Some(names.iter().any(|name| matches!(name, x509_parser::extensions::GeneralName::IPAddress(_))))
@@ -281,7 +282,7 @@ impl Kept {
     }
 
     fn has_expired(&self, context: &Context) -> bool {
-        let validity = Pair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
+        let validity = CertificatePair::read(&self.path).ok().flatten().and_then(|pair| pair.validity().ok());
         validity.is_some_and(|(_, ends)| ends < context.clock.now())
     }
 
@@ -302,21 +303,21 @@ impl Kept {
             &request(&context.client, &self.node, &Purpose::Serving(names.clone(), Vec::new())).await?,
         )?;
         while let Ok(left) = Duration::try_from(self.due(context).duration_since(context.clock.now())) {
-            tokio::time::sleep(left.min(NAP)).await;
+            tokio::time::sleep(left.min(MAX_SLEEP)).await;
         }
         Ok(())
     }
 
-    fn install(&self, pair: &Pair) -> Result<()> {
+    fn install(&self, pair: &CertificatePair) -> Result<()> {
         pair.write(&self.path)?;
         self.identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes())?;
-        tracing::info!(purpose = self.word(), "a new certificate is in use");
+        tracing::info!(purpose = self.word(), "rotated a certificate");
         Ok(())
     }
 }
 
-/// Nodes that joined together do not renew together.
-fn chance_of(validity: (Timestamp, Timestamp)) -> f64 {
+/// Jitter, so that nodes that joined together do not renew together.
+fn jitter_of(validity: (Timestamp, Timestamp)) -> f64 {
     Entropy::seeded(
         validity.0.as_second().unsigned_abs() ^ validity.1.as_second().unsigned_abs().rotate_left(17),
     )
@@ -332,11 +333,11 @@ mod tests {
     fn renewal_comes_late_but_in_time() {
         let begins: Timestamp = "2026-01-01T00:00:00Z".parse().expect("a time");
         let ends = begins + SignedDuration::from_hours(100);
-        for (chance, hours) in [(0.0, 70), (0.5, 80), (1.0, 90), (7.0, 90)] {
-            let at = renewal((begins, ends), chance).duration_since(begins).as_secs_f64() / 3600.0;
-            assert!((at - f64::from(hours)).abs() < 0.01, "{chance}: {at}");
+        for (jitter, hours) in [(0.0, 70), (0.5, 80), (1.0, 90), (7.0, 90)] {
+            let at = renewal((begins, ends), jitter).duration_since(begins).as_secs_f64() / 3600.0;
+            assert!((at - f64::from(hours)).abs() < 0.01, "{jitter}: {at}");
         }
-        assert!((0.0..=1.0).contains(&chance_of((begins, ends))));
+        assert!((0.0..=1.0).contains(&jitter_of((begins, ends))));
     }
 
     #[test]
@@ -360,15 +361,15 @@ mod tests {
 
     #[test]
     fn a_pair_is_one_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("pki/a.pem");
-        assert!(Pair::read(&path).expect("no file is no error").is_none());
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("pki/a.pem");
+        assert!(CertificatePair::read(&path).expect("no file is no error").is_none());
         let key = KeyPair::generate().expect("a key");
         let params = CertificateParams::new(Vec::new()).expect("parameters");
         let certificate = params.self_signed(&key).expect("a certificate").pem().replace("\r\n", "\n");
-        let pair = Pair { certificate, key: key.serialize_pem().replace("\r\n", "\n") };
+        let pair = CertificatePair { certificate, key: key.serialize_pem().replace("\r\n", "\n") };
         pair.write(&path).expect("written");
-        let read = Pair::read(&path).expect("read").expect("there");
+        let read = CertificatePair::read(&path).expect("read").expect("there");
         assert_eq!((&read.certificate, &read.key), (&pair.certificate, &pair.key));
         Identity::from_pem(read.certificate.as_bytes(), read.key.as_bytes()).expect("an identity");
         assert!(read.validity().is_ok());

@@ -1,8 +1,11 @@
-//! Which cluster is it? A node that knows nothing but an address asks whoever answers there for `cluster-info`, and believes
-//! it only if the CA in it has the hash that the node was told. Until then nothing secret is sent.
+//! Token-based discovery: reads `cluster-info` from an unverified server, and trusts it only if its CA has the pinned
+//! hash. No secret is sent before that.
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::decode;
 use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use controllers::bootstrap_tokens::cluster_info::signature;
 use http_body_util::BodyExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -12,25 +15,25 @@ use tokio_util::sync::CancellationToken;
 use crate::token::JoinToken;
 
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
-/// Certificates begin five minutes before they are made: clocks that differ by more cannot use them.
-const CLOCKS: SignedDuration = SignedDuration::from_mins(4);
-/// Between attempts to reach a server that is not there yet.
+/// Certificates are backdated by five minutes, so a larger clock skew makes them unusable.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
+/// Backoff while the server is unavailable.
 const RETRY: Backoff = Backoff::from_millis(50, 3_000);
-/// What `cluster-info` may hold at most.
-const MOST: usize = 1 << 20;
+/// The maximum size of `cluster-info`.
+const MAX_CLUSTER_INFO_BYTES: usize = 1 << 20;
 
-/// What was learnt, and is true.
-pub struct Found {
+/// The verified result of discovery.
+pub struct DiscoveredCluster {
     /// The cluster's CA in PEM.
     pub authority: String,
-    /// What the server thinks of the token.
+    /// Whether the server knows the token.
     pub token: TokenState,
 }
 
 /// What `cluster-info` says of a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenState {
-    /// Its signature is there and right.
+    /// Its signature is present and valid.
     Known,
     /// A token with this id has another secret.
     OtherSecret,
@@ -38,9 +41,9 @@ pub enum TokenState {
     Unknown,
 }
 
-#[expect(clippy::large_enum_variant, reason = "there is one at a time, and it is taken apart at once")]
+#[expect(clippy::large_enum_variant, reason = "only one exists at a time")]
 enum Attempt {
-    /// Nobody is there, or not ready: worth another attempt.
+    /// The server is unreachable or not ready: retry.
     NotYet(String),
     Answered {
         kubeconfig: String,
@@ -48,27 +51,27 @@ enum Attempt {
     },
 }
 
-/// Asks until somebody answers.
+/// Retries until the server responds. `None` if shutdown comes first.
 pub async fn discover(
     server: &str,
     token: &JoinToken,
     now: impl Fn() -> Timestamp,
     shutdown: &CancellationToken,
-) -> Result<Option<Found>> {
+) -> Result<Option<DiscoveredCluster>> {
     let client = component::connect::unverified(server).context("--server")?;
     let mut backoff = RETRY;
     let mut told = String::new();
     loop {
-        let Some(attempt) = shutdown.run_until_cancelled(ask(&client, server, &now)).await else {
+        let Some(attempt) = shutdown.run_until_cancelled(fetch(&client, server, &now)).await else {
             return Ok(None);
         };
         match attempt? {
             Attempt::Answered { kubeconfig, info } => {
-                return judge(server, token, &kubeconfig, &info).map(Some);
+                return verify(server, token, &kubeconfig, &info).map(Some);
             }
             Attempt::NotYet(why) => {
                 if why != told {
-                    tracing::info!(server, why, "the server cannot be asked yet; trying again");
+                    tracing::info!(server, why, "cannot read cluster-info yet; retrying");
                     told = why;
                 }
             }
@@ -79,7 +82,7 @@ pub async fn discover(
     }
 }
 
-async fn ask(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp) -> Result<Attempt> {
+async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp) -> Result<Attempt> {
     let request = http::Request::get(CLUSTER_INFO).header("accept", "application/json");
     let request = request.body(kube::client::Body::empty()).context("a request")?;
     let response = match client.send(request).await {
@@ -96,9 +99,9 @@ async fn ask(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp) 
         return Ok(Attempt::NotYet(format!("cluster-info: HTTP {status}")));
     }
     if !status.is_success() {
-        bail!("{server} does not tell nodes which cluster it is (cluster-info: HTTP {status})");
+        bail!("cannot read cluster-info from {server}: HTTP {status}");
     }
-    let body = http_body_util::Limited::new(response.into_body(), MOST).collect().await;
+    let body = http_body_util::Limited::new(response.into_body(), MAX_CLUSTER_INFO_BYTES).collect().await;
     let body = match body {
         Ok(body) => body.to_bytes(),
         Err(error) => return Ok(Attempt::NotYet(error.to_string())),
@@ -116,17 +119,16 @@ fn date(text: &str) -> Option<Timestamp> {
     jiff::fmt::rfc2822::parse(text).ok().map(|zoned| zoned.timestamp())
 }
 
-/// Certificates mean nothing to a node whose clock is wrong, and it would not know why.
+/// Reports clock skew, which would otherwise appear as an obscure certificate error.
 fn compare_clocks(server: &str, ours: Timestamp, theirs: Timestamp) -> Result<()> {
     let apart = ours.duration_since(theirs);
-    if apart.abs() <= CLOCKS {
+    if apart.abs() <= MAX_CLOCK_SKEW {
         return Ok(());
     }
     let seconds = apart.abs().as_secs();
     let direction = if apart.is_negative() { "behind" } else { "ahead of" };
     bail!(
-        "the clocks differ: this node's says {}, that of {server} says {}, so this one is {seconds} s {direction} it; \
-         certificates cannot be checked until both are right (is NTP running on both?)",
+        "the clocks differ: this node has {} and {server} has {}, so this node is {seconds} s {direction} the server; certificates cannot be verified until both are correct (is NTP running?)",
         api_machinery::clock::rfc3339(ours),
         api_machinery::clock::rfc3339(theirs),
     )
@@ -148,22 +150,22 @@ struct Cluster {
     certificate_authority_data: String,
 }
 
-/// Whether it is the cluster that was meant.
-fn judge(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -> Result<Found> {
-    // Whoever answers has not shown yet who it is: what it says is read within the bounds of all that comes from outside.
-    let parsed = decode::yaml(kubeconfig.as_bytes(), None).context("the kubeconfig in cluster-info")?;
+/// Verifies `cluster-info` against the token's CA hash.
+fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -> Result<DiscoveredCluster> {
+    // The server is not verified yet, so its YAML is read with the limits for untrusted input.
+    let parsed =
+        decode::yaml(kubeconfig.as_bytes(), None).context("cannot parse the kubeconfig in cluster-info")?;
     let parsed: Kubeconfig =
-        serde_json::from_value(parsed.value).context("the kubeconfig in cluster-info")?;
+        serde_json::from_value(parsed.value).context("cannot parse the kubeconfig in cluster-info")?;
     let cluster =
         parsed.clusters.into_iter().next().context("the kubeconfig in cluster-info names no cluster")?;
     let authority = STANDARD.decode(cluster.cluster.certificate_authority_data.trim()).ok();
     let authority = authority.and_then(|bytes| String::from_utf8(bytes).ok());
-    let authority = authority.context("the CA in cluster-info is not PEM in base64")?;
+    let authority = authority.context("the CA in cluster-info is not base64-encoded PEM")?;
     let authority = match token.pin.choose(&authority) {
         Ok(authority) => authority,
         Err(found) => bail!(
-            "the CA of {server} is not the one that the token is for: its hash is {found} and not {}; this is another \
-             cluster, or somebody stands between",
+            "the CA of {server} does not match the token: its hash is {found}, expected {}; this is a different cluster, or the connection is being intercepted",
             token.pin
         ),
     };
@@ -174,23 +176,22 @@ fn judge(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) ->
         Some(signed) if *signed == signature(kubeconfig, &token.id, &token.secret) => TokenState::Known,
         Some(_) => TokenState::OtherSecret,
     };
-    Ok(Found { authority, token: state })
+    Ok(DiscoveredCluster { authority, token: state })
 }
 
-/// Why the server refused a token, as far as can be told.
+/// Explains a 401 for the token, from what `cluster-info` says of it.
 pub fn refused(id: &str, state: TokenState) -> anyhow::Error {
     match state {
-        TokenState::OtherSecret => anyhow::anyhow!(
-            "the server refuses the token: there is a token {id}, but its secret is another; is it mistyped?"
-        ),
+        TokenState::OtherSecret => {
+            anyhow::anyhow!("the server rejected token {id}: wrong secret; check for typos")
+        }
         _ => anyhow::anyhow!(
-            "the server refuses the token: there is no token {id} (any more): it has expired, was deleted, or never was; \
-             `skiff token create` on a server makes another"
+            "the server rejected token {id}: it has expired or does not exist; run `skiff token create` on a server"
         ),
     }
 }
 
-/// An error with what led to it.
+/// An error with its causes, none of them repeated.
 pub fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut inner = error.source();
@@ -208,7 +209,7 @@ pub fn causes(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::token::{Pin, sha256};
+    use crate::token::{CaPin, sha256};
 
     #[test]
     fn clocks() {
@@ -236,23 +237,23 @@ mod tests {
         let token = |id: &str, secret: &str, pin: &str| JoinToken {
             id: id.to_owned(),
             secret: secret.to_owned(),
-            pin: Pin::Pem(pin.to_owned()),
+            pin: CaPin::Pem(pin.to_owned()),
         };
         let hash = sha256(pem.as_bytes());
         let state = |id: &str, secret: &str| {
-            judge("s", &token(id, secret, &hash), &kubeconfig, &info).expect("the right one").token
+            verify("s", &token(id, secret, &hash), &kubeconfig, &info).expect("the right one").token
         };
         assert_eq!(state("abcdef", "right"), TokenState::Known);
         assert_eq!(state("abcdef", "wrong"), TokenState::OtherSecret);
         assert_eq!(state("uvwxyz", "right"), TokenState::Unknown);
-        let error = judge("s", &token("abcdef", "right", "00"), &kubeconfig, &info).err().expect("another");
+        let error = verify("s", &token("abcdef", "right", "00"), &kubeconfig, &info).err().expect("another");
         assert!(error.to_string().contains(&hash), "{error}");
         let bomb = (1..30).fold("a0: &a0 [x]\n".to_owned(), |text, at| {
             format!("{text}a{at}: &a{at} [{}]\n", vec![format!("*a{}", at - 1); 9].join(", "))
         });
         for text in [&*bomb, "{", "clusters: []", "clusters: 1"] {
-            let error = judge("s", &token("abcdef", "right", &hash), text, &info).err().expect(text);
-            assert!(error.to_string().contains("the kubeconfig in cluster-info"), "{error}");
+            let error = verify("s", &token("abcdef", "right", &hash), text, &info).err().expect(text);
+            assert!(error.to_string().contains("cannot parse the kubeconfig in cluster-info"), "{error}");
         }
     }
 }

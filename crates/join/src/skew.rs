@@ -1,59 +1,55 @@
-//! How far apart the versions of a node and of its control plane may be. Pure.
+//! The version skew policy between a node and its control plane. Pure.
 //!
-//! What makes versions apart work at all is not here: both sides leave alone what they do not know. Nodes write their
-//! status by patches, and the API keeps fields that a client did not send.
+//! Skewed versions interoperate because nodes patch their status, and the API keeps the fields that a client did not
+//! send.
 
-/// Minor versions that a node may be behind its control plane, as upstream has it.
-const BEHIND: u32 = 3;
-/// Minor versions that it may be ahead: one, for as long as an update takes that began with the wrong side.
-const AHEAD: u32 = 1;
+/// Minor versions that a node may be behind its control plane, as upstream.
+const MAX_MINORS_BEHIND: u32 = 3;
+/// Minor versions that a node may be ahead, for an upgrade that began with the nodes.
+const MAX_MINORS_AHEAD: u32 = 1;
 
-/// What becomes of a node.
+/// The result of a version skew check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Skew {
-    /// The versions are the same.
+    /// The minor versions are equal.
     None,
-    /// It works, and somebody should know.
+    /// Supported, with a warning.
     Warned(String),
-    /// It might not work.
+    /// Unsupported.
     Refused(String),
 }
 
-/// Judges by the versions of the node and of the server, such as `v1.37.1`.
-pub fn judge(node: &str, server: &str) -> Skew {
+/// Checks the skew between a node's and a server's version, such as `v1.37.1`.
+pub fn check_node(node: &str, server: &str) -> Skew {
     let (Some(own), Some(theirs)) = (minor(node), minor(server)) else {
-        return Skew::Warned(format!(
-            "cannot tell how far this node's {node} and the server's {server} are apart"
-        ));
+        return Skew::Warned(format!("cannot compare node version {node} with server version {server}"));
     };
-    let apart = format!("this node is of version {node}, and its server of {server}");
+    let apart = format!("this node has version {node} and its server has {server}");
     match (own.0 == theirs.0).then_some((own.1, theirs.1)) {
         Some((own, theirs)) if own == theirs => Skew::None,
-        Some((own, theirs)) if own > theirs && own - theirs <= AHEAD => {
-            Skew::Warned(format!("{apart}: update the server, which should never be the older one"))
+        Some((own, theirs)) if own > theirs && own - theirs <= MAX_MINORS_AHEAD => {
+            Skew::Warned(format!("{apart}: upgrade the server, which should never be older than its nodes"))
         }
-        Some((own, theirs)) if own < theirs && theirs - own <= BEHIND => {
-            Skew::Warned(format!("{apart}: update the node"))
+        Some((own, theirs)) if own < theirs && theirs - own <= MAX_MINORS_BEHIND => {
+            Skew::Warned(format!("{apart}: upgrade the node"))
         }
         Some((own, theirs)) if own > theirs => Skew::Refused(format!(
-            "{apart}: a node may be at most {AHEAD} minor version ahead; update the server first"
+            "{apart}: a node may be at most {MAX_MINORS_AHEAD} minor version ahead; upgrade the server first"
         )),
         _ => Skew::Refused(format!(
-            "{apart}: a node may be at most {BEHIND} minor versions behind; install a newer one here"
+            "{apart}: a node may be at most {MAX_MINORS_BEHIND} minor versions behind; install a newer version on this node"
         )),
     }
 }
 
-/// Whether an installed Skiff may become this version: a newer one, or the same again, and no minor version is left out.
-/// That is also how far apart servers of one cluster may be.
+/// Allows an upgrade to the same or a newer version that skips no minor version. Servers of one cluster may differ by
+/// as much.
 pub fn upgrade(from: &str, to: &str) -> Result<(), String> {
     let (Some(old), Some(new)) = (minor(from), minor(to)) else {
-        return Err(format!("cannot tell how far {from} and {to} are apart"));
+        return Err(format!("cannot compare versions {from} and {to}"));
     };
     if numbers(to) < numbers(from) {
-        return Err(format!(
-            "{to} is older than {from}, which is installed: what that has written may be unknown to it"
-        ));
+        return Err(format!("{to} is older than {from}, which is installed; downgrades are not supported"));
     }
     if old.0 != new.0 || new.1 - old.1 > 1 {
         return Err(format!(
@@ -65,9 +61,9 @@ pub fn upgrade(from: &str, to: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a node that is upgraded goes with its server then: it is never the newer one.
+/// Allows a node's upgrade if the skew is supported and the node does not become newer than its server.
 pub fn node_upgrade(to: &str, server: &str) -> Result<(), String> {
-    match judge(to, server) {
+    match check_node(to, server) {
         Skew::Refused(words) => Err(words),
         _ if minor(to) > minor(server) => {
             Err(format!("{to} is newer than the server's {server}: upgrade the server first"))
@@ -76,12 +72,12 @@ pub fn node_upgrade(to: &str, server: &str) -> Result<(), String> {
     }
 }
 
-/// All numbers of a version, in which the newer one has the greater number first.
+/// All numbers of a version, for ordering.
 fn numbers(version: &str) -> Vec<u64> {
     version.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
 }
 
-/// Major and minor version. What comes behind them does not matter.
+/// The major and minor version.
 fn minor(version: &str) -> Option<(u32, u32)> {
     let (major, rest) = version.strip_prefix('v').unwrap_or(version).split_once('.')?;
     let end = rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len());
@@ -122,10 +118,10 @@ mod tests {
         let cases = [
             ("v1.37.1+skiff-0.1.0", "", ""),
             ("v1.37.9", "", ""),
-            ("v1.38.0-alpha.1", "warned", "update the node"),
-            ("v1.40.0", "warned", "update the node"),
+            ("v1.38.0-alpha.1", "warned", "upgrade the node"),
+            ("v1.40.0", "warned", "upgrade the node"),
             ("v1.41.0", "refused", "at most 3 minor versions behind"),
-            ("v1.36.2", "warned", "update the server"),
+            ("v1.36.2", "warned", "upgrade the server"),
             ("v1.35.0", "refused", "at most 1 minor version ahead"),
             ("v2.37.0", "refused", "behind"),
             ("v1.37+", "", ""),
@@ -133,13 +129,13 @@ mod tests {
             ("", "warned", "cannot tell"),
         ];
         for (server, wanted, words) in cases {
-            let (kind, said) = match judge(own, server) {
+            let (kind, said) = match check_node(own, server) {
                 Skew::None => ("", String::new()),
                 Skew::Warned(said) => ("warned", said),
                 Skew::Refused(said) => ("refused", said),
             };
             assert!(kind == wanted && said.contains(words), "{server}: {kind} {said}");
         }
-        assert!(matches!(judge("v1.40.0", "v2.0.0"), Skew::Refused(_)));
+        assert!(matches!(check_node("v1.40.0", "v2.0.0"), Skew::Refused(_)));
     }
 }

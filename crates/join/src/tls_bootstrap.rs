@@ -1,34 +1,37 @@
-//! `skiff kubelet --bootstrap-kubeconfig`: a kubelet that is nobody yet asks, as the user of that file, for a certificate as
-//! its node. It keeps what it gets in `--cert-dir`, writes a `--kubeconfig` that names it, and has it renewed while it runs,
-//! all as upstream does it: either's kubelet goes on where the other's stopped.
+//! TLS bootstrapping for `skiff kubelet --bootstrap-kubeconfig`: requests a node certificate, stores it in
+//! `--cert-dir`, writes `--kubeconfig` and rotates the certificate. The files are upstream's, so either kubelet can
+//! take over from the other.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use component::identity::Identity;
-use component::kubeconfig::Endpoint;
+use component::kubeconfig::{Endpoint, Kubeconfig};
+use component::options::BaseContext;
 
-use crate::certificates::{self};
+use crate::agent::unusable;
+use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
 
-/// The certificate and the key of the moment, as a client and as a server.
+/// The current client and serving certificates, each with its key.
 const CLIENT: &str = "kubelet-client-current.pem";
 const SERVING: &str = "kubelet-server-current.pem";
 
-/// What a kubelet is that began as nobody.
+/// A kubelet that has its client certificate.
 pub struct Bootstrapped {
-    /// The API as the node.
+    /// The kubelet's client.
     pub client: kube::Client,
     client_identity: Arc<Identity>,
-    folder: PathBuf,
+    directory: PathBuf,
     node: String,
 }
 
 /// A kubeconfig of the node, as upstream's kubelet writes it.
-fn kubeconfig(way: &Endpoint, pair: &Path) -> String {
-    let (data, pair) = (STANDARD.encode(&way.authority), pair.display());
-    let optional = [("tls-server-name", &way.tls_server_name), ("proxy-url", &way.proxy_url)];
+fn kubeconfig(endpoint: &Endpoint, pair: &Path) -> String {
+    let (data, pair) = (STANDARD.encode(&endpoint.authority), pair.display());
+    let optional = [("tls-server-name", &endpoint.tls_server_name), ("proxy-url", &endpoint.proxy_url)];
     let line = |(field, value): (&str, &Option<String>)| {
         Some(format!("    {field}: {}\n", serde_json::json!(value.as_ref()?)))
     };
@@ -38,87 +41,88 @@ fn kubeconfig(way: &Endpoint, pair: &Path) -> String {
          server: {}\n{optional}contexts:\n- name: default-context\n  context:\n    cluster: default-cluster\n    namespace: default\n    \
          user: default-auth\ncurrent-context: default-context\nusers:\n- name: default-auth\n  user:\n    \
          client-certificate: {pair}\n    client-key: {pair}\n",
-        way.server
+        endpoint.server
     )
 }
 
-/// What the node was before: by the certificate that was renewed last, or else by that of the kubeconfig, where whoever made
-/// the cluster may have put it.
-fn before(written: &Path, path: &Path, node: &str, base: &Base) -> Result<Option<Endpoint>> {
+/// The kubeconfig's endpoint if the node has a valid certificate: the rotated one, or else the kubeconfig's own, as
+/// kubeadm provides it.
+fn before(written: &Path, path: &Path, node: &str, base: &BaseContext) -> Result<Option<Endpoint>> {
     if !written.exists() {
         return Ok(None);
     }
-    let way = Kubeconfig::read(written).context("--kubeconfig")?;
-    let is_good = |pair: &Pair| unusable(pair, node, base).is_none();
-    if Pair::read(path)?.as_ref().is_some_and(is_good) {
-        return Ok(Some(way.endpoint));
+    let config = Kubeconfig::read(written).context("--kubeconfig")?;
+    let is_good = |pair: &CertificatePair| unusable(pair, node, base).is_none();
+    if CertificatePair::read(path)?.as_ref().is_some_and(is_good) {
+        return Ok(Some(config.endpoint));
     }
-    let Ok((certificate, key)) = way.certificate() else { return Ok(None) };
+    let Ok((certificate, key)) = config.certificate() else { return Ok(None) };
     let text = |bytes| String::from_utf8(bytes).context("--kubeconfig: a certificate or key is not PEM");
-    let pair = Pair { certificate: text(certificate)?, key: text(key)? };
+    let pair = CertificatePair { certificate: text(certificate)?, key: text(key)? };
     if !is_good(&pair) {
         return Ok(None);
     }
     pair.write(path)?;
-    Ok(Some(way.endpoint))
+    Ok(Some(config.endpoint))
 }
 
-/// Becomes the node, or goes on as the node that it became before; `None` when told to end first.
+/// Obtains a client certificate, or resumes with the stored one. `None` if shutdown comes first.
 pub async fn bootstrap(
     from: &Path,
     written: &Path,
-    folder: &Path,
+    directory: &Path,
     node: &str,
-    base: &Base,
+    base: &BaseContext,
 ) -> Result<Option<Bootstrapped>> {
-    let path = folder.join(CLIENT);
-    let way = match before(written, &path, node, base)? {
+    let path = directory.join(CLIENT);
+    let endpoint = match before(written, &path, node, base)? {
         Some(before) => before,
         None => {
-            let way = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?.endpoint;
+            let endpoint = Kubeconfig::read(from).context("--bootstrap-kubeconfig")?.endpoint;
             let first = component::connect::from_kubeconfig(from).context("--bootstrap-kubeconfig")?;
             let asking = certificates::request(&first, node, &Purpose::Client);
             let Some(pair) = base.shutdown.run_until_cancelled(asking).await else { return Ok(None) };
-            let pair = pair.context("no certificate for the kubelet")?;
+            let pair = pair.context("cannot obtain the kubelet's client certificate")?;
             pair.write(&path)?;
-            pki::write_if_changed(written, &kubeconfig(&way, &path))?;
-            tracing::info!(node, server = way.server, "the kubelet has its certificate");
-            way
+            pki::write_if_changed(written, &kubeconfig(&endpoint, &path))?;
+            tracing::info!(node, server = endpoint.server, "obtained the kubelet's client certificate");
+            endpoint
         }
     };
-    let client_identity = Identity::from_files(&path, &path).context("the client certificate")?;
-    let client =
-        component::connect::endpoint_with_identity(&way, client_identity.clone()).context("--kubeconfig")?;
-    let (folder, node) = (folder.to_owned(), node.to_owned());
-    Ok(Some(Bootstrapped { client, client_identity, folder, node }))
+    let client_identity =
+        Identity::from_files(&path, &path).context("cannot load the kubelet's client certificate")?;
+    let client = component::connect::endpoint_with_identity(&endpoint, client_identity.clone())
+        .context("--kubeconfig")?;
+    let (directory, node) = (directory.to_owned(), node.to_owned());
+    Ok(Some(Bootstrapped { client, client_identity, directory, node }))
 }
 
 impl Bootstrapped {
-    /// Has the client's certificate renewed, until shutdown.
-    pub fn renew(&self, base: &Base) {
-        self.keep(Purpose::Client, CLIENT, self.client_identity.clone(), base);
+    /// Rotates the client certificate until shutdown.
+    pub fn renew(&self, base: &BaseContext) {
+        self.rotate(Purpose::Client, CLIENT, self.client_identity.clone(), base);
     }
 
-    /// A certificate to serve with, by request as well. It comes once the node is registered.
-    pub fn serving(&self, addresses: Vec<std::net::IpAddr>, base: &Base) -> Result<Arc<Identity>> {
+    /// Requests and rotates a serving certificate, which is issued once the node is registered.
+    pub fn serving(&self, addresses: Vec<std::net::IpAddr>, base: &BaseContext) -> Result<Arc<Identity>> {
         let identity = Arc::new(Identity::default());
-        if let Some(pair) = Pair::read(&self.folder.join(SERVING))? {
+        if let Some(pair) = CertificatePair::read(&self.directory.join(SERVING))? {
             let replaced = identity.replace(pair.certificate.as_bytes(), pair.key.as_bytes());
-            replaced.context("the serving certificate")?;
+            replaced.context("cannot load the kubelet's serving certificate")?;
         }
-        self.keep(Purpose::Serving(vec![self.node.clone()], addresses), SERVING, identity.clone(), base);
+        self.rotate(Purpose::Serving(vec![self.node.clone()], addresses), SERVING, identity.clone(), base);
         Ok(identity)
     }
 
-    fn keep(&self, purpose: Purpose, file: &str, identity: Arc<Identity>, base: &Base) {
-        let kept = Kept {
+    fn rotate(&self, purpose: Purpose, file: &str, identity: Arc<Identity>, base: &BaseContext) {
+        let rotator = CertificateRotator {
             node: self.node.clone(),
             purpose,
-            path: self.folder.join(file),
+            path: self.directory.join(file),
             identity,
             bootstrap: None,
         };
-        base.tasks.spawn(kept.keep(base.context(self.client.clone())));
+        base.tasks.spawn(rotator.rotate(base.context(self.client.clone())));
     }
 }
 
@@ -137,15 +141,15 @@ contexts: [{name: x, context: {cluster: c, user: u}}]
 current-context: x
 users: [{name: u, user: {token: abcdef.0123456789abcdef}}]
 ";
-        let way = Kubeconfig::parse(bootstrap, Path::new("/k")).expect("a kubeconfig");
+        let config = Kubeconfig::parse(bootstrap, Path::new("/k")).expect("a kubeconfig");
         assert_eq!(
-            (way.endpoint.server.as_str(), way.endpoint.authority.as_slice()),
+            (config.endpoint.server.as_str(), config.endpoint.authority.as_slice()),
             ("https://192.0.2.1:6443", &b"PEM"[..])
         );
-        assert_eq!(way.token(), Some("abcdef.0123456789abcdef"));
-        let written = kubeconfig(&way.endpoint, Path::new("/p/current.pem"));
+        assert_eq!(config.token(), Some("abcdef.0123456789abcdef"));
+        let written = kubeconfig(&config.endpoint, Path::new("/p/current.pem"));
         let again = Kubeconfig::parse(&written, Path::new("/k")).expect("a kubeconfig");
-        assert!(again.endpoint == way.endpoint && again.endpoint.proxy_url.is_some(), "{written}");
+        assert!(again.endpoint == config.endpoint && again.endpoint.proxy_url.is_some(), "{written}");
         assert_eq!(again.token(), None, "the token is for the beginning only");
         assert!(written.contains("client-key: /p/current.pem"), "{written}");
         for bad in ["clusters: []\nusers: []", "clusters: [{cluster: {server: s}}]\nusers: []", "x"] {

@@ -1,7 +1,7 @@
-//! What a node is told to join with: a bootstrap token, and by which hash it knows the cluster's CA.
+//! Join tokens: a bootstrap token and a hash that pins the cluster's CA.
 //!
-//! `K10<SHA-256 of the CA in PEM>::ID.SECRET` says both in one word, as k3s writes it; `ID.SECRET` alone needs the hash of
-//! the CA's public key beside it, as kubeadm writes it (`sha256:…`).
+//! `K10<SHA-256 of the CA in PEM>::ID.SECRET` holds both, as in k3s. `ID.SECRET` needs the hash of the CA's public key
+//! as well, as in kubeadm (`sha256:…`).
 
 use std::fmt;
 
@@ -10,24 +10,24 @@ use sha2::{Digest as _, Sha256};
 
 const PREFIX: &str = "K10";
 
-/// By which the CA is known.
+/// The hash that identifies the cluster's CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Pin {
+pub enum CaPin {
     /// SHA-256 of the PEM text.
     Pem(String),
     /// SHA-256 of a certificate's public key (SubjectPublicKeyInfo, DER).
     PublicKey(String),
 }
 
-/// A token with what the CA is known by.
+/// A bootstrap token and the pinned CA.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// The part that is no secret.
+    /// The public token ID.
     pub id: String,
-    /// The part that is.
+    /// The token secret.
     pub secret: String,
-    /// By which the CA is known.
-    pub pin: Pin,
+    /// The hash that identifies the cluster's CA.
+    pub pin: CaPin,
 }
 
 impl fmt::Debug for JoinToken {
@@ -41,7 +41,7 @@ pub fn split(token: &str) -> Result<(&str, &str)> {
     let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_lowercase());
     let parts = token.split_once('.');
     let good = parts.filter(|(id, secret)| id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret));
-    good.context("a token is of the form abcdef.0123456789abcdef (lower case letters and digits)")
+    good.context("a token must be of the form abcdef.0123456789abcdef (lowercase letters and digits)")
 }
 
 /// SHA-256 in hexadecimal.
@@ -54,7 +54,7 @@ fn is_hash(text: &str) -> bool {
 }
 
 impl JoinToken {
-    /// From what was given on the command line.
+    /// Parses `--token` and `--ca-cert-hash`.
     pub fn parse(token: &str, hash: Option<&str>) -> Result<JoinToken> {
         let token = token.trim();
         let hash = match hash.map(str::trim) {
@@ -68,39 +68,39 @@ impl JoinToken {
             Some(rest) => {
                 let parts = rest.split_once("::").filter(|(hash, _)| is_hash(hash));
                 let (own, short) =
-                    parts.context("a token that begins with K10 is of the form K10HASH::ID.SECRET")?;
-                (Some(Pin::Pem(own.to_lowercase())), short)
+                    parts.context("a token that starts with K10 must be of the form K10HASH::ID.SECRET")?;
+                (Some(CaPin::Pem(own.to_lowercase())), short)
             }
             None => (None, token),
         };
         let (id, secret) = split(short)?;
-        let pin = hash.map(Pin::PublicKey).or(pin);
+        let pin = hash.map(CaPin::PublicKey).or(pin);
         let pin = pin.context(
-            "a token of the form ID.SECRET does not say which cluster it is for: give --ca-cert-hash sha256:… beside it",
+            "a token of the form ID.SECRET requires --ca-cert-hash sha256:HEX to identify the cluster",
         )?;
         Ok(JoinToken { id: id.to_owned(), secret: secret.to_owned(), pin })
     }
 
-    /// The token as it is sent.
+    /// The bearer token.
     pub fn bearer(&self) -> String {
         format!("{}.{}", self.id, self.secret)
     }
 
-    /// The token in one word, for a CA.
+    /// The `K10` form of a token, for this CA.
     pub fn full(token: &str, authority: &str) -> String {
         format!("{PREFIX}{}::{token}", sha256(authority.as_bytes()))
     }
 }
 
-impl Pin {
-    /// The part of a PEM text that is the CA meant; what was found instead otherwise.
+impl CaPin {
+    /// The pinned CA in a PEM bundle, or else the hashes that were found.
     pub fn choose(&self, authority: &str) -> Result<String, String> {
         match self {
-            Pin::Pem(hash) => {
+            CaPin::Pem(hash) => {
                 let found = sha256(authority.as_bytes());
                 if found == *hash { Ok(authority.to_owned()) } else { Err(found) }
             }
-            Pin::PublicKey(hash) => {
+            CaPin::PublicKey(hash) => {
                 let mut found = Vec::new();
                 for block in pem::parse_many(authority).unwrap_or_default() {
                     let own = public_key_hash(block.contents()).unwrap_or_default();
@@ -118,11 +118,11 @@ impl Pin {
     }
 }
 
-impl fmt::Display for Pin {
+impl fmt::Display for CaPin {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Pin::Pem(hash) => out.write_str(hash),
-            Pin::PublicKey(hash) => write!(out, "sha256:{hash}"),
+            CaPin::Pem(hash) => out.write_str(hash),
+            CaPin::PublicKey(hash) => write!(out, "sha256:{hash}"),
         }
     }
 }
@@ -143,12 +143,12 @@ mod tests {
     fn tokens_as_they_are_written() {
         let full = format!("K10{HASH}::abcdef.fedcba9876543210");
         let parsed = JoinToken::parse(&full, None).expect("good");
-        assert_eq!(parsed.pin, Pin::Pem(HASH.to_lowercase()));
+        assert_eq!(parsed.pin, CaPin::Pem(HASH.to_lowercase()));
         assert_eq!(parsed.bearer(), "abcdef.fedcba9876543210");
         assert!(!format!("{parsed:?}").contains("fedcba9876543210"), "a secret is not shown");
         let hash = format!("sha256:{HASH}");
         let parsed = JoinToken::parse(" abcdef.0123456789abcdef\n", Some(&hash)).expect("good");
-        assert_eq!(parsed.pin, Pin::PublicKey(HASH.to_lowercase()));
+        assert_eq!(parsed.pin, CaPin::PublicKey(HASH.to_lowercase()));
         for (token, hash, why) in [
             ("abcdef.0123456789abcdef", None, "--ca-cert-hash"),
             ("abcdef.0123456789abcdef", Some(HASH), "--ca-cert-hash"),
@@ -168,13 +168,17 @@ mod tests {
         let params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         let certificate = params.self_signed(&key).expect("a certificate");
         let text = certificate.pem().replace("\r\n", "\n");
-        assert_eq!(Pin::Pem(sha256(text.as_bytes())).choose(&text), Ok(text.clone()));
-        assert_eq!(Pin::Pem(HASH.to_owned()).choose(&text), Err(sha256(text.as_bytes())));
+        assert_eq!(CaPin::Pem(sha256(text.as_bytes())).choose(&text), Ok(text.clone()));
+        assert_eq!(CaPin::Pem(HASH.to_owned()).choose(&text), Err(sha256(text.as_bytes())));
         let own = public_key_hash(certificate.der()).expect("a certificate");
         let other = rcgen::KeyPair::generate().expect("a key");
         let params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         let both = format!("{}{text}", params.self_signed(&other).expect("a certificate").pem());
-        assert_eq!(Pin::PublicKey(own.clone()).choose(&both), Ok(text.clone()), "only the one that is meant");
-        assert_eq!(Pin::PublicKey(HASH.to_lowercase()).choose(&text), Err(format!("sha256:{own}")));
+        assert_eq!(
+            CaPin::PublicKey(own.clone()).choose(&both),
+            Ok(text.clone()),
+            "only the one that is meant"
+        );
+        assert_eq!(CaPin::PublicKey(HASH.to_lowercase()).choose(&text), Err(format!("sha256:{own}")));
     }
 }

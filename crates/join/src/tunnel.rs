@@ -1,6 +1,5 @@
-//! The node's end of tunnels, put together: which servers there are is read from the endpoints of the Service `kubernetes`,
-//! which pods are the node's own from its Node and, where they share its network, from the pods themselves. What may be
-//! reached is `component::tunnel::targets`' to say.
+//! Starts the agent's tunnels. The servers come from the EndpointSlices of the Service `kubernetes`; the allowed
+//! targets come from the Node's pod CIDRs and its host-network pods, and are enforced by `component::tunnel::targets`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -18,10 +17,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::agent::{EgressSelectorMode, Joined};
 
-/// Keeps tunnels to all servers, in tasks of the context of the node process.
-///
-/// # Errors
-/// The Services' range is none.
+/// Keeps tunnels open to all servers, in tasks of the context. Fails if the Service CIDR is invalid.
 pub fn start(
     context: &Context,
     joined: &Joined,
@@ -59,7 +55,7 @@ pub fn start(
     Ok(())
 }
 
-/// Tells of the server that the node joined and of all that the endpoints of `kubernetes` name.
+/// Publishes the server that the node joined, and the endpoints of the Service `kubernetes`.
 async fn follow_servers(
     context: Context,
     client: kube::Client,
@@ -84,7 +80,7 @@ async fn follow_servers(
     .await;
 }
 
-/// Tells which ranges the node's pods are in.
+/// Allows the Node's pod CIDRs as targets.
 async fn follow_ranges(context: Context, node: String, targets: Arc<Targets>) {
     let nodes: Informer<Node> = Informer::start(
         &context.tasks,
@@ -98,7 +94,7 @@ async fn follow_ranges(context: Context, node: String, targets: Arc<Targets>) {
     .await;
 }
 
-/// Tells whether any pod shares the node's address.
+/// Allows the node's address as a target while it has a host-network pod.
 async fn follow_host_network(context: Context, node: String, address: IpAddr, targets: Arc<Targets>) {
     let pods: Informer<Pod> = Informer::start(
         &context.tasks,
@@ -112,7 +108,7 @@ async fn follow_host_network(context: Context, node: String, address: IpAddr, ta
     .await;
 }
 
-/// Does something with what an informer holds, now and after each change, until shutdown.
+/// Calls `act` once the informer has synced and after each change, until shutdown.
 async fn each<K: component::api::Object>(context: &Context, informer: &Informer<K>, mut act: impl FnMut()) {
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();

@@ -1,7 +1,7 @@
-//! The way to the API servers of a cluster: a connection is passed on to one that is ready, in turn. Each server is asked
-//! how it is all the time; connections to one that no longer answers are cut, so that their clients try again elsewhere.
+//! A round-robin TCP load balancer for the API servers. It polls `/readyz`, prefers ready servers, and closes
+//! connections to a server that stops responding, so that clients reconnect elsewhere.
 //!
-//! No byte of a connection is looked at: clients check by themselves who answers.
+//! It does not terminate TLS: clients verify the server themselves.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,21 +14,21 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use transport::accept::ConnectionLimit;
 
-/// Connections at a time; more wait.
-const CONNECTIONS: usize = 1000;
-/// Between two questions to a server.
-const INTERVAL: Duration = Duration::from_secs(1);
-/// A server without quorum takes two seconds to say so.
-const ANSWER: Duration = Duration::from_secs(3);
-/// How long making a connection may take.
-const CONNECT: Duration = Duration::from_secs(1);
+/// Further connections wait in the kernel's backlog.
+const MAX_CONNECTIONS: usize = 1000;
+/// Interval of health checks.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A server without quorum takes two seconds to respond.
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of connecting to a server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How a server is.
+/// The result of a health check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
-    /// It does not answer.
-    Silent,
-    /// It answers, and says that it is not ready.
+enum Health {
+    /// No response.
+    Unreachable,
+    /// It responds that it is not ready.
     Unready,
     /// It is ready.
     Ready,
@@ -36,62 +36,62 @@ enum State {
 
 struct Server {
     address: SocketAddr,
-    /// How it is, and what ends the connections to it.
-    state: Mutex<(State, CancellationToken)>,
+    /// Its health, and the token that closes its connections.
+    state: Mutex<(Health, CancellationToken)>,
 }
 
 impl Server {
-    fn state(&self) -> MutexGuard<'_, (State, CancellationToken)> {
+    fn state(&self) -> MutexGuard<'_, (Health, CancellationToken)> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, new: State) {
+    fn set_health(&self, new: Health) {
         let mut known = self.state();
         if known.0 == new {
             return;
         }
-        tracing::info!(server = %self.address, from = ?known.0, to = ?new, "a server changed");
+        tracing::info!(server = %self.address, from = ?known.0, to = ?new, "API server health changed");
         known.0 = new;
-        if new == State::Silent {
+        if new == Health::Unreachable {
             std::mem::take(&mut known.1).cancel();
         }
     }
 }
 
-/// What passes connections on.
+/// The load balancer.
 pub struct Balancer {
     servers: Vec<Arc<Server>>,
     turn: AtomicUsize,
 }
 
 impl Balancer {
-    /// For servers at these addresses. Until they were asked they count as ready.
+    /// Servers count as ready until their first health check.
     pub fn new(addresses: impl IntoIterator<Item = IpAddr>, port: u16) -> Balancer {
         let server = |address| {
-            let state = Mutex::new((State::Ready, CancellationToken::new()));
+            let state = Mutex::new((Health::Ready, CancellationToken::new()));
             Arc::new(Server { address: SocketAddr::new(address, port), state })
         };
         Balancer { servers: addresses.into_iter().map(server).collect(), turn: AtomicUsize::new(0) }
     }
 
-    /// Takes connections until that fails.
+    /// Runs the health checks and accepts connections.
     pub async fn run(self, listeners: Vec<TcpListener>) -> Result<()> {
         let mut parts = JoinSet::new();
         for server in &self.servers {
-            parts.spawn(ask(server.clone()));
+            parts.spawn(check_health(server.clone()));
         }
         let this = Arc::new(self);
         for listener in listeners {
             parts.spawn(this.clone().take(listener));
         }
         match parts.join_next().await {
-            Some(ended) => ended.context("a part of the balancer failed")?,
+            Some(ended) => ended.context("a load balancer task panicked")?,
             None => Ok(()),
         }
     }
 
     async fn take(self: Arc<Self>, listener: TcpListener) -> Result<()> {
-        let (limit, mut connections) = (ConnectionLimit::new(CONNECTIONS), JoinSet::new());
+        let (limit, mut connections) = (ConnectionLimit::new(MAX_CONNECTIONS), JoinSet::new());
         loop {
             tokio::select! {
                             (near, _, permit) = limit.accept(&listener) => {
@@ -99,19 +99,19 @@ impl Balancer {
             connections.spawn(async move { let _permit = permit; passing.await });
                             }
                             Some(ended) = connections.join_next() => match ended {
-                                Ok(Err(error)) => tracing::debug!(%error, "a connection ended"),
+                                Ok(Err(error)) => tracing::debug!(%error, "connection closed with an error"),
                                 Ok(Ok(())) => {}
-                                Err(error) => tracing::warn!(%error, "a connection failed"),
+                                Err(error) => tracing::warn!(%error, "a connection task panicked"),
                             },
                         }
         }
     }
 
     async fn pass(self: Arc<Self>, mut near: TcpStream) -> std::io::Result<()> {
-        let mut why = std::io::Error::other("there is no server");
+        let mut why = std::io::Error::other("no API servers are configured");
         for server in self.order() {
             let cut = server.state().1.clone();
-            match tokio::time::timeout(CONNECT, TcpStream::connect(server.address)).await {
+            match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(server.address)).await {
                 Ok(Ok(mut far)) => {
                     let passing = tokio::io::copy_bidirectional(&mut near, &mut far);
                     return cut.run_until_cancelled(passing).await.unwrap_or(Ok((0, 0))).map(drop);
@@ -123,7 +123,7 @@ impl Balancer {
         Err(why)
     }
 
-    /// The best ones first, and of those that are equally good another one first each time.
+    /// The servers by health, rotating among equally healthy ones.
     fn order(&self) -> Vec<Arc<Server>> {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % self.servers.len().max(1);
         let (later, first) = self.servers.split_at(turn);
@@ -133,20 +133,20 @@ impl Balancer {
     }
 }
 
-/// Asks a server how it is, again and again.
-async fn ask(server: Arc<Server>) -> Result<()> {
+/// Polls a server's `/readyz`.
+async fn check_health(server: Arc<Server>) -> Result<()> {
     let url = format!("https://{}", server.address);
-    // Nothing secret is sent, and a wrong answer does no more than send a client to who cannot prove its name.
-    let client = component::connect::unverified(&url).context("cannot ask a server how it is")?;
+    // Nothing secret is sent, and clients verify the server that they are routed to.
+    let client = component::connect::unverified(&url).context("cannot create the health check client")?;
     loop {
         let request = http::Request::get("/readyz").body(kube::client::Body::empty())?;
-        let state = match tokio::time::timeout(ANSWER, client.send(request)).await {
-            Ok(Ok(answer)) if answer.status().is_success() => State::Ready,
-            Ok(Ok(_)) => State::Unready,
-            Ok(Err(_)) | Err(_) => State::Silent,
+        let state = match tokio::time::timeout(HEALTH_CHECK_TIMEOUT, client.send(request)).await {
+            Ok(Ok(answer)) if answer.status().is_success() => Health::Ready,
+            Ok(Ok(_)) => Health::Unready,
+            Ok(Err(_)) | Err(_) => Health::Unreachable,
         };
-        server.note(state);
-        tokio::time::sleep(INTERVAL).await;
+        server.set_health(state);
+        tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
     }
 }
 
@@ -158,9 +158,9 @@ mod tests {
 
     use super::*;
 
-    fn balancer(states: &[State]) -> Balancer {
+    fn balancer(states: &[Health]) -> Balancer {
         let made = Balancer::new((1u8..).zip(states).map(|(last, _)| IpAddr::from([192, 0, 2, last])), 1);
-        made.servers.iter().zip(states).for_each(|(server, state)| server.note(*state));
+        made.servers.iter().zip(states).for_each(|(server, state)| server.set_health(*state));
         made
     }
 
@@ -174,11 +174,11 @@ mod tests {
 
     #[test]
     fn ready_servers_take_turns_and_others_are_the_last_resort() {
-        use State::{Ready, Silent, Unready};
+        use Health::{Ready, Unreachable, Unready};
         assert_eq!(first_choices(&balancer(&[Ready, Ready, Ready])), [1, 2, 3, 1]);
-        assert_eq!(first_choices(&balancer(&[Silent, Ready, Unready])), [2, 2, 2, 2]);
-        assert_eq!(first_choices(&balancer(&[Silent, Unready, Unready])), [2, 2, 3, 2]);
-        assert_eq!(balancer(&[Silent, Unready, Ready]).order().len(), 3);
+        assert_eq!(first_choices(&balancer(&[Unreachable, Ready, Unready])), [2, 2, 2, 2]);
+        assert_eq!(first_choices(&balancer(&[Unreachable, Unready, Unready])), [2, 2, 3, 2]);
+        assert_eq!(balancer(&[Unreachable, Unready, Ready]).order().len(), 3);
     }
 
     #[tokio::test]
@@ -186,7 +186,7 @@ mod tests {
         let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let far = TcpListener::bind((here, 0)).await.expect("a port");
         let port = far.local_addr().expect("an address").port();
-        // Nobody listens at the first one.
+        // Nothing listens on the first address.
         let balancer = Arc::new(Balancer::new([IpAddr::from([127, 0, 0, 2]), here], port));
         let listener = TcpListener::bind((here, 0)).await.expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -198,10 +198,10 @@ mod tests {
         let mut read = [0; 4];
         end.read_exact(&mut read).await.expect("read");
         assert_eq!(&read, b"ping");
-        balancer.servers[1].note(State::Unready);
+        balancer.servers[1].set_health(Health::Unready);
         end.write_all(b"pong").await.expect("written");
         near.read_exact(&mut read).await.expect("what is not ready may still answer");
-        balancer.servers[1].note(State::Silent);
+        balancer.servers[1].set_health(Health::Unreachable);
         assert_eq!(near.read(&mut read).await.expect("ended"), 0);
     }
 }

@@ -10,13 +10,13 @@ use crate::create::{self, CreateFlags};
 use crate::layout::{self, Layout};
 use crate::{init, kubeconfig, load, nodes, remove, switch};
 
-/// What `skiff cluster` is told.
+/// Flags of `skiff cluster`.
 #[derive(Args, Clone, Debug)]
 pub struct ClusterFlags {
     /// Name of the cluster
     #[arg(long, global = true, env = "SKIFF_CLUSTER", default_value = "default")]
     name: String,
-    /// Clusters are kept below this folder; ~/.local/share/skiff/clusters by default
+    /// Directory for the state of all clusters; defaults to ~/.local/share/skiff/clusters
     #[arg(long, global = true, env = "SKIFF_CLUSTERS")]
     data_dir: Option<PathBuf>,
     #[command(subcommand)]
@@ -25,22 +25,22 @@ pub struct ClusterFlags {
 
 #[derive(Subcommand, Clone, Debug)]
 enum ClusterCommand {
-    /// Make a cluster and wait until its nodes are ready
+    /// Create a cluster and wait until its nodes are ready
     Create(CreateFlags),
-    /// List the clusters and what runs of them
+    /// List clusters and their running nodes
     List,
-    /// End a cluster and leave nothing of it
+    /// Stop a cluster and delete all of its state
     Delete,
     /// Import images from an archive into every node
     LoadImage {
-        /// The archive, as `docker save` or `ctr images export` make it
+        /// Image archive, as written by `docker save` or `ctr images export`
         file: PathBuf,
     },
-    /// Print the kubeconfig by which this machine reaches the cluster
+    /// Print the cluster's admin kubeconfig
     Kubeconfig,
     /// Run a command on a node
     Exec {
-        /// The node
+        /// Node name
         node: String,
         /// The command and its arguments
         #[arg(last = true, required = true)]
@@ -48,40 +48,40 @@ enum ClusterCommand {
     },
     /// Run kubectl with the cluster's kubeconfig
     Kubectl {
-        /// Its arguments
+        /// Arguments for kubectl
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Shut nodes down; all of them by default
+    /// Shut nodes down gracefully
     Stop(Nodes),
-    /// Cut the power of nodes; of all of them by default
+    /// Kill nodes at once, as in a power failure
     Kill(Nodes),
-    /// Start nodes, or what does not run on them; all of them by default
+    /// Start stopped nodes, and restart missing processes on running ones
     Start(Nodes),
-    /// Let no packet pass between a node and the others
+    /// Disconnect a node from the cluster network
     Partition {
-        /// The node
+        /// Node name
         node: String,
     },
-    /// Let packets pass again
+    /// Reconnect partitioned nodes
     Heal(Nodes),
     #[command(hide = true)]
-    RunSwitch { folder: PathBuf },
+    RunSwitch { directory: PathBuf },
     #[command(hide = true)]
-    RunNode { folder: PathBuf, node: String },
+    RunNode { directory: PathBuf, node: String },
 }
 
 #[derive(Args, Clone, Debug)]
 struct Nodes {
-    /// Names of nodes
+    /// Node names; all nodes by default
     nodes: Vec<String>,
 }
 
-/// The processes that a cluster consists of; `None` for the commands that a user gives.
+/// Runs the hidden commands of a switch or a node's init; `None` for the others.
 pub fn run_process(flags: &ClusterFlags) -> Option<Result<()>> {
     match &flags.command {
-        ClusterCommand::RunSwitch { folder } => Some(switch::run(folder)),
-        ClusterCommand::RunNode { folder, node } => Some(init::run(folder, node)),
+        ClusterCommand::RunSwitch { directory } => Some(switch::run(directory)),
+        ClusterCommand::RunNode { directory, node } => Some(init::run(directory, node)),
         _ => None,
     }
 }
@@ -139,12 +139,12 @@ pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()>
             }
             Ok(())
         }
-        _ => bail!("not a command of a cluster that exists"),
+        _ => bail!("unexpected cluster command"),
     }
 }
 
 impl Nodes {
-    /// Those chosen; all where none is.
+    /// The named nodes, or all if none is named.
     fn of(self, known: &[String]) -> Result<Vec<String>> {
         if self.nodes.is_empty() {
             return Ok(known.to_vec());
@@ -163,7 +163,7 @@ fn list(root: &std::path::Path) -> Result<()> {
         let nodes = layout.nodes().unwrap_or_default();
         let mut running = 0;
         for node in &nodes {
-            running += usize::from(nodes::first_process(&layout, node)?.is_some());
+            running += usize::from(nodes::init_process(&layout, node)?.is_some());
         }
         let server = switch::port(&layout).map_or_else(|| "-".to_owned(), kubeconfig::url);
         println!("{name:<20} {:<8} {running:<10} {server}", nodes.len());

@@ -1,4 +1,4 @@
-//! Making a cluster: all of it, or nothing.
+//! `skiff cluster create`. A failed creation is rolled back.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,55 +20,54 @@ use crate::init::RESOLVER;
 use crate::layout::{Description, Layout, TOKEN};
 use crate::{kubeconfig, load, nodes, remove, switch};
 
-/// What a new cluster is like.
+/// Flags of `skiff cluster create`.
 #[derive(Args, Clone, Debug)]
 pub struct CreateFlags {
-    /// How many nodes; the first ones are servers
+    /// Number of nodes, including servers
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=100))]
     nodes: u8,
-    /// How many of them have a control plane, an odd number; several share an etcd, of which each has a member
+    /// Number of nodes that run a control plane; must be odd. With more than one, each runs an etcd member
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     servers: u8,
     /// Image archives to import into every node
     #[arg(long)]
     image: Vec<PathBuf>,
-    /// How pods reach pods on other nodes
+    /// Pod network backend
     #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
     pod_network: PodNetwork,
-    /// Let nodes and pods reach what this machine reaches, under its address; otherwise there is no way out
+    /// Give nodes and pods egress through this machine, with NAT; by default the cluster is isolated
     #[arg(long)]
     internet: bool,
-    /// Seconds until all nodes must be ready
+    /// Seconds to wait for all nodes to be ready
     #[arg(long, default_value_t = 120)]
     timeout: u64,
 }
 
-/// Makes a cluster and waits for its nodes. What was made until something failed, or until the user asked to stop, is
-/// removed.
+/// Creates a cluster and waits for its nodes. Removes it again on failure or interruption.
 pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &CancellationToken) -> Result<()> {
     if flags.servers.is_multiple_of(2) || flags.servers > flags.nodes {
         bail!(
-            "--servers {} of --nodes {}: must be an odd number of them, since an etcd of an even number survives no more",
+            "--servers {} must be an odd number, for etcd's quorum, and at most --nodes {}",
             flags.servers,
             flags.nodes
         );
     }
     if flags.internet && !Path::new(RESOLVER).exists() {
-        bail!("--internet: there is no {RESOLVER}, which says who knows names");
+        bail!("--internet requires {RESOLVER}");
     }
-    let exists = || format!("cluster {:?} exists already (skiff cluster delete --name {0})", layout.name);
-    match std::fs::create_dir(&layout.folder) {
+    let exists = || format!("cluster {:?} already exists (skiff cluster delete --name {0})", layout.name);
+    match std::fs::create_dir(&layout.directory) {
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => bail!(exists()),
-        made => made.with_context(|| format!("cannot make {}", layout.folder.display()))?,
+        made => made.with_context(|| format!("cannot create {}", layout.directory.display()))?,
     }
     let outcome = match shutdown.run_until_cancelled(make(layout, flags)).await {
         Some(outcome) => outcome,
         None => Err(anyhow::anyhow!("interrupted")),
     };
     let Err(error) = outcome else { return Ok(()) };
-    eprintln!("removing what was made of cluster {:?}", layout.name);
-    tell_logs(layout);
-    remove::remove(layout).await.with_context(|| format!("{error:#}; and then"))?;
+    eprintln!("removing the partially created cluster {:?}", layout.name);
+    print_log_tails(layout);
+    remove::remove(layout).await.with_context(|| format!("{error:#}; cleanup also failed"))?;
     Err(error)
 }
 
@@ -83,7 +82,7 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     };
     let text = serde_json::to_vec_pretty(&description).context("the description")?;
     host::files::write_atomic(&layout.description_file(), &text, 0o600)
-        .context("cannot write the description")?;
+        .context("cannot write cluster.json")?;
     for node in &names {
         crate::layout::create_private_dir(&layout.data_dir(node))?;
         flags.image.iter().try_for_each(|file| load::provide(layout, node, file))?;
@@ -92,7 +91,7 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     for server in &names[..servers] {
         nodes::start_store(layout, switch, &names, server).await?;
     }
-    let (server, others) = names.split_first().context("a cluster has a node")?;
+    let (server, others) = names.split_first().context("a cluster needs at least one node")?;
     nodes::start(layout, switch, &names, server).await?;
     // The other machines are prepared while the control plane starts.
     for node in others {
@@ -100,12 +99,12 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     }
     kubeconfig::write(layout, server).await?;
     let token = layout.node_token(server);
-    kubeconfig::appears(&token).await?;
+    kubeconfig::wait_for_file(&token).await?;
     for (number, node) in names.iter().enumerate().skip(1) {
         if number < servers {
             share(layout, server, node)?;
         } else {
-            give(&token, &layout.data_dir(node).join(TOKEN))?;
+            copy_private(&token, &layout.data_dir(node).join(TOKEN))?;
         }
         nodes::start(layout, switch, &names, node).await?;
     }
@@ -115,27 +114,27 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     }
     println!("cluster {:?} is ready: {}", layout.name, names.join(", "));
     println!(
-        "use it by `skiff cluster kubectl --name {} get nodes`, or with KUBECONFIG={}",
+        "run `skiff cluster kubectl --name {} get nodes`, or set KUBECONFIG={}",
         layout.name,
         layout.kubeconfig().display()
     );
     Ok(())
 }
 
-/// Gives a further server what all servers of a cluster have.
+/// Copies the shared keys to another server.
 fn share(layout: &Layout, server: &str, node: &str) -> Result<()> {
     let (from, to) = (layout.data_dir(server), layout.data_dir(node));
-    SHARED.iter().try_for_each(|file| give(&from.join(file), &to.join(file)))
+    SHARED.iter().try_for_each(|file| copy_private(&from.join(file), &to.join(file)))
 }
 
 /// Copies a file that only its owner may read.
-fn give(from: &Path, to: &Path) -> Result<()> {
+fn copy_private(from: &Path, to: &Path) -> Result<()> {
     let bytes = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
-    crate::layout::create_private_dir(to.parent().context("a file is in a folder")?)?;
+    crate::layout::create_private_dir(to.parent().context("the path has no parent directory")?)?;
     host::files::write_atomic(to, &bytes, 0o600).with_context(|| format!("cannot write {}", to.display()))
 }
 
-/// Waits until all nodes are ready; else says which are not.
+/// Waits until all nodes are ready. On timeout, returns those that are not.
 async fn ready(layout: &Layout, names: &[String], limit: Duration) -> Result<Result<(), String>> {
     let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
     let client = component::connect::from_kubeconfig(&layout.kubeconfig())?;
@@ -174,8 +173,8 @@ fn waiting(known: &Informer<Node>, names: &[String]) -> Vec<String> {
     found
 }
 
-/// The end of what each node had to say: the files are about to go.
-fn tell_logs(layout: &Layout) {
+/// Prints the end of each node's log, before the files are removed.
+fn print_log_tails(layout: &Layout) {
     for node in layout.nodes().unwrap_or_default() {
         let text = std::fs::read_to_string(layout.data_dir(&node).join(nodes::LOG)).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();

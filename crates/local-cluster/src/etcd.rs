@@ -1,5 +1,5 @@
-//! The etcd of a cluster with several servers: a member on each server's node, with certificates of a CA that only this
-//! machine keeps. A member that ended is started again by `skiff cluster start`, not by itself, as with everything else.
+//! The etcd of a cluster with several servers: one member on each server's node, with certificates from a CA that only
+//! this machine holds. Only `skiff cluster start` restarts a member.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -10,16 +10,16 @@ use api_machinery::entropy::Entropy;
 use host::process::Identity;
 use pki::{EtcdPki, write_if_changed};
 
-use crate::layout::{self, Layout};
+use crate::layout::{self, DATA_DIR, Layout};
 
 /// The program, as Debian installs it.
 const PROGRAM: &str = "etcd";
-/// Where clients reach a member.
-const CLIENTS: u16 = 2379;
-/// Where members reach each other.
-const PEERS: u16 = 2380;
-/// What a node has for its member and its server, below the data directory.
-const FOLDER: &str = "etcd";
+/// etcd's client port.
+const CLIENT_PORT: u16 = 2379;
+/// etcd's peer port.
+const PEER_PORT: u16 = 2380;
+/// The member's data and certificates, below the node's data directory.
+const ETCD_DIR: &str = "etcd";
 const CA: &str = "ca.crt";
 const MEMBER: &str = "member.pem";
 const CLIENT: &str = "client.pem";
@@ -49,32 +49,32 @@ pub fn renew(layout: &Layout, servers: &[String]) -> Result<()> {
 }
 
 fn has_certificates(layout: &Layout, node: &str) -> bool {
-    layout.data_dir(node).join(FOLDER).join(CLIENT).exists()
+    layout.data_dir(node).join(ETCD_DIR).join(CLIENT).exists()
 }
 
-/// What a node's member and server show, made anew when it ends soon.
+/// Writes a node's etcd certificates, renewing those that expire soon.
 fn certificates(layout: &Layout, number: usize, node: &str) -> Result<()> {
     let (clock, entropy) = (Clock::system(), Entropy::from_os());
-    let folder = layout.folder.join("etcd-ca");
-    if has_certificates(layout, node) && !folder.join("ca.pem").exists() {
-        bail!("{}/ca.pem is missing; restore it from a backup, or delete the cluster", folder.display());
+    let directory = layout.directory.join("etcd-ca");
+    if has_certificates(layout, node) && !directory.join("ca.pem").exists() {
+        bail!("{}/ca.pem is missing; restore it from a backup, or delete the cluster", directory.display());
     }
     // The switch and `skiff cluster start` both write these files.
-    let lock = std::fs::File::open(&layout.folder).context("cannot open the cluster's directory")?;
+    let lock = std::fs::File::open(&layout.directory).context("cannot open the cluster's directory")?;
     lock.lock().context("cannot lock the cluster's directory")?;
-    let pki = EtcdPki::load_or_create(&folder, &clock, &entropy).context("the CA of etcd")?;
+    let pki = EtcdPki::load_or_create(&directory, &clock, &entropy).context("cannot load etcd's CA")?;
     let address = IpAddr::V4(layout::address(number));
-    let member = pki.member(node, address).context("a certificate for etcd")?;
-    let client = pki.client().context("a certificate for etcd's client")?;
-    let own = layout.data_dir(node).join(FOLDER);
+    let member = pki.member(node, address).context("cannot issue etcd's member certificate")?;
+    let client = pki.client().context("cannot issue etcd's client certificate")?;
+    let own = layout.data_dir(node).join(ETCD_DIR);
     for (file, text) in [(CA, pki.ca_certificate()), (MEMBER, &member), (CLIENT, &client)] {
-        write_if_changed(&own.join(file), text).context("cannot give a node its etcd's certificates")?;
+        write_if_changed(&own.join(file), text).context("cannot write etcd's certificates")?;
     }
     Ok(())
 }
 
 fn inside(file: &str) -> String {
-    format!("{DATA_DIR}/{FOLDER}/{file}")
+    format!("{DATA_DIR}/{ETCD_DIR}/{file}")
 }
 
 fn url(number: usize, port: u16) -> String {
@@ -83,16 +83,16 @@ fn url(number: usize, port: u16) -> String {
 
 /// The command line of a member.
 fn arguments(cluster: &str, members: &[String], number: usize) -> Vec<String> {
-    let all = members.iter().enumerate().map(|(number, name)| format!("{name}={}", url(number, PEERS)));
+    let all = members.iter().enumerate().map(|(number, name)| format!("{name}={}", url(number, PEER_PORT)));
     let all: Vec<String> = all.collect();
-    let clients = format!("{},https://127.0.0.1:{CLIENTS}", url(number, CLIENTS));
+    let clients = format!("{},https://127.0.0.1:{CLIENT_PORT}", url(number, CLIENT_PORT));
     let flags = [
         ("--name", members[number].clone()),
         ("--data-dir", inside("data")),
-        ("--listen-peer-urls", url(number, PEERS)),
-        ("--initial-advertise-peer-urls", url(number, PEERS)),
+        ("--listen-peer-urls", url(number, PEER_PORT)),
+        ("--initial-advertise-peer-urls", url(number, PEER_PORT)),
         ("--listen-client-urls", clients),
-        ("--advertise-client-urls", url(number, CLIENTS)),
+        ("--advertise-client-urls", url(number, CLIENT_PORT)),
         ("--initial-cluster", all.join(",")),
         ("--initial-cluster-token", cluster.to_owned()),
         // The members are on one machine: a lost leader is replaced within a second, split votes included.
@@ -110,9 +110,9 @@ fn arguments(cluster: &str, members: &[String], number: usize) -> Vec<String> {
     std::iter::once(PROGRAM.to_owned()).chain(flags).chain(alone).collect()
 }
 
-/// What a server is told of its etcd: the member beside it first.
+/// A server's etcd flags, with its local member first.
 pub fn server_arguments(servers: usize, number: usize) -> Vec<String> {
-    let members = (number..servers).chain(0..number).map(|number| url(number, CLIENTS));
+    let members = (number..servers).chain(0..number).map(|number| url(number, CLIENT_PORT));
     let members: Vec<String> = members.collect();
     let flags = [
         ("--datastore-endpoint", members.join(",")),

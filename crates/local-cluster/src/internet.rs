@@ -1,10 +1,9 @@
-//! The way out of a cluster, for one that was made with `--internet`: a cable between the switch and this machine, and rules
-//! that let what leaves look as if the machine at the cable's other end had sent it. The switch translates, so that clusters
-//! that have the same addresses, or those of a network around, are no trouble; this machine translates again.
+//! Egress of a cluster created with `--internet`: a veth pair between the switch and this machine, with masquerading on
+//! both sides. The switch's NAT allows clusters to have the same addresses as each other or as a surrounding network.
 //!
-//! The cable ends with the switch. What else there is on this machine (a table of the packet filter, forwarding, and a second
-//! table that says that forwarding was off) is taken away by [`close`], however far [`open`] got. Nothing outside can begin
-//! to talk to a node, and forwarding that was switched on for clusters forwards nothing else.
+//! The veth pair disappears with the switch. [`close`] removes the rest (an nftables table, IP forwarding, and a guard
+//! table that records that forwarding was off), however far [`open`] got. Inbound connections to nodes are dropped, and
+//! forwarding that was enabled for clusters forwards nothing else.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -17,30 +16,30 @@ use host::process::{Command, Identity, run};
 
 use crate::layout::Layout;
 
-/// The switch's end of the cable.
+/// The switch's end of the veth pair.
 const UPLINK: &str = "uplink";
-/// How the names of cables, and of tables, begin on this machine. (Not as what `skiff uninstall` looks for.)
+/// The prefix of links and tables on this machine. It differs from the one that `skiff uninstall` removes.
 const PREFIX: &str = "cluster-";
-/// How the name of a table ends that says that forwarding was off.
+/// The suffix of the table that records that forwarding was off.
 const GUARD: &str = "-guard";
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
-/// How many cables there can be.
-const CABLES: u32 = 8192;
+/// The number of /30 networks for uplinks.
+const MAX_UPLINKS: u32 = 8192;
 
-/// What this machine and the switch are told of one cable.
-struct Cable {
-    /// Its name here, and that of its table.
+/// The veth pair between this machine (`here`) and the switch (`there`).
+struct Uplink {
+    /// The name of the link and of its table on this machine.
     name: String,
     here: Ipv4Addr,
     there: Ipv4Addr,
 }
 
-/// Opens the way, unless it is open.
+/// Sets up egress, unless it is set up.
 pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let name = name(layout);
-    let _turn = turn().await?;
-    let links = links::all().await.context("cannot see the links of this machine")?;
-    // It is switched on when all else is done.
+    let _turn = lock_egress().await?;
+    let links = links::all().await.context("cannot list network interfaces")?;
+    // The link is brought up last.
     let own = links.iter().find(|link| link.name == name);
     if own.is_some_and(|link| link.up) {
         return Ok(());
@@ -48,39 +47,40 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     if own.is_some() {
         run("ip", &["link", "delete", &name]).await?;
     }
-    let cable = Cable::new(name, layout.mark(), &links)?;
-    cable.lay(switch).await.context("cannot lead a cable out of the switch")?;
+    let veth = Uplink::new(name, layout.mark(), &links)?;
+    veth.lay(switch).await.context("cannot create the switch's uplink")?;
     let tables = tables().await?;
     let here: BTreeSet<&str> = links.iter().map(|link| link.name.as_str()).collect();
-    let forwards =
-        std::fs::read_to_string(FORWARDING).context("cannot read whether packets are forwarded")?;
+    let forwards = std::fs::read_to_string(FORWARDING).context("cannot read net.ipv4.ip_forward")?;
     let off = forwards.trim() == "0" || tables.iter().any(|table| table.ends_with(GUARD));
-    let guard = if off { cable.guard(&here) } else { String::new() };
-    // As an argument, by which it is found if this process is killed meanwhile.
-    run("nft", &[&format!("{}{guard}", cable.rules())]).await.context("cannot translate what leaves")?;
+    let guard = if off { veth.guard(&here) } else { String::new() };
+    // Passed as an argument, so that `close` finds the command if this process is killed.
+    run("nft", &[&format!("{}{guard}", veth.rules())])
+        .await
+        .context("cannot install the egress NAT rules")?;
     forward(true)?;
-    run("ip", &["link", "set", &cable.name, "up"]).await.context("cannot switch the cable on")?;
+    run("ip", &["link", "set", &veth.name, "up"]).await.context("cannot bring the uplink up")?;
     Ok(())
 }
 
-/// Takes away what there is of it; safe to repeat.
+/// Removes whatever exists of the egress setup. Idempotent.
 pub async fn close(layout: &Layout) -> Result<()> {
     let name = name(layout);
-    let _turn = turn().await?;
+    let _turn = lock_egress().await?;
     let of_ours = |words: &[String]| {
         let program = words.first().is_some_and(|program| program == "ip" || program == "nft");
         program && words.iter().any(|word| word.contains(&name))
     };
-    // Of one who was killed while he opened it.
+    // Commands left by an `open` that was killed.
     for late in host::machines::find(of_ours).context("cannot read /proc")? {
-        crate::process::gone(late, "a program that opens the way out").await?;
+        crate::process::gone(late, "an egress setup command").await?;
     }
     let laid = async || Ok::<_, anyhow::Error>(links::all().await?.iter().any(|link| link.name == name));
     if laid().await? {
         let deleted = run("ip", &["link", "delete", &name]).await;
-        // It goes with the switch, perhaps just now.
+        // The link may just have disappeared with the switch.
         if laid().await? {
-            deleted.context("cannot take the cable away")?;
+            deleted.context("cannot delete the uplink")?;
         }
     }
     let tables = tables().await?;
@@ -90,19 +90,18 @@ pub async fn close(layout: &Layout) -> Result<()> {
         forward(false)?;
     }
     for table in [name, guard].iter().filter(|table| tables.contains(*table)) {
-        run("nft", &["delete", "table", "ip", table]).await.context("cannot remove a table")?;
+        run("nft", &["delete", "table", "ip", table]).await.context("cannot remove an nftables table")?;
     }
     Ok(())
 }
 
-/// What the switch does on its side, in its own network: it forwards, what is from the bridge looks as if it had sent it, and
-/// nobody outside begins.
+/// Sets up forwarding and masquerading in the switch's namespace, and drops inbound connections.
 pub async fn prepare_switch(bridge: &str) -> Result<()> {
     forward(true)?;
-    // Between nodes it is a wire: their packets are none of the filter's business.
+    // Traffic between nodes must bypass the filter.
     let bridged = Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables");
     if bridged.exists() {
-        std::fs::write(bridged, "0").context("cannot keep the filter out of the bridge")?;
+        std::fs::write(bridged, "0").context("cannot disable bridge-nf-call-iptables")?;
     }
     let rules = format!(
         "table ip {UPLINK} {{
@@ -113,26 +112,27 @@ pub async fn prepare_switch(bridge: &str) -> Result<()> {
            }}
          }}"
     );
-    run("nft", &[&rules]).await.context("the switch cannot translate what leaves")?;
+    run("nft", &[&rules]).await.context("cannot install the switch's NAT rules")?;
     Ok(())
 }
 
-impl Cable {
-    /// With addresses that no link has: of those for links alone, but not where clouds have theirs.
-    fn new(name: String, mark: u64, links: &[links::Link]) -> Result<Cable> {
+impl Uplink {
+    /// Picks an unused /30 in the lower half of 169.254.0.0/16, away from clouds' metadata addresses.
+    fn new(name: String, mark: u64, links: &[links::Link]) -> Result<Uplink> {
         let taken: BTreeSet<u32> =
             links.iter().flat_map(|link| &link.addresses).map(|address| u32::from(*address) / 4).collect();
         let first = u32::from(Ipv4Addr::new(169, 254, 0, 0)) / 4;
-        let wanted = u32::try_from(mark % u64::from(CABLES)).unwrap_or_default();
-        let free =
-            (0..CABLES).map(|more| first + (wanted + more) % CABLES).find(|four| !taken.contains(four));
-        let four = free.context("all addresses for cables are taken")? * 4;
-        Ok(Cable { name, here: Ipv4Addr::from(four + 1), there: Ipv4Addr::from(four + 2) })
+        let wanted = u32::try_from(mark % u64::from(MAX_UPLINKS)).unwrap_or_default();
+        let free = (0..MAX_UPLINKS)
+            .map(|more| first + (wanted + more) % MAX_UPLINKS)
+            .find(|four| !taken.contains(four));
+        let four = free.context("no free link-local address for the uplink")? * 4;
+        Ok(Uplink { name, here: Ipv4Addr::from(four + 1), there: Ipv4Addr::from(four + 2) })
     }
 
-    /// All but switching it on here.
+    /// Creates and configures the veth pair, but leaves this machine's end down.
     async fn lay(&self, switch: Identity) -> Result<()> {
-        let Cable { name, here, there } = self;
+        let Uplink { name, here, there } = self;
         let pid = switch.pid.to_string();
         run("ip", &["link", "add", name, "type", "veth", "peer", "name", UPLINK, "netns", &pid]).await?;
         run("ip", &["address", "add", &format!("{here}/30"), "dev", name]).await?;
@@ -143,9 +143,9 @@ impl Cable {
         crate::process::run_command(command).await
     }
 
-    /// In place of the table that there may be.
+    /// An nftables script that replaces the cluster's table.
     fn rules(&self) -> String {
-        let Cable { name, there, .. } = self;
+        let Uplink { name, there, .. } = self;
         format!(
             "table ip {name}; delete table ip {name}
              table ip {name} {{
@@ -159,7 +159,8 @@ impl Cable {
         )
     }
 
-    /// Says that forwarding was off: it stays so for whoever begins to talk on a link that was there then.
+    /// A table that records that forwarding was off, and keeps dropping new connections from the links that existed
+    /// then.
     fn guard(&self, links: &BTreeSet<&str>) -> String {
         let name = format!("{}{GUARD}", self.name);
         let before = links.iter().filter(|link| **link != "lo" && !link.starts_with(PREFIX));
@@ -182,32 +183,32 @@ impl Cable {
     }
 }
 
-/// The cable's name on this machine: as long as a link's may be.
+/// The name of the link on this machine, within the kernel's limit of 15 bytes.
 fn name(layout: &Layout) -> String {
     format!("{PREFIX}{:07x}", layout.mark() & 0xfff_ffff)
 }
 
-/// One at a time, of all clusters: whoever is the last one to close switches forwarding off.
-async fn turn() -> Result<File> {
+/// Serialises egress changes of all clusters, since the last to close disables forwarding.
+async fn lock_egress() -> Result<File> {
     let lock = tokio::task::spawn_blocking(|| {
-        // One for each network that clusters can be made in, and no file that would be left.
+        // One lock for each network namespace, and no file to clean up.
         let file = File::open("/proc/self/ns/net")?;
         file.lock()?;
         Ok::<_, std::io::Error>(file)
     });
-    lock.await.context("a thread failed")?.context("cannot wait for other clusters' commands")
+    lock.await.context("a thread failed")?.context("cannot lock the network namespace")
 }
 
 /// Names of clusters' tables on this machine.
 async fn tables() -> Result<BTreeSet<String>> {
-    let listed = run("nft", &["list", "tables", "ip"]).await.context("cannot list tables")?;
+    let listed = run("nft", &["list", "tables", "ip"]).await.context("cannot list nftables tables")?;
     let text = String::from_utf8_lossy(&listed.stdout);
     let names = text.lines().filter_map(|line| line.strip_prefix("table ip "));
     Ok(names.filter(|name| name.starts_with(PREFIX)).map(str::to_owned).collect())
 }
 
 fn forward(on: bool) -> Result<()> {
-    std::fs::write(FORWARDING, if on { "1" } else { "0" }).context("cannot set whether packets are forwarded")
+    std::fs::write(FORWARDING, if on { "1" } else { "0" }).context("cannot set net.ipv4.ip_forward")
 }
 
 #[cfg(test)]
@@ -221,29 +222,29 @@ mod tests {
     #[test]
     fn a_cable_has_addresses_that_nobody_has() {
         let at = |mark, links: &[links::Link]| {
-            let cable = Cable::new("cluster-1".to_owned(), mark, links).expect("there is room");
-            (cable.here.octets(), cable.there.octets())
+            let veth = Uplink::new("cluster-1".to_owned(), mark, links).expect("there is room");
+            (veth.here.octets(), veth.there.octets())
         };
         assert_eq!(at(0, &[]), ([169, 254, 0, 1], [169, 254, 0, 2]));
         assert_eq!(at(0, &[link("a", [169, 254, 0, 2])]), ([169, 254, 0, 5], [169, 254, 0, 6]));
-        let last = u64::from(CABLES) - 1;
+        let last = u64::from(MAX_UPLINKS) - 1;
         assert_eq!(at(last, &[]), ([169, 254, 127, 253], [169, 254, 127, 254]));
         assert_eq!(at(last, &[link("a", [169, 254, 127, 253])]), ([169, 254, 0, 1], [169, 254, 0, 2]));
-        let all: Vec<_> = (0..CABLES)
+        let all: Vec<_> = (0..MAX_UPLINKS)
             .map(|four| {
                 link("a", Ipv4Addr::from((u32::from(Ipv4Addr::new(169, 254, 0, 0))) + four * 4).octets())
             })
             .collect();
-        assert!(Cable::new("cluster-1".to_owned(), 5, &all).is_err());
+        assert!(Uplink::new("cluster-1".to_owned(), 5, &all).is_err());
     }
 
     #[test]
     fn the_guard_is_about_links_that_were_there_and_no_cluster_s() {
-        let cable = Cable::new("cluster-1".to_owned(), 0, &[]).expect("there is room");
-        let rules = cable.guard(&BTreeSet::from(["lo", "eth0", "wlan0", "cluster-2"]));
+        let veth = Uplink::new("cluster-1".to_owned(), 0, &[]).expect("there is room");
+        let rules = veth.guard(&BTreeSet::from(["lo", "eth0", "wlan0", "cluster-2"]));
         assert!(rules.contains("table ip cluster-1-guard {"), "{rules}");
         assert!(rules.contains(r#"iifname { "eth0", "wlan0" } drop"#), "{rules}");
-        assert!(!cable.guard(&BTreeSet::from(["lo"])).contains("drop"));
+        assert!(!veth.guard(&BTreeSet::from(["lo"])).contains("drop"));
     }
 
     #[test]

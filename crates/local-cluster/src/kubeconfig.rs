@@ -1,4 +1,4 @@
-//! The kubeconfig by which this machine reaches a cluster: the administrator's, with the port that the switch passes on.
+//! This machine's kubeconfig for a cluster: the admin kubeconfig, pointed at the switch's loopback port.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,20 +9,20 @@ use host::notify::Watch;
 use crate::layout::Layout;
 use crate::switch;
 
-/// The control plane has written its files within this time.
-const WRITTEN: Duration = Duration::from_secs(30);
+/// How long to wait for the control plane to write its files.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where this machine reaches the API server.
 pub fn url(port: u16) -> String {
     format!("https://127.0.0.1:{port}")
 }
 
-/// Waits for the control plane's file and writes ours.
+/// Waits for the server's admin kubeconfig, and writes this machine's copy.
 pub async fn write(layout: &Layout, server: &str) -> Result<()> {
     let file = layout.data_dir(server).join(data_dir::layout::ADMIN_KUBECONFIG);
-    appears(&file).await?;
+    wait_for_file(&file).await?;
     let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    let port = switch::port(layout).context("the switch says no port")?;
+    let port = switch::port(layout).context("cannot read the switch's port file")?;
     let text = redirected(&text, &url(port)).with_context(|| format!("no server in {}", file.display()))?;
     let ours = layout.kubeconfig();
     host::files::write_atomic(&ours, text.as_bytes(), 0o600)
@@ -30,23 +30,23 @@ pub async fn write(layout: &Layout, server: &str) -> Result<()> {
 }
 
 /// Waits for a file that the control plane writes when it starts.
-pub async fn appears(file: &Path) -> Result<()> {
-    let folder = file.parent().context("a file is in a folder")?;
-    crate::layout::create_private_dir(folder)?;
-    let mut watch = Watch::new(folder).with_context(|| format!("cannot watch {}", folder.display()))?;
+pub async fn wait_for_file(file: &Path) -> Result<()> {
+    let directory = file.parent().context("the path has no parent directory")?;
+    crate::layout::create_private_dir(directory)?;
+    let mut watch = Watch::new(directory).with_context(|| format!("cannot watch {}", directory.display()))?;
     let seen = async {
         while !file.exists() {
             watch.changed().await?;
         }
         Ok::<_, std::io::Error>(())
     };
-    match tokio::time::timeout(WRITTEN, seen).await {
-        Ok(seen) => seen.with_context(|| format!("cannot watch {}", folder.display())),
-        Err(_) => bail!("the control plane did not write {} within {WRITTEN:?}", file.display()),
+    match tokio::time::timeout(STARTUP_TIMEOUT, seen).await {
+        Ok(seen) => seen.with_context(|| format!("cannot watch {}", directory.display())),
+        Err(_) => bail!("the control plane did not write {} within {STARTUP_TIMEOUT:?}", file.display()),
     }
 }
 
-/// Ours.
+/// The text of this machine's kubeconfig.
 pub fn text(layout: &Layout) -> Result<String> {
     let ours = layout.kubeconfig();
     std::fs::read_to_string(&ours).with_context(|| format!("cannot read {}", ours.display()))

@@ -1,4 +1,4 @@
-//! Where things of a cluster are on this machine, and what its nodes are called.
+//! The paths, node names and addresses of a cluster.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
@@ -8,20 +8,20 @@ use anyhow::{Context, Result, bail};
 use pod_network::options::PodNetwork;
 use serde::{Deserialize, Serialize};
 
-/// The whole machine's /var/lib inside a node is a folder of the node's own, in which Skiff has its usual one.
+/// The data directory inside a node, which has its own /var/lib.
 pub const DATA_DIR: &str = "/var/lib/skiff";
 /// The binary inside a node.
 pub const PROGRAM: &str = "/run/skiff/skiff";
 
-/// The port of API servers, and of the switch in their place.
+/// The port of the API servers and of the switch's load balancer.
 pub const SERVER_PORT: u16 = 6443;
 /// The address of the switch.
 pub const SWITCH: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 1);
 
-/// Addresses for load balancers: behind those of all nodes that there can be.
+/// The pool for LoadBalancer Services, above all node addresses.
 pub const LOAD_BALANCERS: &str = "172.30.0.200-172.30.0.250";
 
-/// The file in a node's data directory that holds the token with which it joins.
+/// The join token, in a node's data directory.
 pub const TOKEN: &str = "join-token";
 
 /// The files of one cluster.
@@ -29,11 +29,11 @@ pub const TOKEN: &str = "join-token";
 pub struct Layout {
     /// The cluster's name.
     pub name: String,
-    /// Everything is below it.
-    pub folder: PathBuf,
+    /// The directory that holds all of its files.
+    pub directory: PathBuf,
 }
 
-/// What is remembered of how a cluster was made.
+/// The settings that a cluster was created with.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Description {
     /// Names of its nodes; the first ones are servers.
@@ -41,9 +41,9 @@ pub struct Description {
     /// How many servers there are; several share an etcd.
     #[serde(default = "one")]
     pub servers: usize,
-    /// How pods reach pods on other nodes.
+    /// The pod network backend.
     pub pod_network: PodNetwork,
-    /// Whether there is a way out.
+    /// Whether the cluster has egress.
     #[serde(default)]
     pub internet: bool,
 }
@@ -64,8 +64,8 @@ impl Description {
 pub fn root(given: Option<PathBuf>) -> Result<PathBuf> {
     let home =
         || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".local/share/skiff/clusters"));
-    let root = given.or_else(home).context("--data-dir is needed where HOME is not set")?;
-    std::fs::create_dir_all(&root).with_context(|| format!("cannot make {}", root.display()))?;
+    let root = given.or_else(home).context("--data-dir is required if HOME is not set")?;
+    std::fs::create_dir_all(&root).with_context(|| format!("cannot create {}", root.display()))?;
     root.canonicalize().with_context(|| format!("cannot find {}", root.display()))
 }
 
@@ -82,10 +82,10 @@ pub fn clusters(root: &Path) -> Result<Vec<String>> {
     Ok(names)
 }
 
-/// A node's place in the list, from 0.
+/// A node's index, from 0.
 pub fn number(known: &[String], node: &str) -> Result<usize> {
     let place = known.iter().position(|known| known == node);
-    place.with_context(|| format!("there is no node {node:?}; there are {}", known.join(", ")))
+    place.with_context(|| format!("node {node:?} not found; the nodes are {}", known.join(", ")))
 }
 
 /// A node's address.
@@ -99,23 +99,25 @@ impl Layout {
     pub fn new(root: &Path, name: &str) -> Result<Layout> {
         let fine = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if name.is_empty() || name.len() > 40 || !name.bytes().all(fine) || name.starts_with('-') {
-            bail!("a cluster's name has at most 40 lower case letters, digits and hyphens, not {name:?}");
+            bail!("invalid cluster name {name:?}: use at most 40 lowercase letters, digits and hyphens");
         }
-        Ok(Layout { name: name.to_owned(), folder: root.join(name) })
+        Ok(Layout { name: name.to_owned(), directory: root.join(name) })
     }
 
-    /// The files of the cluster in this folder.
-    pub fn at(folder: &Path) -> Result<Layout> {
-        let name =
-            folder.file_name().and_then(|name| name.to_str()).context("a cluster's folder has a name")?;
-        Layout::new(folder.parent().context("a cluster's folder is in another")?, name)
+    /// The files of the cluster in this directory.
+    pub fn at(directory: &Path) -> Result<Layout> {
+        let name = directory
+            .file_name()
+            .and_then(|name| name.to_str())
+            .context("the cluster's directory has no valid name")?;
+        Layout::new(directory.parent().context("the cluster's directory has no parent")?, name)
     }
 
-    /// How it was made.
+    /// Reads the cluster's settings.
     pub fn description(&self) -> Result<Description> {
         let path = self.description_file();
         let text = std::fs::read(&path)
-            .with_context(|| format!("there is no cluster {:?} (skiff cluster list)", self.name))?;
+            .with_context(|| format!("cluster {:?} not found (skiff cluster list)", self.name))?;
         serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))
     }
 
@@ -124,19 +126,19 @@ impl Layout {
         Ok(self.description()?.nodes)
     }
 
-    /// The file that remembers how it was made.
+    /// The file of the cluster's settings.
     pub fn description_file(&self) -> PathBuf {
-        self.folder.join("cluster.json")
+        self.directory.join("cluster.json")
     }
 
     /// The kubeconfig for this machine.
     pub fn kubeconfig(&self) -> PathBuf {
-        self.folder.join("kubeconfig")
+        self.directory.join("kubeconfig")
     }
 
-    /// A node's own folder.
+    /// A node's directory.
     pub fn node(&self, node: &str) -> PathBuf {
-        self.folder.join("nodes").join(node)
+        self.directory.join("nodes").join(node)
     }
 
     /// What a node sees as /var/lib.
@@ -159,17 +161,17 @@ impl Layout {
         format!("/skiff-{}-{:016x}", self.name, self.mark())
     }
 
-    /// Tells this cluster from all others of this machine, in names that have no room for its folder.
+    /// A hash of the cluster's directory, for short names that are unique on this machine.
     pub fn mark(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
-        self.folder.hash(&mut hasher);
+        self.directory.hash(&mut hasher);
         hasher.finish()
     }
 }
 
-/// Makes a folder that only its owner may look into.
-pub fn create_private_dir(folder: &Path) -> Result<()> {
-    host::files::make_dir(folder, 0o700).with_context(|| format!("cannot make {}", folder.display()))
+/// Creates a directory with mode 0700.
+pub fn create_private_dir(directory: &Path) -> Result<()> {
+    host::files::make_dir(directory, 0o700).with_context(|| format!("cannot create {}", directory.display()))
 }
 
 #[cfg(test)]
@@ -179,7 +181,7 @@ mod tests {
     #[test]
     fn names_cannot_lead_elsewhere() {
         let root = Path::new("/clusters");
-        assert_eq!(Layout::new(root, "dev-1").expect("fine").folder, root.join("dev-1"));
+        assert_eq!(Layout::new(root, "dev-1").expect("fine").directory, root.join("dev-1"));
         for bad in ["", "..", "a/b", "A", "-x", "a.b", &"x".repeat(41)] {
             assert!(Layout::new(root, bad).is_err(), "{bad:?}");
         }
@@ -198,6 +200,6 @@ mod tests {
         let known = ["node-1".to_owned(), "node-2".to_owned()];
         assert_eq!(address(number(&known, "node-2").expect("known")), Ipv4Addr::new(172, 30, 0, 3));
         let error = number(&known, "node-9").expect_err("unknown").to_string();
-        assert_eq!(error, r#"there is no node "node-9"; there are node-1, node-2"#);
+        assert_eq!(error, r#"node "node-9" not found; the nodes are node-1, node-2"#);
     }
 }

@@ -1,9 +1,9 @@
-//! `skiff cluster`: a cluster of several nodes on this machine. Each node is a machine of namespaces with its own address,
-//! folders and runtime; a switch in a network namespace of its own connects them, so that nothing of it is a link, route
-//! or rule of this machine's, and no packet leaves it, unless somebody asks for a way out.
+//! `skiff cluster`: a multi-node cluster on this machine. Each node is a set of Linux namespaces with its own address,
+//! directories and container runtime. A switch in its own network namespace connects them, so the cluster adds no link,
+//! route or rule to this machine and has no egress, unless it is created with `--internet`.
 //!
-//! What runs is found by looking for it, not by files that say so: a cluster whose making was killed half-way is
-//! deleted like any other. Deliberately absent: any daemon; each command ends when it is done.
+//! Processes are found in /proc and not by PID files, so a half-created cluster is deleted like any other. There is no
+//! daemon.
 
 mod balancer;
 pub mod commands;

@@ -1,5 +1,5 @@
-//! Images into nodes, from a file. The archive is put where the kubelet looks for archives, so that a node has the images
-//! again when its runtime's data is lost, and pods that wait for one are tried again.
+//! Loads image archives into nodes. An archive is stored in the kubelet's image directory, so that the node imports it
+//! again if its runtime's data is lost, and retries the pods that wait for it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,22 +7,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use host::process::{LinuxRunner, Runner};
 
-use crate::layout::Layout;
+use crate::layout::{DATA_DIR, Layout};
 use crate::nodes;
 
-/// Importing takes no longer.
-const LIMIT: Duration = Duration::from_secs(600);
+/// Timeout of one import.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Imports an archive into every node that runs; a node that does not will when it starts.
 pub async fn load(layout: &Layout, known: &[String], file: &Path) -> Result<()> {
     let name = archive_name(file)?;
     for node in known {
         let place = put(layout, node, file, &format!("{name}.new"))?;
-        if let Some(first) = nodes::first_process(layout, node)? {
+        if let Some(first) = nodes::init_process(layout, node)? {
             let inside = format!("{DATA_DIR}/agent/images/{name}.new");
             let socket = format!("{DATA_DIR}/agent/containerd/containerd.sock");
             let words = ["ctr", "--address", &socket, "--namespace", "k8s.io", "images", "import", &inside];
-            let command = host::machines::inside(first, words).limit(LIMIT);
+            let command = host::machines::inside(first, words).limit(IMPORT_TIMEOUT);
             if let Err(error) = LinuxRunner.run(&command).await {
                 std::fs::remove_file(&place).with_context(|| format!("cannot remove {}", place.display()))?;
                 return Err(error).with_context(|| format!("{node} cannot import {}", file.display()));
@@ -48,9 +48,9 @@ fn archive_name(file: &Path) -> Result<String> {
 }
 
 fn put(layout: &Layout, node: &str, file: &Path, name: &str) -> Result<PathBuf> {
-    let folder = layout.data_dir(node).join("agent/images");
-    std::fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    let place = folder.join(name);
+    let directory = layout.data_dir(node).join("agent/images");
+    std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    let place = directory.join(name);
     std::fs::copy(file, &place)
         .with_context(|| format!("cannot copy {} to {}", file.display(), place.display()))?;
     Ok(place)

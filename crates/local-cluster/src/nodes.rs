@@ -1,4 +1,4 @@
-//! Starting and ending nodes.
+//! Starts, stops and partitions nodes.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -8,30 +8,30 @@ use host::notify::Watch;
 use host::process::Identity;
 
 use crate::init::{PREPARED, STATE};
-use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM};
+use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM, TOKEN};
 use crate::process::{gone, run_daemon};
 use crate::{etcd, switch};
 
-/// What runs on a node has this long to end by itself.
-const SHUTDOWN: Duration = Duration::from_secs(10);
-/// Where a node's Skiff writes what it has to say.
+/// Time between SIGTERM and SIGKILL for a node's processes.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Skiff's log, in a node's data directory.
 pub const LOG: &str = "skiff.log";
 
-/// The first process of a node, if it runs.
-pub fn first_process(layout: &Layout, node: &str) -> Result<Option<Identity>> {
-    let folder = layout.folder.to_string_lossy();
-    let wanted = ["cluster", "run-node", &folder, node].map(str::to_owned);
+/// A node's init process, if it is running.
+pub fn init_process(layout: &Layout, node: &str) -> Result<Option<Identity>> {
+    let directory = layout.directory.to_string_lossy();
+    let wanted = ["cluster", "run-node", &directory, node].map(str::to_owned);
     let found = host::machines::find(|words| words.get(1..) == Some(&wanted[..]));
     Ok(found.context("cannot read /proc")?.into_iter().next())
 }
 
-/// The first process of a node that must run.
+/// A node's init process, which must be running.
 pub fn running(layout: &Layout, node: &str) -> Result<Identity> {
-    first_process(layout, node)?
-        .with_context(|| format!("node {node} does not run (skiff cluster start {node})"))
+    init_process(layout, node)?
+        .with_context(|| format!("node {node} is not running (skiff cluster start {node})"))
 }
 
-/// Starts whatever of a node does not run.
+/// Starts a node and Skiff on it, unless they are running.
 pub async fn start(layout: &Layout, switch: Identity, known: &[String], node: &str) -> Result<()> {
     let number = layout::number(known, node)?;
     let description = layout.description()?;
@@ -49,9 +49,9 @@ pub async fn start(layout: &Layout, switch: Identity, known: &[String], node: &s
     run_skiff(layout, &description, first, number, node).await
 }
 
-/// Starts a node's machine and connects it, unless it runs; what runs on it is another matter.
+/// Starts a node's init process and connects it to the switch, unless it is running.
 pub async fn power_on(layout: &Layout, switch: Identity, known: &[String], node: &str) -> Result<Identity> {
-    if let Some(first) = first_process(layout, node)? {
+    if let Some(first) = init_process(layout, node)? {
         return Ok(first);
     }
     let first = start_machine(layout, node).await?;
@@ -70,7 +70,7 @@ pub async fn start_store(layout: &Layout, switch: Identity, known: &[String], no
     etcd::start(layout, first, known, node).await
 }
 
-/// Starts a machine that is a node, without network.
+/// Starts a node's init process, without a network.
 async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     let own = layout.node(node);
     layout::create_private_dir(&layout.data_dir(node))?;
@@ -82,22 +82,23 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.into()),
         _ => {}
     }
-    let mut watch = Watch::new(&own).context("cannot watch the node's folder")?;
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
+    let mut watch = Watch::new(&own).context("cannot watch the node's directory")?;
+    let program = std::env::current_exe().context("cannot find the running executable")?;
     let words: [OsString; 4] =
-        ["cluster".into(), "run-node".into(), layout.folder.clone().into(), node.into()];
+        ["cluster".into(), "run-node".into(), layout.directory.clone().into(), node.into()];
     let log = own.join("machine.log");
-    let machine = host::machines::start(&program, words, &log).context("cannot start a machine")?;
+    let machine =
+        host::machines::start(&program, words, &log).context("cannot start the node's init process")?;
     let said = loop {
         if let Ok(said) = std::fs::read_to_string(&state) {
             break said;
         }
         tokio::select! {
-            seen = watch.changed() => seen.context("cannot watch the node's folder")?,
+            seen = watch.changed() => seen.context("cannot watch the node's directory")?,
             ended = machine.exited() => {
-                ended.context("cannot wait for the machine")?;
+                ended.context("cannot wait for the node's init process")?;
                 let words = std::fs::read_to_string(&log).unwrap_or_default();
-                bail!("the machine of {node} did not start: {}", words.trim());
+                bail!("node {node} did not start: {}", words.trim());
             }
         }
     };
@@ -136,7 +137,7 @@ async fn run_skiff(
     run_daemon(first, &log, words).await.with_context(|| format!("cannot start Skiff on {node}"))
 }
 
-/// What a node is, and what only such nodes are told.
+/// A node's command, `server` or `agent`, with the flags of that role.
 fn role(description: &Description, number: usize) -> Vec<String> {
     let endpoint = description.endpoint();
     if number >= description.servers {
@@ -151,19 +152,19 @@ fn role(description: &Description, number: usize) -> Vec<String> {
     words
 }
 
-/// Cuts a node's power.
+/// Kills all processes of a node at once.
 pub async fn kill(layout: &Layout, node: &str) -> Result<()> {
-    let Some(first) = first_process(layout, node)? else { return Ok(()) };
+    let Some(first) = init_process(layout, node)? else { return Ok(()) };
     first.kill().with_context(|| format!("cannot kill {node}"))?;
     gone(first, node).await
 }
 
-/// Shuts a node down: everything on it is told to end, and may take a while for it.
+/// Sends SIGTERM to a node's processes, and kills the node after they exit or time out.
 pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
-    let Some(first) = first_process(layout, node)? else { return Ok(()) };
+    let Some(first) = init_process(layout, node)? else { return Ok(()) };
     let others = host::machines::others_of(first).context("cannot read /proc")?;
     for other in &others {
-        other.terminate().with_context(|| format!("cannot end a process of {node}"))?;
+        other.terminate().with_context(|| format!("cannot terminate a process of {node}"))?;
     }
     let ended = async {
         for other in &others {
@@ -171,19 +172,21 @@ pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
         }
         Ok::<_, std::io::Error>(())
     };
-    match tokio::time::timeout(SHUTDOWN, ended).await {
+    match tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await {
         Ok(ended) => ended.with_context(|| format!("cannot wait for the processes of {node}"))?,
-        Err(_) => tracing::info!(node, "something did not end by itself"),
+        Err(_) => tracing::info!(node, "killing processes that did not exit after SIGTERM"),
     }
     kill(layout, node).await
 }
 
-/// Plugs a node's cable in or out.
+/// Attaches a node to the bridge, or detaches it.
 pub async fn plug(layout: &Layout, known: &[String], node: &str, into: bool) -> Result<()> {
     let number = layout::number(known, node)?;
-    let switch = switch::process(layout)?.context("the cluster does not run (skiff cluster start)")?;
+    let switch = switch::process(layout)?.context("the cluster is not running (skiff cluster start)")?;
     running(layout, node)?;
     let end = if into { format!("master {}", switch::BRIDGE) } else { "nomaster".to_owned() };
     let lines = format!("link set {} {end}\n", switch::link(number));
-    crate::process::run_command(switch::batch(switch, lines)).await.context("cannot change the switch")
+    crate::process::run_command(switch::batch(switch, lines))
+        .await
+        .context("cannot change the node's bridge port")
 }

@@ -1,5 +1,5 @@
-//! Keeps the credentials current that a cluster has outside its servers: this machine's kubeconfig and etcd's certificates.
-//! Runs in the switch, the one process of a cluster that sees the files of all nodes.
+//! Renews the credentials that a cluster has outside its servers: this machine's kubeconfig and etcd's certificates.
+//! Runs in the switch, the only process that sees the files of all nodes.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -58,12 +58,12 @@ mod tests {
         let read = |path: &std::path::Path| std::fs::read_to_string(path).expect("a file");
         assert_eq!(read(&layout.kubeconfig()), pki.kubeconfig(Client::Admin, "https://switch"));
 
-        let ca = EtcdPki::load_or_create(&layout.folder.join("etcd-ca"), &past, &entropy).expect("a CA");
+        let ca = EtcdPki::load_or_create(&layout.directory.join("etcd-ca"), &past, &entropy).expect("a CA");
         let (client, old) = (data.join("etcd/client.pem"), ca.client().expect("issued"));
         write_if_changed(&client, &old).expect("written");
         etcd::renew(&layout, &servers).expect("renewed");
         assert_ne!(read(&client), old);
-        std::fs::remove_file(layout.folder.join("etcd-ca/ca.pem")).expect("removed");
+        std::fs::remove_file(layout.directory.join("etcd-ca/ca.pem")).expect("removed");
         let error = etcd::renew(&layout, &servers).expect_err("the CA is lost");
         assert!(error.to_string().contains("ca.pem is missing"), "{error}");
     }

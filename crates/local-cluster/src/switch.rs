@@ -1,6 +1,5 @@
-//! The switch between nodes: a bridge in a network namespace that one process holds. The same process takes connections on
-//! a loopback port of this machine, and on an address of the bridge, and passes them to the API servers. In a cluster with a
-//! way out it passes on what nodes ask of name servers, too.
+//! The switch between nodes: a process that holds a network namespace with a bridge. It load-balances the API servers
+//! on a loopback port of this machine and on the bridge's address. With `--internet` it also forwards DNS queries.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
@@ -23,38 +22,38 @@ use crate::layout::{self, Layout, SERVER_PORT, SWITCH};
 
 /// The bridge.
 pub const BRIDGE: &str = "cluster0";
-/// Where the process says on which port of this machine it listens.
+/// The file in which the switch publishes its loopback port.
 const PORT: &str = "port";
 
 /// Runs until it is killed.
-pub fn run(folder: &Path) -> Result<()> {
-    let layout = Layout::at(folder)?;
+pub fn run(directory: &Path) -> Result<()> {
+    let layout = Layout::at(directory)?;
     let description = layout.description()?;
-    // Bound on this machine, before this thread, and with it all that the process does, moves elsewhere.
+    // Bound in this machine's network namespace, before this thread leaves it.
     let remembered =
-        std::fs::read_to_string(folder.join(PORT)).ok().and_then(|text| text.trim().parse().ok());
+        std::fs::read_to_string(directory.join(PORT)).ok().and_then(|text| text.trim().parse().ok());
     let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
     let listener = bind(remembered.unwrap_or(0)).or_else(|_| bind(0)).context("cannot listen on loopback")?;
     listener.set_nonblocking(true).context("cannot listen on loopback")?;
     let port = listener.local_addr().context("cannot listen on loopback")?.port();
-    // Its thread stays on this machine when this one moves.
+    // This runtime's thread stays in this machine's network namespace.
     let stays = || tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let stays = description.internet.then(stays).transpose().context("cannot start the async runtime")?;
-    host::network::isolate().context("cannot make a network namespace")?;
+    host::network::isolate().context("cannot create a network namespace")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.context("cannot start the async runtime")?;
     runtime.block_on(make_bridge())?;
     if let Some(stays) = &stays {
         runtime.block_on(internet::prepare_switch(BRIDGE))?;
-        // Listens here, and asks from there.
-        stays.block_on(pass_questions())?;
+        // Listens in the switch's namespace, and queries from this machine's.
+        stays.block_on(forward_dns())?;
     }
     runtime.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener).context("cannot listen on loopback")?;
         let inside = tokio::net::TcpListener::bind((SWITCH, SERVER_PORT)).await;
         let inside = inside.context("cannot listen on the bridge")?;
-        let said = host::files::write_atomic(&folder.join(PORT), port.to_string().as_bytes(), 0o600);
-        said.context("cannot say that the switch is ready")?;
+        let said = host::files::write_atomic(&directory.join(PORT), port.to_string().as_bytes(), 0o600);
+        said.context("cannot write the switch's port file")?;
         let servers = (0..description.servers).map(|number| IpAddr::V4(layout::address(number)));
         let balancer = Balancer::new(servers, SERVER_PORT);
         tokio::select! {
@@ -71,11 +70,11 @@ async fn make_bridge() -> Result<()> {
         format!("address add {SWITCH}/24 dev {BRIDGE}"),
         format!("link set {BRIDGE} up"),
     ];
-    links::ip(&lines).await.context("cannot make the bridge")
+    links::ip(&lines).await.context("cannot create the bridge")
 }
 
-/// From now on questions about names are passed to this machine's name servers.
-async fn pass_questions() -> Result<()> {
+/// Starts forwarding DNS queries to this machine's name servers.
+async fn forward_dns() -> Result<()> {
     let listen = SocketAddr::from((SWITCH, 53));
     let upstreams = Upstreams::of_this_machine(SWITCH.into());
     let config = dns::Config { listen, domain: String::from("cluster.local"), upstreams };
@@ -87,18 +86,19 @@ async fn pass_questions() -> Result<()> {
 
 /// The port on this machine, if the switch ever ran.
 pub fn port(layout: &Layout) -> Option<u16> {
-    std::fs::read_to_string(layout.folder.join(PORT)).ok()?.trim().parse().ok()
+    std::fs::read_to_string(layout.directory.join(PORT)).ok()?.trim().parse().ok()
 }
 
 /// The process, if it runs.
 pub fn process(layout: &Layout) -> Result<Option<Identity>> {
-    let folder = layout.folder.to_string_lossy();
-    let is =
-        |words: &[String]| words.get(1..) == Some(&["cluster", "run-switch", &folder].map(str::to_owned)[..]);
+    let directory = layout.directory.to_string_lossy();
+    let is = |words: &[String]| {
+        words.get(1..) == Some(&["cluster", "run-switch", &directory].map(str::to_owned)[..])
+    };
     Ok(host::machines::find(is).context("cannot read /proc")?.into_iter().next())
 }
 
-/// The process; started if it does not run. The way out is open after that, where there is one.
+/// Starts the switch unless it is running, and sets up egress if the cluster has it.
 pub async fn ensure(layout: &Layout) -> Result<Identity> {
     let switch = match process(layout)? {
         Some(running) => running,
@@ -111,12 +111,12 @@ pub async fn ensure(layout: &Layout) -> Result<Identity> {
 }
 
 async fn start(layout: &Layout) -> Result<Identity> {
-    let mut watch = Watch::new(&layout.folder).context("cannot watch the cluster's folder")?;
-    let program = std::env::current_exe().context("cannot find this program's own file")?;
-    let log = layout.folder.join("switch.log");
-    let words = ["cluster".into(), "run-switch".into(), layout.folder.clone().into_os_string()];
+    let mut watch = Watch::new(&layout.directory).context("cannot watch the cluster's directory")?;
+    let program = std::env::current_exe().context("cannot find the running executable")?;
+    let log = layout.directory.join("switch.log");
+    let words = ["cluster".into(), "run-switch".into(), layout.directory.clone().into_os_string()];
     // Read before the switch starts: it may write the file before this process runs again.
-    let port = layout.folder.join(PORT);
+    let port = layout.directory.join(PORT);
     let before = written(&port);
     let switch = Daemon::new(program, &log).args(words).spawn().context("cannot start the switch")?;
     let failed = || {
@@ -125,7 +125,7 @@ async fn start(layout: &Layout) -> Result<Identity> {
     };
     while written(&port) == before {
         tokio::select! {
-            seen = watch.changed() => seen.context("cannot watch the cluster's folder")?,
+            seen = watch.changed() => seen.context("cannot watch the cluster's directory")?,
             ended = switch.exited() => {
                 ended.context("cannot wait for the switch")?;
                 bail!(failed());
@@ -135,14 +135,14 @@ async fn start(layout: &Layout) -> Result<Identity> {
     Ok(switch)
 }
 
-/// Tells one writing of a file from another.
+/// Changes whenever the file is rewritten.
 fn written(path: &Path) -> Option<(u64, std::time::SystemTime)> {
     use std::os::unix::fs::MetadataExt;
     let found = std::fs::metadata(path).ok()?;
     Some((found.ino(), found.modified().ok()?))
 }
 
-/// The switch's end of a node's cable.
+/// The switch's end of a node's veth pair.
 pub fn link(number: usize) -> String {
     format!("node{}", number + 1)
 }
@@ -160,7 +160,7 @@ pub async fn connect(switch: Identity, number: usize, node: Identity, internet: 
     let address = layout::address(number);
     let route = if internet { format!("route add default via {SWITCH}\n") } else { String::new() };
     let lines = format!("link set lo up\naddress add {address}/24 dev eth0\nlink set eth0 up\n{route}");
-    crate::process::run_command(batch(node, lines)).await.context("cannot give the node its address")
+    crate::process::run_command(batch(node, lines)).await.context("cannot configure the node's address")
 }
 
 pub fn batch(process: Identity, lines: String) -> Command {

@@ -1,5 +1,4 @@
-//! `skiff agent`: the node process. Kubelet, service proxy and DNS share its fate and nothing else: each has its own client
-//! with its own rights.
+//! `skiff agent`: the kubelet, kube-proxy and DNS in one process. Each has its own client and its own permissions.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -7,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use component::identity::Identity;
-use component::options::Base;
+use component::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
 use dns::forward::Upstreams;
@@ -24,32 +23,32 @@ use tokio_util::sync::CancellationToken;
 
 use crate::flags::{AgentFlags, NodeFlags};
 use crate::load_balancers;
-use crate::tasks::together;
+use crate::tasks::supervise;
 
-/// Where the kubelet answers the API server.
+/// The port of the kubelet's API.
 const KUBELET_PORT: u16 = 10250;
 
-/// Runs until shutdown, or until a part of the node cannot go on: the whole process then ends and is started again.
+/// Runs until shutdown. If a component fails, the whole process exits, to be restarted.
 pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     flags.node.check_ranges(&flags.service_cidr)?;
     let kubelet = SocketAddr::new(flags.node.address(), KUBELET_PORT);
-    // The kubelet listens once the node has joined. That it cannot is said before, while nothing has been asked for.
+    // The kubelet listens only after the join. Report a port conflict before any CSR is created.
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
     let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
     check_kubelet_flags(&flags.node)?;
-    let base = Base::new(&shutdown);
+    let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
     let held = Held {
         pods: flags.node.cluster_cidr.clone(),
         services: flags.service_cidr.clone(),
         local: vec![flags.node.cluster_dns],
     };
-    // Before anything else uses the network: from here on no packet to a pod or service leaves this node untranslated.
-    host::network::hold(&held).await.context("cannot hold the pod and service ranges")?;
+    // Before anything uses the network, so that no untranslated pod or Service packet leaves the node.
+    host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")?;
 
     let Some(credentials) = credentials(&flags, &base).await? else { return Ok(()) };
     lock.create()?;
-    let mut parts: JoinSet<Result<()>> = JoinSet::new();
+    let mut components: JoinSet<Result<()>> = JoinSet::new();
     let network = network_config(&flags.node).await?;
     let mtu = pod_network::pod_mtu(network.mode, &network.underlay);
     let mut kubelet = kubelet_config(&flags.node, credentials.tls, mtu)?;
@@ -59,17 +58,18 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     kubelet.network_gate = flags
         .node
         .network_policy
-        .start(&mut parts, proxy_context.clone(), flags.node.name()?, marker)
+        .start(&mut components, proxy_context.clone(), flags.node.name()?, marker)
         .await?;
     let link = network.underlay.link.clone();
-    parts.spawn(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
-    // All nodes are the proxy's to read, its own node the kubelet's to annotate.
+    components.spawn(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
+    // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
     let (network_context, own) = (proxy_context.clone(), kubelet_context.client.clone());
-    parts.spawn(async move { pod_network::run(network_context, own, network).await.context("pod network") });
-    parts.spawn(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
+    components
+        .spawn(async move { pod_network::run(network_context, own, network).await.context("pod network") });
+    components.spawn(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns = dns_config(&flags.node);
     let dns_context = proxy_context.clone();
-    parts.spawn(async move { dns::run(dns_context, dns).await.context("DNS") });
+    components.spawn(async move { dns::run(dns_context, dns).await.context("DNS") });
     let proxy = kube_proxy::Config {
         node_name: flags.node.name()?,
         mode: kube_proxy::ProxyMode::default(),
@@ -78,23 +78,23 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
         local_addresses: vec![flags.node.cluster_dns],
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
-    parts.spawn(async move { kube_proxy::run(proxy_context, proxy, nft).await.context("service proxy") });
+    components.spawn(async move { kube_proxy::run(proxy_context, proxy, nft).await.context("kube-proxy") });
 
-    let outcome = together(parts, &shutdown).await;
+    let outcome = supervise(components, &shutdown).await;
     tasks.close();
     tasks.wait().await;
     outcome
 }
 
-/// As whom the parts of the node act.
+/// The clients and the serving certificate of the agent's components.
 struct Credentials {
     kubelet: kube::Client,
     proxy: kube::Client,
     tls: ServerTls,
 }
 
-/// From the server that the node joins, or from what a server left in the data directory; `None` when told to end first.
-async fn credentials(flags: &AgentFlags, base: &Base) -> Result<Option<Credentials>> {
+/// Joins `--server`, or reads the files that a local server wrote. `None` if shutdown comes first.
+async fn credentials(flags: &AgentFlags, base: &BaseContext) -> Result<Option<Credentials>> {
     let clients = vec![pki::KUBELET_CLIENT.to_owned()];
     if let Some(server) = &flags.join.server {
         let node = LocalNode {
@@ -122,12 +122,12 @@ async fn credentials(flags: &AgentFlags, base: &Base) -> Result<Option<Credentia
     let files = AgentFiles::below(&flags.node.data_dir);
     let read = |path: &Path| {
         std::fs::read(path).with_context(|| {
-            format!("cannot read {}; to join a cluster, give --server and --token", path.display())
+            format!("cannot read {}; to join a cluster, pass --server and --token", path.display())
         })
     };
     let client_ca = read(&files.client_ca)?;
     let identity = Identity::from_files(&files.serving_certificate, &files.serving_key)
-        .context("the serving certificate")?;
+        .context("cannot load the kubelet's serving certificate")?;
     Ok(Some(Credentials {
         kubelet: component::connect::from_kubeconfig(&files.kubelet_kubeconfig)?,
         proxy: component::connect::from_kubeconfig(&files.proxy_kubeconfig)?,
@@ -135,7 +135,7 @@ async fn credentials(flags: &AgentFlags, base: &Base) -> Result<Option<Credentia
     }))
 }
 
-/// The way to other nodes: by the link that has the node's address.
+/// The pod network uses the interface that has the node's address.
 async fn network_config(node: &NodeFlags) -> Result<pod_network::Config> {
     let address = node.address();
     let underlay = host::links::underlay(address).await.context("--node-ip")?;

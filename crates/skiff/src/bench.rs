@@ -7,30 +7,30 @@ use tokio_util::sync::CancellationToken;
 
 use crate::flags::ServerFlags;
 
-/// What `skiff bench` is told.
+/// Flags of `skiff bench`.
 #[derive(Args, Clone, Debug)]
 pub struct BenchFlags {
     #[command(subcommand)]
-    load: Load,
+    load: Benchmark,
 }
 
 impl BenchFlags {
-    /// Whether this process only makes load for another one.
+    /// Whether this process only generates load for another one.
     pub fn is_client(&self) -> bool {
-        matches!(self.load, Load::Nodes(_) | Load::Requests(_))
+        matches!(self.load, Benchmark::Nodes(_) | Benchmark::Requests(_))
     }
 }
 
-/// What is measured.
+/// The benchmarks.
 #[derive(Subcommand, Clone, Debug)]
-enum Load {
-    /// The service proxy with many Services: how soon the kernel has them all, and a change of one endpoint
+enum Benchmark {
+    /// Measure how fast kube-proxy programs many Services, and one endpoint change
     Services(services::ServicesFlags),
-    /// A large cluster: nodes that run nothing join a server, which then has pods to place
+    /// Register hollow nodes with a server and measure scheduling throughput
     Nodes(nodes::NodesFlags),
-    /// One server: what it answers, how soon it tells of changes, and how fast a Deployment grows
+    /// Measure one server's request rates, watch throughput and Deployment scale-up
     Requests(requests::RequestsFlags),
-    /// What an API server spends on a request, in this process: without a network, controllers or nodes
+    /// Measure the API server's CPU time per request in this process, without network, controllers or nodes
     Writes {
         #[command(flatten)]
         flags: writes::WritesFlags,
@@ -39,22 +39,24 @@ enum Load {
     },
 }
 
-/// Leaves the machine's network, so that nothing measured here touches it; must come before there are threads.
+/// Enters a new network namespace if the benchmark changes packet rules. Must run before any thread starts.
 pub fn isolate(flags: &BenchFlags) -> Result<()> {
     match &flags.load {
-        Load::Services(_) => host::network::isolate().context("cannot make a network of its own (as root?)"),
-        // These are clients of a server that is somewhere, or of one without a port.
-        Load::Nodes(_) | Load::Requests(_) | Load::Writes { .. } => Ok(()),
+        Benchmark::Services(_) => {
+            host::network::isolate().context("cannot create a network namespace; run as root")
+        }
+        // These only make API requests.
+        Benchmark::Nodes(_) | Benchmark::Requests(_) | Benchmark::Writes { .. } => Ok(()),
     }
 }
 
 /// Runs to the end of the measurement, or until shutdown.
 pub async fn run(flags: BenchFlags, shutdown: CancellationToken) -> Result<()> {
     match flags.load {
-        Load::Services(flags) => services::run(flags, shutdown).await,
-        Load::Nodes(flags) => nodes::run(flags, shutdown).await,
-        Load::Requests(flags) => requests::run(flags, shutdown).await,
-        Load::Writes { flags, server } => {
+        Benchmark::Services(flags) => services::run(flags, shutdown).await,
+        Benchmark::Nodes(flags) => nodes::run(flags, shutdown).await,
+        Benchmark::Requests(flags) => requests::run(flags, shutdown).await,
+        Benchmark::Writes { flags, server } => {
             let (server, datastore) = crate::server::bare(&server).await?;
             let measured = writes::run(flags, &server, shutdown).await;
             server.stop().await;

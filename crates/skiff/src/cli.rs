@@ -27,17 +27,17 @@ use crate::why::WhyFlags;
 
 /// Kubernetes as one small binary.
 #[derive(Parser)]
-#[command(version = api_machinery::VERSION, about)]
+#[command(version = api_machinery::VERSION)]
 pub struct Flags {
-    /// What is logged: error, warn, info, debug, trace, or a filter such as `info,kubelet=debug`
+    /// Log level (error, warn, info, debug, trace), or a filter such as `info,kubelet=debug`
     #[arg(long, global = true, env = "SKIFF_LOG", default_value = "info")]
     pub log_level: String,
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// Programs whose names others' manifests start. A link of such a name to this binary is that component.
-const STOCK: [&str; 6] = [
+/// Upstream's program names. Started through a link with such a name, this binary runs that component.
+const COMPONENT_NAMES: [&str; 6] = [
     "kube-apiserver",
     "kube-scheduler",
     "kube-controller-manager",
@@ -46,11 +46,13 @@ const STOCK: [&str; 6] = [
     "kube-proxy",
 ];
 
-/// What this binary was started with, as if by its own name.
+/// Inserts the subcommand if the binary was started under a component's name.
 pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut words: Vec<OsString> = words.collect();
     let name = words.first().and_then(|program| Path::new(program).file_name());
-    if let Some(name) = name.filter(|name| STOCK.iter().any(|stock| name == stock)).map(OsStr::to_owned) {
+    if let Some(name) =
+        name.filter(|name| COMPONENT_NAMES.iter().any(|stock| name == stock)).map(OsStr::to_owned)
+    {
         words.insert(1, name);
     }
     words
@@ -58,42 +60,41 @@ pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Run a control plane, and a node beside it
+    /// Run a control plane and an agent on this machine
     Server(ServerFlags),
-    /// Run a node (kubelet, service proxy, DNS) that joins a server, or has the credentials that one left in the data
-    /// directory
+    /// Run a node (kubelet, kube-proxy, DNS) that joins a server, or uses the credentials in the data directory
     Agent(AgentFlags),
-    /// Make, list and delete the tokens that nodes join with
+    /// Create, list and delete bootstrap tokens
     Token(TokenFlags),
-    /// Make and use clusters of several nodes on this machine
+    /// Create and manage multi-node clusters on this machine
     Cluster(ClusterFlags),
-    /// Run the API server alone
+    /// Run only the API server
     KubeApiserver(Box<KubeApiserverFlags>),
-    /// Run the scheduler alone
+    /// Run only the scheduler
     KubeScheduler(Box<KubeSchedulerFlags>),
-    /// Run the controllers alone
+    /// Run only the controller manager
     KubeControllerManager(Box<KubeControllerManagerFlags>),
-    /// Run the controllers of a cloud alone
+    /// Run only the cloud controller manager
     CloudControllerManager(Box<CloudControllerManagerFlags>),
-    /// Run the kubelet alone
+    /// Run only the kubelet
     Kubelet(Box<KubeletFlags>),
-    /// Run the service proxy alone
+    /// Run only kube-proxy
     KubeProxy(Box<KubeProxyFlags>),
-    /// Run the pod network of this node alone
+    /// Run only this node's pod network and NetworkPolicy enforcement
     PodNetwork(PodNetworkFlags),
-    /// Run alone what announces load balancers' addresses on the link of this node
+    /// Run only this node's ARP announcer for LoadBalancer addresses
     Announcer(AnnouncerFlags),
-    /// Run the cluster's DNS of this node alone
+    /// Run only this node's cluster DNS server
     Dns(Box<DnsFlags>),
-    /// Say why an object does not do what it should, and what would mend it
+    /// Explain why an object is not healthy and how to fix it
     Why(WhyFlags),
-    /// Make load and measure
+    /// Run a benchmark
     Bench(BenchFlags),
     /// Install this binary and a systemd unit that runs it
     Install(InstallFlags),
-    /// Replace what is installed by a newer version, while containers and Services go on; servers first, then agents
+    /// Upgrade the installed binary without restarting containers; upgrade servers before agents
     Upgrade(UpgradeFlags),
-    /// End and remove everything that Skiff made on this machine
+    /// Stop Skiff and remove everything that it created on this machine
     Uninstall(UninstallFlags),
 }
 

@@ -10,46 +10,47 @@ use api_machinery::range::Range;
 use clap::{Args, ValueEnum};
 use controllers::node_ipam::check_apart;
 use datastore::DatastoreFlags;
-use join::agent::EgressSelectorMode;
-use kubelet::options::{CloudNode, CredentialFlags};
+use join::agent::{EgressSelectorMode, JoinFlags};
+use kubelet::options::{CloudNodeFlags, CredentialFlags};
 use pod_network::options::PodNetwork;
 
 use crate::policy_enforcement::{self, NetworkPolicyFlags};
 
-/// What a control plane needs.
+/// Flags of `skiff server`.
 #[derive(Args, Clone, Debug)]
 pub struct ServerFlags {
-    /// Address to listen on
+    /// IP address that the API server listens on
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
     pub bind_address: IpAddr,
-    /// Port to listen on
+    /// Port that the API server listens on
     #[arg(long, default_value_t = 6443)]
     pub https_listen_port: u16,
-    /// Where the administrator's kubeconfig is written, besides the data directory
+    /// Also write the admin kubeconfig to this file
     #[arg(long, env = "SKIFF_KUBECONFIG")]
     pub write_kubeconfig: Option<PathBuf>,
-    /// Range of the Services' addresses
+    /// CIDR of Service cluster IPs
     #[arg(long, default_value = "10.43.0.0/16")]
     pub service_cidr: String,
-    /// Where nodes reach several servers as one, such as a balancer's https://192.0.2.1:6443; this server by default
+    /// URL that nodes use to reach the control plane, such as a load balancer's https://192.0.2.1:6443; defaults to
+    /// this server
     #[arg(long, env = "SKIFF_CONTROL_PLANE_ENDPOINT", value_parser = endpoint)]
     pub control_plane_endpoint: Option<Endpoint>,
-    /// What reaches nodes through the tunnels that their agents open, where there is one
+    /// Traffic from the API server that goes through a node's tunnel, if its agent has opened one
     #[arg(long, value_enum, default_value_t)]
     pub egress_selector_mode: EgressSelectorMode,
-    /// How long the certificates are good that nodes ask for
+    /// Lifetime of the certificates that are issued for CertificateSigningRequests
     #[arg(long, default_value = "8760h", value_parser = parse_setting)]
     pub cluster_signing_duration: Duration,
     /// Lifetime of the server's own certificates and kubeconfigs, which are renewed while it runs
     #[arg(long, default_value = "8760h", value_parser = parse_lifetime)]
     pub certificate_lifetime: Duration,
-    /// What comes with a cluster and shall not come with this one
+    /// Packaged components to disable
     #[arg(long, value_enum, value_delimiter = ',')]
     pub disable: Vec<Packaged>,
-    /// What kube-scheduler is told: config=FILE, with a KubeSchedulerConfiguration
+    /// Pass a KubeSchedulerConfiguration file to the scheduler
     #[arg(long, value_name = "config=FILE", value_parser = config_file)]
     pub kube_scheduler_arg: Option<PathBuf>,
-    /// Run no node beside the control plane
+    /// Do not run an agent on this server
     #[arg(long)]
     pub disable_agent: bool,
     /// Addresses for LoadBalancer Services, announced by ARP: FIRST-LAST, CIDR or ADDRESS, separated by commas
@@ -70,29 +71,27 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 
 fn config_file(text: &str) -> Result<PathBuf, String> {
     let file = text.strip_prefix("config=").filter(|file| !file.is_empty());
-    file.map(PathBuf::from).ok_or_else(|| {
-        "of the flags of a component that is part of this one only config=FILE is taken".to_owned()
-    })
+    file.map(PathBuf::from).ok_or_else(|| "only config=FILE is supported".to_owned())
 }
 
-/// What comes with a cluster unless it is told otherwise.
+/// Components that a cluster has by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Packaged {
-    /// The StorageClass local-path, and who makes its volumes
+    /// The local-path StorageClass and its provisioner
     LocalStorage,
 }
 
-/// Where servers are reached as one.
+/// The value of `--control-plane-endpoint`.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// As it was given.
+    /// The URL, without a trailing slash.
     pub url: String,
-    /// The name or address in it, which the servers' certificates must have.
+    /// Its host, which the serving certificates must include.
     pub host: String,
 }
 
 fn endpoint(text: &str) -> Result<Endpoint, String> {
-    let uri: http::Uri = text.parse().map_err(|error| format!("not an address: {error}"))?;
+    let uri: http::Uri = text.parse().map_err(|error| format!("invalid URL: {error}"))?;
     match uri.host() {
         Some(host) if uri.scheme_str() == Some("https") && uri.path() == "/" && uri.query().is_none() => {
             let host = host.trim_matches(['[', ']']).to_owned();
@@ -102,41 +101,41 @@ fn endpoint(text: &str) -> Result<Endpoint, String> {
     }
 }
 
-/// What a node needs; a server passes them on to the node that it starts.
+/// Flags of a node. A server passes them on to its agent.
 #[derive(Args, Clone, Debug)]
 pub struct NodeFlags {
-    /// Everything Skiff keeps lies below this folder
+    /// Directory for all of Skiff's state
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
     pub data_dir: PathBuf,
-    /// Name of the node; the host's name by default
+    /// Node name; defaults to the hostname
     #[arg(long)]
     pub node_name: Option<String>,
-    /// Address of the node; that of the default route by default
+    /// IP address of the node; defaults to the source address of the default route
     #[arg(long)]
     pub node_ip: Option<IpAddr>,
-    /// Range of the pods' addresses
+    /// CIDR of pod IPs
     #[arg(long, default_value = "10.42.0.0/16")]
     pub cluster_cidr: String,
-    /// Address of the cluster's DNS
+    /// IP address of the cluster DNS
     #[arg(long, default_value_t = Ipv4Addr::new(10, 43, 0, 10))]
     pub cluster_dns: Ipv4Addr,
-    /// Domain of the cluster
+    /// Cluster DNS domain
     #[arg(long, default_value = "cluster.local")]
     pub cluster_domain: String,
-    /// A CRI socket to use instead of a containerd of our own
+    /// CRI socket of an external container runtime; by default Skiff runs containerd
     #[arg(long)]
     pub container_runtime_endpoint: Option<PathBuf>,
-    /// Cgroup below which the pods' cgroups are made
+    /// Parent cgroup of the pods' cgroups
     #[arg(long, default_value = "/")]
     pub cgroup_root: String,
-    /// How pods reach pods on other nodes
+    /// Pod network backend
     #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
     pub pod_network: PodNetwork,
-    /// What the kubelet is told: config=FILE, with a KubeletConfiguration
+    /// Pass a KubeletConfiguration file to the kubelet
     #[arg(long, value_name = "config=FILE", value_parser = config_file)]
     pub kubelet_arg: Option<PathBuf>,
     #[command(flatten)]
-    pub cloud: CloudNode,
+    pub cloud: CloudNodeFlags,
     #[command(flatten)]
     pub credentials: CredentialFlags,
     #[command(flatten)]
@@ -144,18 +143,18 @@ pub struct NodeFlags {
 }
 
 impl NodeFlags {
-    /// The node's name: as given, else the host's in lower case.
+    /// `--node-name`, or the hostname in lower case.
     pub fn name(&self) -> Result<String> {
         self.node_name.clone().map_or_else(|| kubelet::options::node_name(None), Ok)
     }
 
-    /// The node's address: as given, else that of the default route.
+    /// `--node-ip`, or the source address of the default route.
     pub fn address(&self) -> IpAddr {
         self.node_ip.unwrap_or_else(host::system::primary_address)
     }
 
-    /// Refuses ranges that have the node's own address: what is for pods and Services does not leave a node, and so nothing
-    /// would that is for other nodes. Nor may pods and Services have one in common.
+    /// Refuses pod and Service CIDRs that overlap each other or the node's address, which would cut it off from other
+    /// nodes.
     pub fn check_ranges(&self, service_cidr: &str) -> Result<()> {
         let address = self.address();
         let own: Range = format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 }).parse()?;
@@ -165,8 +164,7 @@ impl NodeFlags {
         for (flag, range) in [("--cluster-cidr", pods), ("--service-cidr", services)] {
             if range.overlaps(&own) {
                 bail!(
-                    "{flag}: {range} overlaps with the node's own address {address}; give a range that no machine of \
-                     this network has an address in"
+                    "{flag}: {range} overlaps with the node's own address {address}; choose a CIDR that is unused on this network"
                 );
             }
         }
@@ -174,10 +172,10 @@ impl NodeFlags {
     }
 }
 
-/// What `skiff agent` is told.
+/// Flags of `skiff agent`.
 #[derive(Args, Clone, Debug)]
 pub struct AgentFlags {
-    /// Range of the Services' addresses
+    /// CIDR of Service cluster IPs
     #[arg(long, default_value = "10.43.0.0/16")]
     pub service_cidr: String,
     #[command(flatten)]
@@ -187,7 +185,7 @@ pub struct AgentFlags {
 }
 
 impl AgentFlags {
-    /// The command line that gives these flags again, those for joining apart.
+    /// The command line that reproduces these flags, except the join flags.
     pub fn to_arguments(&self) -> Vec<std::ffi::OsString> {
         let node = &self.node;
         let mut arguments: Vec<std::ffi::OsString> = vec!["agent".into()];
@@ -239,6 +237,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
+    use crate::cli::{Command, Flags};
 
     #[test]
     fn endpoints_are_addresses_of_tls_servers() {

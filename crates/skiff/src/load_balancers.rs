@@ -1,5 +1,5 @@
-//! Load balancers without a cloud: the server gives Services addresses of a pool, and nodes elect who answers for each on their
-//! link. Off without a pool, so that another implementation can have the Services.
+//! LoadBalancer Services without a cloud: the server assigns addresses from a pool, and one elected node answers ARP
+//! for each. Disabled without a pool, so that another implementation can handle the Services.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use host::arp::{PacketSocket, Wire};
 
 use crate::flags::ServerFlags;
 
-/// The provider of addresses, if there are any to give. `node` is the server's own address.
+/// The bare-metal provider, if there is a pool. `node` is the server's own address.
 pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMetal>>> {
     let config = BareMetalConfig { pools: flags.load_balancer_pool.clone() };
     if config.pools.is_empty() {
@@ -24,7 +24,7 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
         ("--service-cidr", &flags.service_cidr),
         ("the node's own address", &node),
     ] {
-        // Ranges of IPv6 have nothing in common with pools of IPv4.
+        // An IPv6 range cannot overlap an IPv4 pool.
         if let Some(pool) = config.overlap(range).ok().flatten() {
             bail!("--load-balancer-pool: {pool} overlaps with {what} {range}");
         }
@@ -32,7 +32,7 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
     Ok(Some(Arc::new(provider.addresses_only())))
 }
 
-/// Answers on a link for the addresses that this node was elected for, until shutdown.
+/// Answers ARP on `link` for the addresses that this node is elected for, until shutdown.
 pub async fn announce(context: Context, node_name: String, link: String) -> Result<()> {
     let open = || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn Wire>);
     announcer::run(context, announcer::Config { node_name }, open).await;

@@ -1,7 +1,7 @@
-//! The StorageClass that claims get which name none: folders of the node that their pod runs on.
+//! Creates the default StorageClass, `local-path`, whose volumes are directories on the pod's node.
 //!
-//! It is made once and then the administrator's: what was changed in it stays. Deleted, it comes back with the next start,
-//! unless the server is told `--disable local-storage`.
+//! An administrator's changes to it are kept. If it is deleted, the next start creates it again, unless the server has
+//! `--disable local-storage`.
 
 use anyhow::{Context as _, Result};
 use component::Api;
@@ -25,12 +25,12 @@ pub async fn run(client: kube::Client, shutdown: CancellationToken) -> Result<()
     Ok(())
 }
 
-/// Makes the class, unless there is one of its name.
+/// Creates the StorageClass unless it exists.
 async fn ensure_class(client: &kube::Client) -> Result<()> {
     let api: Api<StorageClass> = Api::all(client.clone());
     let class = controllers::local_path::default_class();
     match api.create(&PostParams::default(), &class).await {
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
-        made => made.map(drop).context("cannot make the StorageClass local-path"),
+        made => made.map(drop).context("cannot create StorageClass local-path"),
     }
 }

@@ -1,4 +1,4 @@
-//! The one binary: flags and wiring, nothing else. What a component does is in its crate.
+//! The binary: flags and wiring only. Each component is in a crate of its own.
 
 mod agent;
 mod bench;
@@ -56,11 +56,11 @@ fn log(level: &str) {
 
 fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
     let mut runtime = match command {
-        // Threads that wake each other would take from the server that is measured.
+        // More threads would take CPU time from the server under test.
         Command::Bench(flags) if flags.is_client() => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
-    // A task that is woken waits its turn, and so finds more to do: a connection has several answers to send and not one.
+    // A woken task waits its turn, so a connection batches several responses into one write.
     #[cfg(tokio_unstable)]
     runtime.disable_lifo_slot();
     runtime
@@ -71,7 +71,7 @@ fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 fn run(command: Command) -> Result<()> {
-    // These change the namespaces that they are in, which must be done before there are threads.
+    // These change namespaces, which must happen before any thread starts.
     if let Command::Cluster(flags) = &command
         && let Some(outcome) = local_cluster::commands::run_process(flags)
     {
@@ -81,7 +81,7 @@ fn run(command: Command) -> Result<()> {
         bench::isolate(flags)?;
     }
     let runtime = runtime(&command).context("cannot start the async runtime")?;
-    // Boxed, since `block_on` exists once for each kind of runtime, and would hold a copy of everything each time.
+    // Boxed, or `block_on` would hold a copy of all commands for each kind of runtime.
     let work: Pin<Box<dyn Future<Output = Result<()>>>> = Box::pin(async {
         let shutdown = CancellationToken::new();
         let signals = end_on_signal(shutdown.clone())?;
@@ -120,12 +120,12 @@ fn run(command: Command) -> Result<()> {
             never = host::memory::give_back() => match never {},
         }
     });
-    // A thread that waits for the node process to end would wait here for as long as the node lives.
+    // Do not wait for the thread that blocks on the agent's lock.
     runtime.shutdown_background();
     outcome
 }
 
-/// The first SIGTERM or SIGINT asks for an orderly end.
+/// The first SIGTERM or SIGINT starts a graceful shutdown.
 fn end_on_signal(shutdown: CancellationToken) -> Result<tokio::task::AbortHandle> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -136,7 +136,7 @@ fn end_on_signal(shutdown: CancellationToken) -> Result<tokio::task::AbortHandle
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        tracing::info!("ending");
+        tracing::info!("shutting down");
         shutdown.cancel();
     });
     tasks.detach_all();

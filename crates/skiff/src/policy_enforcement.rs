@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 /// The flag as it appears on a command line.
 pub const DISABLE_FLAG: &str = "--disable-network-policy";
-/// How long a container waits for its pod's rules before its status says so.
+/// How long a container waits for its pod's rules before its status reports the wait.
 const GATE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whether a node enforces NetworkPolicy.
@@ -31,7 +31,7 @@ impl NetworkPolicyFlags {
     /// Starts the controller and returns its gate, or removes the rules if enforcement is disabled.
     pub async fn start(
         &self,
-        parts: &mut JoinSet<Result<()>>,
+        components: &mut JoinSet<Result<()>>,
         context: Context,
         node_name: String,
         marker: Option<PathBuf>,
@@ -50,7 +50,7 @@ impl NetworkPolicyFlags {
             return Ok(None);
         }
         let gate = PolicyGate(controller.gate());
-        parts.spawn(async move {
+        components.spawn(async move {
             controller.run().await;
             Ok(())
         });
@@ -62,7 +62,7 @@ impl NetworkPolicyFlags {
     pub async fn stop_outdated_agent(&self, lock: &Path) -> Result<()> {
         let file_id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
         let Some(lock) = file_id(lock) else { return Ok(()) };
-        installer::processes::end(|process| {
+        installer::processes::terminate_all(|process| {
             let arguments = process.arguments();
             arguments.get(1).is_some_and(|command| command == "agent")
                 && arguments.iter().any(|argument| argument == DISABLE_FLAG) != self.disable_network_policy

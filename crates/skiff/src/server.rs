@@ -1,4 +1,4 @@
-//! `skiff server`: the control plane in one process, and a node process beside it.
+//! `skiff server`: the control plane in one process, and an agent in another.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -37,38 +37,39 @@ use tokio_util::task::TaskTracker;
 
 use crate::flags::{AgentFlags, Packaged, ServerFlags};
 use crate::server_certificates::ServerCertificates;
-use crate::tasks::{run_in_server, together};
+use crate::tasks::{run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{load_balancers, local_storage, node_process};
 
-/// Who issues the tokens of service accounts.
+/// The issuer of service account tokens.
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
-/// Runs until shutdown, or until a part of the control plane cannot go on.
+/// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
-    // The node process has another working directory.
+    // The agent has a different working directory.
     flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
-    let plan = Plan::of(&flags)?;
-    // Bound before anything is slow, so that a port that is taken is said at once.
+    let plan = ServerConfig::of(&flags)?;
+    // Bound first, so that a port conflict is reported at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
-    let mut lock = RoleLock::acquire(&plan.folder, "server")?;
+    let mut lock = RoleLock::acquire(&plan.directory, "server")?;
     let (server, datastore, certificates) = plan.open(&flags, &mut lock).await?;
     let (pki, tls) = (&certificates.pki, certificates.serving.subscribe());
-    let mut parts: JoinSet<Result<()>> = JoinSet::new();
+    let mut components: JoinSet<Result<()>> = JoinSet::new();
     let tls = move || tls.borrow().clone();
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());
-    parts.spawn(async move {
+    components.spawn(async move {
         serving.await;
         Ok(())
     });
     tracing::info!(address = %plan.listen, "the API server is ready");
-    plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut parts)?;
+    plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut components)?;
     let own = server.client(apiserver::bootstrap::identity());
-    join::token_command::first(&own, &plan.folder, pki.ca_certificate(), &plan.entropy).await?;
-    parts.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
+    join::token_command::create_node_token(&own, &plan.directory, pki.ca_certificate(), &plan.entropy)
+        .await?;
+    components.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
     if plan.local_storage {
-        parts.spawn(local_storage::run(own.clone(), shutdown.clone()));
+        components.spawn(local_storage::run(own.clone(), shutdown.clone()));
     }
     if !flags.disable_agent {
         let agent = AgentFlags {
@@ -76,46 +77,46 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
             join: JoinFlags::default(),
             node: flags.node.clone(),
         };
-        parts.spawn(node_process::keep(agent, shutdown.clone()));
+        components.spawn(node_process::supervise(agent, shutdown.clone()));
     }
-    let outcome = together(parts, &shutdown).await;
+    let outcome = supervise(components, &shutdown).await;
     server.stop().await;
     datastore.close().await?;
     outcome
 }
 
-/// An API server on its store, and nothing around it: no port, no controllers, no node.
+/// Starts only the API server on its store: no listener, controllers or agent.
 pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
-    let plan = Plan::of(flags)?;
-    let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.folder, "server")?).await?;
+    let plan = ServerConfig::of(flags)?;
+    let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.directory, "server")?).await?;
     Ok((server, datastore))
 }
 
-/// What follows from the flags.
-struct Plan {
-    folder: PathBuf,
-    /// Where nodes reach the servers as one.
+/// The validated flags of a server.
+struct ServerConfig {
+    directory: PathBuf,
+    /// The URL of `--control-plane-endpoint`.
     endpoint: Option<String>,
     listen: SocketAddr,
     names: Names,
     config: apiserver::Config,
     node_ranges: Allocations,
     scheduler: scheduler::Settings,
-    /// Gives load balancers their addresses.
+    /// Assigns the addresses of LoadBalancer Services.
     addresses: Option<Arc<BareMetal>>,
-    /// Whether claims get folders of nodes by default.
+    /// Whether the local-path provisioner is enabled.
     local_storage: bool,
-    /// How long the certificates of nodes are good.
+    /// The lifetime of certificates issued for CSRs.
     signing: SignedDuration,
     clock: Clock,
     entropy: Entropy,
 }
 
-impl Plan {
-    fn of(flags: &ServerFlags) -> Result<Plan> {
+impl ServerConfig {
+    fn of(flags: &ServerFlags) -> Result<ServerConfig> {
         let service_cidr: Range = flags.service_cidr.parse().context("--service-cidr")?;
         if !service_cidr.is_v4() {
-            bail!("--service-cidr: {service_cidr}: nodes reach Services by IPv4 only");
+            bail!("--service-cidr: {service_cidr}: only IPv4 is supported");
         }
         flags.node.check_ranges(&flags.service_cidr)?;
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
@@ -142,14 +143,14 @@ impl Plan {
         };
         let names = Names {
             node_name: flags.node.name()?,
-            hostname: host::system::machine().context("cannot learn the host's name")?.hostname,
+            hostname: host::system::machine().context("cannot read the hostname")?.hostname,
             addresses: vec![address],
             service_address: service_cidr.nth(1),
             cluster_domain: flags.node.cluster_domain.clone(),
             extra: flags.control_plane_endpoint.iter().map(|endpoint| endpoint.host.clone()).collect(),
         };
-        Ok(Plan {
-            folder: flags.node.data_dir.clone(),
+        Ok(ServerConfig {
+            directory: flags.node.data_dir.clone(),
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
             listen: SocketAddr::new(flags.bind_address, flags.https_listen_port),
             names,
@@ -170,10 +171,10 @@ impl Plan {
         flags: &ServerFlags,
         lock: &mut RoleLock,
     ) -> Result<(Arc<ApiServer>, Datastore, ServerCertificates)> {
-        let store = flags.datastore.check(Some(&self.folder), &[CA, SERVICE_ACCOUNT_KEY]).await?;
-        data_dir::checks::require_issuers(&self.folder)?;
+        let store = flags.datastore.check(Some(&self.directory), &[CA, SERVICE_ACCOUNT_KEY]).await?;
+        data_dir::checks::require_issuers(&self.directory)?;
         let pki =
-            Pki::load(&self.folder, &self.names, flags.certificate_lifetime, &self.clock, &self.entropy)?;
+            Pki::load(&self.directory, &self.names, flags.certificate_lifetime, &self.clock, &self.entropy)?;
         let mut certificates = ServerCertificates::new(pki, flags)?;
         lock.create()?;
         certificates.pki.save_cluster_keys()?;
@@ -189,8 +190,10 @@ impl Plan {
         datastore: &Datastore,
     ) -> Result<Arc<ApiServer>> {
         let pki = &certificates.pki;
-        let pods = component::connect::any_certificate().context("TLS with pods")?;
-        let kubelets = TlsKubelets::from_pki(pki, pods).context("the way to kubelets")?;
+        let pods =
+            component::connect::any_certificate().context("cannot configure TLS for proxying to pods")?;
+        let kubelets =
+            TlsKubelets::from_pki(pki, pods).context("cannot configure TLS for connections to kubelets")?;
         let dependencies = Dependencies {
             store: datastore.store(),
             catalog: Catalog::built_in(),
@@ -210,22 +213,21 @@ impl Plan {
             entropy: self.entropy.clone(),
             tokens: Arc::new(
                 Tokens::new(pki.service_account_key(), ISSUER, self.entropy.clone())
-                    .context("the key for tokens")?,
+                    .context("invalid service account signing key")?,
             ),
             limits: Limits::default(),
         };
         Ok(ApiServer::start(config, dependencies, cluster_gate(gate)).await?)
     }
 
-    /// The scheduler and the controllers. Whoever holds the embedded store is the only server there is, so leadership
-    /// needs no election; servers that share an etcd elect one of them.
+    /// Starts the scheduler and the controllers. Only servers that share an etcd need leader election.
     fn start_clients(
         &self,
         server: &Arc<ApiServer>,
         pki: &Pki,
         elect: bool,
         shutdown: &CancellationToken,
-        parts: &mut JoinSet<Result<()>>,
+        components: &mut JoinSet<Result<()>>,
     ) -> Result<()> {
         let context = |user: UserInfo| Context {
             client: server.client(user),
@@ -236,11 +238,11 @@ impl Plan {
         };
         let settings = self.scheduler.clone();
         let run = move |context| scheduler::run(context, settings.clone());
-        parts.spawn(run_in_server(context(gate::scheduler()), scheduler::options::NAME, elect, run));
+        components.spawn(run_in_server(context(gate::scheduler()), scheduler::options::NAME, elect, run));
         if let Some(addresses) = self.addresses.clone() {
             // A new leader reads the assigned addresses from the Services.
             let run = move |context| cloud::run(context, cloud::Config::new(addresses.clone()));
-            parts.spawn(run_in_server(
+            components.spawn(run_in_server(
                 context(gate::cloud_controller_manager()),
                 cloud::options::NAME,
                 elect,
@@ -254,7 +256,7 @@ impl Plan {
             root_ca: pki.ca_certificate().to_owned(),
             node_ranges: Some(self.node_ranges.clone()),
             signer: Some(Reloading::fixed(Arc::new(
-                authority.context("the CA that signs for nodes")?.with_longest(self.signing),
+                authority.context("invalid cluster signing CA")?.with_longest(self.signing),
             ))),
             api_servers: ApiServers {
                 names: self.names.of_server(),
@@ -268,7 +270,7 @@ impl Plan {
             ..controllers::Config::default()
         };
         let run = move |context| controllers::run(context, config.clone());
-        parts.spawn(run_in_server(controllers, controllers::options::NAME, elect, run));
+        components.spawn(run_in_server(controllers, controllers::options::NAME, elect, run));
         Ok(())
     }
 }
@@ -280,7 +282,7 @@ fn scheduler_settings(flags: &ServerFlags) -> Result<scheduler::Settings> {
     }
 }
 
-/// The pods' range, from which nodes get theirs.
+/// The allocator of the nodes' pod CIDRs.
 fn node_ranges(flags: &ServerFlags) -> Result<Allocations> {
     let cluster: Range = flags.node.cluster_cidr.parse().context("--cluster-cidr")?;
     Allocations::new(&[cluster], NODE_PREFIXES).context("--cluster-cidr")

@@ -1,5 +1,5 @@
-//! Renews the certificates of `skiff server` while it runs, and hands them to the API server, the kubeconfigs and the node
-//! process, which reloads its files.
+//! Renews the certificates of `skiff server` while it runs, and distributes them to the API server, the kubeconfigs and
+//! the agent, which reloads its files.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,10 +50,10 @@ impl ServerCertificates {
             admin_kubeconfig::check_writable(path, &pki.kubeconfig(Client::Admin, &url))
                 .context("--write-kubeconfig")?;
         }
-        // The node outlives this server with the help of others, if there are any.
+        // Through the control plane endpoint, the agent survives the loss of this server.
         let agent_url = flags.control_plane_endpoint.as_ref().map_or(&url, |endpoint| &endpoint.url).clone();
         let certificates = Self {
-            serving: watch::Sender::new(Tls::from_pki(&pki).context("the API server's certificate")?),
+            serving: watch::Sender::new(Tls::from_pki(&pki).context("invalid API server certificate")?),
             pki,
             kubelet_client: Arc::default(),
             front_proxy: Arc::default(),

@@ -1,4 +1,4 @@
-//! Starts of a server on incomplete data directories: which are refused, and that those change no file.
+//! Tests which incomplete data directories a server refuses, and that a refused start changes no file.
 
 use std::collections::BTreeMap;
 use std::fs;

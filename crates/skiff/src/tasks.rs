@@ -5,14 +5,14 @@ use component::{Context, lease};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// Waits until all parts have ended. One that ends before `shutdown` takes the others with it: the process is started
-/// again as a whole.
-pub async fn together(mut parts: JoinSet<Result<()>>, shutdown: &CancellationToken) -> Result<()> {
+/// Waits for all components. One that exits before `shutdown` stops the others, so that the process restarts as a
+/// whole.
+pub async fn supervise(mut components: JoinSet<Result<()>>, shutdown: &CancellationToken) -> Result<()> {
     let mut outcome = Ok(());
-    while let Some(ended) = parts.join_next().await {
-        let ended = ended.context("a part of the process failed").and_then(|result| result);
+    while let Some(ended) = components.join_next().await {
+        let ended = ended.context("a component panicked").and_then(|result| result);
         let ended = if ended.is_ok() && !shutdown.is_cancelled() {
-            Err(anyhow!("a part of the process ended without being told to"))
+            Err(anyhow!("a component exited unexpectedly"))
         } else {
             ended
         };
@@ -30,7 +30,7 @@ pub async fn drain(context: &Context) {
 
 /// A holder identity for leader election, unique to this call.
 pub fn holder_identity(context: &Context) -> Result<String> {
-    let hostname = host::system::machine().context("cannot learn the host's name")?.hostname;
+    let hostname = host::system::machine().context("cannot read the hostname")?.hostname;
     Ok(format!("{hostname}_{}", context.entropy.uuid()))
 }
 

@@ -1,4 +1,4 @@
-//! `skiff why`, and the same through the API (`kubectl get why`). It asks as whoever calls it, of any cluster.
+//! `skiff why` and `kubectl get why`. Both read the cluster with the caller's own permissions.
 
 use std::path::PathBuf;
 
@@ -11,33 +11,33 @@ use kube::Client;
 use serde_json::{Value, json};
 use why::{Error, Question, ask, terminal, troubled};
 
-/// What `skiff why` is told.
+/// Flags of `skiff why`.
 #[derive(Args, Clone, Debug)]
 pub struct WhyFlags {
-    /// KIND/NAME, as kubectl has it; without it, all of the namespace that does not do what it should
+    /// Object to explain, as KIND/NAME; by default all unhealthy objects in the namespace
     object: Option<String>,
     /// Namespace of the object
     #[arg(long, short = 'n', default_value = "default")]
     namespace: String,
-    /// How the API server is reached, and as whom; that of this machine's server by default
+    /// Kubeconfig to use; the default is the admin kubeconfig of a server on this machine
     #[arg(long, env = "KUBECONFIG", default_value = "/var/lib/skiff/server/cred/admin.kubeconfig")]
     kubeconfig: PathBuf,
-    /// How to answer
+    /// Output format
     #[arg(long, short = 'o', value_enum, default_value_t)]
     output: Output,
 }
 
-/// Ways to answer.
+/// Output formats.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 enum Output {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
-    /// For programs: what `kubectl get why -o json` says
+    /// JSON, as from `kubectl get why -o json`
     Json,
 }
 
-/// Prints why.
+/// Prints the explanations.
 pub async fn run(flags: WhyFlags) -> Result<()> {
     let client = component::connect::from_kubeconfig(&flags.kubeconfig).context("--kubeconfig")?;
     let found = match &flags.object {
@@ -56,14 +56,14 @@ pub async fn run(flags: WhyFlags) -> Result<()> {
             println!("{}", terminal::json(&json!({"apiVersion": "v1", "kind": "List", "items": items})));
         }
         Output::Text if found.is_empty() => {
-            println!("Nothing in namespace {} is in trouble.", flags.namespace)
+            println!("No problems found in namespace {}.", flags.namespace)
         }
         Output::Text => found.iter().for_each(|explanation| print!("{explanation}")),
     }
     Ok(())
 }
 
-/// Explains objects to users of the API.
+/// Serves `kubectl get why`.
 #[derive(Debug)]
 pub struct Explainer;
 
@@ -90,7 +90,7 @@ async fn answer(client: &Client, namespace: &str, name: &str) -> Result<Vec<Valu
     Ok(found.iter().map(|(namespace, explanation)| explanation.to_object(namespace)).collect())
 }
 
-/// What the API said to the question's own requests holds for the question.
+/// Passes on the API errors of the requests that were made for the caller.
 fn refusal(error: Error) -> ApiError {
     match error {
         Error::Api(kube::Error::Api(status)) => {

@@ -16,7 +16,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::config::Authentication;
-use crate::gate::{self, Methods};
+use crate::gate::Methods;
 use crate::kubelets::TlsKubelets;
 use crate::limits::Limits;
 use crate::serve::Tls;
@@ -26,124 +26,123 @@ use crate::{ADMISSION_PLUGINS, RequestHeader};
 /// More requests than a server can hold in flight.
 const UNLIMITED_REQUESTS: usize = 1 << 24;
 
-/// What the API server is told.
+/// Flags of `skiff kube-apiserver`.
 #[derive(Args, Clone, Debug)]
 pub struct KubeApiserverFlags {
-    /// Keep everything in a store of our own below this folder, which one server can have at a time; with etcd only the
-    /// keys that Secrets are encrypted with, the same for all servers: without them nothing is encrypted there
+    /// Directory of the embedded store, for one server at a time. With --etcd-servers it holds only the Secret
+    /// encryption keys, which all servers must share; without it Secrets in etcd are not encrypted
     #[arg(long, required_unless_present = "etcd_servers")]
     pub data_dir: Option<PathBuf>,
-    /// Addresses of an etcd's members, separated by commas, that servers share
+    /// Comma-separated etcd endpoints
     #[arg(long, value_delimiter = ',')]
     pub etcd_servers: Vec<String>,
-    /// Who signed the certificates of etcd's members
+    /// CA file for verifying etcd's certificates
     #[arg(long)]
     pub etcd_cafile: Option<PathBuf>,
-    /// Certificate to show to etcd
+    /// Client certificate file for etcd
     #[arg(long, requires = "etcd_keyfile")]
     pub etcd_certfile: Option<PathBuf>,
-    /// Its key
+    /// Private key file for --etcd-certfile
     #[arg(long, requires = "etcd_certfile")]
     pub etcd_keyfile: Option<PathBuf>,
-    /// Take over an etcd that a stock API server of this cluster has written to; both may go on with it side by side
+    /// Adopt an etcd that this cluster's upstream API server has written to; both can keep using it
     #[arg(long, requires = "etcd_servers", conflicts_with = "data_dir")]
     pub adopt_etcd: bool,
-    /// While etcd has no quorum, answer reads with the last known state and a warning instead of an error
+    /// While etcd has no quorum, serve reads from the last known state with a warning instead of failing
     #[arg(long)]
     pub stale_reads_without_quorum: bool,
-    /// How long events stay after they were last written; 0s keeps them
+    /// How long to keep Events after their last update; 0s keeps them forever
     #[arg(long, default_value = "1h0m0s", value_parser = parse_setting)]
     pub event_ttl: Duration,
-    /// Address to listen on
+    /// IP address that the API server listens on
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
     pub bind_address: IpAddr,
-    /// Port to listen on
+    /// Port that the API server listens on
     #[arg(long, default_value_t = 6443)]
     pub secure_port: u16,
-    /// Address that pods reach this server at; that of the default route by default
+    /// IP address to advertise to the cluster; defaults to the source address of the default route
     #[arg(long)]
     pub advertise_address: Option<IpAddr>,
-    /// Certificate to serve with
+    /// Serving certificate file
     #[arg(long)]
     pub tls_cert_file: PathBuf,
-    /// Its key
+    /// Private key file for --tls-cert-file
     #[arg(long)]
     pub tls_private_key_file: PathBuf,
-    /// Who signs the certificates of clients; several authorities may be in the file
+    /// CA bundle for verifying client certificates
     #[arg(long)]
     pub client_ca_file: PathBuf,
-    /// Range of the Services' addresses; or two, of different families, the usual one first
+    /// CIDR of Service cluster IPs; for dual-stack, one for each IP family, the primary first
     #[arg(long, default_value = "10.0.0.0/24", value_delimiter = ',')]
     pub service_cluster_ip_range: Vec<Range>,
-    /// Range of the Services' node ports
+    /// Port range of NodePort Services
     #[arg(long, default_value = "30000-32767", value_parser = ports)]
     pub service_node_port_range: RangeInclusive<u16>,
-    /// Who issues tokens of service accounts, and for whom they are by default
+    /// Issuer and default audience of service account tokens
     #[arg(long)]
     pub service_account_issuer: String,
-    /// Key that they are signed with and checked against: RSA of 2048 bits or more, or ECDSA on P-256 or P-384
+    /// Private key file for signing service account tokens: RSA of at least 2048 bits, or ECDSA P-256 or P-384
     #[arg(long)]
     pub service_account_signing_key_file: PathBuf,
-    /// Files with keys that tokens are checked against as well, public or private: keys that were signed with before, or that
-    /// other servers sign with
+    /// File with further public or private keys for verifying service account tokens; can be repeated
     #[arg(long)]
     pub service_account_key_file: Vec<PathBuf>,
-    /// Tell whoever shows no credentials of health and version; otherwise nothing
+    /// Allow anonymous requests for health and version
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub anonymous_auth: bool,
-    /// Let nodes that join show a bootstrap token
+    /// Allow authentication with bootstrap tokens
     #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub enable_bootstrap_token_auth: bool,
-    /// Certificate that kubelets are asked with
+    /// Client certificate file for connections to kubelets
     #[arg(long)]
     pub kubelet_client_certificate: PathBuf,
-    /// Its key
+    /// Private key file for --kubelet-client-certificate
     #[arg(long)]
     pub kubelet_client_key: PathBuf,
-    /// Who signs the kubelets' certificates; without it whoever answers at a node's address is believed
+    /// CA file for verifying kubelet serving certificates; without it they are not verified
     #[arg(long)]
     pub kubelet_certificate_authority: Option<PathBuf>,
-    /// Types of a node's addresses, of which the first that is there is its kubelet's; names are not looked up
+    /// Node address types to use for connections to kubelets, in order of preference; names are not resolved
     #[arg(long, value_delimiter = ',', default_value = "Hostname,InternalDNS,InternalIP,ExternalDNS,ExternalIP",
         value_parser = ["Hostname", "InternalDNS", "InternalIP", "ExternalDNS", "ExternalIP"])]
     pub kubelet_preferred_address_types: Vec<String>,
-    /// Who signs the certificates of front proxies, which say in headers who asks; none is believed by default
+    /// CA bundle for verifying front proxies; without it request header authentication is disabled
     #[arg(long)]
     pub requestheader_client_ca_file: Option<PathBuf>,
-    /// Common names that front proxies may have; any by default
+    /// Allowed common names of front proxy certificates; any by default
     #[arg(long, value_delimiter = ',', requires = "requestheader_client_ca_file")]
     pub requestheader_allowed_names: Vec<String>,
-    /// Headers with the name of who asks
+    /// Request headers that hold the user name
     #[arg(long, value_delimiter = ',', default_value = "X-Remote-User")]
     pub requestheader_username_headers: Vec<String>,
-    /// Headers with the unique id of who asks
+    /// Request headers that hold the user's UID
     #[arg(long, value_delimiter = ',', default_value = "X-Remote-Uid")]
     pub requestheader_uid_headers: Vec<String>,
-    /// Headers with the groups of who asks
+    /// Request headers that hold the user's groups
     #[arg(long, value_delimiter = ',', default_value = "X-Remote-Group")]
     pub requestheader_group_headers: Vec<String>,
-    /// What the names of headers with further attributes begin with
+    /// Prefixes of request headers that hold the user's extra attributes
     #[arg(long, value_delimiter = ',', default_value = "X-Remote-Extra-")]
     pub requestheader_extra_headers_prefix: Vec<String>,
-    /// Certificate with which aggregated servers are told who asks
+    /// Client certificate file for requests to aggregated API servers
     #[arg(long, requires = "proxy_client_key_file")]
     pub proxy_client_cert_file: Option<PathBuf>,
-    /// Its key
+    /// Private key file for --proxy-client-cert-file
     #[arg(long, requires = "proxy_client_cert_file")]
     pub proxy_client_key_file: Option<PathBuf>,
-    /// Who decides; there is no other choice
+    /// Authorizers to use, in order; only Node,RBAC is supported
     #[arg(long, default_value = "Node,RBAC", value_parser = ["Node,RBAC"])]
     pub authorization_mode: String,
-    /// Admission plugins that have to be there; all that there are always run
+    /// Admission plugins that must be available; all supported plugins always run
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(ADMISSION_PLUGINS))]
     pub enable_admission_plugins: Vec<String>,
-    /// Whether containers may be privileged; it is for the rules of their namespace to say that they may not
+    /// Allow privileged containers; always true, so use Pod Security admission to forbid them
     #[arg(long, default_value = "true", num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = ["true"])]
     pub allow_privileged: String,
-    /// Reads by users at a time; 0 for no limit
+    /// Maximum number of concurrent read-only requests; 0 for no limit
     #[arg(long, default_value_t = 400)]
     pub max_requests_inflight: usize,
-    /// Writes by users at a time; 0 for no limit
+    /// Maximum number of concurrent mutating requests; 0 for no limit
     #[arg(long, default_value_t = 200)]
     pub max_mutating_requests_inflight: usize,
 }
@@ -202,7 +201,7 @@ impl KubeApiserverFlags {
             node_ports: self.service_node_port_range.clone(),
             advertise_address: self.advertise_address.unwrap_or(default_address),
             port: self.secure_port,
-            // As upstream: whoever runs DNS makes its Service.
+            // As upstream, the DNS add-on creates its own Service.
             dns_address: None,
             shared_store: !self.etcd_servers.is_empty(),
             stale_reads_without_quorum: self.stale_reads_without_quorum,
@@ -311,18 +310,18 @@ mod tests {
         flags: KubeApiserverFlags,
     }
 
-    /// What there is no default for.
-    const LEAST: &str = "kube-apiserver --tls-cert-file /a --tls-private-key-file /b --client-ca-file /c \
+    /// The required flags.
+    const REQUIRED: &str = "kube-apiserver --tls-cert-file /a --tls-private-key-file /b --client-ca-file /c \
                          --service-account-issuer https://a --service-account-signing-key-file /d \
                          --kubelet-client-certificate /e --kubelet-client-key /f";
 
     #[test]
     fn what_is_always_so_can_be_asked_for_and_nothing_else() {
         let parse = |more: &str| {
-            let only = Only::try_parse_from(format!("{LEAST} {more}").split_whitespace());
+            let only = Only::try_parse_from(format!("{REQUIRED} {more}").split_whitespace());
             only.map(|only| only.flags).map_err(|error| error.to_string())
         };
-        let flags = parse("--etcd-servers https://a:2379").expect("no folder is needed");
+        let flags = parse("--etcd-servers https://a:2379").expect("no directory is needed");
         assert!(flags.methods().anonymous && !flags.methods().bootstrap_tokens);
         let usual = "--data-dir /g --enable-bootstrap-token-auth --allow-privileged --enable-admission-plugins \
                      NodeRestriction,PodSecurity --kubelet-preferred-address-types=InternalIP";
@@ -363,7 +362,7 @@ mod tests {
 
     #[test]
     fn zero_turns_a_limit_off() {
-        let line = format!("{LEAST} --data-dir /g --max-requests-inflight 0 --event-ttl 0s");
+        let line = format!("{REQUIRED} --data-dir /g --max-requests-inflight 0 --event-ttl 0s");
         let mut flags = Only::parse_from(line.split_whitespace()).flags;
         assert_eq!((flags.limits().readonly, flags.limits().mutating), (UNLIMITED_REQUESTS, 200));
         flags.client_ca_file = "/dev/null".into();

@@ -9,45 +9,46 @@ use clap::{ArgAction, Args};
 use component::Context;
 
 use component::options::{LeaderElection, SecureServing, interval, read_yaml};
-use interval;
 
 use crate::aws::sign::Credentials;
 
 /// The name of the component and of its Lease.
 pub const NAME: &str = "cloud-controller-manager";
 
-/// What the cloud's controllers are told. Credentials of AWS come from the environment, as its own tools have them.
+/// Flags of `skiff cloud-controller-manager`. AWS credentials come from the usual environment variables.
 #[derive(Args, Clone, Debug)]
 pub struct CloudControllerManagerFlags {
-    /// How the API server is reached, and as whom
+    /// Kubeconfig for the API server
     #[arg(long)]
     pub kubeconfig: PathBuf,
-    /// The cloud: bare-metal or aws
+    /// Cloud provider: bare-metal or aws
     #[arg(long)]
     pub cloud_provider: String,
-    /// The cloud's own configuration (YAML)
+    /// Configuration file of the cloud provider (YAML)
     #[arg(long)]
     pub cloud_config: Option<PathBuf>,
-    /// By what the cluster's resources in the cloud are told from those of others
+    /// Name that identifies this cluster's cloud resources
     #[arg(long, default_value = "kubernetes")]
     pub cluster_name: String,
-    /// Make routes to the pods of each node
+    /// Create cloud routes to the pod CIDR of each node
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub configure_cloud_routes: bool,
-    /// Range of the pods' addresses; routes outside of it are left alone
+    /// CIDR of pod IPs; routes outside it are not touched
     #[arg(long)]
     pub cluster_cidr: Option<String>,
-    /// How often the machine of a node that is not ready is looked at
+    /// Interval for checking whether the instance of a NotReady node still exists
     #[arg(long, default_value = "5s", value_parser = interval)]
     pub node_monitor_period: Duration,
-    /// How often the addresses of nodes are compared with those of their machines
+    /// Interval for updating node addresses from the cloud provider
     #[arg(long, default_value = "5m", value_parser = interval)]
     pub node_status_update_frequency: Duration,
-    /// Port that health and metrics are served on; 0 for none
+    /// HTTPS port for health checks and metrics; 0 disables it
     #[arg(long, default_value_t = 10258)]
     pub secure_port: u16,
+    /// Health and metrics serving.
     #[command(flatten)]
     pub serving: SecureServing,
+    /// Leader election.
     #[command(flatten)]
     pub election: LeaderElection,
 }
@@ -80,7 +81,7 @@ impl CloudControllerManagerFlags {
     }
 }
 
-/// Credentials under the names that AWS's own tools give them.
+/// AWS credentials from the standard environment variables.
 fn credentials(variable: impl Fn(&str) -> Option<String>) -> Option<Credentials> {
     Some(Credentials {
         access_key: variable("AWS_ACCESS_KEY_ID")?,

@@ -10,19 +10,19 @@ use tokio_util::task::TaskTracker;
 
 use crate::Context;
 
-/// A context that has no client yet.
-pub struct Base {
-    /// The time.
+/// A [`Context`] without a client yet.
+pub struct BaseContext {
+    /// The clock.
     pub clock: Clock,
-    /// Chance.
+    /// The source of randomness.
     pub entropy: Entropy,
-    /// Owner of what is started.
+    /// Tracks the component's tasks.
     pub tasks: TaskTracker,
-    /// When to end.
+    /// Cancelled at shutdown.
     pub shutdown: CancellationToken,
 }
 
-impl Base {
+impl BaseContext {
     /// The system clock, OS entropy and a new task tracker.
     pub fn new(shutdown: &CancellationToken) -> Self {
         Self {

@@ -10,23 +10,23 @@ use serde_json::Value;
 
 use super::values::read_yaml;
 
-/// What such a file is.
+/// A component configuration file.
 pub trait ConfigFile: serde::de::DeserializeOwned {
     /// Its API version and kind.
-    const IS: (&'static str, &'static str);
+    const TYPE_META: (&'static str, &'static str);
 
     /// Reads YAML or JSON. Logs a warning for each field without effect, and fails on refused fields.
     fn parse(text: &str) -> Result<Self> {
-        let (version, kind) = Self::IS;
-        let invalid = || format!("not a {kind} that can be followed");
+        let (version, kind) = Self::TYPE_META;
+        let invalid = || format!("invalid {kind}");
         let document: Value = yaml::from_str(text).with_context(invalid)?;
         let [is_version, is_kind] =
             ["apiVersion", "kind"].map(|field| document[field].as_str().unwrap_or_default());
         if is_version.is_empty() || is_kind.is_empty() {
             bail!("not a {kind}: apiVersion or kind is missing: expected {version} {kind}");
         }
-        if (is_version, is_kind) != Self::IS {
-            bail!("is {is_version} {is_kind}, and not {version} {kind}");
+        if (is_version, is_kind) != Self::TYPE_META {
+            bail!("found {is_version} {is_kind}, expected {version} {kind}");
         }
         for warning in field_support::config::check(kind, &document).map_err(anyhow::Error::msg)? {
             tracing::warn!("{kind}: {warning}");
@@ -42,7 +42,7 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
     }
 }
 
-/// How the API server is reached.
+/// The `clientConnection` section.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct ClientConnection {
     /// Path of the kubeconfig.

@@ -1,5 +1,5 @@
-//! The flags of leader election, and what they ask for: of several instances of a component one leads. One that leads no
-//! more ends, since another may lead already; one that is told to end lets another lead at once.
+//! Leader election of standalone components. An instance that loses its Lease exits, since another may already lead. At
+//! shutdown it releases the Lease, so that another takes over at once.
 
 use std::time::Duration;
 
@@ -10,34 +10,34 @@ use clap::{ArgAction, Args};
 use crate::Context;
 use crate::lease::{Candidate, Timing};
 
-/// Flags with upstream's names and defaults.
+/// The leader election flags.
 #[derive(Args, Clone, Debug)]
 pub struct LeaderElection {
-    /// Lead before anything is done, so that several instances can run
+    /// Acquire a Lease before starting, so that several instances can run
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub leader_elect: bool,
-    /// Another instance takes over when the lease was not renewed for this long
+    /// How long other candidates wait after the last renewal before taking over
     #[arg(long, default_value = "15s", value_parser = parse_setting)]
     pub leader_elect_lease_duration: Duration,
-    /// A leader that could not renew for this long ends
+    /// How long the leader tries to renew the Lease before it exits
     #[arg(long, default_value = "10s", value_parser = parse_setting)]
     pub leader_elect_renew_deadline: Duration,
-    /// Time between attempts
+    /// Interval between attempts to acquire or renew the Lease
     #[arg(long, default_value = "2s", value_parser = parse_setting)]
     pub leader_elect_retry_period: Duration,
-    /// Name of the Lease; the component's own by default
+    /// Name of the Lease; defaults to the component's name
     #[arg(long)]
     pub leader_elect_resource_name: Option<String>,
     /// Namespace of the Lease
     #[arg(long, default_value = "kube-system")]
     pub leader_elect_resource_namespace: String,
-    /// Kind of the lock
+    /// Type of the lock object
     #[arg(long, default_value = "leases", value_parser = ["leases"])]
     pub leader_elect_resource_lock: String,
 }
 
 impl LeaderElection {
-    /// What stands for election as `name`.
+    /// The candidate for the Lease, which is called `name` unless a flag overrides it.
     fn candidate(&self, context: &Context, name: &str, identity: String) -> Result<Candidate> {
         let timing = Timing {
             duration: self.leader_elect_lease_duration,
@@ -51,8 +51,7 @@ impl LeaderElection {
     }
 }
 
-/// Runs a component as the leader, and gives its Lease up when all that it does has ended. Its end without being told to
-/// means that leadership was lost.
+/// Runs a component as the leader, and releases the Lease once the component has drained. Fails if leadership is lost.
 pub async fn run_as_leader<F: Future<Output = ()>>(
     flags: &LeaderElection,
     context: &Context,
@@ -65,7 +64,7 @@ pub async fn run_as_leader<F: Future<Output = ()>>(
     } else if let Some(leadership) = flags.candidate(context, name, identity)?.lead().await {
         tokio::select! {
             () = leadership.run(context, component) => {}
-            // At once: what is still under way is not waited for.
+            // Does not wait for work in progress.
             () = leadership.lost() => {}
         }
         if !context.shutdown.is_cancelled() {

@@ -6,7 +6,7 @@ mod leader_election;
 mod secure_serving;
 mod values;
 
-pub use base::Base;
+pub use base::BaseContext;
 pub use config_file::{ClientConnection, ConfigFile};
 pub use leader_election::{LeaderElection, run_as_leader};
 pub use secure_serving::SecureServing;

@@ -1,4 +1,4 @@
-//! The flags of the small HTTPS server for health and metrics that scheduler and controller manager have.
+//! The HTTPS server for health checks and metrics of the scheduler and the controller managers.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use prometheus_client::encoding::prometheus_text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::values::read;
@@ -16,28 +18,28 @@ use crate::clients::Clients;
 use crate::health::{Metrics, Secured, Server, Tls};
 use crate::reload::Reloading;
 
-/// Flags with upstream's names; the port's default is each component's own.
+/// The secure serving flags, except `--secure-port`, whose default differs by component.
 #[derive(Args, Clone, Debug)]
 pub struct SecureServing {
-    /// Address that health and metrics are served on
+    /// IP address for health checks and metrics
     #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
     pub bind_address: IpAddr,
-    /// Certificate to serve with; without it one is made that nobody signed and that is gone with the process
+    /// Serving certificate file; by default a self-signed certificate is generated in memory
     #[arg(long, requires = "tls_private_key_file")]
     pub tls_cert_file: Option<PathBuf>,
-    /// Its key
+    /// Private key file for --tls-cert-file
     #[arg(long, requires = "tls_cert_file")]
     pub tls_private_key_file: Option<PathBuf>,
-    /// Who signs the certificates of clients, for those that show one to read metrics
+    /// CA bundle for verifying the client certificates of metrics requests
     #[arg(long)]
     pub client_ca_file: Option<PathBuf>,
-    /// Who signs the certificates of front proxies, which say in headers who wants to read metrics
+    /// CA bundle for verifying front proxies that send metrics requests
     #[arg(long)]
     pub requestheader_client_ca_file: Option<PathBuf>,
-    /// As whom the API server is asked who wants to read metrics; by default as --kubeconfig says
+    /// Kubeconfig for TokenReviews of metrics requests; defaults to --kubeconfig
     #[arg(long, requires = "authorization_kubeconfig")]
     pub authentication_kubeconfig: Option<PathBuf>,
-    /// The same for whether they may; it must be the same file
+    /// Kubeconfig for SubjectAccessReviews of metrics requests; must equal --authentication-kubeconfig
     #[arg(long, requires = "authentication_kubeconfig")]
     pub authorization_kubeconfig: Option<PathBuf>,
 }
@@ -88,7 +90,7 @@ impl SecureServing {
         clients.map_err(anyhow::Error::msg).context("--client-ca-file, --requestheader-client-ca-file")
     }
 
-    /// What asks the API server about clients.
+    /// The context for TokenReviews and SubjectAccessReviews.
     fn reviewer(&self, context: &Context) -> Result<Context> {
         let Some(file) = &self.authentication_kubeconfig else { return Ok(context.clone()) };
         if self.authorization_kubeconfig.as_ref() != Some(file) {
@@ -99,10 +101,10 @@ impl SecureServing {
     }
 }
 
-/// A certificate and key in PEM that nobody signed.
+/// A self-signed certificate and its key, in PEM.
 fn own_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     let made = rcgen::generate_simple_self_signed(vec![name.to_owned(), "localhost".to_owned()])
-        .context("cannot make a certificate to serve with")?;
+        .context("cannot generate a self-signed serving certificate")?;
     Ok((made.cert.pem().into_bytes(), made.signing_key.serialize_pem().into_bytes()))
 }
 

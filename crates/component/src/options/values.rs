@@ -7,12 +7,12 @@ use anyhow::{Context as _, Result, bail};
 use api_machinery::duration::parse_setting;
 use serde::{Deserialize, Deserializer};
 
-/// A file that a flag names.
+/// Reads the file that a flag names.
 pub fn read(flag: &str, path: &Path) -> Result<Vec<u8>> {
     std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
-/// A text file that a flag names.
+/// Reads the text file that a flag names.
 pub fn read_text(flag: &str, path: &Path) -> Result<String> {
     std::fs::read_to_string(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
@@ -23,7 +23,7 @@ pub fn read_yaml(flag: &str, path: &Path) -> Result<String> {
     read().with_context(|| format!("{flag}: cannot read {}", path.display()))
 }
 
-/// The period of a loop, which would spin at zero.
+/// Parses the period of a loop, which would spin at zero.
 pub fn interval(text: &str) -> Result<Duration, String> {
     Some(parse_setting(text)?)
         .filter(|period| !period.is_zero())

@@ -10,7 +10,7 @@ use api_machinery::duration::parse_setting;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
-use component::options::{LeaderElection, SecureServing, interval, read, read_text};
+use component::options::{LeaderElection, SecureServing, interval, read_text};
 use component::reload::Reloading;
 
 use crate::certificates::{ApiServers, Authority};
@@ -20,55 +20,58 @@ use crate::service_account_token::Signer;
 /// The name of the component and of its Lease.
 pub const NAME: &str = "kube-controller-manager";
 
-/// What the controllers are told.
+/// Flags of `skiff kube-controller-manager`.
 #[derive(Args, Clone, Debug)]
 pub struct KubeControllerManagerFlags {
-    /// How the API server is reached, and as whom
+    /// Kubeconfig for the API server
     #[arg(long)]
     pub kubeconfig: PathBuf,
-    /// Certificate authority of the cluster, published into every namespace; without it that of the kubeconfig is not
-    /// published either
+    /// CA bundle to publish in each namespace's kube-root-ca.crt; the kubeconfig's CA is not used in its place
     #[arg(long)]
     pub root_ca_file: Option<PathBuf>,
-    /// Certificate authority that signs what nodes ask for, once it is approved; somebody else does if this is empty
+    /// CA certificate file for signing approved CertificateSigningRequests; if empty, they are left to an external
+    /// signer
     #[arg(long, requires = "cluster_signing_key_file", value_parser = path_or_nothing)]
     pub cluster_signing_cert_file: Option<PathBuf>,
-    /// Its key
+    /// Private key file for --cluster-signing-cert-file
     #[arg(long, requires = "cluster_signing_cert_file", value_parser = path_or_nothing)]
     pub cluster_signing_key_file: Option<PathBuf>,
-    /// How long what it signs is good at most
+    /// Maximum lifetime of signed certificates
     #[arg(long, default_value = "8760h", value_parser = parse_setting)]
     pub cluster_signing_duration: Duration,
-    /// Key that tokens in Secrets are signed with, without an end; by default the API server issues them
+    /// Private key file for signing the non-expiring tokens in service account Secrets; by default the API server
+    /// issues them
     #[arg(long)]
     pub service_account_private_key_file: Option<PathBuf>,
-    /// Name of the cluster in the names of what a cloud has for it; nothing here makes any of that
+    /// Has no effect here; pass it to cloud-controller-manager
     #[arg(long, default_value = "kubernetes")]
     pub cluster_name: String,
-    /// Give every node its part of --cluster-cidr
+    /// Allocate a pod CIDR from --cluster-cidr to each node
     #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set, requires = "cluster_cidr")]
     pub allocate_node_cidrs: bool,
-    /// Range of the pods' addresses; or two, of different families
+    /// CIDR of pod IPs; for dual-stack, one for each IP family
     #[arg(long, value_delimiter = ',')]
     pub cluster_cidr: Vec<Range>,
-    /// Ranges of the Services' addresses, with which --cluster-cidr has nothing in common
+    /// CIDRs of Service cluster IPs, which --cluster-cidr must not overlap
     #[arg(long, value_delimiter = ',')]
     pub service_cluster_ip_range: Vec<Range>,
-    /// Let every controller act as a service account of its own, with the rights of that alone
+    /// Run each controller with its own service account
     #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub use_service_account_credentials: bool,
-    /// Which controllers run: * for all, NAME for one, -NAME for all but that
+    /// Controllers to run: `*` enables all, `NAME` enables one, `-NAME` disables one
     #[arg(long, value_delimiter = ',', default_value = "*", allow_hyphen_values = true)]
     pub controllers: Vec<String>,
     #[command(flatten)]
-    pub nodes: NodeLifecycle,
+    nodes: NodeLifecycle,
     #[command(flatten)]
-    pub autoscaling: HorizontalPodAutoscaling,
-    /// Port that health and metrics are served on; 0 for none
+    autoscaling: HorizontalPodAutoscaling,
+    /// HTTPS port for health checks and metrics; 0 disables it
     #[arg(long, default_value_t = 10257)]
     pub secure_port: u16,
+    /// Health and metrics serving.
     #[command(flatten)]
     pub serving: SecureServing,
+    /// Leader election.
     #[command(flatten)]
     pub election: LeaderElection,
 }
@@ -78,25 +81,25 @@ fn path_or_nothing(text: &str) -> Result<PathBuf, Infallible> {
     Ok(text.into())
 }
 
-/// How long nodes may be silent, and how fast they are emptied then.
+/// Flags of the node lifecycle controller.
 #[derive(Args, Clone, Debug)]
-pub struct NodeLifecycle {
-    /// How long a node may be silent until it is not ready
+struct NodeLifecycle {
+    /// How long a node may be unresponsive before it is marked not ready
     #[arg(long, default_value = "50s", value_parser = parse_setting)]
     pub node_monitor_grace_period: Duration,
-    /// The same for a node that has never said that it is ready
+    /// How long a node that has never reported its status may be unresponsive
     #[arg(long, default_value = "1m0s", value_parser = parse_setting)]
     pub node_startup_grace_period: Duration,
-    /// Nodes of a zone that are emptied in a second
+    /// Nodes per second and zone whose pods are evicted
     #[arg(long, default_value_t = 0.1)]
     pub node_eviction_rate: f64,
-    /// The same while a large zone is in trouble
+    /// Nodes per second whose pods are evicted in a large unhealthy zone
     #[arg(long, default_value_t = 0.01)]
     pub secondary_node_eviction_rate: f64,
-    /// Above this many nodes a zone is large; a smaller one that is in trouble is left alone
+    /// Number of nodes above which a zone is large; eviction stops in a smaller unhealthy zone
     #[arg(long, default_value_t = 50)]
     pub large_cluster_size_threshold: usize,
-    /// The part of a zone's nodes that is not ready from which it is in trouble
+    /// Fraction of not-ready nodes at which a zone is unhealthy
     #[arg(long, default_value_t = 0.55)]
     pub unhealthy_zone_threshold: f64,
 }
@@ -114,25 +117,25 @@ impl NodeLifecycle {
     }
 }
 
-/// How targets of HorizontalPodAutoscalers are sized.
+/// Flags of the HorizontalPodAutoscaler controller.
 #[derive(Args, Clone, Debug)]
-pub struct HorizontalPodAutoscaling {
-    /// How long after one look at an autoscaler's target comes the next
+struct HorizontalPodAutoscaling {
+    /// Interval between syncs of a HorizontalPodAutoscaler
     #[arg(long, default_value = "15s", value_parser = interval)]
     pub horizontal_pod_autoscaler_sync_period: Duration,
-    /// Over which time the highest recommendation counts before a target shrinks
+    /// Window in which the highest recommendation is used before scaling down
     #[arg(long, default_value = "5m0s", value_parser = parse_setting)]
     pub horizontal_pod_autoscaler_downscale_stabilization: Duration,
-    /// How far use may be off, as a part of what is aimed at, before a target is resized
+    /// Relative deviation from the target metric below which no scaling happens
     #[arg(long, default_value_t = 0.1)]
     pub horizontal_pod_autoscaler_tolerance: f64,
-    /// How long after a pod's start its use of the CPU may be that of starting
+    /// Period after a pod starts in which its CPU samples may be skipped
     #[arg(long, default_value = "5m0s", value_parser = parse_setting)]
     pub horizontal_pod_autoscaler_cpu_initialization_period: Duration,
-    /// How long after a pod's start its readiness may not have been found out
+    /// Period after a pod starts in which its readiness counts as not yet determined
     #[arg(long, default_value = "30s", value_parser = parse_setting)]
     pub horizontal_pod_autoscaler_initial_readiness_delay: Duration,
-    /// How many autoscalers are looked at side by side
+    /// Number of HorizontalPodAutoscalers synced concurrently
     #[arg(long, default_value_t = 5)]
     pub concurrent_horizontal_pod_autoscaler_syncs: usize,
 }
@@ -174,7 +177,7 @@ impl KubeControllerManagerFlags {
             Some(path) => read_text("--root-ca-file", path)?,
             None => String::new(),
         };
-        // Who joins finds `cluster-info` only where somebody made it: with these flags nobody knows the address.
+        // `cluster-info` is not created: these flags do not include the server's public address.
         Ok(crate::Config {
             root_ca,
             node_ranges: self.node_ranges()?,
@@ -185,7 +188,7 @@ impl KubeControllerManagerFlags {
             controllers: crate::Selection::new(&self.controllers).context("--controllers")?,
             node_lifecycle: self.nodes.policy(),
             autoscaling: self.autoscaling.settings()?,
-            // Where components are put together one by one, the provisioner is one that somebody installs.
+            // With standalone components, the administrator installs a provisioner.
             local_path: false,
             accounts: None,
         })
@@ -197,7 +200,7 @@ impl KubeControllerManagerFlags {
         else {
             return Ok(None);
         };
-        // As kubeadm writes it where the authority's key is elsewhere.
+        // kubeadm writes empty values for an external CA.
         if certificate.as_os_str().is_empty() && key.as_os_str().is_empty() {
             return Ok(None);
         }
@@ -220,7 +223,7 @@ impl KubeControllerManagerFlags {
         Ok(Some(Arc::new(signer)))
     }
 
-    /// What nodes get their ranges from, if that is for us to do.
+    /// The allocator of pod CIDRs, with `--allocate-node-cidrs`.
     fn node_ranges(&self) -> Result<Option<Allocations>> {
         for cluster in &self.cluster_cidr {
             let apart =

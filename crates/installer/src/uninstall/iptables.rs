@@ -1,23 +1,23 @@
-//! What is left in iptables when all pods are gone: the chains that the port plugin shares between them, and those of the
-//! service proxy in its iptables mode. Which rules go is decided from the listing alone.
+//! Removes the iptables chains that remain when all pods are gone: those of the portmap plugin, and of kube-proxy's
+//! iptables mode.
 
 use anyhow::{Context as _, Result};
 use host::iptables::removal;
 use host::process::{Command, LinuxRunner, Runner};
 use serde_json::Value;
 
-/// Chains that are ours begin so. Others have the right names to themselves on this machine.
+/// Prefixes of the chains to remove.
 const PREFIXES: [&str; 3] = ["CNI-HOSTPORT-", "KUBE-", "SKIFF-"];
 
 fn ours(chain: &str) -> bool {
     PREFIXES.iter().any(|prefix| chain.starts_with(prefix))
 }
 
-/// What a host that never had pods with ports or an iptables proxy does not have either.
+/// Removes the chains. Does nothing on a host without iptables.
 pub async fn clean() -> Result<()> {
     if !["/usr/sbin", "/sbin", "/usr/bin"]
         .iter()
-        .any(|folder| std::path::Path::new(folder).join("iptables-save").exists())
+        .any(|directory| std::path::Path::new(directory).join("iptables-save").exists())
     {
         return Ok(());
     }
@@ -25,7 +25,7 @@ pub async fn clean() -> Result<()> {
     let saved = runner.run(&Command::new("iptables-save")).await.context("cannot list iptables")?;
     let Some(script) = removal(&String::from_utf8_lossy(&saved.stdout), ours) else { return Ok(()) };
     let restore = Command::new("iptables-restore").args(["--noflush"]).stdin(script);
-    runner.run(&restore).await.context("cannot remove chains of iptables")?;
+    runner.run(&restore).await.context("cannot remove iptables chains")?;
     // The programs above leave tables without rules behind, also for IPv6.
     for family in ["ip", "ip6"] {
         for table in ["nat", "filter", "mangle"] {
@@ -37,13 +37,12 @@ pub async fn clean() -> Result<()> {
 
 async fn drop_if_empty(family: &str, table: &str) -> Result<()> {
     let list = Command::new("nft").args(["--json", "list", "table", family, table]);
-    let output = LinuxRunner.output(&list).await.context("cannot list a table")?;
+    let output = LinuxRunner.output(&list).await.context("cannot list an nftables table")?;
     if !output.success() {
-        // There is none.
+        // The table does not exist.
         return Ok(());
     }
-    let listing: Value =
-        serde_json::from_slice(&output.stdout).context("nft printed something unexpected")?;
+    let listing: Value = serde_json::from_slice(&output.stdout).context("cannot parse the output of nft")?;
     let entries = listing["nftables"].as_array().map(Vec::as_slice).unwrap_or_default();
     let only_base_chains = entries.iter().all(|entry| {
         let chain = &entry["chain"];
@@ -52,7 +51,7 @@ async fn drop_if_empty(family: &str, table: &str) -> Result<()> {
     });
     if only_base_chains {
         let delete = Command::new("nft").args(["delete", "table", family, table]);
-        LinuxRunner.run(&delete).await.context("cannot remove an empty table")?;
+        LinuxRunner.run(&delete).await.context("cannot remove an empty nftables table")?;
     }
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! `skiff uninstall`: the end of everything that Skiff made on this machine. Nothing is left: units, processes, containers,
-//! mounts, links, rules, routes, cgroups, data. Safe to repeat after it was interrupted.
+//! `skiff uninstall`: removes Skiff's units, processes, containers, mounts, links, rules, routes, cgroups and data.
+//! Safe to repeat after an interruption.
 //!
-//! What belongs to us is known by the data directory (processes, mounts), by a name that begins with `skiff` (links,
-//! tables of the packet filter), and by the cgroup `kubepods` below the given root.
+//! Processes and mounts are recognised by the data directory, links and nftables tables by the prefix `skiff`, and
+//! cgroups by `kubepods` below the given root.
 
 mod data_dir;
 mod iptables;
@@ -19,33 +19,33 @@ use kubelet::containerd::{Containerd, Layout};
 use kubelet::podspec::PodGroups;
 use serde_json::Value;
 
-use crate::processes::{DATA_DIR, end, is_skiff};
-use crate::service::{BINARY, PREVIOUS, ROLES, Service, UNITS, systemctl, systemd_runs, unit_name};
+use crate::processes::{DATA_DIR, is_skiff, terminate_all};
+use crate::service::{BINARY, PREVIOUS, ROLES, UNITS, systemctl, systemd_runs, unit_name};
 
-/// What ours are named like.
+/// The prefix of Skiff's links and nftables tables.
 const PREFIX: &str = "skiff";
 
-/// What was installed, as far as it is not usual.
+/// Flags of `skiff uninstall`.
 #[derive(Args, Clone, Debug)]
 pub struct UninstallFlags {
-    /// The data directory of what shall be uninstalled
+    /// Data directory of the installation
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Cgroup below which the pods' cgroups were made
+    /// The installation's --cgroup-root
     #[arg(long, default_value = "/")]
     pub cgroup_root: String,
-    /// Range of the pods' addresses
+    /// CIDR of pod IPs
     #[arg(long, default_value = "10.42.0.0/16")]
     pub cluster_cidr: String,
-    /// Keep the data directory, images and the cluster's store included
+    /// Keep the data directory, including images and the store
     #[arg(long)]
     pub keep_data: bool,
-    /// Only remove the files that `skiff install --root` wrote below this folder
+    /// Only remove the files that `skiff install --root` wrote below this directory
     #[arg(long)]
     pub root: Option<PathBuf>,
 }
 
-/// Takes everything away, in the order in which nothing comes back.
+/// Removes everything, in an order in which nothing is recreated.
 pub async fn run(flags: UninstallFlags) -> Result<()> {
     if let Some(root) = &flags.root {
         return files(root);
@@ -57,19 +57,19 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
             systemctl(&["disable", "--now", &unit_name(role)]).await?;
         }
     }
-    // The server first: it would start the node process again.
+    // The server first, or it would restart the agent.
     for role in ["server", "agent", ""] {
-        end(|process| is_skiff(process, &data_dir, role)).await?;
+        terminate_all(|process| is_skiff(process, &data_dir, role)).await?;
     }
     containers(&data_dir).await?;
-    end(|process| mentions(process, &data_dir)).await?;
+    terminate_all(|process| mentions(process, &data_dir)).await?;
     on_disk.unmount_own()?;
     cgroups(&flags.cgroup_root, Layout::under(&data_dir).cgroup_driver()).await?;
     network(&flags.cluster_cidr).await?;
-    if let Some(folder) =
-        Layout::under(&data_dir).socket.parent().filter(|folder| folder.starts_with("/run/skiff"))
+    if let Some(directory) =
+        Layout::under(&data_dir).socket.parent().filter(|directory| directory.starts_with("/run/skiff"))
     {
-        data_dir::remove_tree(folder)?;
+        data_dir::remove_tree(directory)?;
     }
     if !flags.keep_data {
         on_disk.remove()?;
@@ -78,11 +78,11 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     if systemd_runs() {
         systemctl(&["daemon-reload"]).await?;
     }
-    println!("nothing of Skiff is left{}", if flags.keep_data { " but its data" } else { "" });
+    println!("Skiff was uninstalled{}", if flags.keep_data { "; its data directory was kept" } else { "" });
     Ok(())
 }
 
-/// Units and binary.
+/// Removes the units, the token file and the binary.
 fn files(root: &Path) -> Result<()> {
     let units = ROLES.iter().map(|role| root.join(UNITS).join(unit_name(role)));
     let binary = root.join(BINARY);
@@ -97,7 +97,7 @@ fn files(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether one of its arguments is a file of the data directory: containerd, and what it starts for containers.
+/// Whether it is containerd, a shim or runc with a path below the data directory among its arguments.
 fn mentions(process: &Identity, data_dir: &Path) -> bool {
     let socket = Layout::under(data_dir).socket;
     let program =
@@ -107,19 +107,20 @@ fn mentions(process: &Identity, data_dir: &Path) -> bool {
         && process.arguments().iter().map(Path::new).any(|path| path.starts_with(data_dir) || path == socket)
 }
 
-/// The logs of this pod, where collectors look for them.
+/// Removes a pod's logs from /var/log.
 fn logs(uid: &str) -> Result<()> {
-    let folder = Path::new(POD_LOGS);
-    for entry in std::fs::read_dir(folder).into_iter().flatten() {
+    let directory = Path::new(POD_LOGS);
+    for entry in std::fs::read_dir(directory).into_iter().flatten() {
         let entry = entry.with_context(|| format!("cannot read {POD_LOGS}"))?;
         if entry.file_name().to_string_lossy().rsplit_once('_').is_some_and(|(_, found)| found == uid) {
             data_dir::remove_tree(&entry.path())?;
         }
     }
-    collectors::remove_dead_links(&collectors::links_beside(folder)).context("cannot remove links of logs")
+    collectors::remove_dead_links(&collectors::links_beside(directory))
+        .context("cannot remove container log symlinks")
 }
 
-/// All pods, through the runtime, which takes away their network and mounts; and then the runtime itself.
+/// Removes all pod sandboxes, and with them their networks and mounts, then stops containerd.
 async fn containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
     if !layout.config().exists() {
@@ -128,21 +129,24 @@ async fn containers(data_dir: &Path) -> Result<()> {
     let usual = kubelet::Config::new("", data_dir);
     let containerd = Containerd::new(data_dir, usual.containerd, usual.cni_plugins)?;
     let containerd = containerd.with_cgroups_by(layout.cgroup_driver());
-    let running = containerd.ensure().await.context("the runtime is needed to take away its containers")?;
+    let running = containerd.ensure().await.context("cannot start containerd to remove its containers")?;
     let client = cri::Client::new(&layout.socket);
-    let pods =
-        client.list_pod_sandbox(ListPodSandboxRequest::default()).await.context("cannot list pods")?.items;
+    let pods = client
+        .list_pod_sandbox(ListPodSandboxRequest::default())
+        .await
+        .context("cannot list pod sandboxes")?
+        .items;
     for pod in &pods {
         let pod_sandbox_id = pod.id.clone();
         client
             .stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id })
             .await
-            .context("cannot stop a pod")?;
+            .context("cannot stop a pod sandbox")?;
         let pod_sandbox_id = pod.id.clone();
         client
             .remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id })
             .await
-            .context("cannot remove a pod")?;
+            .context("cannot remove a pod sandbox")?;
         logs(pod.metadata.as_ref().map_or("", |metadata| &metadata.uid))?;
     }
     if !pods.is_empty() {
@@ -159,11 +163,11 @@ async fn cgroups(root: &str, driver: Driver) -> Result<()> {
     removed.with_context(|| format!("cannot remove the cgroup {group}"))
 }
 
-/// Links, virtual services, tables of the packet filter, and the route that held the pods' range.
+/// Removes links, IPVS virtual servers, packet filter rules and the pod CIDR's unreachable route.
 async fn network(cluster_cidr: &str) -> Result<()> {
-    host::ipvs::clear().await.context("cannot remove virtual services")?;
+    host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
     for link in listed("ip", &["-json", "link", "show"], &["/ifname"]).await? {
-        // A pair goes with its other end.
+        // Deleting one end of a veth pair also deletes the other.
         if link[0].starts_with(PREFIX) && ip(&["link", "delete", &link[0]]).await.is_err() {
             let still = listed("ip", &["-json", "link", "show"], &["/ifname"]).await?;
             if still.contains(&link) {
@@ -175,9 +179,10 @@ async fn network(cluster_cidr: &str) -> Result<()> {
     if routes.iter().any(|route| route[0] == cluster_cidr) {
         ip(&["route", "delete", "unreachable", cluster_cidr]).await?;
     }
-    let tables =
-        host::process::run("nft", &["--json", "list", "tables"]).await.context("cannot list tables")?;
-    let tables: Value = serde_json::from_slice(&tables.stdout).context("nft printed something unexpected")?;
+    let tables = host::process::run("nft", &["--json", "list", "tables"])
+        .await
+        .context("cannot list nftables tables")?;
+    let tables: Value = serde_json::from_slice(&tables.stdout).context("cannot parse the output of nft")?;
     for table in tables["nftables"].as_array().into_iter().flatten().map(|entry| &entry["table"]) {
         if let (Some(family), Some(name)) = (table["family"].as_str(), table["name"].as_str())
             && name.starts_with(PREFIX)
@@ -217,9 +222,9 @@ mod tests {
 
     #[test]
     fn files_go_and_may_be_gone_already() {
-        let root = tempfile::tempdir().expect("a folder");
+        let root = tempfile::tempdir().expect("a directory");
         let unit = root.path().join(UNITS).join("skiff-agent.service");
-        std::fs::create_dir_all(unit.parent().expect("a folder")).expect("a folder");
+        std::fs::create_dir_all(unit.parent().expect("a directory")).expect("a directory");
         std::fs::write(&unit, "x").expect("a file");
         files(root.path()).expect("removed");
         assert!(!unit.exists());

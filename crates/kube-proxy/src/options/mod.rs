@@ -16,40 +16,41 @@ use crate::ProxyMode;
 use crate::ipvs::Settings;
 use crate::plan::Network;
 
-/// What the service proxy is told.
+/// Flags of `skiff kube-proxy`.
 #[derive(Args, Clone, Debug)]
 pub struct KubeProxyFlags {
-    /// How the API server is reached, and as whom
+    /// Kubeconfig for the API server
     #[arg(long, required_unless_present = "config")]
     pub kubeconfig: Option<PathBuf>,
-    /// A file with a KubeProxyConfiguration, which goes before flags
+    /// KubeProxyConfiguration file; it overrides flags
     #[arg(long)]
     pub config: Option<PathBuf>,
-    /// How packets are translated
+    /// Proxy mode: nftables, iptables or ipvs
     #[arg(long, default_value = "nftables")]
     pub proxy_mode: ProxyMode,
-    /// Name of the node; the host's name by default
+    /// Node name; defaults to the hostname
     #[arg(long)]
     pub hostname_override: Option<String>,
-    /// Where health is served, without TLS
+    /// Address and port of the HTTP health check server
     #[arg(long, default_value = "0.0.0.0:10256")]
     pub healthz_bind_address: SocketAddr,
+    /// The IPVS mode.
     #[command(flatten)]
     pub ipvs: IpvsFlags,
-    /// Range of the pods' addresses
+    /// CIDR of pod IPs
     #[arg(long)]
     pub cluster_cidr: Option<String>,
-    /// Range of the Services' addresses, of which no packet leaves this node untranslated; without it the API says which it
-    /// is, and routes are left alone
+    /// CIDR of Service cluster IPs, whose untranslated packets are kept from leaving the node; by default it is read
+    /// from the API and routes are not changed
     #[arg(long, requires = "cluster_dns")]
     pub service_cluster_ip_range: Option<String>,
-    /// Address of a DNS that every node answers itself
+    /// IP address of the cluster DNS, which each node serves locally
     #[arg(long, requires = "service_cluster_ip_range")]
     pub cluster_dns: Option<Ipv4Addr>,
 }
 
 impl KubeProxyFlags {
-    /// What the file of `--config` says goes before flags.
+    /// Overrides the flags with the file of `--config`.
     pub fn merged(mut self) -> Result<Self> {
         let Some(path) = &self.config else { return Ok(self) };
         let file = KubeProxyConfiguration::read(path)?;
@@ -59,7 +60,7 @@ impl KubeProxyFlags {
         if let Some(address) = file.healthz_bind_address {
             self.healthz_bind_address = address;
         }
-        // Upstream's empty mode is the usual one.
+        // As upstream, an empty mode is unset.
         if let Some(mode) = said(file.mode) {
             self.proxy_mode = mode.parse().map_err(anyhow::Error::msg).context("--config: mode")?;
         }
@@ -76,19 +77,19 @@ impl KubeProxyFlags {
     }
 }
 
-/// What the mode `ipvs` is told.
+/// Flags of the IPVS proxy mode.
 #[derive(Args, Clone, Debug)]
 pub struct IpvsFlags {
-    /// How a backend is chosen (rr, lc, sh, ...), with --proxy-mode ipvs; rr by default
+    /// IPVS scheduler (rr, lc, sh, ...); defaults to rr
     #[arg(long, default_value = "")]
     pub ipvs_scheduler: String,
-    /// Let only the link that has an address answer ARP for it, with --proxy-mode ipvs
+    /// In IPVS mode, answer ARP only on the interface that has the address
     #[arg(long)]
     pub ipvs_strict_arp: bool,
-    /// How often the kernel's virtual services are compared with what they should be, with --proxy-mode ipvs
+    /// Interval between full resyncs of the IPVS virtual servers
     #[arg(long, default_value = "30s", value_parser = parse_setting)]
     pub ipvs_sync_period: Duration,
-    /// Networks whose virtual services are left alone, with --proxy-mode ipvs
+    /// CIDRs whose IPVS virtual servers are not cleaned up
     #[arg(long, value_delimiter = ',', value_parser = network)]
     pub ipvs_exclude_cidrs: Vec<Network>,
 }
@@ -118,12 +119,13 @@ fn address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D:
     let text = String::deserialize(input)?;
     let told = Some(text).filter(|text| !text.is_empty());
     told.map(|text| {
-        text.parse().map_err(|_| serde::de::Error::custom(format!("{text:?} is no ADDRESS:PORT")))
+        text.parse()
+            .map_err(|_| serde::de::Error::custom(format!("{text:?} is not of the form ADDRESS:PORT")))
     })
     .transpose()
 }
 
-/// The part of KubeProxyConfiguration that is done.
+/// The honoured fields of KubeProxyConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct KubeProxyConfiguration {
@@ -151,7 +153,8 @@ struct Ipvs {
 }
 
 impl ConfigFile for KubeProxyConfiguration {
-    const IS: (&'static str, &'static str) = ("kubeproxy.config.k8s.io/v1alpha1", "KubeProxyConfiguration");
+    const TYPE_META: (&'static str, &'static str) =
+        ("kubeproxy.config.k8s.io/v1alpha1", "KubeProxyConfiguration");
 }
 
 #[cfg(test)]
@@ -165,7 +168,7 @@ mod tests {
         for (text, words) in [
             ("iptables: {masqueradeAll: true}", "iptables"),
             ("conntrack: {maxPerCore: 1}", "conntrack"),
-            ("healthzBindAddress: here", "\"here\" is no ADDRESS:PORT"),
+            ("healthzBindAddress: here", "\"here\" is not of the form ADDRESS:PORT"),
             ("ipvs: {tcpTimeout: 1s}", "tcpTimeout"),
             ("bindAddress: 192.0.2.1", "bindAddress: not supported"),
         ] {
@@ -174,6 +177,6 @@ mod tests {
         }
         KubeProxyConfiguration::parse(&format!("{PROXY}bindAddress: 0.0.0.0")).expect("as kubeadm writes it");
         let error = KubeProxyConfiguration::parse(SCHEDULER).expect_err("another kind");
-        assert!(error.to_string().contains("and not kubeproxy.config.k8s.io/v1alpha1"), "{error}");
+        assert!(error.to_string().contains("expected kubeproxy.config.k8s.io/v1alpha1"), "{error}");
     }
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 
 use super::config_file::KubeletConfiguration;
-use super::eviction::RoomFlags;
+use super::eviction::EvictionFlags;
 use super::*;
 
 impl KubeletConfiguration {
@@ -16,7 +16,7 @@ impl KubeletConfiguration {
             .with_context(|| format!("--kubelet-arg: {}", path.display()))
     }
 
-    /// The same for a kubelet that is a part of an agent, which knows the cluster and how its kubelet is reached.
+    /// Applies the file to an agent's kubelet, and refuses the fields that the agent sets itself.
     pub fn apply_inside(&self, config: &mut crate::Config) -> Result<()> {
         let alone = [
             ("address", self.address.is_some()),
@@ -36,10 +36,10 @@ impl KubeletConfiguration {
             ("authentication.x509.clientCAFile", self.authentication.x509.client_ca_file.is_some()),
         ];
         if let Some((field, _)) = alone.iter().find(|(_, is_said)| *is_said) {
-            bail!("{field}: is for a kubelet that runs alone");
+            bail!("{field}: only supported by a standalone kubelet");
         }
         self.apply(config)?;
-        RoomFlags::default().apply(self, config)
+        EvictionFlags::default().apply(self, config)
     }
 }
 
@@ -61,7 +61,7 @@ mod tests {
         assert_eq!((config.parallel_pulls, usual.parallel_pulls), (1, usize::MAX));
         assert!(!config.shutdown.is_empty() && config.pressure != usual.pressure);
         let error = tell("clusterDomain: x.y").expect_err("the server's to say");
-        assert_eq!(error.to_string(), "clusterDomain: is for a kubelet that runs alone");
+        assert_eq!(error.to_string(), "clusterDomain: only supported by a standalone kubelet");
     }
 
     #[test]

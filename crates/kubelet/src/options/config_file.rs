@@ -16,7 +16,7 @@ use super::values::{set, size, socket};
 use crate::collectors::POD_LOGS;
 use crate::shutdown::{Period, Settings, Told};
 
-/// The fields that are done.
+/// The honoured fields of KubeletConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct KubeletConfiguration {
@@ -87,7 +87,7 @@ pub struct KubeletConfiguration {
     pub(super) system_reserved: BTreeMap<String, String>,
 }
 
-/// Who makes cgroups.
+/// The `cgroupDriver` field.
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum CgroupDriver {
@@ -104,14 +104,14 @@ impl From<CgroupDriver> for Driver {
     }
 }
 
-/// How clients of the kubelet's server prove who they are.
+/// The `authentication` section.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(super) struct Authentication {
     #[serde(default)]
     pub(super) x509: X509,
 }
 
-/// What pods of some priority have when the machine shuts down.
+/// An entry of `shutdownGracePeriodByPodPriority`.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 struct ShutdownPeriod {
@@ -119,7 +119,7 @@ struct ShutdownPeriod {
     shutdown_grace_period_seconds: u32,
 }
 
-/// By a certificate.
+/// The `authentication.x509` section.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct X509 {
@@ -128,7 +128,7 @@ pub(super) struct X509 {
 }
 
 impl ConfigFile for KubeletConfiguration {
-    const IS: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1beta1", "KubeletConfiguration");
+    const TYPE_META: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1beta1", "KubeletConfiguration");
 }
 
 impl KubeletConfiguration {
@@ -156,8 +156,8 @@ impl KubeletConfiguration {
         Ok(found)
     }
 
-    /// How many images may be pulled at the same time. Upstream pulls one after the other unless told otherwise, and one slow
-    /// registry then holds up every pod of the node.
+    /// The maximum number of parallel image pulls. Upstream serialises pulls by default, which lets one slow registry
+    /// delay every pod.
     fn parallel_pulls(&self) -> Result<Option<usize>> {
         match (self.serialize_image_pulls, self.max_parallel_image_pulls) {
             (_, Some(0)) => bail!("maxParallelImagePulls: must be a positive number"),
@@ -169,7 +169,7 @@ impl KubeletConfiguration {
         }
     }
 
-    /// What pods get when the machine shuts down.
+    /// The graceful node shutdown settings.
     pub fn shutdown(&self) -> Result<Settings> {
         let time = |field: &str, given: &Option<String>| {
             let time = given.as_deref().map(parse_setting).transpose();
@@ -188,7 +188,7 @@ impl KubeletConfiguration {
         Ok(Settings::new(&told)?)
     }
 
-    /// Tells the kubelet what is said of its node. What flags may say, too, is left to them where it is more than a value.
+    /// Applies the file, except the serving and eviction settings, which are merged with flags elsewhere.
     pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
         if let Some(endpoint) = &self.container_runtime_endpoint {
             config.runtime_endpoint = Some(socket(endpoint)?);
@@ -218,7 +218,7 @@ impl KubeletConfiguration {
         Ok(())
     }
 
-    /// In bytes.
+    /// `containerLogMaxSize` in bytes.
     pub fn container_log_max_size(&self) -> Result<Option<u64>> {
         let given = self.container_log_max_size.as_deref().map(size).transpose();
         given.map_err(|words| anyhow!("containerLogMaxSize: {words}"))

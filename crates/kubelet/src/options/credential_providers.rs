@@ -1,4 +1,4 @@
-//! Flags about programs that know credentials for registries.
+//! Flags and configuration of image credential provider plugins.
 
 use std::path::{Path, PathBuf};
 
@@ -11,13 +11,13 @@ use crate::credentials::{Provider, ProviderConfiguration};
 
 const FLAG: &str = "--image-credential-provider-config";
 
-/// Where the programs are, and what they are for.
+/// The credential provider flags.
 #[derive(Args, Clone, Debug, Default)]
 pub struct CredentialFlags {
-    /// A file with a CredentialProviderConfig, or a folder of such files: which programs know credentials for which images
+    /// CredentialProviderConfig file, or a directory of such files
     #[arg(long, requires = "image_credential_provider_bin_dir")]
     pub image_credential_provider_config: Option<PathBuf>,
-    /// Folder of these programs
+    /// Directory of the credential provider plugins
     #[arg(long, requires = "image_credential_provider_config")]
     pub image_credential_provider_bin_dir: Option<PathBuf>,
 }
@@ -29,11 +29,11 @@ struct CredentialProviderConfig {
 }
 
 impl ConfigFile for CredentialProviderConfig {
-    const IS: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1", "CredentialProviderConfig");
+    const TYPE_META: (&'static str, &'static str) = ("kubelet.config.k8s.io/v1", "CredentialProviderConfig");
 }
 
 impl CredentialFlags {
-    /// The programs, in the order of their configuration.
+    /// The plugins, in the order of their configuration.
     pub fn providers(&self) -> Result<Vec<Provider>> {
         let Some((config, directory)) = self
             .image_credential_provider_config
@@ -53,7 +53,7 @@ impl CredentialFlags {
     }
 }
 
-/// The file itself, or those of a folder in the order of their names.
+/// The file itself, or a directory's files sorted by name.
 fn files(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

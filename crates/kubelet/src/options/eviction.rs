@@ -1,5 +1,5 @@
-//! What the kubelet keeps free on its node, by flags and by the file of `--config`: eviction thresholds, reservations and
-//! the removal of images. What is wrong is refused under its name in the file.
+//! Eviction thresholds, resource reservations and image garbage collection, from flags and the configuration file.
+//! Errors name the file's field.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,52 +14,52 @@ use crate::config::Reserved;
 use crate::image_gc::ImageSettings;
 use crate::pressure::{Settings, Told};
 
-/// Amounts by name, as flags have them: `memory.available<100Mi`.
+/// A name and a value, as in `memory.available<100Mi`.
 type Pair = (String, String);
 
-/// The flags.
+/// The eviction, reservation and image garbage collection flags.
 #[derive(Args, Clone, Debug, Default)]
-pub struct RoomFlags {
-    /// Below these the node ends pods at once, such as memory.available<100Mi,nodefs.available<10%
+pub struct EvictionFlags {
+    /// Thresholds that evict pods at once, such as memory.available<100Mi,nodefs.available<10%
     #[arg(long, value_delimiter = ',', value_parser = below)]
     pub eviction_hard: Option<Vec<Pair>>,
-    /// Below these it ends pods after a while
+    /// Thresholds that evict pods after a grace period
     #[arg(long, value_delimiter = ',', value_parser = below)]
     pub eviction_soft: Option<Vec<Pair>>,
-    /// After which while, such as memory.available=1m30s
+    /// Grace periods of the soft thresholds, such as memory.available=1m30s
     #[arg(long, value_delimiter = ',', value_parser = equal)]
     pub eviction_soft_grace_period: Option<Vec<Pair>>,
-    /// How much more than the threshold there must be when pods had to go, such as nodefs.available=500Mi
+    /// Amounts to reclaim beyond a threshold once it is met, such as nodefs.available=500Mi
     #[arg(long, value_delimiter = ',', value_parser = equal)]
     pub eviction_minimum_reclaim: Option<Vec<Pair>>,
-    /// How long the node says that it is short of something after it was
+    /// How long a pressure condition stays after its threshold is no longer met
     #[arg(long, value_parser = parse_setting)]
     pub eviction_pressure_transition_period: Option<Duration>,
-    /// The most seconds that a pod gets to end at a soft threshold
+    /// Maximum termination grace period of a soft eviction, in seconds
     #[arg(long)]
     pub eviction_max_pod_grace_period: Option<u32>,
-    /// Percent of the disk from which on images that nobody uses are removed
+    /// Disk usage percentage at which unused images are removed
     #[arg(long)]
     pub image_gc_high_threshold: Option<u8>,
-    /// Percent of the disk down to which they are removed
+    /// Disk usage percentage that image garbage collection frees down to
     #[arg(long)]
     pub image_gc_low_threshold: Option<u8>,
-    /// How long an image stays in any case
+    /// Minimum age of an image before it can be garbage collected
     #[arg(long, value_parser = parse_setting)]
     pub minimum_image_ttl_duration: Option<Duration>,
-    /// Image of sandboxes, which is not removed; which one that is, the runtime's own configuration says
+    /// Sandbox image to exclude from garbage collection; the runtime's configuration selects the one in use
     #[arg(long)]
     pub pod_infra_container_image: Option<String>,
-    /// What the kubelet and the runtime need, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi
+    /// Resources reserved for the kubelet and the runtime, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi
     #[arg(long, value_delimiter = ',', value_parser = equal)]
     pub kube_reserved: Option<Vec<Pair>>,
-    /// What the rest of the system needs
+    /// Resources reserved for the rest of the system
     #[arg(long, value_delimiter = ',', value_parser = equal)]
     pub system_reserved: Option<Vec<Pair>>,
 }
 
-impl RoomFlags {
-    /// Tells the kubelet, each flag before what the file says.
+impl EvictionFlags {
+    /// Applies the settings. A flag overrides the file.
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
         config.pressure = self.pressure(file)?;
         config.images = self.images(file)?;
@@ -122,7 +122,7 @@ impl RoomFlags {
     }
 }
 
-/// What the flag says, else the file.
+/// The flag's value, or else the file's.
 fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect())
 }
@@ -174,7 +174,7 @@ mod tests {
     #[derive(Parser)]
     struct Only {
         #[command(flatten)]
-        flags: RoomFlags,
+        flags: EvictionFlags,
     }
 
     fn config(line: &str, file: &str) -> Result<crate::Config> {

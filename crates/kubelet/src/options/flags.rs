@@ -13,117 +13,116 @@ use k8s_openapi::api::core::v1::Taint;
 
 use super::config_file::KubeletConfiguration;
 use super::credential_providers::CredentialFlags;
-use super::eviction::RoomFlags;
+use super::eviction::EvictionFlags;
 use super::self_signed;
 use super::values::{node_name, set, size, socket};
 
-/// What the kubelet is told. Each flag goes before what the file of `--config` says.
+/// Flags of `skiff kubelet`.
 #[derive(Args, Clone, Debug)]
 pub struct KubeletFlags {
-    /// How the API server is reached, and as whom
+    /// Kubeconfig for the API server
     #[arg(long)]
     pub kubeconfig: PathBuf,
-    /// By what the kubelet gets a certificate as its node, and with it --kubeconfig, if it has none yet
+    /// Kubeconfig for requesting a client certificate and writing --kubeconfig, if the kubelet has no valid certificate
     #[arg(long)]
     pub bootstrap_kubeconfig: Option<PathBuf>,
-    /// Where the certificates are that it got
+    /// Directory of the kubelet's certificates
     #[arg(long, default_value = "/var/lib/kubelet/pki")]
     pub cert_dir: PathBuf,
-    /// A file with a KubeletConfiguration
+    /// KubeletConfiguration file; flags override it
     #[arg(long)]
     pub config: Option<PathBuf>,
-    /// The runtime's socket, such as unix:///run/containerd/containerd.sock; without it the kubelet runs a containerd of
-    /// its own
+    /// CRI socket, such as unix:///run/containerd/containerd.sock; by default the kubelet runs containerd
     #[arg(long)]
     pub container_runtime_endpoint: Option<String>,
-    /// Name of the node; the host's name by default
+    /// Node name; defaults to the hostname
     #[arg(long)]
     pub hostname_override: Option<String>,
-    /// Addresses of the node; that of the default route by default
+    /// IP addresses of the node; defaults to the source address of the default route
     #[arg(long, value_delimiter = ',')]
     pub node_ip: Vec<IpAddr>,
-    /// Everything the kubelet keeps lies below this folder
+    /// Directory for the kubelet's state
     #[arg(long, default_value = "/var/lib/kubelet")]
     pub root_dir: PathBuf,
-    /// Addresses of the cluster's DNS
+    /// IP addresses of the cluster DNS
     #[arg(long, value_delimiter = ',')]
     pub cluster_dns: Option<Vec<IpAddr>>,
-    /// Domain of the cluster
+    /// Cluster DNS domain
     #[arg(long)]
     pub cluster_domain: Option<String>,
-    /// Address that the kubelet's server listens on
+    /// IP address that the kubelet's API listens on
     #[arg(long)]
     pub address: Option<IpAddr>,
-    /// Port that it listens on
+    /// Port that the kubelet's API listens on
     #[arg(long)]
     pub port: Option<u16>,
-    /// Port that health is served on, without TLS; 0 for none
+    /// Port of the HTTP health check server; 0 disables it
     #[arg(long)]
     pub healthz_port: Option<u16>,
-    /// Address that health is served on
+    /// IP address of the HTTP health check server
     #[arg(long)]
     pub healthz_bind_address: Option<IpAddr>,
-    /// Certificate of the kubelet's server; without one it makes one itself if it knows its clients' CA, and does not serve
-    /// otherwise
+    /// Serving certificate file; by default it is self-signed, or without --client-ca-file the kubelet's API is
+    /// disabled
     #[arg(long)]
     pub tls_cert_file: Option<PathBuf>,
-    /// Its key
+    /// Private key file for --tls-cert-file
     #[arg(long)]
     pub tls_private_key_file: Option<PathBuf>,
-    /// Who signs the certificates of the server's clients
+    /// CA bundle for verifying clients of the kubelet's API
     #[arg(long)]
     pub client_ca_file: Option<PathBuf>,
-    /// Taints that the node registers with, such as key=value:NoSchedule
+    /// Taints to register the node with, such as key=value:NoSchedule
     #[arg(long, value_delimiter = ',', value_parser = taint)]
     pub register_with_taints: Option<Vec<Taint>>,
-    /// Labels that the node registers with, such as key=value
+    /// Labels to register the node with, such as key=value
     #[arg(long, value_delimiter = ',', value_parser = label)]
     pub node_labels: Vec<(String, String)>,
-    /// The most pods
+    /// Maximum number of pods on the node
     #[arg(long)]
     pub max_pods: Option<u32>,
-    /// Range of the node's pods, when it is not for a controller to say
+    /// CIDR of this node's pod IPs, if no controller allocates one
     #[arg(long)]
     pub pod_cidr: Option<String>,
-    /// Folder of manifests of pods that the node runs by itself
+    /// Directory of static pod manifests
     #[arg(long)]
     pub pod_manifest_path: Option<PathBuf>,
-    /// Size from which on a container's log goes on in a new file, such as 10Mi
+    /// Size at which a container's log is rotated, such as 10Mi
     #[arg(long, value_parser = size)]
     pub container_log_max_size: Option<u64>,
-    /// How many files of one container's log are kept; at least 2
+    /// Maximum number of log files of a container; at least 2
     #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
     pub container_log_max_files: Option<u16>,
-    /// Kernel settings that pods may have although they may harm others, such as kernel.msg*
+    /// Unsafe sysctls or patterns that pods may set, such as `kernel.msg*`
     #[arg(long, value_delimiter = ',')]
     pub allowed_unsafe_sysctls: Option<Vec<String>>,
-    /// Cgroup below which the pods' cgroups are made
+    /// Parent cgroup of the pods' cgroups
     #[arg(long)]
     pub cgroup_root: Option<String>,
-    /// The most bytes of a pod's packet, as the way to other nodes allows; by default what the system thinks right
+    /// MTU of pod interfaces, which must fit the pod network; defaults to the system's
     #[arg(long)]
     pub network_plugin_mtu: Option<u32>,
     #[command(flatten)]
-    room: RoomFlags,
+    eviction: EvictionFlags,
     #[command(flatten)]
-    pub cloud: CloudNode,
+    cloud: CloudNodeFlags,
     #[command(flatten)]
-    pub credentials: CredentialFlags,
+    credentials: CredentialFlags,
 }
 
-/// What a node knows of the cloud that it is in.
+/// The cloud provider flags of a node.
 #[derive(Args, Clone, Debug, Default)]
-pub struct CloudNode {
-    /// Wait until a cloud controller manager has said what the node is; there is no cloud in this program
+pub struct CloudNodeFlags {
+    /// Wait for a cloud controller manager to initialize the node; there are no in-tree providers
     #[arg(long, value_parser = ["external"])]
     pub cloud_provider: Option<String>,
-    /// What the cloud calls this machine, when it is not for the cloud to find out
+    /// The node's ID at the cloud provider; by default the provider determines it
     #[arg(long)]
     pub provider_id: Option<String>,
 }
 
-impl CloudNode {
-    /// Tells the kubelet.
+impl CloudNodeFlags {
+    /// Applies the flags.
     pub fn apply(&self, config: &mut crate::Config) {
         config.external_cloud = self.cloud_provider.is_some();
         config.provider_id.clone_from(&self.provider_id);
@@ -138,7 +137,7 @@ impl KubeletFlags {
         serving: Option<Arc<Identity>>,
     ) -> Result<crate::Config> {
         let mut config = crate::Config::new(node_name(self.hostname_override.as_deref())?, &self.root_dir);
-        // Pods of a kubelet that is told no DNS get the node's, as upstream has it.
+        // As upstream, pods use the node's resolver if no cluster DNS is set.
         config.cluster_dns = Vec::new();
         file.apply(&mut config)?;
         config.node_ips.clone_from(&self.node_ip);
@@ -159,7 +158,7 @@ impl KubeletFlags {
         config.pod_mtu = self.network_plugin_mtu;
 
         config.labels = self.node_labels.iter().cloned().collect::<BTreeMap<_, _>>();
-        self.room.apply(file, &mut config)?;
+        self.eviction.apply(file, &mut config)?;
         self.cloud.apply(&mut config);
         config.provider_id = config.provider_id.or_else(|| file.provider_id.clone());
         config.credential_providers = self.credentials.providers()?;
@@ -167,7 +166,7 @@ impl KubeletFlags {
         Ok(config)
     }
 
-    /// The kubelet's own server: all three files, or none; with a certificate that it was given, the CA alone.
+    /// The address and TLS settings of the kubelet's API, if it is enabled. `serving` is a bootstrapped certificate.
     fn server(
         &self,
         file: &KubeletConfiguration,
@@ -182,7 +181,7 @@ impl KubeletFlags {
             (Some(identity), None, None, Some(client_ca)) => (identity, client_ca),
             (None, None, None, None) => {
                 tracing::warn!(
-                    "no certificate to serve with: logs of this node cannot be read through the API"
+                    "no serving certificate: the kubelet's API (logs, exec) is disabled; pass --client-ca-file to enable it"
                 );
                 return Ok(None);
             }
@@ -195,10 +194,12 @@ impl KubeletFlags {
                 (self_signed::load_or_create(&self.cert_dir, &node, &self.addresses())?, client_ca)
             }
             (None, ..) => {
-                bail!("--tls-cert-file, --tls-private-key-file and --client-ca-file are needed together")
+                bail!("--tls-cert-file, --tls-private-key-file and --client-ca-file must be set together")
             }
             (Some(_), ..) => {
-                bail!("serverTLSBootstrap needs --client-ca-file, and no certificate of its own")
+                bail!(
+                    "serverTLSBootstrap requires --client-ca-file, and excludes --tls-cert-file and --tls-private-key-file"
+                )
             }
         };
         let tls = crate::config::ServerTls {
@@ -311,7 +312,7 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
         assert_eq!((config.container_log_max_size, config.container_log_max_files), (5 << 20, 3));
         given.tls_cert_file = Some("/cert".into());
         let half = given.merged(&without_ca, None).expect_err("a certificate without a key");
-        assert!(half.to_string().contains("needed together"), "{half}");
+        assert!(half.to_string().contains("must be set together"), "{half}");
     }
 
     #[test]

@@ -10,5 +10,5 @@ mod values;
 
 pub use config_file::KubeletConfiguration;
 pub use credential_providers::CredentialFlags;
-pub use flags::{CloudNode, KubeletFlags};
+pub use flags::{CloudNodeFlags, KubeletFlags};
 pub use values::node_name;

@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail};
 use api_machinery::quantity::Quantity;
 
-/// Takes over what is told, if anything is.
+/// Overwrites the field if there is a value.
 pub(super) fn set<T: Clone>(field: &mut T, told: &Option<T>) {
     if let Some(told) = told {
         field.clone_from(told);
     }
 }
 
-/// Bytes as a quantity.
+/// Parses a positive quantity of bytes.
 pub(super) fn size(text: &str) -> Result<u64, String> {
     let bytes = Quantity::parse(text).map(Quantity::units).map_err(|error| error.to_string())?;
-    u64::try_from(bytes).ok().filter(|bytes| *bytes > 0).ok_or_else(|| format!("{text:?} is no size"))
+    u64::try_from(bytes)
+        .ok()
+        .filter(|bytes| *bytes > 0)
+        .ok_or_else(|| format!("{text:?} is not a positive size"))
 }
 
 /// A socket as upstream writes it, `unix:///run/x.sock`, or just its path.
@@ -27,11 +30,11 @@ pub(super) fn socket(text: &str) -> Result<PathBuf> {
     Ok(path.into())
 }
 
-/// The node's name: as given, else the host's; in lower case, as upstream has it.
+/// `--hostname-override` or the hostname, in lower case as upstream.
 pub fn node_name(given: Option<&str>) -> Result<String> {
     match given {
         Some(name) => Ok(name.to_lowercase()),
-        None => Ok(host::system::machine().context("cannot learn the host's name")?.hostname.to_lowercase()),
+        None => Ok(host::system::machine().context("cannot read the hostname")?.hostname.to_lowercase()),
     }
 }
 

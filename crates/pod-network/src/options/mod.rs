@@ -4,20 +4,20 @@ use clap::ValueEnum;
 
 use crate::plan::Mode;
 
-/// How pods reach pods on other nodes.
+/// The pod network backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PodNetwork {
-    /// Wrapped in VXLAN
+    /// VXLAN encapsulation
     Vxlan,
-    /// By routes alone; nodes must be on one link
+    /// Direct routes; all nodes must share a layer 2 network
     Direct,
-    /// By routes alone to nodes on the same link, by VXLAN to others
+    /// Direct routes to nodes on the same layer 2 network, VXLAN to others
     Auto,
 }
 
 impl PodNetwork {
-    /// The network's own word for it.
+    /// The mode that this value selects.
     pub fn mode(self) -> Mode {
         match self {
             Self::Vxlan => Mode::Vxlan,

@@ -18,20 +18,22 @@ use crate::queue::Backoff;
 /// The name of the component and of its Lease.
 pub const NAME: &str = "kube-scheduler";
 
-/// What the scheduler is told.
+/// Flags of `skiff kube-scheduler`.
 #[derive(Args, Clone, Debug)]
 pub struct KubeSchedulerFlags {
-    /// How the API server is reached, and as whom
+    /// Kubeconfig for the API server
     #[arg(long, required_unless_present = "config")]
     pub kubeconfig: Option<PathBuf>,
-    /// A file with a KubeSchedulerConfiguration, which goes before flags
+    /// KubeSchedulerConfiguration file; it overrides flags
     #[arg(long)]
     pub config: Option<PathBuf>,
-    /// Port that health and metrics are served on; 0 for none
+    /// HTTPS port for health checks and metrics; 0 disables it
     #[arg(long, default_value_t = 10259)]
     pub secure_port: u16,
+    /// Health and metrics serving.
     #[command(flatten)]
     pub serving: SecureServing,
+    /// Leader election.
     #[command(flatten)]
     pub election: LeaderElection,
 }
@@ -52,7 +54,7 @@ struct Election {
     resource_namespace: Option<String>,
 }
 
-/// The part of KubeSchedulerConfiguration that is done.
+/// The honoured fields of KubeSchedulerConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct KubeSchedulerConfiguration {
@@ -68,11 +70,12 @@ pub struct KubeSchedulerConfiguration {
 }
 
 impl ConfigFile for KubeSchedulerConfiguration {
-    const IS: (&'static str, &'static str) = ("kubescheduler.config.k8s.io/v1", "KubeSchedulerConfiguration");
+    const TYPE_META: (&'static str, &'static str) =
+        ("kubescheduler.config.k8s.io/v1", "KubeSchedulerConfiguration");
 }
 
 impl KubeSchedulerConfiguration {
-    /// What is to be done differently from the usual.
+    /// Validates the file and returns the scheduler's settings.
     pub fn settings(&self) -> Result<Settings> {
         let within = |name: &str, value: Option<i32>, range: RangeInclusive<i32>| match value {
             Some(value) if !range.contains(&value) => bail!("{name}: {value} is not in {range:?}"),
@@ -91,15 +94,15 @@ impl KubeSchedulerConfiguration {
         Ok(Settings { profiles: profiles(&self.profiles)?, backoff: Backoff { first, last } })
     }
 
-    /// The same for a scheduler that is part of a server, which knows how it is connected and whether it leads.
+    /// The settings of the scheduler inside `skiff server`, which sets the connection and leader election itself.
     pub fn settings_inside(&self) -> Result<Settings> {
         if self.client_connection.kubeconfig.is_some() || self.leader_election != Election::default() {
-            bail!("clientConnection and leaderElection are for a scheduler that runs alone");
+            bail!("clientConnection and leaderElection are only supported by a standalone scheduler");
         }
         self.settings()
     }
 
-    /// Leader election by the flags, except for what the file says.
+    /// The leader election flags, overridden by the file.
     pub fn election(&self, flags: LeaderElection) -> Result<LeaderElection> {
         let file = self.leader_election.clone();
         if let Some(lock) = file.resource_lock.filter(|lock| lock != "leases") {

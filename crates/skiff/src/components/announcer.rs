@@ -1,35 +1,35 @@
-//! `skiff announcer`: which node answers for the addresses that a cloud of bare metal gives to load balancers. Upstream has no
-//! such component; its place there is that of MetalLB's speaker.
+//! `skiff announcer`: announces the addresses of bare-metal load balancers by ARP, like MetalLB's speaker. Upstream has
+//! no such component.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::options::Base;
+use component::options::BaseContext;
 use kubelet::options::node_name;
 use tokio_util::sync::CancellationToken;
 
 use crate::load_balancers;
 use crate::tasks::drain;
 
-/// What the announcer is told. Addresses are given by the cloud controller manager, with `--cloud-provider bare-metal`.
+/// Flags of `skiff announcer`. The cloud controller manager assigns the addresses, with `--cloud-provider bare-metal`.
 #[derive(Args, Clone, Debug)]
 pub struct AnnouncerFlags {
-    /// How the API server is reached, and as whom: the user skiff:announcer has the rights that this needs
+    /// Kubeconfig for the API server; the user skiff:announcer has the required permissions
     #[arg(long)]
     pub kubeconfig: PathBuf,
-    /// Name of the node; the host's name by default
+    /// Node name; defaults to the hostname
     #[arg(long)]
     pub hostname_override: Option<String>,
-    /// Address of the node, on whose link load balancers' addresses are; that of the default route by default
+    /// IP address of the node on the interface to announce on; defaults to the source address of the default route
     #[arg(long)]
     pub node_ip: Option<IpAddr>,
 }
 
-/// Runs until shutdown, and then gives all addresses up.
+/// Runs until shutdown, then releases all addresses.
 pub async fn run(flags: AnnouncerFlags, shutdown: CancellationToken) -> Result<()> {
-    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
     let underlay = host::links::underlay(address).await.context("--node-ip")?;
     let node_name = node_name(flags.hostname_override.as_deref())?;

@@ -25,8 +25,12 @@ fn ill_typed_documents(type_name: &str) -> Vec<Value> {
 /// Serde skips a field that the struct lacks, whatever its value.
 fn assert_decodes_honoured_fields<T: ConfigFile>() {
     assert!(serde_json::from_value::<T>(json!({"unknown": [[[1]]]})).is_ok());
-    for document in ill_typed_documents(T::IS.1) {
-        assert!(serde_json::from_value::<T>(document.clone()).is_err(), "{} ignores {document}", T::IS.1);
+    for document in ill_typed_documents(T::TYPE_META.1) {
+        assert!(
+            serde_json::from_value::<T>(document.clone()).is_err(),
+            "{} ignores {document}",
+            T::TYPE_META.1
+        );
     }
 }
 

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use cloud::options::CloudControllerManagerFlags;
 use component::Context;
 use component::kubeconfig::Kubeconfig;
-use component::options::{Base, ConfigFile as _, LeaderElection, SecureServing, run_as_leader};
+use component::options::{BaseContext, ConfigFile as _, LeaderElection, SecureServing, run_as_leader};
 use component::service_account::Accounts;
 use controllers::options::KubeControllerManagerFlags;
 use scheduler::options::{KubeSchedulerConfiguration, KubeSchedulerFlags};
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::tasks::holder_identity;
 
-/// Runs until shutdown, or until another leads.
+/// Runs until shutdown, or until the Lease is lost.
 pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationToken) -> Result<()> {
     let file = match &flags.config {
         Some(path) => KubeSchedulerConfiguration::read(path)?,
@@ -21,7 +21,7 @@ pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationTok
     let kubeconfig = file.client_connection.kubeconfig.as_ref().or(flags.kubeconfig.as_ref());
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
-    let context = Base::new(&shutdown).connect(kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect(kubeconfig)?;
     let election = file.election(flags.election)?;
     let settings = file.settings().context("--config")?;
     let run = |context| scheduler::run(context, settings);
@@ -29,12 +29,12 @@ pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationTok
         .await
 }
 
-/// Runs until shutdown, or until another leads.
+/// Runs until shutdown, or until the Lease is lost.
 pub async fn kube_controller_manager(
     flags: KubeControllerManagerFlags,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     let mut config = flags.config()?;
     let kubeconfig = Kubeconfig::read(&flags.kubeconfig).context("--kubeconfig")?.endpoint;
     let server: http::Uri = kubeconfig.server.parse().context("--kubeconfig")?;
@@ -56,12 +56,12 @@ pub async fn kube_controller_manager(
     .await
 }
 
-/// Runs until shutdown, or until another leads.
+/// Runs until shutdown, or until the Lease is lost.
 pub async fn cloud_controller_manager(
     flags: CloudControllerManagerFlags,
     shutdown: CancellationToken,
 ) -> Result<()> {
-    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     let config = flags.config(&context)?;
     let run = |context| cloud::run(context, config);
     serve_and_lead(&context, cloud::options::NAME, (&flags.serving, flags.secure_port), &flags.election, run)

@@ -1,24 +1,24 @@
-//! `skiff dns`: the cluster's DNS of one node. Upstream has no such component; its place there is a Deployment's.
+//! `skiff dns`: the cluster DNS server of one node. It replaces the CoreDNS Deployment.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use component::options::Base;
+use component::options::BaseContext;
 use dns::forward::Upstreams;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;
 use crate::tasks::drain;
 
-/// What DNS is told.
+/// Flags of `skiff dns`.
 #[derive(Args, Clone, Debug)]
 pub struct DnsFlags {
-    /// How the API server is reached, and as whom
+    /// Kubeconfig for the API server
     #[arg(long)]
     pub kubeconfig: PathBuf,
-    /// Domain of the cluster
+    /// Cluster DNS domain
     #[arg(long, default_value = "cluster.local")]
     pub cluster_domain: String,
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub struct DnsFlags {
 
 /// Runs until shutdown.
 pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
-    let context = Base::new(&shutdown).connect(&flags.kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     flags.network.hold().await?;
     let address = IpAddr::V4(flags.network.cluster_dns);
     let config = dns::Config {

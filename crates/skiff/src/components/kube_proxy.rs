@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use component::Api;
 use component::health::Server;
-use component::options::Base;
+use component::options::BaseContext;
 use host::nft::NftProgram;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
@@ -17,13 +17,13 @@ use tokio_util::sync::CancellationToken;
 use super::node_network::NodeNetwork;
 use crate::tasks::drain;
 
-/// Runs until shutdown. Rules stay behind.
+/// Runs until shutdown. The rules remain.
 pub async fn run(flags: KubeProxyFlags, shutdown: CancellationToken) -> Result<()> {
     let flags = flags.merged()?;
     let kubeconfig = flags.kubeconfig.as_ref();
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
-    let context = Base::new(&shutdown).connect(kubeconfig)?;
+    let context = BaseContext::new(&shutdown).connect(kubeconfig)?;
     let health = Server::bind(flags.healthz_bind_address, None).await.context("--healthz-bind-address")?;
     let config = kube_proxy::Config {
         node_name: node_name(flags.hostname_override.as_deref())?,
@@ -34,13 +34,13 @@ pub async fn run(flags: KubeProxyFlags, shutdown: CancellationToken) -> Result<(
     };
     health.start(&context, None);
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
-    let outcome = kube_proxy::run(context.clone(), config, nft).await.context("service proxy");
+    let outcome = kube_proxy::run(context.clone(), config, nft).await.context("kube-proxy");
     shutdown.cancel();
     drain(&context).await;
     outcome
 }
 
-/// The cluster's ranges, once no packet to them can leave this node untranslated if that is for us to see to.
+/// The cluster's CIDRs. With `--service-cluster-ip-range`, also installs their routes.
 async fn ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result<Ranges> {
     let pods =
         flags.cluster_cidr.clone().context("--cluster-cidr: required without clusterCIDR in --config")?;
@@ -59,14 +59,14 @@ async fn ranges(flags: &KubeProxyFlags, client: &kube::Client) -> Result<Ranges>
     Ok(Ranges { pods, services })
 }
 
-/// The range that the API server gives Services addresses from.
+/// The IPv4 range of the default ServiceCIDR.
 async fn service_range(client: &kube::Client) -> Result<String> {
     let all: Api<ServiceCIDR> = Api::all(client.clone());
-    let all = all.list(&ListParams::default()).await.context("the range of the Services' addresses")?;
+    let all = all.list(&ListParams::default()).await.context("cannot list ServiceCIDRs")?;
     let first = all.items.into_iter().find(|range| range.metadata.name.as_deref() == Some("kubernetes"));
     let ranges = first.and_then(|range| range.spec?.cidrs).unwrap_or_default();
     ranges
         .into_iter()
         .find(|range| Network::parse(range).is_some())
-        .context("Services have no IPv4 addresses")
+        .context("ServiceCIDR kubernetes has no IPv4 range")
 }

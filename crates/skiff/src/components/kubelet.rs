@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use component::Context;
 use component::health::Server;
 use component::identity::Identity;
-use component::options::Base;
+use component::options::BaseContext;
 use join::tls_bootstrap::bootstrap;
 use kubelet::options::{KubeletConfiguration, KubeletFlags, node_name};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,7 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
         Some(path) => KubeletConfiguration::of_file("--config", path)?,
         None => KubeletConfiguration::default(),
     };
-    let Some((context, serving)) = connect(&flags, &file, &Base::new(&shutdown)).await? else {
+    let Some((context, serving)) = connect(&flags, &file, &BaseContext::new(&shutdown)).await? else {
         return Ok(());
     };
     let config = wired(flags.merged(&file, serving)?);
@@ -44,7 +44,7 @@ fn wired(mut config: kubelet::Config) -> kubelet::Config {
 async fn connect(
     flags: &KubeletFlags,
     file: &KubeletConfiguration,
-    base: &Base,
+    base: &BaseContext,
 ) -> Result<Option<(Context, Option<Arc<Identity>>)>> {
     let Some(from) = &flags.bootstrap_kubeconfig else {
         if file.server_tls_bootstrap || file.rotate_certificates == Some(true) {

@@ -1,5 +1,5 @@
-//! Each component alone, with upstream's flag names, so that any one can run in a process of its own and be swapped with
-//! the stock one. A flag that is accepted does what it says; every other one is refused by name.
+//! Starts single components with upstream's flags, so that each can run in its own process and be swapped with the
+//! stock one. Unsupported flags are rejected by name.
 
 pub mod announcer;
 #[cfg(test)]

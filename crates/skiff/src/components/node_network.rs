@@ -1,5 +1,5 @@
-//! The flags by which service proxy and DNS know the cluster's ranges, and what they hold of them on their node before they
-//! use the network. Whichever of the two comes first does it; doing it again changes nothing.
+//! The cluster's CIDRs, and the routes that kube-proxy and DNS install for them before they use the network.
+//! Idempotent, so either may start first.
 
 use std::net::Ipv4Addr;
 
@@ -9,23 +9,23 @@ use clap::Args;
 use controllers::node_ipam::check_apart;
 use host::network::Held;
 
-/// Ranges of the cluster. `--service-cluster-ip-range` and `--cluster-dns` are not among upstream's flags of these two:
-/// there, packets to Services that do not exist leave the node, and DNS is a Deployment.
+/// Upstream has no `--service-cluster-ip-range` and `--cluster-dns` here: there, packets to unknown Services leave the
+/// node, and DNS is a Deployment.
 #[derive(Args, Clone, Debug)]
 pub struct NodeNetwork {
-    /// Range of the pods' addresses
+    /// CIDR of pod IPs
     #[arg(long)]
     pub cluster_cidr: String,
-    /// Range of the Services' addresses
+    /// CIDR of Service cluster IPs
     #[arg(long)]
     pub service_cluster_ip_range: String,
-    /// Address of the cluster's DNS, which every node answers itself
+    /// IP address of the cluster DNS, which each node serves locally
     #[arg(long)]
     pub cluster_dns: Ipv4Addr,
 }
 
 impl NodeNetwork {
-    /// From here on no packet to a pod or service leaves this node untranslated.
+    /// Installs the routes that keep untranslated pod and Service packets on this node.
     pub async fn hold(&self) -> Result<()> {
         let pods: Range = self.cluster_cidr.parse().context("--cluster-cidr")?;
         let services: Range = self.service_cluster_ip_range.parse().context("--service-cluster-ip-range")?;
@@ -35,6 +35,6 @@ impl NodeNetwork {
             services: self.service_cluster_ip_range.clone(),
             local: vec![self.cluster_dns],
         };
-        host::network::hold(&held).await.context("cannot hold the pod and service ranges")
+        host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")
     }
 }

@@ -100,7 +100,7 @@ mod tests {
             ("v1.36.9+skiff-0.9.0", "is older"),
             ("v1.39.0", "upgrade to v1.38 first"),
             ("v2.0.0", "one minor version at a time"),
-            ("nonsense", "cannot tell"),
+            ("nonsense", "cannot compare"),
         ];
         for (to, wanted) in cases {
             let said = upgrade("v1.37.1+skiff-0.1.0", to).err().unwrap_or_default();
@@ -125,8 +125,8 @@ mod tests {
             ("v1.35.0", "refused", "at most 1 minor version ahead"),
             ("v2.37.0", "refused", "behind"),
             ("v1.37+", "", ""),
-            ("nonsense", "warned", "cannot tell"),
-            ("", "warned", "cannot tell"),
+            ("nonsense", "warned", "cannot compare"),
+            ("", "warned", "cannot compare"),
         ];
         for (server, wanted, words) in cases {
             let (kind, said) = match check_node(own, server) {

@@ -64,7 +64,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     });
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut components)?;
-    let own = server.client(apiserver::bootstrap::identity());
+    let own = server.client(apiserver::loopback::identity());
     join::token_command::create_node_token(&own, &plan.directory, pki.ca_certificate(), &plan.entropy)
         .await?;
     components.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));

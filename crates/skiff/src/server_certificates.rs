@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use apiserver::serve::Tls;
+use apiserver::tls::Tls;
 use component::identity::Identity;
 use data_dir::admin_kubeconfig;
 use data_dir::layout::AgentFiles;

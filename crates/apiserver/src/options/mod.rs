@@ -19,7 +19,7 @@ use crate::config::Authentication;
 use crate::gate::Methods;
 use crate::kubelets::TlsKubelets;
 use crate::limits::Limits;
-use crate::serve::Tls;
+use crate::tls::Tls;
 use crate::tokens::Tokens;
 use crate::{ADMISSION_PLUGINS, RequestHeader};
 

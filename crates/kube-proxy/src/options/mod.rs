@@ -7,11 +7,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use api_machinery::duration::parse_setting;
 use clap::Args;
-use component::options::ClientConnection;
-use component::options::ConfigFile;
+use component::options::{ClientConnection, ConfigFile, optional_duration};
 use serde::{Deserialize, Deserializer};
 
-use super::*;
 use crate::ProxyMode;
 use crate::ipvs::Settings;
 use crate::plan::Network;
@@ -159,6 +157,7 @@ impl ConfigFile for KubeProxyConfiguration {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
 
     const SCHEDULER: &str = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
     const PROXY: &str = "apiVersion: kubeproxy.config.k8s.io/v1alpha1\nkind: KubeProxyConfiguration\n";

@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, bail};
 
 use super::config_file::KubeletConfiguration;
 use super::eviction::EvictionFlags;
-use super::*;
 
 impl KubeletConfiguration {
     /// Checks the file of `--kubelet-arg`, so that a server reports errors and warnings before it starts its agent.
@@ -45,6 +44,7 @@ impl KubeletConfiguration {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
 
     #[test]
     fn an_agent_takes_what_is_about_its_node_only() {

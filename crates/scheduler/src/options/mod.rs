@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::Args;
-use component::options::ClientConnection;
-use component::options::{ConfigFile, LeaderElection, SecureServing};
+use component::options::{ClientConnection, ConfigFile, LeaderElection, SecureServing, optional_duration};
 
 use serde::Deserialize;
 

@@ -334,7 +334,7 @@ fn nothing_is_left_of_a_cluster() {
     let before = traces(&cluster);
     cluster.create("--nodes 2");
     let again = cluster.skiff("create").expect_err("it is there");
-    assert!(again.contains("exists already"), "{again}");
+    assert!(again.contains("already exists"), "{again}");
     assert!(cluster.skiff("list").expect("a list").contains("default              2        2"));
     assert_ne!(traces(&cluster), before, "the test sees what a cluster is");
     let (namespaces, _) = processes(&cluster);

@@ -76,7 +76,7 @@ fn a_machine_joins_with_a_token_and_needs_it_once() {
     cluster.kubectl(&format!("wait --for=condition=Ready node/{NAME} --timeout=60s"));
     let log = std::fs::read_to_string(cluster.state().join(format!("{NAME}-agent.log"))).expect("a log");
     assert!(
-        log.contains(&format!("this node is of version {older}, and its server of {VERSION}: update")),
+        log.contains(&format!("this node has version {older} and its server has {VERSION}: upgrade")),
         "{log}"
     );
     assert_eq!(kubelets(&cluster), format!("{older} {VERSION}"));
@@ -126,11 +126,11 @@ fn what_is_said_when_it_cannot(cluster: &Cluster, full: &str) {
         (format!("--token K10{zeros}::{short}"), "the CA of"),
         (format!("--token {short} --ca-cert-hash sha256:{zeros}"), "the CA of"),
         (format!("--token {short}"), "--ca-cert-hash"),
-        (format!("--token {pin}::{id}.0000000000000000"), "its secret is another"),
-        (format!("--token {pin}::zzzzzz.0000000000000000"), "there is no token zzzzzz"),
+        (format!("--token {pin}::{id}.0000000000000000"), "wrong secret"),
+        (format!("--token {pin}::zzzzzz.0000000000000000"), "token zzzzzz: it has expired or does not exist"),
         (format!("--token {short_lived}"), "it has expired"),
-        (format!("--token {full} --node-name skiff-node"), "is taken by a node that is alive"),
-        (String::new(), "give --token"),
+        (format!("--token {full} --node-name skiff-node"), "is taken by a Ready node"),
+        (String::new(), "pass --token"),
     ];
     for (arguments, why) in table {
         let said = refused(cluster, 6443, &arguments);
@@ -160,7 +160,7 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
              >{folder}/{path}/cluster-info"
         ));
         let said = refused(cluster, port, &format!("--token {full}"));
-        for words in ["the clocks differ: this node's says", words, "is NTP running on both?"] {
+        for words in ["the clocks differ: this node has", words, "is NTP running?"] {
             assert!(said.contains(words), "{said}");
         }
     }
@@ -170,11 +170,11 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
 /// refused to whoever says that he is a node that joined with it, and to everybody once it is gone.
 fn a_token_is_used_again(cluster: &Cluster, full: &str) {
     let said = refused(cluster, 6443, &format!("--token {full} --node-name {NAME}"));
-    assert!(said.contains(&format!("the name \"{NAME}\" is taken by a node that is alive")), "{said}");
+    assert!(said.contains(&format!("the name \"{NAME}\" is taken by a Ready node")), "{said}");
     let (id, _) = full.rsplit_once("::").and_then(|(_, short)| short.split_once('.')).expect("a full token");
     assert!(token(cluster, &format!("delete {id}")).contains("deleted"));
     let said = refused(cluster, 6443, &format!("--token {full} --node-name third"));
-    assert!(said.contains(&format!("there is no token {id} (any more)")), "{said}");
+    assert!(said.contains(&format!("token {id}: it has expired or does not exist")), "{said}");
     let nodes = cluster.kubectl("get nodes -o name");
     assert_eq!(
         nodes.lines().collect::<Vec<_>>(),
@@ -194,7 +194,7 @@ fn versions_too_far_apart_are_refused(cluster: &Cluster, full: &str) {
     for (minors, why) in [(2, "at most 1 minor version ahead"), (-4, "at most 3 minor versions behind")] {
         let version = other_binary(cluster, &program, minors);
         let said = refused_as(cluster, &program, 6443, &format!("--token {full} --node-name refused"));
-        let wanted = format!("this node is of version {version}, and its server of {VERSION}");
+        let wanted = format!("this node has version {version} and its server has {VERSION}");
         assert!(said.contains(&wanted) && said.contains(why), "{said}");
     }
     assert_eq!(cluster.kubectl("get nodes -o name"), "node/skiff-node", "nobody joined");

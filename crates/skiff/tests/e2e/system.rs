@@ -136,7 +136,7 @@ fn what_cannot_take_over_is_refused(cluster: &Cluster, older: &str) {
     write(&says(VERSION), "755");
     let said = upgrade(cluster, &file, "--timeout 3").expect_err("it ends at once");
     assert!(
-        said.contains(&format!("{VERSION} does not work here; {older} was put back and is ready")),
+        said.contains(&format!("upgrade to {VERSION} failed; rolled back to {older}, which is ready")),
         "{said}"
     );
     assert_eq!(versions(cluster), [older, older]);
@@ -175,10 +175,7 @@ fn an_upgrade_takes_over_and_no_container_notices() {
     let load = Load::begin(&cluster, &url);
     what_cannot_take_over_is_refused(&cluster, &older);
     let said = upgrade(&cluster, &binary(), "").expect("upgraded");
-    assert!(
-        said.contains(&format!("skiff-server.service is of version {VERSION} now, before of {older}")),
-        "{said}"
-    );
+    assert!(said.contains(&format!("upgraded skiff-server.service from {older} to {VERSION}")), "{said}");
     assert_eq!(versions(&cluster), [VERSION, VERSION]);
     assert_eq!(cluster.kubectl(states), containers, "the same pods, started then, restarted never");
     // The new ones do their work.
@@ -225,7 +222,7 @@ fn an_uninstalled_skiff_leaves_nothing() {
         cluster.name()
     );
     let kept = cluster.inside(&format!("{uninstall} --keep-data"));
-    assert!(kept.contains("nothing of Skiff is left but its data"), "{kept}");
+    assert!(kept.contains("Skiff was uninstalled; its data directory was kept"), "{kept}");
     assert_eq!(machine(&cluster), before);
     assert!(cluster.data().join("server/db").exists(), "the data is kept");
     let groups = format!("find /sys/fs/cgroup -path '*/skiff-{}/kubepods*' -type d", cluster.name());

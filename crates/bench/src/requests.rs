@@ -205,7 +205,7 @@ impl Load {
             while Instant::now() < end {
                 let asked = Instant::now();
                 let answer = ask(self.client(client), numbers.fetch_add(1, Ordering::Relaxed));
-                timeout(TIMEOUT, answer).await.context("no answer")??;
+                timeout(TIMEOUT, answer).await.context("request timed out")??;
                 times.push(asked.elapsed());
             }
             anyhow::Ok(times)

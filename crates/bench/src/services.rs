@@ -76,13 +76,15 @@ impl FakeNode {
     /// Which pod a connection to a Service reaches; none, if it is refused.
     async fn reached(&self, number: u32) -> Result<Option<Ipv4Addr>> {
         let to = SocketAddr::from((service(number), PORTS.0));
-        let Ok(stream) = timeout(TIMEOUT, TcpStream::connect(to)).await.context("nobody answers")? else {
+        let Ok(stream) =
+            timeout(TIMEOUT, TcpStream::connect(to)).await.context("timed out connecting to a Service")?
+        else {
             return Ok(None);
         };
         let (accepted, _) = self.pods.accept().await.context("cannot accept a connection to an endpoint")?;
         // Avoids thousands of sockets in TIME_WAIT.
-        stream.set_zero_linger().context("the connection")?;
-        match accepted.local_addr().context("the connection")? {
+        stream.set_zero_linger().context("cannot inspect the connection")?;
+        match accepted.local_addr().context("cannot inspect the connection")? {
             SocketAddr::V4(address) => Ok(Some(*address.ip())),
             SocketAddr::V6(address) => bail!("{address} is not a pod IP"),
         }

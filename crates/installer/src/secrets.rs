@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-use crate::service::{BINARY, UNITS, place, systemctl, systemd_runs, unit_name};
+use crate::service::{BINARY, UNITS, systemctl, systemd_runs, unit_name};
 
 /// The join token of the installed agent, below the root directory.
 pub const TOKEN_FILE: &str = "etc/skiff-agent.token";

@@ -160,7 +160,7 @@ impl InstalledService {
             Some(server) => join::agent::as_node(server, &self.data_dir)?,
             None => component::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
         };
-        let request = http::Request::get(path).body(Vec::new()).context("a request")?;
+        let request = http::Request::get(path).body(Vec::new()).context("invalid request")?;
         let answer = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
         answer
             .with_context(|| format!("no response to {path} within {REQUEST_TIMEOUT:?}"))?

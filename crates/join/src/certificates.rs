@@ -80,13 +80,14 @@ impl CertificatePair {
 
     /// The pair as a TLS identity.
     pub fn identity(&self) -> Result<Arc<Identity>> {
-        Identity::from_pem(self.certificate.as_bytes(), self.key.as_bytes()).context("a certificate")
+        Identity::from_pem(self.certificate.as_bytes(), self.key.as_bytes()).context("invalid certificate")
     }
 
     /// The certificate's `notBefore` and `notAfter`.
     pub fn validity(&self) -> Result<(Timestamp, Timestamp)> {
-        let block = pem::parse(&self.certificate).context("a certificate")?;
-        let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).context("a certificate")?;
+        let block = pem::parse(&self.certificate).context("invalid certificate")?;
+        let (_, parsed) =
+            x509_parser::parse_x509_certificate(block.contents()).context("invalid certificate")?;
         let at = |second: i64| Timestamp::from_second(second).context("invalid certificate validity period");
         let validity = parsed.validity();
         Ok((at(validity.not_before.timestamp())?, at(validity.not_after.timestamp())?))
@@ -104,7 +105,7 @@ pub fn renewal((begins, ends): (Timestamp, Timestamp), jitter: f64) -> Timestamp
 /// Creates a CSR and waits for its certificate, without a timeout: approval may be manual.
 pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Result<CertificatePair> {
     let key = KeyPair::generate().context("cannot generate a private key")?;
-    let mut params = CertificateParams::new(Vec::new()).context("a request")?;
+    let mut params = CertificateParams::new(Vec::new()).context("cannot encode the CSR")?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     let (group, name) = match purpose {
         Purpose::Network => (NODE_NETWORK, format!("{NODE_NETWORK}:{node}")),
@@ -117,13 +118,19 @@ pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Re
         Purpose::Client => (KUBELET_CLIENT, "client auth"),
         Purpose::Serving(names, addresses) => {
             for name in names {
-                params.subject_alt_names.push(SanType::DnsName(name.as_str().try_into().context("a name")?));
+                params
+                    .subject_alt_names
+                    .push(SanType::DnsName(name.as_str().try_into().context("invalid DNS name")?));
             }
             params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
             (KUBELET_SERVING, "server auth")
         }
     };
-    let pkcs10 = params.serialize_request(&key).context("a request")?.pem().context("a request")?;
+    let pkcs10 = params
+        .serialize_request(&key)
+        .context("cannot encode the CSR")?
+        .pem()
+        .context("cannot encode the CSR")?;
     let mut wanted = CertificateSigningRequest {
         spec: CertificateSigningRequestSpec {
             request: ByteString(pkcs10.into_bytes()),

@@ -84,7 +84,7 @@ pub async fn discover(
 
 async fn fetch(client: &kube::Client, server: &str, now: &impl Fn() -> Timestamp) -> Result<Attempt> {
     let request = http::Request::get(CLUSTER_INFO).header("accept", "application/json");
-    let request = request.body(kube::client::Body::empty()).context("a request")?;
+    let request = request.body(kube::client::Body::empty()).context("invalid request")?;
     let response = match client.send(request).await {
         Ok(response) => response,
         Err(error) => return Ok(Attempt::NotYet(causes(&error))),

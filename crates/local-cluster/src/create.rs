@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use component::Api;
-
 use clap::Args;
+use component::Api;
 use component::informer::{Informer, Selection};
 use data_dir::layout::SHARED;
 use k8s_openapi::api::core::v1::Node;
@@ -80,7 +79,7 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
         pod_network: flags.pod_network,
         internet: flags.internet,
     };
-    let text = serde_json::to_vec_pretty(&description).context("the description")?;
+    let text = serde_json::to_vec_pretty(&description).context("cannot encode cluster.json")?;
     host::files::write_atomic(&layout.description_file(), &text, 0o600)
         .context("cannot write cluster.json")?;
     for node in &names {

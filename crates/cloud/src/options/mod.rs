@@ -7,7 +7,6 @@ use anyhow::{Context as _, Result};
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
 use component::Context;
-
 use component::options::{LeaderElection, SecureServing, interval, read_yaml};
 
 use crate::aws::sign::Credentials;

@@ -56,7 +56,7 @@ pub enum ConnectError {
     #[error("failed to connect to {0}: {1}")]
     Unreachable(String, std::io::Error),
     /// rustls rejects a certificate or key.
-    #[error("invalid TLS configuration")]
+    #[error(transparent)]
     Tls(#[from] rustls::Error),
 }
 
@@ -76,7 +76,7 @@ pub fn from_kubeconfig(path: &Path) -> Result<kube::Client, ConnectError> {
             tracing::warn!(kubeconfig = %name.display(), field, "ignoring unsupported kubeconfig field");
         }
         let sender = sender(endpoint, credentials);
-        sender.map_err(|error| KubeconfigError::new(&name, format!("{:#}", anyhow::Error::new(error))).into())
+        sender.map_err(|error| KubeconfigError::new(&name, error).into())
     };
     let sender = match path.is_file() {
         true => Reloading::new(path.display().to_string(), read, build)?,

@@ -202,8 +202,9 @@ async fn ip(arguments: &[&str]) -> Result<()> {
 
 /// Fields of every entry of a listing in JSON.
 async fn listed(program: &str, arguments: &[&str], fields: &[&str]) -> Result<Vec<Vec<String>>> {
-    let output =
-        host::process::run(program, arguments).await.with_context(|| format!("{program} {arguments:?}"))?;
+    let output = host::process::run(program, arguments)
+        .await
+        .with_context(|| format!("{program} {}", arguments.join(" ")))?;
     let list: Value =
         serde_json::from_slice(&output.stdout).with_context(|| format!("{program} printed no JSON"))?;
     let entries = list.as_array().into_iter().flatten();

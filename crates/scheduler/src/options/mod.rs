@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use clap::Args;
 use component::options::{ClientConnection, ConfigFile, LeaderElection, SecureServing, optional_duration};
-
 use serde::Deserialize;
 
 use crate::Settings;
@@ -77,7 +76,9 @@ impl KubeSchedulerConfiguration {
     /// Validates the file and returns the scheduler's settings.
     pub fn settings(&self) -> Result<Settings> {
         let within = |name: &str, value: Option<i32>, range: RangeInclusive<i32>| match value {
-            Some(value) if !range.contains(&value) => bail!("{name}: {value} is not in {range:?}"),
+            Some(value) if !range.contains(&value) => {
+                bail!("{name}: {value} is not in the range {} to {}", range.start(), range.end())
+            }
             _ => Ok(()),
         };
         within("percentageOfNodesToScore", self.percentage_of_nodes_to_score, 0..=100)?;

@@ -12,8 +12,9 @@ use component::informer::{Change, Informer, Selection};
 use component::options::BaseContext;
 use component::{Api, Context};
 use futures::{StreamExt, TryStreamExt, stream};
-use hollow_node::{HollowNode, MOST, NodeScript, Presence};
+use hollow_node::{HollowNode, MAX_NODE_NUMBER, NodeHeartbeat, NodeScript};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -33,7 +34,7 @@ const LABEL: &str = "skiff.dev/bench";
 #[derive(Args, Clone, Debug)]
 pub struct NodesFlags {
     /// Number of hollow nodes, spread over three zones
-    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(MOST)))]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODE_NUMBER)))]
     nodes: u16,
     /// Kubeconfig for the API server
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
@@ -103,7 +104,7 @@ pub async fn run(flags: NodesFlags, shutdown: CancellationToken) -> Result<()> {
         context.client.apiserver_version().await.context("cannot reach the API server")?;
         let scripts = some.iter().map(|number| script(*number));
         if flags.only_place {
-            scripts.for_each(|script| Presence::start(context.clone(), script));
+            scripts.for_each(|script| NodeHeartbeat::start(context.clone(), script));
         } else {
             nodes.extend(scripts.map(|script| HollowNode::start(context.clone(), script)));
         }
@@ -136,7 +137,7 @@ async fn place(context: &Context, flags: &NodesFlags, pods: u32) -> Result<()> {
         let selection = Selection { labels: Some(LABEL.to_owned()), fields: Some(fields.to_owned()) };
         let all = Api::all(context.client.clone());
         MatchCounter::of(
-            &Informer::start_outlines(&context.tasks, context.shutdown.clone(), all, selection),
+            &Informer::<PartialPod>::start(&context.tasks, context.shutdown.clone(), all, selection),
             |_| true,
         )
     };

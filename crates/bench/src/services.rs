@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use component::options::BaseContext;
 use futures::FutureExt;
-use host::network::Held;
+use host::links::{self, Change};
+use host::network::NodeRanges;
 use host::nft::NftProgram;
 use host::nft::netlink::Monitor;
 use kube_proxy::plan::Ranges;
@@ -60,11 +61,12 @@ struct FakeNode {
 
 impl FakeNode {
     async fn make(ranges: &Ranges, dns: Ipv4Addr) -> Result<Self> {
-        let held = Held { pods: ranges.pods.clone(), services: ranges.services.clone(), local: vec![dns] };
+        let held =
+            NodeRanges { pods: ranges.pods.clone(), services: ranges.services.clone(), local: vec![dns] };
         host::network::hold(&held)
             .await
             .context("cannot install the routes for the pod and Service CIDRs")?;
-        host::process::run("ip", &["route", "add", "local", &ranges.pods, "dev", "lo"]).await?;
+        links::apply([Change::ReplaceLocalRoute(ranges.pods.parse()?)]).await?;
         Ok(Self {
             pods: TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORTS.1))
                 .await

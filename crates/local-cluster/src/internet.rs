@@ -11,8 +11,9 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use host::links;
-use host::process::{Command, Identity, run};
+use host::links::{self, Change, PROTOCOL_BOOT, Route};
+use host::process::{Identity, run};
+use ipnet::IpNet;
 
 use crate::layout::Layout;
 
@@ -44,9 +45,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     if own.is_some_and(|link| link.up) {
         return Ok(());
     }
-    if own.is_some() {
-        run("ip", &["link", "delete", &name]).await?;
-    }
+    links::apply([Change::DeleteLink(name.clone())]).await?;
     let veth = Uplink::new(name, layout.mark(), &links)?;
     veth.lay(switch).await.context("cannot create the switch's uplink")?;
     let tables = tables().await?;
@@ -59,7 +58,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
         .await
         .context("cannot install the egress NAT rules")?;
     forward(true)?;
-    run("ip", &["link", "set", &veth.name, "up"]).await.context("cannot bring the uplink up")?;
+    links::apply([Change::SetUp(veth.name)]).await.context("cannot bring the uplink up")?;
     Ok(())
 }
 
@@ -68,21 +67,14 @@ pub async fn close(layout: &Layout) -> Result<()> {
     let name = name(layout);
     let _turn = lock_egress().await?;
     let of_ours = |words: &[String]| {
-        let program = words.first().is_some_and(|program| program == "ip" || program == "nft");
+        let program = words.first().is_some_and(|program| program == "nft");
         program && words.iter().any(|word| word.contains(&name))
     };
     // Commands left by an `open` that was killed.
     for late in host::machines::find(of_ours).context("cannot read /proc")? {
         crate::process::gone(late, "an egress setup command").await?;
     }
-    let laid = async || Ok::<_, anyhow::Error>(links::all().await?.iter().any(|link| link.name == name));
-    if laid().await? {
-        let deleted = run("ip", &["link", "delete", &name]).await;
-        // The link may just have disappeared with the switch.
-        if laid().await? {
-            deleted.context("cannot delete the uplink")?;
-        }
-    }
+    links::apply([Change::DeleteLink(name.clone())]).await.context("cannot delete the uplink")?;
     let tables = tables().await?;
     let guard = format!("{name}{GUARD}");
     let guards = tables.iter().filter(|table| table.ends_with(GUARD));
@@ -133,14 +125,14 @@ impl Uplink {
     /// Creates and configures the veth pair, but leaves this machine's end down.
     async fn lay(&self, switch: Identity) -> Result<()> {
         let Uplink { name, here, there } = self;
-        let pid = switch.pid.to_string();
-        run("ip", &["link", "add", name, "type", "veth", "peer", "name", UPLINK, "netns", &pid]).await?;
-        run("ip", &["address", "add", &format!("{here}/30"), "dev", name]).await?;
-        let lines = format!(
-            "link set {UPLINK} up\naddress add {there}/30 dev {UPLINK}\nroute add default via {here}\n"
-        );
-        let command: Command = host::machines::in_network_of(switch, ["ip", "-batch", "-"]).stdin(lines);
-        crate::process::run_command(command).await
+        links::apply([
+            Change::AddVeth { name: name.clone(), peer: UPLINK.into(), peer_pid: switch.pid.try_into()? },
+            Change::ReplaceAddress(name.clone(), IpNet::new((*here).into(), 30)?),
+        ])
+        .await?;
+        let address = Change::ReplaceAddress(UPLINK.into(), IpNet::new((*there).into(), 30)?);
+        Ok(links::apply_in(switch, [Change::SetUp(UPLINK.into()), address, default_route(UPLINK, *here)])
+            .await?)
     }
 
     /// An nftables script that replaces the cluster's table.
@@ -211,6 +203,11 @@ fn forward(on: bool) -> Result<()> {
     std::fs::write(FORWARDING, if on { "1" } else { "0" }).context("cannot set net.ipv4.ip_forward")
 }
 
+/// Sets the IPv4 default route.
+pub fn default_route(link: &str, gateway: Ipv4Addr) -> Change {
+    let route = Route { destination: IpNet::default(), gateway: gateway.into(), link: link.to_owned() };
+    Change::ReplaceRoute { route, onlink: false, protocol: PROTOCOL_BOOT }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use host::links::{self, Change};
 use host::notify::Watch;
 use host::process::Identity;
 
@@ -184,9 +185,6 @@ pub async fn plug(layout: &Layout, known: &[String], node: &str, into: bool) -> 
     let number = layout::number(known, node)?;
     let switch = switch::process(layout)?.context("the cluster is not running (skiff cluster start)")?;
     running(layout, node)?;
-    let end = if into { format!("master {}", switch::BRIDGE) } else { "nomaster".to_owned() };
-    let lines = format!("link set {} {end}\n", switch::link(number));
-    crate::process::run_command(switch::batch(switch, lines))
-        .await
-        .context("cannot change the node's bridge port")
+    let change = Change::SetMaster(switch::link(number), into.then(|| switch::BRIDGE.into()));
+    links::apply_in(switch, [change]).await.context("cannot change the node's bridge port")
 }

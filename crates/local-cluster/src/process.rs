@@ -8,17 +8,13 @@ use host::process::{Identity, LinuxRunner, Runner};
 /// How long to wait for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Runs a command to completion, within a minute.
-pub async fn run_command(command: host::process::Command) -> Result<()> {
-    LinuxRunner.run(&command.limit(Duration::from_secs(60))).await?;
-    Ok(())
-}
-
 /// Starts a daemon on a node, with its output in the file `log` there.
 pub async fn run_daemon(first: Identity, log: &str, words: Vec<String>) -> Result<()> {
     let line = format!("exec setsid --fork \"$0\" \"$@\" >>{log} 2>&1 </dev/null");
     let shell = ["sh", "-c", &line].map(str::to_owned);
-    run_command(host::machines::inside(first, shell.into_iter().chain(words))).await
+    let command = host::machines::inside(first, shell.into_iter().chain(words));
+    LinuxRunner.run(&command.limit(Duration::from_secs(60))).await?;
+    Ok(())
 }
 
 /// Waits until a killed process has exited.

@@ -10,9 +10,10 @@ use api_machinery::entropy::Entropy;
 use dns::forward::Upstreams;
 use dns::server::Server;
 use dns::zone::Zone;
-use host::links;
+use host::links::{self, Change};
 use host::notify::Watch;
-use host::process::{Command, Daemon, Identity};
+use host::process::{Daemon, Identity};
+use ipnet::IpNet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -64,13 +65,13 @@ pub fn run(directory: &Path) -> Result<()> {
 }
 
 async fn make_bridge() -> Result<()> {
-    let lines = [
-        "link set lo up".to_owned(),
-        format!("link add {BRIDGE} type bridge"),
-        format!("address add {SWITCH}/24 dev {BRIDGE}"),
-        format!("link set {BRIDGE} up"),
+    let changes = [
+        Change::SetUp("lo".into()),
+        Change::AddBridge(BRIDGE.into()),
+        Change::ReplaceAddress(BRIDGE.into(), IpNet::new(SWITCH.into(), 24)?),
+        Change::SetUp(BRIDGE.into()),
     ];
-    links::ip(&lines).await.context("cannot create the bridge")
+    links::apply(changes).await.context("cannot create the bridge")
 }
 
 /// Starts forwarding DNS queries to this machine's name servers.
@@ -150,19 +151,18 @@ pub fn link(number: usize) -> String {
 /// Connects a node that was just started.
 pub async fn connect(switch: Identity, number: usize, node: Identity, internet: bool) -> Result<()> {
     let link = link(number);
-    let lines = format!(
-        "link add {link} mtu 1500 type veth peer name eth0 mtu 1500 netns {}\nlink set {link} master {BRIDGE} up\n",
-        node.pid
-    );
-    crate::process::run_command(batch(switch, lines))
-        .await
-        .context("cannot connect the node to the switch")?;
-    let address = layout::address(number);
-    let route = if internet { format!("route add default via {SWITCH}\n") } else { String::new() };
-    let lines = format!("link set lo up\naddress add {address}/24 dev eth0\nlink set eth0 up\n{route}");
-    crate::process::run_command(batch(node, lines)).await.context("cannot configure the node's address")
-}
-
-pub fn batch(process: Identity, lines: String) -> Command {
-    host::machines::in_network_of(process, ["ip", "-batch", "-"]).stdin(lines)
+    let port = [
+        Change::AddVeth { name: link.clone(), peer: "eth0".into(), peer_pid: node.pid.try_into()? },
+        Change::SetMaster(link.clone(), Some(BRIDGE.into())),
+        Change::SetUp(link),
+    ];
+    links::apply_in(switch, port).await.context("cannot connect the node to the switch")?;
+    let address = IpNet::new(layout::address(number).into(), 24)?;
+    let mut changes = vec![
+        Change::SetUp("lo".into()),
+        Change::ReplaceAddress("eth0".into(), address),
+        Change::SetUp("eth0".into()),
+    ];
+    changes.extend(internet.then(|| internet::default_route("eth0", SWITCH)));
+    links::apply_in(node, changes).await.context("cannot configure the node's address")
 }

@@ -10,12 +10,12 @@ use component::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
 use dns::forward::Upstreams;
-use host::network::Held;
+use host::network::NodeRanges;
 use host::nft::NftProgram;
 use join::agent::LocalNode;
 use kube_proxy::plan::Ranges;
-use kubelet::collectors::POD_LOGS;
 use kubelet::config::ServerTls;
+use kubelet::log_links::POD_LOGS;
 use kubelet::options::KubeletConfiguration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -38,7 +38,7 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     check_kubelet_flags(&flags.node)?;
     let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
-    let held = Held {
+    let held = NodeRanges {
         pods: flags.node.cluster_cidr.clone(),
         services: flags.service_cidr.clone(),
         local: vec![flags.node.cluster_dns],

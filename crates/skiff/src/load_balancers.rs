@@ -7,7 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail};
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
 use component::Context;
-use host::arp::{PacketSocket, Wire};
+use host::arp::{ArpSocket, PacketSocket};
 
 use crate::flags::ServerFlags;
 
@@ -34,7 +34,7 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
 
 /// Answers ARP on `link` for the addresses that this node is elected for, until shutdown.
 pub async fn announce(context: Context, node_name: String, link: String) -> Result<()> {
-    let open = || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn Wire>);
+    let open = || PacketSocket::open(&link).map(|socket| Arc::new(socket) as Arc<dyn ArpSocket>);
     announcer::run(context, announcer::Config { node_name }, open).await;
     Ok(())
 }

@@ -35,7 +35,7 @@ fn main() -> ExitCode {
     let flags = Flags::parse_from(cli::command_line(std::env::args_os()));
     log(&flags.log_level);
     host::memory::settle();
-    host::names::without_plugins();
+    host::nss::without_plugins();
     match run(flags.command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

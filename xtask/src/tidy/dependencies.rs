@@ -48,7 +48,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
-    ("bench", &["apiserver", "component", "hollow-node", "host", "kube-proxy"]),
+    ("bench", &["apiserver", "component", "hollow-node", "host", "kube-proxy", "pod-rules"]),
     ("data-dir", &["api-machinery", "host", "pki"]),
     ("datastore", &["apiserver", "component", "data-dir", "store"]),
     ("installer", &["component", "cri", "data-dir", "host", "join", "kubelet", "why"]),

@@ -9,13 +9,15 @@ mod iptables;
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
 use host::cgroup::{Driver, Groups, Hierarchy};
+use host::links::{self, Change};
 use host::process::Identity;
-use kubelet::collectors::{self, POD_LOGS};
+use ipnet::IpNet;
 use kubelet::containerd::{Containerd, Layout};
+use kubelet::log_links::{self, POD_LOGS};
 use kubelet::podspec::PodGroups;
 use serde_json::Value;
 
@@ -116,7 +118,7 @@ fn logs(uid: &str) -> Result<()> {
             data_dir::remove_tree(&entry.path())?;
         }
     }
-    collectors::remove_dead_links(&collectors::links_beside(directory))
+    log_links::remove_dead_links(&log_links::links_beside(directory))
         .context("cannot remove container log symlinks")
 }
 
@@ -166,19 +168,13 @@ async fn cgroups(root: &str, driver: Driver) -> Result<()> {
 /// Removes links, IPVS virtual servers, packet filter rules and the pod CIDR's unreachable route.
 async fn network(cluster_cidr: &str) -> Result<()> {
     host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
-    for link in listed("ip", &["-json", "link", "show"], &["/ifname"]).await? {
-        // Deleting one end of a veth pair also deletes the other.
-        if link[0].starts_with(PREFIX) && ip(&["link", "delete", &link[0]]).await.is_err() {
-            let still = listed("ip", &["-json", "link", "show"], &["/ifname"]).await?;
-            if still.contains(&link) {
-                bail!("cannot remove the link {}", link[0]);
-            }
-        }
+    let own = links::all().await?.into_iter().filter(|link| link.name.starts_with(PREFIX));
+    let mut changes: Vec<Change> = own.map(|link| Change::DeleteLink(link.name)).collect();
+    match cluster_cidr.parse::<IpNet>() {
+        Ok(pods) => changes.push(Change::DeleteUnreachableRoute(pods.trunc())),
+        Err(_) => tracing::warn!(cluster_cidr, "invalid --cluster-cidr; its route is not removed"),
     }
-    let routes = listed("ip", &["-json", "route", "show", "type", "unreachable"], &["/dst"]).await?;
-    if routes.iter().any(|route| route[0] == cluster_cidr) {
-        ip(&["route", "delete", "unreachable", cluster_cidr]).await?;
-    }
+    links::apply(changes).await?;
     let tables = host::process::run("nft", &["--json", "list", "tables"])
         .await
         .context("cannot list nftables tables")?;
@@ -193,28 +189,6 @@ async fn network(cluster_cidr: &str) -> Result<()> {
         }
     }
     iptables::clean().await
-}
-
-async fn ip(arguments: &[&str]) -> Result<()> {
-    host::process::run("ip", arguments).await.with_context(|| format!("ip {}", arguments.join(" ")))?;
-    Ok(())
-}
-
-/// Fields of every entry of a listing in JSON.
-async fn listed(program: &str, arguments: &[&str], fields: &[&str]) -> Result<Vec<Vec<String>>> {
-    let output = host::process::run(program, arguments)
-        .await
-        .with_context(|| format!("{program} {}", arguments.join(" ")))?;
-    let list: Value =
-        serde_json::from_slice(&output.stdout).with_context(|| format!("{program} printed no JSON"))?;
-    let entries = list.as_array().into_iter().flatten();
-    Ok(entries
-        .map(|entry| {
-            let field =
-                |path: &&str| entry.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned();
-            fields.iter().map(field).collect()
-        })
-        .collect())
 }
 
 #[cfg(test)]

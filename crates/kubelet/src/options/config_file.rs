@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::Taint;
 use serde::Deserialize;
 
 use super::values::{set, size, socket};
-use crate::collectors::POD_LOGS;
-use crate::shutdown::{Period, Settings, Told};
+use crate::config::shutdown::{Fields, Period, Settings};
+use crate::log_links::POD_LOGS;
 
 /// The honoured fields of KubeletConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -180,7 +180,7 @@ impl KubeletConfiguration {
             priority: period.priority,
             time: Duration::from_secs(period.shutdown_grace_period_seconds.into()),
         });
-        let told = Told {
+        let told = Fields {
             grace: time("shutdownGracePeriod", &self.shutdown_grace_period)?,
             critical: time("shutdownGracePeriodCriticalPods", &self.shutdown_grace_period_critical_pods)?,
             by_priority: by_priority.collect(),

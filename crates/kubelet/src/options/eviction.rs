@@ -11,8 +11,8 @@ use clap::Args;
 
 use super::config_file::KubeletConfiguration;
 use crate::config::Reserved;
-use crate::image_gc::ImageSettings;
-use crate::pressure::{Settings, Told};
+use crate::config::eviction::{Fields, Settings};
+use crate::config::image_gc::ImageSettings;
 
 /// A name and a value, as in `memory.available<100Mi`.
 type Pair = (String, String);
@@ -78,7 +78,7 @@ impl EvictionFlags {
             soft_grace.insert(signal, time("evictionSoftGracePeriod", &text)?);
         }
         let hard = self.eviction_hard.as_ref().map(|pairs| pairs.iter().cloned().collect());
-        let mut settings = Settings::new(&Told {
+        let mut settings = Settings::new(&Fields {
             hard: hard.or_else(|| file.eviction_hard.clone()),
             soft: either(&self.eviction_soft, &file.eviction_soft),
             soft_grace,
@@ -166,7 +166,7 @@ fn pair(text: &str, between: char) -> Result<(String, String), String> {
 
 #[cfg(test)]
 mod tests {
-    use crate::pressure::Signal;
+    use crate::config::eviction::Signal;
     use clap::Parser;
 
     use super::*;

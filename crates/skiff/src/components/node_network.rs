@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use api_machinery::range::Range;
 use clap::Args;
 use controllers::node_ipam::check_apart;
-use host::network::Held;
+use host::network::NodeRanges;
 
 /// Upstream has no `--service-cluster-ip-range` and `--cluster-dns` here: there, packets to unknown Services leave the
 /// node, and DNS is a Deployment.
@@ -30,7 +30,7 @@ impl NodeNetwork {
         let pods: Range = self.cluster_cidr.parse().context("--cluster-cidr")?;
         let services: Range = self.service_cluster_ip_range.parse().context("--service-cluster-ip-range")?;
         check_apart(&pods, &services).context("--cluster-cidr")?;
-        let held = Held {
+        let held = NodeRanges {
             pods: self.cluster_cidr.clone(),
             services: self.service_cluster_ip_range.clone(),
             local: vec![self.cluster_dns],

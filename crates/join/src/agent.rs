@@ -196,7 +196,8 @@ pub(crate) fn unusable(pair: &CertificatePair, name: &str, base: &BaseContext) -
         return None;
     }
     Some(format!(
-        "this node's certificate is valid from {} to {}, but its clock says {}; set the clock (is NTP running?), or pass --token to join again",
+        "this node's certificate is valid from {} to {}, but its clock says {}; set the clock \
+         (is NTP running?), or pass --token to join again",
         api_machinery::clock::rfc3339(begins),
         api_machinery::clock::rfc3339(ends),
         api_machinery::clock::rfc3339(now),
@@ -225,7 +226,8 @@ async fn bootstrap(
             && is_ready(&node)
         {
             bail!(
-                "the name {name:?} is taken by a Ready node; choose another with --node-name, or stop that node and delete it (kubectl delete node {name})"
+                "the name {name:?} is taken by a Ready node; choose another with --node-name, or stop that node \
+                 and delete it (kubectl delete node {name})"
             );
         }
         check_skew(&client.apiserver_version().await?.git_version)?;

@@ -128,7 +128,8 @@ fn compare_clocks(server: &str, ours: Timestamp, theirs: Timestamp) -> Result<()
     let seconds = apart.abs().as_secs();
     let direction = if apart.is_negative() { "behind" } else { "ahead of" };
     bail!(
-        "the clocks differ: this node has {} and {server} has {}, so this node is {seconds} s {direction} the server; certificates cannot be verified until both are correct (is NTP running?)",
+        "the clocks differ: this node has {} and {server} has {}, so this node is {seconds} s {direction} the server; \
+         certificates cannot be verified until both are correct (is NTP running?)",
         api_machinery::clock::rfc3339(ours),
         api_machinery::clock::rfc3339(theirs),
     )
@@ -165,7 +166,8 @@ fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -
     let authority = match token.pin.choose(&authority) {
         Ok(authority) => authority,
         Err(found) => bail!(
-            "the CA of {server} does not match the token: its hash is {found}, expected {}; this is a different cluster, or the connection is being intercepted",
+            "the CA of {server} does not match the token: its hash is {found}, expected {}; this is a different \
+             cluster, or the connection is being intercepted",
             token.pin
         ),
     };

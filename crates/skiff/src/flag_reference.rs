@@ -1,6 +1,6 @@
 //! Generates `docs/reference/flags.md` from the commands, and fails if the committed page is stale.
 
-use clap::{Arg, Command};
+use clap::{Arg, Command, CommandFactory};
 
 use crate::cli::Flags;
 

@@ -75,7 +75,7 @@ pub trait DiskLock: Send + Sync {
 #[derive(Debug)]
 pub enum LockError {
     /// Another process holds the lock. The text names it if known, as in ` (process 123)`.
-    StoredValue(String),
+    Held(String),
     /// An I/O error.
     Io(io::Error),
 }
@@ -130,13 +130,13 @@ impl Disk for FileDisk {
             options.read(true).write(true).create(true).open(self.path(LOCK)).map_err(LockError::Io)?;
         match file.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(LockError::StoredValue(holder(&mut file))),
+            Err(TryLockError::WouldBlock) => return Err(LockError::Held(holder(&mut file))),
             Err(TryLockError::Error(error)) => return Err(LockError::Io(error)),
         }
         let metadata = file.metadata().map_err(LockError::Io)?;
         if metadata.nlink() == 0 {
             // The previous holder removed the file after we opened it, so this lock excludes no other process.
-            return Err(LockError::StoredValue(String::new()));
+            return Err(LockError::Held(String::new()));
         }
         Ok(Box::new(FileLock { file, was_used: metadata.len() > 0, created }))
     }
@@ -258,7 +258,7 @@ mod tests {
         let mut lock = disk.lock().expect("free");
         lock.mark_used();
         match disk.lock() {
-            Err(LockError::StoredValue(holder)) => {
+            Err(LockError::Held(holder)) => {
                 assert_eq!(holder, format!(" (process {})", std::process::id()))
             }
             _ => panic!("taken twice"),

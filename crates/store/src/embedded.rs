@@ -39,7 +39,7 @@ impl EmbeddedStore {
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<EmbeddedStore, StoreError> {
         let cipher = Arc::new(Cipher::new(&options.encryption, options.random.clone())?);
         let mut lock = disk.lock().map_err(|error| match error {
-            LockError::StoredValue(holder) => StoreError::InUse(format!("{}{holder}", disk.describe(""))),
+            LockError::Held(holder) => StoreError::InUse(format!("{}{holder}", disk.describe(""))),
             LockError::Io(error) => StoreError::io(format!("locking {}", disk.describe("")), error),
         })?;
         let Recovered { index, wal, report, snapshot_bytes } =

@@ -352,7 +352,7 @@ impl Disk for SimDisk {
         let mut state = self.state();
         state.alive().map_err(LockError::Io)?;
         if std::mem::replace(&mut state.locked, true) {
-            return Err(LockError::StoredValue(String::new()));
+            return Err(LockError::Held(String::new()));
         }
         Ok(Box::new(SimLock { disk: self.clone() }))
     }

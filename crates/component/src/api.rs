@@ -246,6 +246,8 @@ fn event<K>(json: &str, decode: Decoder<K>) -> serde_json::Result<WatchEvent<K>>
 }
 
 /// Sends requests for the objects of one kind, of one namespace or of all. Cheaply cloned.
+///
+/// Every request fails on an error status, a failed connection, or a response that does not decode.
 pub struct Api<K> {
     client: Client,
     request: Request,
@@ -279,17 +281,11 @@ impl<K: Object> Api<K> {
     }
 
     /// Gets an object.
-    ///
-    /// # Errors
-    /// As for all requests: an error status, a failed connection, or a response that does not decode.
     pub async fn get(&self, name: &str) -> Result<K> {
         self.send(built(self.request.get(name, &GetParams::default()))?).await
     }
 
     /// One object, if there is one of that name.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn get_opt(&self, name: &str) -> Result<Option<K>> {
         match self.get(name).await {
             Ok(object) => Ok(Some(object)),
@@ -299,17 +295,11 @@ impl<K: Object> Api<K> {
     }
 
     /// A page of objects.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn list(&self, parameters: &ListParams) -> Result<List<K>> {
         self.send(built(self.request.list(parameters))?).await
     }
 
-    /// Watches from the resourceVersion `from`.
-    ///
-    /// # Errors
-    /// As [`Api::get`]. Later errors are stream items, and end the stream.
+    /// Watches from the resourceVersion `from`. Later errors are stream items, and end the stream.
     pub async fn watch(
         &self,
         parameters: &WatchParams,
@@ -319,17 +309,11 @@ impl<K: Object> Api<K> {
     }
 
     /// Creates an object without decoding the response.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn post(&self, object: &impl Serialize) -> Result<()> {
         self.send(built(self.request.create(&PostParams::default(), encode(object)?))?).await
     }
 
     /// Creates an object; returns it as it is stored.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn create(&self, parameters: &PostParams, object: &K) -> Result<K>
     where
         K: Serialize,
@@ -338,9 +322,6 @@ impl<K: Object> Api<K> {
     }
 
     /// Writes a whole object; returns it as it is stored.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn replace(&self, name: &str, parameters: &PostParams, object: &K) -> Result<K>
     where
         K: Serialize,
@@ -349,9 +330,6 @@ impl<K: Object> Api<K> {
     }
 
     /// Writes the subresource of an object, which it is sent with; returns the object as it is stored.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn replace_subresource(
         &self,
         subresource: &str,
@@ -367,9 +345,6 @@ impl<K: Object> Api<K> {
     }
 
     /// Writes the status of an object, which it is sent with; returns the object as it is stored.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn replace_status(&self, name: &str, parameters: &PostParams, object: &K) -> Result<K>
     where
         K: Serialize,
@@ -378,9 +353,6 @@ impl<K: Object> Api<K> {
     }
 
     /// Posts to a subresource and decodes the response.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn create_subresource<S: Serialize, T: Decode>(
         &self,
         subresource: &str,
@@ -393,9 +365,6 @@ impl<K: Object> Api<K> {
     }
 
     /// Changes an object; returns it as it is stored.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn patch<P: Serialize>(
         &self,
         name: &str,
@@ -406,9 +375,6 @@ impl<K: Object> Api<K> {
     }
 
     /// Changes the status of an object; returns the object as it is stored.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn patch_status<P: Serialize>(
         &self,
         name: &str,
@@ -419,9 +385,6 @@ impl<K: Object> Api<K> {
     }
 
     /// Deletes an object, or starts its graceful deletion.
-    ///
-    /// # Errors
-    /// As [`Api::get`].
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
         self.client.request_text(built(self.request.delete(name, parameters))?).await.map(drop)
     }

@@ -1,7 +1,7 @@
-//! Clients that act as service accounts of `kube-system`, with tokens that whoever may ask for them gets from the API, and
-//! renews in time. Upstream's controllers work so: each has the rights that it needs and no others.
+//! Clients that act as service accounts of `kube-system`, with tokens from the TokenRequest API that are renewed before
+//! they expire. As upstream, each controller thus has only the permissions that it needs.
 //!
-//! Tokens in files, as pods have them, are in `token_file`.
+//! Tokens in files are in `token_file`.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use crate::connect::{ConnectError, ConnectionPool};
 use crate::kubeconfig::Kubeconfig;
 
 const NAMESPACE: &str = "kube-system";
-/// How long a token is good.
+/// The requested token lifetime.
 const LIFETIME: Duration = Duration::from_secs(3600);
-/// How long it is used: there is time to fail and to ask again before it ends.
-const RENEWED: Duration = LIFETIME.saturating_mul(4).checked_div(5).expect("five is not zero");
+/// A token is renewed at this age, which leaves time for retries.
+const RENEW_AFTER: Duration = LIFETIME.saturating_mul(4).checked_div(5).expect("five is not zero");
 
-/// Makes clients that act as service accounts; they share connections.
+/// Creates service account clients that share connections.
 #[derive(Clone)]
 pub struct Accounts {
     client: kube::Client,
@@ -48,7 +48,7 @@ impl Accounts {
         Ok(Self { client, pool: ConnectionPool::anonymous(&config.endpoint)? })
     }
 
-    /// A client that acts as this account, which is made when there is none.
+    /// A client for this service account, which is created if it is missing.
     pub fn client(&self, name: &str) -> kube::Client {
         let accounts = Api::namespaced(self.client.clone(), NAMESPACE);
         let account = Arc::new(Account { accounts, name: name.to_owned(), held: Mutex::default() });
@@ -67,11 +67,11 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// The value of the header that proves who asks.
+    /// The value of the `Authorization` header.
     pub(crate) async fn authorization(&self) -> kube::Result<HeaderValue> {
         let mut held = self.held.lock().await;
         if let Some((header, asked)) = &*held
-            && asked.elapsed() < RENEWED
+            && asked.elapsed() < RENEW_AFTER
         {
             return Ok(header.clone());
         }
@@ -103,10 +103,10 @@ impl Account {
         let answer: TokenRequest =
             self.accounts.create_subresource("token", &self.name, &parameters, &request).await?;
         let token = answer.status.and_then(|status| status.token);
-        token.ok_or_else(|| kube::Error::Service("a TokenRequest was answered without a token".into()))
+        token.ok_or_else(|| kube::Error::Service("the TokenRequest response has no token".into()))
     }
 
-    /// Somebody else may be faster.
+    /// Creates the service account. A concurrent creation is a success.
     async fn make(&self) -> kube::Result<()> {
         let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
         let account = ServiceAccount { metadata, ..ServiceAccount::default() };
@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// An API without the account until somebody makes it, and the requests that it got.
+    /// A mock API on which the account does not exist until it is created, and its request log.
     fn api() -> (Api<ServiceAccount>, Arc<Log<Vec<String>>>) {
         let asked: Arc<Log<Vec<String>>> = Arc::default();
         let log = asked.clone();
@@ -162,9 +162,9 @@ mod tests {
         let account = Account { accounts, name: "a".to_owned(), held: Mutex::default() };
         let now = async || account.authorization().await.expect("a token");
         assert_eq!(now().await, "Bearer t3", "after the account was made");
-        tokio::time::advance(RENEWED / 2).await;
+        tokio::time::advance(RENEW_AFTER / 2).await;
         assert_eq!(now().await, "Bearer t3");
-        tokio::time::advance(RENEWED).await;
+        tokio::time::advance(RENEW_AFTER).await;
         assert_eq!(now().await, "Bearer t4");
         let asked = asked.lock().expect("no test panicked");
         let token = "serviceaccounts/a/token";

@@ -69,13 +69,7 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.csi_drivers,
         &informers.volume_attachments,
     ];
-    wiring::run(
-        context,
-        ("attach-detach", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("attach-detach", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {

@@ -93,13 +93,9 @@ fn run(context: &Context, pods: Informer<PartialPod>, claims: Informer<ResourceC
     });
     let caches: [&dyn Cache; 4] = [&controller.pods, &controller.claims, &slices, &controller.rules];
     let workers = ("device-taint-eviction", claim_queue, WORKERS);
-    wiring::run(context, workers, &caches, controller.clone(), |controller, key| async move {
-        controller.sync_claim(&key).await
-    });
+    wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_claim));
     let workers = ("device-taint-rule", rule_queue, 1);
-    wiring::run(context, workers, &caches, controller.clone(), |controller, key| async move {
-        controller.sync_rule(&key).await
-    });
+    wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_rule));
 }
 
 fn pool_key(driver: &str, pool: &str) -> String {

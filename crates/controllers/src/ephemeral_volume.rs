@@ -69,13 +69,7 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, "ephemeral_volume", None),
     });
     let caches: [&dyn Cache; 2] = [&informers.pods, &informers.persistent_volume_claims];
-    wiring::run(
-        context,
-        ("ephemeral-volume", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("ephemeral-volume", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 /// The generic ephemeral volumes of a pod, with their PVC templates.

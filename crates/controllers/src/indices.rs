@@ -65,7 +65,7 @@ impl<K: Object> ByOwner<K> {
         }))
     }
 
-    /// What the owner with this uid controls.
+    /// The dependents of the owner with this UID.
     pub(crate) fn controlled(&self, uid: &str) -> Vec<Arc<K>> {
         self.0.get(uid)
     }

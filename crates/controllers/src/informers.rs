@@ -9,7 +9,6 @@ use component::Api;
 use component::Context;
 use component::api::Object;
 use component::informer::{Index, Informer, Selection};
-use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
@@ -106,11 +105,11 @@ impl Informers {
         let of_accounts = format!("type={SERVICE_ACCOUNT_TOKEN_TYPE}");
         let account_tokens = Selection { fields: Some(of_accounts), labels: None };
         let secrets = Api::namespaced(context.client.clone(), BOOTSTRAP_TOKEN_NAMESPACE);
-        let pods = everywhere(context, Selection::default());
-        let replica_sets = everywhere(context, Selection::default());
-        let replication_controllers = everywhere(context, Selection::default());
-        let jobs = everywhere(context, Selection::default());
-        let controller_revisions = everywhere(context, Selection::default());
+        let pods = watch_all(context);
+        let replica_sets = watch_all(context);
+        let replication_controllers = watch_all(context);
+        let jobs = watch_all(context);
+        let controller_revisions = watch_all(context);
         Self {
             pods_by_node: indices::by_node(&pods),
             pods_by_owner: ByOwner::of(&pods),
@@ -121,44 +120,40 @@ impl Informers {
             replica_sets,
             replication_controllers_by_owner: ByOwner::of(&replication_controllers),
             replication_controllers,
-            deployments: everywhere(context, Selection::default()),
-            daemon_sets: everywhere(context, Selection::default()),
-            stateful_sets: everywhere(context, Selection::default()),
+            deployments: watch_all(context),
+            daemon_sets: watch_all(context),
+            stateful_sets: watch_all(context),
             jobs_by_owner: ByOwner::of(&jobs),
             jobs,
-            cron_jobs: everywhere(context, Selection::default()),
-            autoscalers: everywhere(context, Selection::default()),
+            cron_jobs: watch_all(context),
+            autoscalers: watch_all(context),
             controller_revisions_by_owner: ByOwner::of(&controller_revisions),
             controller_revisions,
-            persistent_volumes: follow(context, Api::all(context.client.clone()), Selection::default()),
-            persistent_volume_claims: everywhere(context, Selection::default()),
-            storage_classes: follow(context, Api::all(context.client.clone()), Selection::default()),
-            volume_attributes_classes: follow(
-                context,
-                Api::all(context.client.clone()),
-                Selection::default(),
-            ),
-            csi_drivers: follow(context, Api::all(context.client.clone()), Selection::default()),
-            volume_attachments: follow(context, Api::all(context.client.clone()), Selection::default()),
-            pod_disruption_budgets: everywhere(context, Selection::default()),
-            services: everywhere(context, Selection::default()),
-            service_cidrs: follow(context, Api::all(context.client.clone()), Selection::default()),
-            endpoint_slices: everywhere(context, Selection::default()),
-            endpoints: everywhere(context, Selection::default()),
-            nodes: follow(context, Api::all(context.client.clone()), Selection::default()),
-            node_leases: follow(context, leases, Selection::default()),
-            namespaces: follow(context, Api::all(context.client.clone()), Selection::default()),
-            service_accounts: everywhere(context, Selection::default()),
-            cluster_roles: follow(context, Api::all(context.client.clone()), Selection::default()),
-            resource_claims: everywhere(context, Selection::default()),
-            resource_claim_templates: everywhere(context, Selection::default()),
-            resource_quotas: everywhere(context, Selection::default()),
-            root_ca_config_maps: everywhere(context, root_ca),
-            certificate_requests: follow(context, Api::all(context.client.clone()), Selection::default()),
-            pod_certificate_requests: everywhere(context, Selection::default()),
-            bootstrap_tokens: follow(context, secrets, tokens),
-            account_tokens: everywhere(context, account_tokens),
-            cluster_info: follow(context, Api::namespaced(context.client.clone(), "kube-public"), info),
+            persistent_volumes: watch_all(context),
+            persistent_volume_claims: watch_all(context),
+            storage_classes: watch_all(context),
+            volume_attributes_classes: watch_all(context),
+            csi_drivers: watch_all(context),
+            volume_attachments: watch_all(context),
+            pod_disruption_budgets: watch_all(context),
+            services: watch_all(context),
+            service_cidrs: watch_all(context),
+            endpoint_slices: watch_all(context),
+            endpoints: watch_all(context),
+            nodes: watch_all(context),
+            node_leases: watch(context, leases, Selection::default()),
+            namespaces: watch_all(context),
+            service_accounts: watch_all(context),
+            cluster_roles: watch_all(context),
+            resource_claims: watch_all(context),
+            resource_claim_templates: watch_all(context),
+            resource_quotas: watch_all(context),
+            root_ca_config_maps: watch(context, Api::all(context.client.clone()), root_ca),
+            certificate_requests: watch_all(context),
+            pod_certificate_requests: watch_all(context),
+            bootstrap_tokens: watch(context, secrets, tokens),
+            account_tokens: watch(context, Api::all(context.client.clone()), account_tokens),
+            cluster_info: watch(context, Api::namespaced(context.client.clone(), "kube-public"), info),
         }
     }
 
@@ -173,13 +168,10 @@ impl Informers {
     }
 }
 
-fn everywhere<K>(context: &Context, selection: Selection) -> Informer<K>
-where
-    K: Object + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>,
-{
-    follow(context, Api::all(context.client.clone()), selection)
+fn watch_all<K: Object<DynamicType = ()>>(context: &Context) -> Informer<K> {
+    watch(context, Api::all(context.client.clone()), Selection::default())
 }
 
-fn follow<K: Object>(context: &Context, api: Api<K>, selection: Selection) -> Informer<K> {
+fn watch<K: Object>(context: &Context, api: Api<K>, selection: Selection) -> Informer<K> {
     Informer::start(&context.tasks, context.shutdown.clone(), api, selection)
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api_machinery::selector::SelectorError;
 use component::Api;
 use component::events::{EventType, Recorder};
 use component::{Context, ObjectKey};
@@ -11,6 +12,7 @@ use kube::api::DeleteParams;
 use pod_rules::partial::PartialPod;
 
 use crate::api_errors;
+use crate::controller_ref::CannotAdopt;
 use crate::expectations::Expectations;
 
 /// Why some pods were not created or deleted.
@@ -20,6 +22,19 @@ pub(crate) struct Failure {
     /// `FailedCreate` or `FailedDelete`.
     pub reason: &'static str,
     pub message: String,
+}
+
+/// Why an owner of pods could not be reconciled.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Error {
+    #[error(transparent)]
+    Api(#[from] kube::Error),
+    #[error(transparent)]
+    Adopt(#[from] CannotAdopt),
+    #[error("spec.selector: {0}")]
+    Selector(#[from] SelectorError),
+    #[error(transparent)]
+    Pods(#[from] Failure),
 }
 
 /// Writes pods for the owners of one kind.

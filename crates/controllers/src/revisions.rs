@@ -190,7 +190,7 @@ impl RevisionStore {
         Ok(Synced::History(History { all, newest }))
     }
 
-    /// Creates a revision, or finds that an earlier pass did.
+    /// Creates a revision, or finds that an earlier reconcile did.
     async fn create(
         &self,
         key: &ObjectKey,

@@ -35,6 +35,14 @@ impl Cache for Resources {
     }
 }
 
+/// The `reconcile` argument of [`run`] that calls this method of the controller with a reference to the key.
+macro_rules! call {
+    ($method:ident) => {
+        |controller, key| async move { controller.$method(&key).await }
+    };
+}
+pub(crate) use call;
+
 /// Runs a controller's workers from when the caches have synced until shutdown.
 pub(crate) fn run<C, T, F, E>(
     context: &Context,

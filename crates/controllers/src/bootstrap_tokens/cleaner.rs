@@ -31,9 +31,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let cleaner = Cleaner { context: context.clone(), tokens: informers.bootstrap_tokens.clone() };
     let caches: [&dyn Cache; 1] = [&informers.bootstrap_tokens];
-    wiring::run(context, ("token-cleaner", queue, 1), &caches, cleaner, |cleaner, key| async move {
-        cleaner.reconcile(&key).await
-    });
+    wiring::run(context, ("token-cleaner", queue, 1), &caches, cleaner, wiring::call!(reconcile));
 }
 
 impl Cleaner {

@@ -1,4 +1,4 @@
-//! What is published, and for how long.
+//! Tests of the bootstrap signer and the token cleaner.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

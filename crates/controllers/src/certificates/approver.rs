@@ -95,7 +95,7 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         ("certificate-approver", queue, WORKERS),
         &caches,
         approver,
-        |approver, key| async move { approver.reconcile(&key).await },
+        wiring::call!(reconcile),
     );
 }
 

@@ -94,9 +94,7 @@ impl<K: Object<DynamicType = ()>> Cleaner<K> {
             }
         });
         let caches: [&dyn Cache; 1] = [&requests];
-        wiring::run(&context, (name, queue, 1), &caches, self, |cleaner, key| async move {
-            cleaner.reconcile(&key).await
-        });
+        wiring::run(&context, (name, queue, 1), &caches, self, wiring::call!(reconcile));
     }
 
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {

@@ -205,9 +205,7 @@ pub fn start(context: &Context, informers: &Informers, authority: Reloading<Arc<
     let signer =
         Signer { context: context.clone(), requests: informers.certificate_requests.clone(), authority };
     let caches: [&dyn Cache; 1] = [&informers.certificate_requests];
-    wiring::run(context, ("certificate-signer", queue, WORKERS), &caches, signer, |signer, key| async move {
-        signer.reconcile(&key).await
-    });
+    wiring::run(context, ("certificate-signer", queue, WORKERS), &caches, signer, wiring::call!(reconcile));
 }
 
 /// Whether this signer should sign the CSR.

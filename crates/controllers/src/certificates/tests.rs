@@ -1,4 +1,4 @@
-//! What is approved, signed and cleaned away.
+//! Tests of the CSR approver, signer and cleaner.
 
 use api_machinery::entropy::Entropy;
 use jiff::{SignedDuration, Timestamp};

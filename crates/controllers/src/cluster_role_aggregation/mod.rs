@@ -49,9 +49,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 1] = [&informers.cluster_roles];
     let work = ("clusterrole-aggregation", queue, WORKERS);
-    wiring::run(context, work, &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, work, &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -68,9 +68,7 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, "cronjob-controller", None),
     });
     let caches: [&dyn Cache; 2] = [&informers.cron_jobs, &informers.jobs];
-    wiring::run(context, ("cronjob", queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, ("cronjob", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

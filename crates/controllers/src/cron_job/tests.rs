@@ -1,4 +1,4 @@
-//! What a CronJob does next, as tables.
+//! Table tests of the CronJob controller.
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use api_machinery::selector::{LabelSelector, SelectorError};
+use api_machinery::selector::LabelSelector;
 use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
@@ -31,10 +31,10 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
 use crate::Informers;
-use crate::controller_ref::{self, CannotAdopt};
+use crate::controller_ref;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
-use crate::pod_control::{Failure, PodControl};
+use crate::pod_control::{Error, Failure, PodControl};
 use crate::revisions::{History, REVISION_LABEL, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
 use backoff::FailedPodBackoff;
@@ -42,19 +42,6 @@ use plan::{Plan, Snapshot};
 
 const WORKERS: usize = 2;
 const COMPONENT: &str = "daemonset-controller";
-
-/// Why a set could not be reconciled now.
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error(transparent)]
-    Api(#[from] kube::Error),
-    #[error(transparent)]
-    Adopt(#[from] CannotAdopt),
-    #[error("spec.selector: {0}")]
-    Selector(#[from] SelectorError),
-    #[error(transparent)]
-    Pods(#[from] Failure),
-}
 
 struct Controller {
     client: kube::Client,
@@ -94,9 +81,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 4] =
         [&informers.daemon_sets, &informers.nodes, &informers.pods, &informers.controller_revisions];
-    wiring::run(context, ("daemonset", queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, ("daemonset", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 /// Queues every DaemonSet when a node changes in a way that affects eligibility.

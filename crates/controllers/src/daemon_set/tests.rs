@@ -1,4 +1,4 @@
-//! What a DaemonSet does next, as tables.
+//! Table tests of the DaemonSet controller.
 
 use std::sync::Arc;
 

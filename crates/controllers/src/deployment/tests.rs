@@ -1,4 +1,4 @@
-//! What a Deployment needs, as tables and as a rolling update that is played through in many orders.
+//! Tests of the Deployment controller: tables, and rolling updates in many interleavings.
 
 mod bounds;
 mod cases;

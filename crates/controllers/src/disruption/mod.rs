@@ -80,9 +80,7 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.deployments,
         &informers.stateful_sets,
     ];
-    wiring::run(context, ("disruption", queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, ("disruption", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {

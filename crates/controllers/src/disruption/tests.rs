@@ -1,4 +1,4 @@
-//! What budgets allow, as tables.
+//! Table tests of the disruption controller.
 
 use std::sync::Arc;
 

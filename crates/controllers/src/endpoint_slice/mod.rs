@@ -51,13 +51,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 4] =
         [&informers.services, &informers.pods, &informers.endpoint_slices, &informers.nodes];
-    wiring::run(
-        context,
-        ("endpointslice", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("endpointslice", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -50,9 +50,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 3] = [&informers.endpoints, &informers.services, &informers.endpoint_slices];
     let name = "endpointslice-mirroring";
-    wiring::run(context, (name, queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, (name, queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

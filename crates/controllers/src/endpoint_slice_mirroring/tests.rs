@@ -1,4 +1,4 @@
-//! What becomes of Endpoints, as tables.
+//! Table tests of the EndpointSlice mirroring controller.
 
 use std::sync::Arc;
 

@@ -59,9 +59,7 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, "endpoint-controller", None),
     });
     let caches: [&dyn Cache; 3] = [&informers.services, &informers.pods, &informers.endpoints];
-    wiring::run(context, ("endpoints", queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, ("endpoints", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -1,4 +1,4 @@
-//! What an Endpoints object says, as tables.
+//! Table tests of the Endpoints controller.
 
 use std::sync::Arc;
 

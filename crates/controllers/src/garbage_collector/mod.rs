@@ -57,7 +57,7 @@ pub fn start(context: &Context, resources: &Resources) {
         ("garbage-collector", queue, WORKERS),
         &[resources],
         collector,
-        |collector, item| async move { collector.reconcile(&item).await },
+        wiring::call!(reconcile),
     );
 }
 

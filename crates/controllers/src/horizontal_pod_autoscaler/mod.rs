@@ -120,9 +120,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, se
     });
     let caches: [&dyn Cache; 3] = [&informers.autoscalers, &informers.pods, resources];
     let name = "horizontalpodautoscaler";
-    wiring::run(context, (name, queue, workers), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, (name, queue, workers), &caches, controller, wiring::call!(reconcile));
 }
 
 /// The `scale` subresource of a target.

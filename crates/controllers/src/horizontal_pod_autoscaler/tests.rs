@@ -1,4 +1,4 @@
-//! How many replicas metrics ask for, how fast that comes true, and what the autoscaler says of it: as tables.
+//! Table tests of the HPA: proposed replicas, scaling limits and status.
 
 use std::sync::Arc;
 

@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use api_machinery::selector::SelectorError;
 use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
@@ -37,10 +36,10 @@ use serde_json::json;
 
 use crate::Informers;
 use crate::api_errors;
-use crate::controller_ref::{self, CannotAdopt};
+use crate::controller_ref;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
-use crate::pod_control::{Failure, PodControl};
+use crate::pod_control::{Error, PodControl};
 use crate::wiring::{self, Cache};
 use plan::Plan;
 
@@ -48,19 +47,6 @@ pub(crate) use conditions::finished;
 
 const WORKERS: usize = 4;
 const COMPONENT: &str = "job-controller";
-
-/// Why a Job could not be reconciled now.
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error(transparent)]
-    Api(#[from] kube::Error),
-    #[error(transparent)]
-    Adopt(#[from] CannotAdopt),
-    #[error("spec.selector: {0}")]
-    Selector(#[from] SelectorError),
-    #[error(transparent)]
-    Pods(#[from] Failure),
-}
 
 struct Controller {
     client: kube::Client,
@@ -99,9 +85,7 @@ pub fn start(context: &Context, informers: &Informers) {
         events: Recorder::new(context, COMPONENT, None),
     });
     let caches: [&dyn Cache; 2] = [&informers.jobs, &informers.pods];
-    wiring::run(context, ("job", queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, ("job", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 fn tracked(pods: &Informer<PartialPod>) -> Index<PartialPod> {

@@ -1,4 +1,4 @@
-//! What a Job does next, as tables.
+//! Table tests of the Job controller.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What claims get from the provisioner of local folders, and how volumes go.
+//! Tests of the local-path provisioner.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use serde_json::{Value, json};

@@ -81,9 +81,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         seen: Arc::default(),
     };
     let caches: [&dyn Cache; 1] = [&informers.namespaces];
-    wiring::run(context, ("namespace", queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, ("namespace", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -12,7 +12,7 @@ pub const FINALIZER: &str = "kubernetes";
 /// The resource that is deleted first: pods must stop before what they rely on is deleted, especially NetworkPolicies.
 pub const DELETED_FIRST: &str = "pods";
 
-/// What one pass over a namespace's content found.
+/// The content that one reconcile found in a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
     /// Group versions that could not be discovered.
@@ -68,7 +68,7 @@ pub fn finalized(namespace: &Namespace) -> Namespace {
 /// Type, status, reason and message of a condition.
 type ConditionText = (&'static str, bool, &'static str, String);
 
-/// The conditions that describe a pass, or `None` if the namespace says so already.
+/// The conditions for a reconcile's result; `None` if they are up to date.
 pub fn conditions(
     namespace: &Namespace,
     content: &Content,

@@ -1,4 +1,4 @@
-//! What the conditions say, and when a namespace is ours to empty.
+//! Tests of the namespace controller.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Namespace;

@@ -56,9 +56,7 @@ pub fn start(context: &Context, informers: &Informers, allocations: Allocations)
     let (keys, follower) = (queue.clone(), allocator.clone());
     informers.nodes.on_change(move |change| follower.changed(&change, &keys));
     let caches: [&dyn Cache; 1] = [&informers.nodes];
-    wiring::run(context, ("node-ipam", queue, WORKERS), &caches, allocator, |allocator, key| async move {
-        allocator.reconcile(&key).await
-    });
+    wiring::run(context, ("node-ipam", queue, WORKERS), &caches, allocator, wiring::call!(reconcile));
 }
 
 impl Allocator {

@@ -45,12 +45,8 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
     follow_pods(informers, &nodes, &pods);
 
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];
-    wiring::run(context, ("node-lifecycle", nodes, WORKERS), &caches, monitor, |monitor, name| async move {
-        monitor.reconcile(&name).await
-    });
-    wiring::run(context, ("taint-eviction", pods, WORKERS), &caches, evictor, |evictor, key| async move {
-        evictor.reconcile(&key).await
-    });
+    wiring::run(context, ("node-lifecycle", nodes, WORKERS), &caches, monitor, wiring::call!(reconcile));
+    wiring::run(context, ("taint-eviction", pods, WORKERS), &caches, evictor, wiring::call!(reconcile));
 }
 
 fn follow_nodes(

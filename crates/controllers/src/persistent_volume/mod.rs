@@ -91,13 +91,7 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.storage_classes,
         &informers.pods,
     ];
-    wiring::run(
-        context,
-        ("persistentvolume", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("persistentvolume", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 /// The PVC in a PV's `claimRef`.

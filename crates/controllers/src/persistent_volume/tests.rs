@@ -1,4 +1,4 @@
-//! What claims and volumes need next, as tables; and that the steps of a binding lead to its end.
+//! Tests of the PV controller: tables, and that the steps of a binding converge.
 
 use std::sync::Arc;
 

@@ -87,7 +87,7 @@ pub fn start(context: &Context, informers: &Informers) {
         ("pod-garbage-collector", queue, WORKERS),
         &caches,
         collector,
-        |collector, key| async move { collector.reconcile(&key).await },
+        wiring::call!(reconcile),
     );
 }
 

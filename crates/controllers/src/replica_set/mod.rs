@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use api_machinery::selector::SelectorError;
 use component::Api;
 use component::controller::Next;
 use component::events::reference;
@@ -28,10 +27,10 @@ use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 
 use crate::Informers;
-use crate::controller_ref::{self, CannotAdopt};
+use crate::controller_ref;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
-use crate::pod_control::{Failure, PodControl};
+use crate::pod_control::{Error, Failure, PodControl};
 use crate::wiring::{self, Cache};
 use plan::Scale;
 use set::Set;
@@ -39,19 +38,6 @@ use set::Set;
 pub(crate) use plan::{BURST, deletion_order};
 
 const WORKERS: usize = 4;
-
-/// Why a set could not be reconciled now.
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error(transparent)]
-    Api(#[from] kube::Error),
-    #[error(transparent)]
-    Adopt(#[from] CannotAdopt),
-    #[error("spec.selector: {0}")]
-    Selector(#[from] SelectorError),
-    #[error(transparent)]
-    Scale(#[from] Failure),
-}
 
 struct Controller<K> {
     client: kube::Client,
@@ -99,9 +85,7 @@ fn start_kind<K: Set>(
         set_writes: Expectations::default(),
     });
     let caches: [&dyn Cache; 2] = [sets, &informers.pods];
-    wiring::run(context, (name, queue, WORKERS), &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, (name, queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl<K: Set> Controller<K> {

@@ -38,7 +38,7 @@ pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<PartialPod>]) -> usize {
     pods.iter().filter(ending).filter(|pod| controller_ref::is_controlled_by(&pod.metadata, uid)).count()
 }
 
-/// What brings the set to its size.
+/// The creations or deletions that bring a ReplicaSet to its size.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Scale {
     /// The size is right, or the set is being deleted.

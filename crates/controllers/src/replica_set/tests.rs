@@ -1,4 +1,4 @@
-//! What a ReplicaSet needs, as tables.
+//! Table tests of the ReplicaSet controller.
 
 use std::sync::Arc;
 

@@ -87,9 +87,7 @@ pub fn start(context: &Context, informers: &Informers) {
     let caches: [&dyn Cache; 3] =
         [&informers.pods, &informers.resource_claims, &informers.resource_claim_templates];
     let workers = ("resourceclaim-pods", pod_queue, WORKERS);
-    wiring::run(context, workers, &caches, controller.clone(), |controller, key| async move {
-        controller.sync_pod(&key).await
-    });
+    wiring::run(context, workers, &caches, controller.clone(), wiring::call!(sync_pod));
     wiring::run(
         context,
         ("resourceclaim", claim_queue, WORKERS),

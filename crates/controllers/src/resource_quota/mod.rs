@@ -77,13 +77,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         &informers.persistent_volume_claims,
         resources,
     ];
-    wiring::run(
-        context,
-        ("resource-quota", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("resource-quota", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers, resources: &Resources) {

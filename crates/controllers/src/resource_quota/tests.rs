@@ -1,4 +1,4 @@
-//! What the status of a quota becomes, and what makes the controller look.
+//! Tests of the resource quota controller.
 
 use k8s_openapi::api::core::v1::ResourceQuota;
 use pod_rules::amounts;

@@ -53,9 +53,7 @@ pub fn start(context: &Context, informers: &Informers, authority: &str) {
         authority: authority.into(),
     };
     let caches: [&dyn Cache; 2] = [&informers.namespaces, &informers.root_ca_config_maps];
-    wiring::run(context, ("root-ca", queue, WORKERS), &caches, publisher, |publisher, key| async move {
-        publisher.reconcile(&key).await
-    });
+    wiring::run(context, ("root-ca", queue, WORKERS), &caches, publisher, wiring::call!(reconcile));
 }
 
 impl Publisher {

@@ -1,4 +1,4 @@
-//! When the ConfigMap is made, put right, or left alone.
+//! Tests of the root CA publisher.
 
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use serde_json::{Value, json};

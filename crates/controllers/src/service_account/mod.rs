@@ -47,13 +47,7 @@ pub fn start(context: &Context, informers: &Informers) {
         accounts: informers.service_accounts.clone(),
     };
     let caches: [&dyn Cache; 2] = [&informers.namespaces, &informers.service_accounts];
-    wiring::run(
-        context,
-        ("service-account", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("service-account", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

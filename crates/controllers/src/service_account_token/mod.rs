@@ -63,7 +63,7 @@ pub fn start(context: &Context, informers: &Informers, authority: &str, signer: 
         ("service-account-token", queue, WORKERS),
         &caches,
         issuer,
-        |issuer, key| async move { issuer.reconcile(&key).await },
+        wiring::call!(reconcile),
     );
 }
 

@@ -1,4 +1,4 @@
-//! What Secrets get, and which of them go.
+//! Tests of the token controller.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

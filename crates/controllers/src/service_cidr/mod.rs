@@ -62,13 +62,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources) {
         }
     });
     let caches: [&dyn Cache; 2] = [&informers.service_cidrs, resources];
-    wiring::run(
-        context,
-        ("service-cidr", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("service-cidr", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 
 const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
 
-/// What the condition Ready says: status, reason and message.
+/// The status, reason and message of the `Ready` condition.
 pub type State = (&'static str, &'static str, &'static str);
 
 pub const READY: State = ("True", "", "Kubernetes Service CIDR is ready");

@@ -109,13 +109,7 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.controller_revisions,
         &informers.persistent_volume_claims,
     ];
-    wiring::run(
-        context,
-        ("statefulset", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("statefulset", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

@@ -14,9 +14,9 @@ use super::identity;
 /// The revisions of a set, by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Revisions {
-    /// What pods that are not yet updated are made from.
+    /// The revision of pods that are not yet updated.
     pub current: String,
-    /// What the set's template is now.
+    /// The revision of the current template.
     pub update: String,
     pub collisions: i32,
 }

@@ -1,4 +1,4 @@
-//! What a StatefulSet does next, as tables.
+//! Table tests of the StatefulSet controller.
 
 use std::sync::Arc;
 

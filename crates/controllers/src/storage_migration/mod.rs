@@ -52,7 +52,7 @@ pub fn start(context: &Context, resources: &Resources) {
         ("storage-migration", queue, WORKERS),
         &caches,
         controller,
-        |controller, key| async move { controller.reconcile(&key).await },
+        wiring::call!(reconcile),
     );
 }
 

@@ -1,4 +1,4 @@
-//! What the status says from the beginning to the end.
+//! Tests of a migration's status.
 
 use jiff::Timestamp;
 use kube::core::DynamicObject;

@@ -42,9 +42,7 @@ pub fn start(context: &Context, informers: &Informers) {
     });
     let caches: [&dyn Cache; 1] = [&informers.jobs];
     let work = ("ttl-after-finished", queue, WORKERS);
-    wiring::run(context, work, &caches, controller, |controller, key| async move {
-        controller.reconcile(&key).await
-    });
+    wiring::run(context, work, &caches, controller, wiring::call!(reconcile));
 }
 
 /// When a Job is to be deleted; `None` if it is not over, stays, or is being deleted already.

@@ -49,13 +49,7 @@ pub fn start(context: &Context, informers: &Informers) {
         by_claim: informers.pods_by_claim.clone(),
     };
     let caches: [&dyn Cache; 2] = [&informers.persistent_volume_claims, &informers.pods];
-    wiring::run(
-        context,
-        ("claim-protection", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("claim-protection", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 impl Controller {

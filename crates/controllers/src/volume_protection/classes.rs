@@ -50,13 +50,7 @@ pub fn start(context: &Context, informers: &Informers) {
         &informers.persistent_volumes,
         &informers.persistent_volume_claims,
     ];
-    wiring::run(
-        context,
-        ("class-protection", queue, WORKERS),
-        &caches,
-        controller,
-        |controller, key| async move { controller.reconcile(&key).await },
-    );
+    wiring::run(context, ("class-protection", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
 /// Wakes the classes that were named and are not any more.

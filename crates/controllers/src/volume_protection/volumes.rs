@@ -30,7 +30,7 @@ pub fn start(context: &Context, informers: &Informers) {
         ("volume-protection", queue, WORKERS),
         &[&informers.persistent_volumes],
         controller,
-        |controller, key| async move { controller.reconcile(&key).await },
+        wiring::call!(reconcile),
     );
 }
 

@@ -1,4 +1,4 @@
-//! Nobody is declared lost because the API server is: a node, its Lease, and an API server that can be away.
+//! Tests that an API server outage marks no node as lost.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
-use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 
 /// Mounts on this node.
 pub trait Mounts: Send + Sync {
@@ -76,6 +76,12 @@ impl Mounts for LinuxMounts {
             |mount: Mount| Some(directory.iter().chain(mount.at.strip_prefix(&resolved).ok()?).collect());
         Ok(table()?.into_iter().filter_map(as_given).collect())
     }
+}
+
+/// Gives all mounts of this mount namespace shared propagation, as systemd does at boot.
+pub fn make_all_shared() -> io::Result<()> {
+    let flags = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
+    rustix::mount::mount_change("/", flags).map_err(io::Error::from)
 }
 
 /// Layers are named relative to their common directory: mount options are limited to a page, and an image may have over

@@ -76,5 +76,7 @@ fn prepare(layout: &Layout, node: &str) -> Result<()> {
     if layout.description()?.internet {
         use_switch_dns(&mounts).with_context(|| format!("cannot mount {RESOLVER}"))?;
     }
+    // For `mountPropagation`. The mounts were private until now, so nothing propagates to the host.
+    host::mount::make_all_shared().context("cannot make the node's mounts shared")?;
     host::machines::set_hostname(node).context("cannot set the node's hostname")
 }

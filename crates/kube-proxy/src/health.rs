@@ -2,30 +2,16 @@
 //! `externalTrafficPolicy: Local`. Responses match upstream's.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use k8s_openapi::serde_json::json;
-use retry::Backoff;
-use tokio::net::{TcpListener, TcpStream};
+use serde_json::json;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use transport::accept::ConnectionLimit;
 
+use crate::http::{self, Response};
 use crate::plan::{HealthCheck, ServiceName};
-
-/// Limit on concurrent connections per port; further clients wait.
-const MAX_CONNECTIONS: usize = 64;
-/// Timeout for reading a request's header.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Backoff for binding a port that is in use.
-const BIND_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
+use crate::status::ProxyHealth;
 
 /// The contents of a health check response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,13 +29,14 @@ struct Port {
 pub struct Server {
     tasks: TaskTracker,
     shutdown: CancellationToken,
+    proxy: ProxyHealth,
     ports: BTreeMap<u16, Port>,
 }
 
 impl Server {
     /// Without any port.
-    pub fn new(tasks: TaskTracker, shutdown: CancellationToken) -> Self {
-        Self { tasks, shutdown, ports: BTreeMap::new() }
+    pub fn new(tasks: TaskTracker, shutdown: CancellationToken, proxy: ProxyHealth) -> Self {
+        Self { tasks, shutdown, proxy, ports: BTreeMap::new() }
     }
 
     /// Serves exactly these health checks from now on.
@@ -74,71 +61,26 @@ impl Server {
             }
             let (answer, statuses) = watch::channel(answer);
             let stop = self.shutdown.child_token();
-            let tasks = self.tasks.clone();
-            let serving = stop.clone();
-            self.tasks.spawn(async move {
-                serving.run_until_cancelled(listen(number, statuses, &tasks, &serving)).await;
+            let listener = http::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, number)));
+            let proxy = self.proxy.clone();
+            http::serve(listener, &self.tasks, &stop, move |_| {
+                response(&statuses.borrow(), proxy.is_healthy())
             });
             self.ports.insert(number, Port { answer, stop });
         }
     }
 }
 
-async fn listen(
-    number: u16,
-    statuses: watch::Receiver<HealthStatus>,
-    tasks: &TaskTracker,
-    stop: &CancellationToken,
-) {
-    let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, number));
-    let mut backoff = BIND_BACKOFF;
-    let listener = loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => break listener,
-            Err(error) => {
-                tracing::warn!(%error, port = number, "failed to listen on a health check node port; retrying")
-            }
-        }
-        backoff.wait().await;
-    };
-    let limit = ConnectionLimit::new(MAX_CONNECTIONS);
-    loop {
-        let (stream, _, permit) = limit.accept(&listener).await;
-        let (statuses, stop) = (statuses.clone(), stop.clone());
-        tasks.spawn(async move {
-            stop.run_until_cancelled(serve_connection(stream, statuses)).await;
-            drop(permit);
-        });
-    }
-}
-
-async fn serve_connection(stream: TcpStream, statuses: watch::Receiver<HealthStatus>) {
-    let service = hyper::service::service_fn(|_: Request<hyper::body::Incoming>| {
-        let response = response(&statuses.borrow());
-        async move { Ok::<_, Infallible>(response) }
-    });
-    let connection = hyper::server::conn::http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(READ_TIMEOUT)
-        .keep_alive(false)
-        .serve_connection(TokioIo::new(stream), service);
-    if let Err(error) = connection.await {
-        tracing::debug!(%error, "health check connection failed");
-    }
-}
-
-fn response(HealthStatus { service: (namespace, name), endpoints }: &HealthStatus) -> Response<Full<Bytes>> {
+fn response(
+    HealthStatus { service: (namespace, name), endpoints }: &HealthStatus,
+    healthy: bool,
+) -> Response {
     let body = json!({
         "service": {"namespace": namespace, "name": name},
         "localEndpoints": endpoints,
-        "serviceProxyHealthy": true,
+        "serviceProxyHealthy": healthy,
     });
-    let status = if *endpoints > 0 { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
-    *response.status_mut() = status;
-    let headers = response.headers_mut();
-    headers.insert("content-type", hyper::header::HeaderValue::from_static("application/json"));
-    headers.insert("x-content-type-options", hyper::header::HeaderValue::from_static("nosniff"));
-    headers.insert("x-load-balancing-endpoint-weight", hyper::header::HeaderValue::from(*endpoints));
+    let mut response = http::health_response(healthy && *endpoints > 0, &body);
+    response.headers_mut().insert("x-load-balancing-endpoint-weight", (*endpoints).into());
     response
 }

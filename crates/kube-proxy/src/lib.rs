@@ -7,6 +7,7 @@ pub mod change_tracker;
 pub mod cleanup;
 pub mod conntrack;
 pub mod health;
+mod http;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
@@ -14,6 +15,7 @@ pub mod options;
 pub mod plan;
 pub mod proxier;
 pub mod rules;
+pub mod status;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -49,6 +51,8 @@ pub struct Config {
     pub mode: ProxyMode,
     /// Settings for IPVS mode.
     pub ipvs: ipvs::Settings,
+    /// Receives the outcome of each sync, for the health server.
+    pub health: status::ProxyHealth,
 }
 
 /// A fatal error. A failed sync is retried instead.
@@ -95,9 +99,11 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) 
     let fields = Some(format!("metadata.name={}", config.node_name));
     let own_node = start(&context, Selection { fields, ..Selection::default() });
     inputs.follow_zone(&own_node);
+    let status = config.health.clone();
+    own_node.on_change(move |change| status.set_node(change.new.map(|node| &**node)));
 
     let mut monitor = mode.monitor().map_err(Error::Monitor)?;
-    let health = health::Server::new(context.tasks.clone(), context.shutdown.clone());
+    let health = health::Server::new(context.tasks.clone(), context.shutdown.clone(), config.health.clone());
     let node = Node { name: config.node_name, zone: None, answered: config.local_addresses };
     let mut proxy = Proxy {
         mode,
@@ -109,6 +115,8 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) 
         conntrack_checked: false,
         others: Some(config.mode),
         health,
+        status: config.health,
+        clock: context.clock.clone(),
     };
     let mut retry = proxy.reconcile(&inputs).await;
     let synced = async {
@@ -146,18 +154,21 @@ struct Proxy {
     /// The current mode, until the rules of other modes are removed.
     others: Option<ProxyMode>,
     health: health::Server,
+    status: status::ProxyHealth,
+    clock: api_machinery::clock::Clock,
 }
 
 impl Proxy {
     /// Syncs the kernel, logging any failure, and returns when to sync again.
     async fn reconcile(&mut self, inputs: &ChangeTracker) -> Option<Instant> {
+        self.status.sync_started();
         let outcome = match self.synced {
             false => self.mode.establish().await,
             true => {
                 let changes = self.take(inputs);
                 self.stale.extend(conntrack::stale(&changes));
                 if !std::mem::replace(&mut self.conntrack_checked, true) {
-                    self.find_stale_flows().await;
+                    self.prepare_conntrack().await;
                 }
                 self.mode.reconcile(&self.plan, &changes).await
             }
@@ -166,6 +177,7 @@ impl Proxy {
             tracing::warn!(%error, "failed to sync proxy rules; retrying");
             return Some(Instant::now() + self.backoff.next_delay());
         }
+        self.status.sync_succeeded(self.clock.now());
         for flow in std::mem::take(&mut self.stale) {
             if let Err(error) = conntrack::forget(&flow).await {
                 tracing::warn!(%error, frontend = %flow.frontend, "failed to clear UDP conntrack entries");
@@ -197,8 +209,11 @@ impl Proxy {
         all
     }
 
-    /// Finds UDP conntrack entries that became stale while kube-proxy was down.
-    async fn find_stale_flows(&mut self) {
+    /// Sets the conntrack timeout, and finds UDP entries that became stale while kube-proxy was down.
+    async fn prepare_conntrack(&mut self) {
+        if let Err(error) = host::network::extend_close_wait_timeout() {
+            tracing::warn!(%error, "failed to set the conntrack CLOSE_WAIT timeout");
+        }
         match conntrack::list().await {
             Ok(flows) => self.stale.extend(conntrack::left_over(&flows, &self.plan)),
             Err(error) => {

@@ -76,7 +76,10 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
         ipvs: kube_proxy::ipvs::Settings::default(),
         ranges: Ranges { pods: flags.node.cluster_cidr.clone(), services: flags.service_cidr.clone() },
         local_addresses: vec![flags.node.cluster_dns],
+        health: Default::default(),
     };
+    proxy.health.serve(None, &proxy_context);
+    kube_proxy::status::serve_proxy_mode(proxy.mode, &proxy_context);
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     components.spawn(async move { kube_proxy::run(proxy_context, proxy, nft).await.context("kube-proxy") });
 

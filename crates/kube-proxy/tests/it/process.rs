@@ -105,6 +105,7 @@ pub fn surroundings(
         local_addresses: vec![Ipv4Addr::new(10, 43, 0, 10)],
         mode,
         ipvs: Settings::default(),
+        health: Default::default(),
     };
     (context, config)
 }

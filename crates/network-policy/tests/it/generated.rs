@@ -78,6 +78,7 @@ async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
             local_addresses: vec![DNS],
             mode,
             ipvs: Default::default(),
+            health: Default::default(),
         };
         node.runtime.spawn(node.run(Controller::new(context.clone(), config)).await.unwrap().run());
         let nft = Arc::new(NftProgram::new(context.tasks.clone()));

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use component::Api;
-use component::health::Server;
 use component::options::BaseContext;
 use host::nft::NftProgram;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -12,6 +11,7 @@ use kube::api::ListParams;
 use kube_proxy::options::KubeProxyFlags;
 use kube_proxy::plan::{Network, Ranges};
 use kubelet::options::node_name;
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;
@@ -24,15 +24,19 @@ pub async fn run(flags: KubeProxyFlags, shutdown: CancellationToken) -> Result<(
     let kubeconfig =
         kubeconfig.context("--config: clientConnection.kubeconfig: required without --kubeconfig")?;
     let context = BaseContext::new(&shutdown).connect(kubeconfig)?;
-    let health = Server::bind(flags.healthz_bind_address, None).await.context("--healthz-bind-address")?;
+    let address = flags.healthz_bind_address;
+    let listener = TcpListener::bind(address).await;
+    let listener = listener.with_context(|| format!("--healthz-bind-address: cannot listen on {address}"))?;
     let config = kube_proxy::Config {
         node_name: node_name(flags.hostname_override.as_deref())?,
         mode: flags.proxy_mode,
         ipvs: flags.ipvs.clone().settings(),
         ranges: ranges(&flags, &context.client).await?,
         local_addresses: flags.cluster_dns.into_iter().collect(),
+        health: Default::default(),
     };
-    health.start(&context, None);
+    config.health.serve(Some(listener), &context);
+    kube_proxy::status::serve_proxy_mode(config.mode, &context);
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
     let outcome = kube_proxy::run(context.clone(), config, nft).await.context("kube-proxy");
     shutdown.cancel();

@@ -229,9 +229,21 @@ fn nodes_are_one_network_and_do_without_their_control_plane() {
     cluster.must("rollout status deployment/web --timeout=90s");
 
     pods_reach_each_other(&cluster);
+    nodes_look_like_hosts(&cluster);
     network_is_repaired(&cluster);
     outages::control_plane_is_away_for_a_minute(&cluster);
     outages::server_is_cut_off(&cluster);
+}
+
+/// Mounts are shared, as `mountPropagation` needs, and kube-proxy has its usual endpoints and sysctl.
+fn nodes_look_like_hosts(cluster: &Cluster) {
+    let on_node = |line| cluster.on("node-2", line).expect(line);
+    assert_eq!(on_node("findmnt --noheadings --output PROPAGATION /var/lib | tail -1").trim(), "shared");
+    assert!(
+        on_node("curl -sf --max-time 10 http://127.0.0.1:10256/healthz").contains(r#""nodeEligible":true"#)
+    );
+    assert_eq!(on_node("curl -sf --max-time 10 http://127.0.0.1:10249/proxyMode").trim(), "nftables");
+    assert_eq!(on_node("cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait").trim(), "3600");
 }
 
 /// By address, by Service and by name, and whoever is asked sees who asks.

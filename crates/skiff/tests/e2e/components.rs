@@ -211,12 +211,15 @@ fn health(cluster: &Cluster) {
         "https://127.0.0.1:10260",
         "https://127.0.0.1:10257",
         "http://127.0.0.1:10248",
-        "http://127.0.0.1:10256",
     ] {
         for path in ["healthz", "livez", "readyz"] {
             let line = format!("curl -sk --max-time 5 -w ' %{{http_code}}' {url}/{path}");
             until(60, url, || cluster.try_inside(&line).is_ok_and(|answer| answer == "ok 200"));
         }
+    }
+    for (path, end) in [("10256/healthz", "} 200"), ("10256/livez", "} 200"), ("10256/readyz", "ok 200")] {
+        let line = format!("curl -s --max-time 5 -w ' %{{http_code}}' http://127.0.0.1:{path}");
+        until(60, path, || cluster.try_inside(&line).is_ok_and(|answer| answer.ends_with(end)));
     }
 }
 

@@ -1,0 +1,87 @@
+//! The plain HTTP server behind kube-proxy's health checks.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::HeaderValue;
+use hyper::{Request, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use retry::Backoff;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use transport::accept::ConnectionLimit;
+
+/// Limit on concurrent connections per port; further clients wait.
+const MAX_CONNECTIONS: usize = 64;
+/// Timeout for reading a request's header.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Backoff for binding a port that is in use.
+const BIND_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
+
+pub(crate) type Response = hyper::Response<Full<Bytes>>;
+
+/// Binds `address`, retrying while it is in use. Only the first failure is logged.
+pub(crate) async fn bind(address: SocketAddr) -> TcpListener {
+    let (mut backoff, mut logged) = (BIND_BACKOFF, false);
+    loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => return listener,
+            Err(_) if std::mem::replace(&mut logged, true) => {}
+            Err(error) => tracing::warn!(%error, %address, "failed to listen for health checks; retrying"),
+        }
+        backoff.wait().await;
+    }
+}
+
+/// Responds to each request with `handler(path)`, until `stop` is cancelled.
+pub(crate) fn serve(
+    listener: impl Future<Output = TcpListener> + Send + 'static,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+    handler: impl Fn(&str) -> Response + Clone + Send + Sync + 'static,
+) {
+    let (connections, stopped) = (tasks.clone(), stop.clone());
+    tasks.spawn(stop.clone().run_until_cancelled_owned(async move {
+        let (listener, limit) = (listener.await, ConnectionLimit::new(MAX_CONNECTIONS));
+        loop {
+            let (stream, _, permit) = limit.accept(&listener).await;
+            let handler = handler.clone();
+            let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+                std::future::ready(Ok::<_, Infallible>(handler(request.uri().path())))
+            });
+            let connection = hyper::server::conn::http1::Builder::new()
+                .timer(TokioTimer::new())
+                .header_read_timeout(READ_TIMEOUT)
+                .keep_alive(false)
+                .serve_connection(TokioIo::new(stream), service);
+            connections.spawn(stopped.clone().run_until_cancelled_owned(async move {
+                if let Err(error) = connection.await {
+                    tracing::debug!(%error, "health check connection failed");
+                }
+                drop(permit);
+            }));
+        }
+    }));
+}
+
+/// A JSON body with status 200 if `healthy`, otherwise 503.
+pub(crate) fn health_response(healthy: bool, body: &serde_json::Value) -> Response {
+    let status = if healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    response(status, "application/json", body.to_string())
+}
+
+pub(crate) fn text_response(status: StatusCode, body: &'static str) -> Response {
+    response(status, "text/plain; charset=utf-8", body)
+}
+
+fn response(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Response {
+    let mut response = Response::new(Full::new(body.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert("content-type", HeaderValue::from_static(content_type));
+    response.headers_mut().insert("x-content-type-options", HeaderValue::from_static("nosniff"));
+    response
+}

@@ -4,8 +4,6 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-pub use self::OldItems as Earlier; // COMPAT
-
 /// Above this many comparisons, lookups use an index.
 const MAX_UNINDEXED_COMPARISONS: usize = 256;
 

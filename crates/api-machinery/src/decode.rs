@@ -16,8 +16,6 @@ use crate::field::{Path, go_quote};
 use crate::schema::{Kind, View};
 use crate::status::ApiError;
 
-pub use self::MemoryBudget as Held; // COMPAT
-
 /// The size limit of a request body.
 pub const MAX_BYTES: usize = 3 * 1024 * 1024;
 

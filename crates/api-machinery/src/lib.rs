@@ -33,8 +33,6 @@ pub mod unmarshal;
 pub mod unreadable;
 mod zero_value;
 
-pub use partial as places; // COMPAT
-
 /// The Kubernetes version that Skiff serves, as `/version` and nodes report it.
 pub const VERSION: &str = concat!("v1.37.1+skiff-", env!("CARGO_PKG_VERSION"));
 

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use api_machinery::clock::{rfc3339, rfc3339_micro};
-use api_machinery::decode::{self, DecodeError, Held, MAX_DEPTH};
+use api_machinery::decode::{self, DecodeError, MAX_DEPTH, MemoryBudget};
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Format, Kind, Presence, View};
 use api_machinery::status::ApiError;
@@ -98,7 +98,7 @@ fn bad(error: Malformed) -> ApiError {
 #[derive(Clone, Copy)]
 struct DecodeState<'a> {
     depth: usize,
-    held: &'a RefCell<Held>,
+    held: &'a RefCell<MemoryBudget>,
 }
 
 impl DecodeState<'_> {

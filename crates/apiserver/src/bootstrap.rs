@@ -21,8 +21,6 @@ use crate::types::Gate;
 use crate::watch::{Cache, ResourceCache, Selection};
 use crate::{aggregation, allocation, storage_keys};
 
-pub use crate::loopback::identity; // COMPAT
-
 /// Backoff after a bootstrap object could not be written.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 /// The namespace of the Leases that elect the node which announces a load balancer address. The node network identity

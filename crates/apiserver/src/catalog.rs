@@ -11,8 +11,6 @@ use api_machinery::resource::{Resource, Storage};
 use crate::crd::Crd;
 use crate::discovery::{ApiGroup, GroupDiscovery, RootDiscovery};
 
-pub use crate::storage_keys::prefix; // COMPAT
-
 /// Group and plural name: identifies a stored resource across its versions.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupResource {

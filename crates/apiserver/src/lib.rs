@@ -67,7 +67,6 @@ pub use computed::Explain;
 pub use config::Config;
 pub use error::StartError;
 pub use foreign::Foreign;
-pub use pki; // COMPAT
 pub use server::{ApiServer, Dependencies};
 
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.

@@ -30,7 +30,7 @@ use transport::cork::Corked;
 use crate::server::ApiServer;
 use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 
-pub use crate::tls::{Tls, TlsError}; // COMPAT
+use crate::tls::Tls;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for the headers of an HTTP/1 request, which is also the idle timeout of such a connection.

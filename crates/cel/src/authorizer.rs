@@ -1,6 +1,5 @@
 //! The `authorizer` variables of admission expressions. The caller supplies the [`Authorizer`].
 
-pub use self::Attributes as Question; // COMPAT
 use crate::opaque::Opaque;
 use crate::opaque::authorization::{AUTHORIZER, RESOURCE, Stage};
 pub use crate::opaque::authorization::{Attributes, Authorizer, Decision};

@@ -18,8 +18,6 @@ use crate::program::{Environment, Program};
 use crate::types::{Object, Type};
 use crate::value::{EvalError, Value};
 
-pub use self::FailedValidation as Complaint; // COMPAT
-
 /// The cost budget of a policy's validations and messages. Its audit annotations have the same budget again.
 const BUDGET: u64 = 10_000_000;
 /// The length limit of a computed message or audit annotation.

@@ -15,7 +15,6 @@ use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use kube::api::{ListParams, WatchParams};
 use kube::core::{DynamicObject, PartialObjectMeta, WatchEvent};
-use pod_rules::partial::PartialPod;
 use retry::Backoff;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -108,18 +107,6 @@ struct Shared<K> {
     unreadable: watch::Sender<BTreeSet<ObjectKey>>,
     synced: watch::Sender<bool>,
     revision: watch::Sender<u64>,
-}
-
-impl Informer<PartialPod> {
-    /// COMPAT: the same as [`Informer::start`].
-    pub fn start_outlines(
-        tasks: &TaskTracker,
-        shutdown: CancellationToken,
-        api: Api<PartialPod>,
-        selection: Selection,
-    ) -> Self {
-        Self::spawn(tasks, shutdown, ListWatch::whole(api), selection)
-    }
 }
 
 impl Informer<PartialObjectMeta<DynamicObject>> {

@@ -34,4 +34,3 @@ pub mod workqueue;
 pub use api::Api;
 pub use context::Context;
 pub use key::ObjectKey;
-pub use workqueue as queue; // COMPAT

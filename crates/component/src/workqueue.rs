@@ -13,8 +13,6 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 /// The longest delay after a failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
 
-pub use WorkQueue as Queue; // COMPAT
-
 /// A handle to a workqueue. Cheaply cloned.
 pub struct WorkQueue<T> {
     shared: Arc<Shared<T>>,

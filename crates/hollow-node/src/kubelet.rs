@@ -9,7 +9,7 @@ use api_machinery::duration;
 use component::Api;
 use component::controller::{self, Next};
 use component::informer::{Informer, Selection};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
@@ -30,7 +30,7 @@ pub struct HollowNode {
     alive: CancellationToken,
     faults: Arc<Mutex<PodFaults>>,
     pods: Informer<Pod>,
-    queue: Queue<ObjectKey>,
+    queue: WorkQueue<ObjectKey>,
 }
 
 /// The pod state that a scenario can change.
@@ -72,7 +72,7 @@ impl HollowNode {
         let selection = Selection { fields: Some(format!("spec.nodeName={}", script.name)), labels: None };
         let api = Api::all(context.client.clone());
         let pods = Informer::start(&context.tasks, alive.clone(), api, selection);
-        let queue = Queue::new();
+        let queue = WorkQueue::new();
         let keys = queue.clone();
         pods.on_change(move |change: component::informer::Change<'_, Pod>| {
             keys.add(ObjectKey::of(&**change.latest()));

@@ -8,7 +8,5 @@ mod kubelet;
 mod script;
 
 pub use heartbeat::NodeHeartbeat;
-pub use heartbeat::NodeHeartbeat as Presence; // COMPAT
 pub use kubelet::HollowNode;
-pub use script::MAX_NODE_NUMBER as MOST; // COMPAT
 pub use script::{MAX_NODE_NUMBER, NodeScript};

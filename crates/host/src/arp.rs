@@ -219,8 +219,6 @@ impl ArpSocket for PacketSocket {
     }
 }
 
-pub use ArpSocket as Wire; // COMPAT
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -53,8 +53,6 @@ impl DirectoryWatch {
     }
 }
 
-pub use DirectoryWatch as Folder; // COMPAT
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -81,8 +81,6 @@ fn blocks(found: &rustix::fs::Stat) -> u64 {
     u64::try_from(found.st_blocks).unwrap_or(0) * 512
 }
 
-pub use DiskUsage as Space; // COMPAT
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,9 +28,3 @@ pub mod pause;
 pub mod process;
 pub mod remove;
 pub mod system;
-
-pub use directory_watch as folder; // COMPAT
-
-pub use nss as names; // COMPAT
-
-pub use disk_usage as space; // COMPAT

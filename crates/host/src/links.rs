@@ -223,13 +223,6 @@ pub async fn apply_in(process: Identity, changes: impl Into<Vec<Change>>) -> Res
     blocking(socket, move |socket| socket.apply(&changes)).await
 }
 
-/// Runs lines as one batch of `ip`.
-pub async fn ip(lines: &[String]) -> Result<(), crate::process::ProcessError> {
-    // COMPAT
-    use crate::process::{Command, LinuxRunner, Runner};
-    LinuxRunner.run(&Command::new("ip").args(["-batch", "-"]).stdin(lines.join("\n") + "\n")).await.map(drop)
-}
-
 /// Reports changes to links, addresses, routes, neighbours and FDB entries, including this process's own.
 #[derive(Debug)]
 pub struct Monitor {

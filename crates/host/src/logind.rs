@@ -145,8 +145,6 @@ impl Inhibitor for Logind {
     }
 }
 
-pub use LogindPaths as Places; // COMPAT
-
 #[cfg(test)]
 mod tests {
     use super::*;

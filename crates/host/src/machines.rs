@@ -34,13 +34,6 @@ pub fn inside<A: Into<OsString>>(first: Identity, words: impl IntoIterator<Item 
     Command::new("nsenter").args(how).args(words)
 }
 
-/// A command that runs in the network namespace of a process, with everything else as it is here.
-#[must_use]
-pub fn in_network_of<A: Into<OsString>>(process: Identity, words: impl IntoIterator<Item = A>) -> Command {
-    let namespace = format!("--net=/proc/{}/ns/net", process.pid);
-    Command::new("nsenter").args([namespace.as_str(), "--"]).args(words)
-}
-
 /// Replaces this process with the command, keeping the terminal. Returns only on failure.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "this is the crate that starts programs")]

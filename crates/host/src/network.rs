@@ -154,10 +154,6 @@ pub fn isolate() -> std::io::Result<()> {
     Ok(())
 }
 
-pub use LinkCounters as Passed;
-pub use LinkStats as Traffic; // COMPAT
-pub use NodeRanges as Held; // COMPAT // COMPAT
-
 #[cfg(test)]
 mod tests {
     use super::*;

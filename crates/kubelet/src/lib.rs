@@ -80,8 +80,3 @@ mod fake_api;
 pub use config::Config;
 pub use kubelet::{Error, run};
 pub use server::ServerError;
-
-pub use config::eviction as pressure; // COMPAT
-pub use config::image_gc; // COMPAT
-pub use config::shutdown; // COMPAT
-pub use log_links as collectors; // COMPAT

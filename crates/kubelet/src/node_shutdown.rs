@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use component::events::EventType;
 use futures::future::join_all;
-use host::logind::{Inhibitor, Logind, Places};
+use host::logind::{Inhibitor, Logind, LogindPaths};
 use k8s_openapi::api::core::v1::Pod;
 use retry::Backoff;
 use tokio::sync::watch;
@@ -48,7 +48,7 @@ impl ShutdownManager {
     pub async fn run(self) {
         let mut backoff = LOGIND_BACKOFF;
         loop {
-            let error = match Logind::follow(&Places::default(), self.settings.total()).await {
+            let error = match Logind::follow(&LogindPaths::default(), self.settings.total()).await {
                 Ok(mut logind) => self.follow(&mut logind).await,
                 Err(error) => error,
             };

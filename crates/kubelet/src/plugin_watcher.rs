@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use component::Context;
 use grpc::Connection;
-use host::folder::Folder;
+use host::directory_watch::DirectoryWatch;
 use retry::Backoff;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -66,7 +66,7 @@ impl PluginWatcher {
                 std::os::unix::fs::symlink(Path::new("agent").join(folder), there)?;
             }
         }
-        let mut folder = Folder::watch_sockets(registry)?;
+        let mut folder = DirectoryWatch::watch_sockets(registry)?;
         loop {
             let there = sockets(registry)?;
             known.retain(|socket, _| there.contains(socket));

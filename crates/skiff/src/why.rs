@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::{Value, json};
-use why::{Error, Question, ask, terminal, troubled};
+use why::{Error, ObjectQuery, ask, terminal, troubled};
 
 /// Flags of `skiff why`.
 #[derive(Args, Clone, Debug)]
@@ -41,7 +41,7 @@ enum Output {
 pub async fn run(flags: WhyFlags) -> Result<()> {
     let client = component::connect::from_kubeconfig(&flags.kubeconfig).context("--kubeconfig")?;
     let found = match &flags.object {
-        Some(object) => vec![ask(&client, &flags.namespace, &Question::parse(object)?).await?],
+        Some(object) => vec![ask(&client, &flags.namespace, &ObjectQuery::parse(object)?).await?],
         None => {
             let found = troubled(&client, Some(&flags.namespace)).await?;
             found.into_iter().map(|(_, explanation)| explanation).collect()
@@ -80,7 +80,7 @@ impl Explain for Explainer {
 
 async fn answer(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value>, Error> {
     if let Some((kind, object)) = name.split_once('.') {
-        let question = Question { kind: kind.to_owned(), name: object.to_owned() };
+        let question = ObjectQuery { kind: kind.to_owned(), name: object.to_owned() };
         return Ok(vec![ask(client, namespace, &question).await?.to_object(namespace)]);
     }
     if !name.is_empty() {

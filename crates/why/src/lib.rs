@@ -22,7 +22,6 @@ mod text;
 mod workloads;
 
 pub use explanation::{Cause, Explanation};
-pub use query::ObjectQuery as Question; // COMPAT
 pub use query::{Error, ObjectQuery, ask, troubled};
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

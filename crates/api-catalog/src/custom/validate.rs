@@ -2,7 +2,7 @@
 //!
 //! Validation ratchets: unchanged values pass, since the schema may have become stricter.
 
-use api_machinery::correlate::Earlier;
+use api_machinery::correlate::OldItems;
 use api_machinery::field::{ErrorKind, FieldError, Path, go_quote};
 use serde_json::{Map, Number, Value};
 
@@ -251,7 +251,7 @@ impl Validator<'_> {
         let mut agreement = 1;
         if let Some(inner) = &check.items {
             let keys = if let List::Map(keys) = check.list() { &keys[..] } else { &[] };
-            let earlier = Earlier::new(keys, old, items.len());
+            let earlier = OldItems::new(keys, old, items.len());
             for (index, item) in items.iter().enumerate() {
                 agreement += self.at(inner, item, earlier.of(item), &path.index(index));
             }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use api_machinery::resource::Resource;
 use api_machinery::status::{ApiError, Details, Reason};
-use api_machinery::{encode, meta, places, unreadable};
+use api_machinery::{encode, meta, partial, unreadable};
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
@@ -125,7 +125,7 @@ impl Cached {
         self.index.get_or_init(|| {
             let fields = resource.selectable.iter().flat_map(|field| &field.pointers);
             let places: Vec<&str> = fields.map(|pointer| &**pointer).chain([LABELS]).collect();
-            let read = places::read(&self.bytes, &places);
+            let read = partial::read(&self.bytes, &places);
             let read = read.inspect_err(|error| self.log_decode_error(error));
             Box::new(read.map(|value| Index::of(resource, &value)).unwrap_or_default())
         })

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use cel::Variables;
-use cel::authorizer::{Authorizer, Decision, Question, authorizer, request_resource};
+use cel::authorizer::{Attributes, Authorizer, Decision, authorizer, request_resource};
 use cel::conditions::request_schema;
 use cel::value::Value as CelValue;
 use serde_json::Value;
@@ -28,7 +28,7 @@ pub struct Input<'a> {
     request: Value,
     object: Option<Cow<'a, Value>>,
     old: Option<Cow<'a, Value>>,
-    resource: Question,
+    resource: Attributes,
     user: &'a UserInfo,
     pub namespace: Option<Arc<Value>>,
     pub params: Option<Arc<Value>>,
@@ -42,13 +42,13 @@ impl<'a> Input<'a> {
         form: &Resource,
         object: Option<&'a Value>,
     ) -> Result<Input<'a>, ApiError> {
-        let resource = Question {
+        let resource = Attributes {
             group: form.group.to_string(),
             resource: form.plural.to_string(),
             subresource: subject.subresource().to_owned(),
             namespace: subject.namespace().to_owned(),
             name: subject.name().to_owned(),
-            ..Question::default()
+            ..Attributes::default()
         };
         let [object, old] = subject.both(converter, form, object).await?;
         Ok(Input {
@@ -66,12 +66,12 @@ impl<'a> Input<'a> {
 /// The resolved authorization checks, and the first unresolved one.
 #[derive(Default)]
 pub struct AuthorizerChecks {
-    answers: Vec<(Question, Decision)>,
-    open: RefCell<Option<Question>>,
+    answers: Vec<(Attributes, Decision)>,
+    open: RefCell<Option<Attributes>>,
 }
 
 impl Authorizer for AuthorizerChecks {
-    fn authorize(&self, question: &Question) -> Decision {
+    fn authorize(&self, question: &Attributes) -> Decision {
         if let Some((_, decision)) = self.answers.iter().find(|(known, _)| known == question) {
             return decision.clone();
         }
@@ -101,8 +101,8 @@ pub async fn evaluate<T>(
 /// One evaluation, with its first unresolved check.
 fn attempt<T>(
     judge: &impl Fn(&AuthorizerChecks) -> T,
-    answers: &mut Vec<(Question, Decision)>,
-) -> (T, Option<Question>) {
+    answers: &mut Vec<(Attributes, Decision)>,
+) -> (T, Option<Attributes>) {
     let known = AuthorizerChecks { answers: std::mem::take(answers), open: RefCell::default() };
     let verdict = judge(&known);
     *answers = known.answers;
@@ -127,7 +127,7 @@ impl Input<'_> {
     }
 }
 
-async fn authorize_check(gate: &dyn Gate, user: &UserInfo, question: &Question) -> Decision {
+async fn authorize_check(gate: &dyn Gate, user: &UserInfo, question: &Attributes) -> Decision {
     let account =
         question.service_account.as_ref().map(|(namespace, name)| account_user(namespace, name, ""));
     let info = RequestInfo {

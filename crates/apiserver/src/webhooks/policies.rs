@@ -4,7 +4,7 @@
 //! dynamically; type errors are reported in the policy's status.
 
 use api_machinery::status::{ApiError, Cause, Reason};
-use cel::policy::Complaint;
+use cel::policy::FailedValidation;
 use serde_json::{Value, json};
 
 use super::bound::{self, Action, Binding, BoundPolicy};
@@ -114,7 +114,7 @@ impl PolicyEvaluation<'_, '_> {
         Ok(())
     }
 
-    fn act(&mut self, binding: &Binding, complaint: &Complaint) {
+    fn act(&mut self, binding: &Binding, complaint: &FailedValidation) {
         let policy = &self.bound.name;
         for action in &binding.actions {
             match action {

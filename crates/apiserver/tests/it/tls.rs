@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use apiserver::serve::{self, Tls};
+use apiserver::serve;
+use apiserver::tls::Tls;
 use apiserver::types::Body;
 use apiserver::{ApiServer, Config};
 use async_trait::async_trait;

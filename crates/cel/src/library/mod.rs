@@ -29,7 +29,6 @@ pub use operators::{equal, join_lists};
 
 use crate::cost::Charge;
 use crate::meter::Meter;
-pub use crate::opaque::Opaque; // COMPAT
 use crate::types::Type;
 use crate::value::{EvalError, Value};
 

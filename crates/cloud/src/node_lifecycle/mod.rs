@@ -16,7 +16,7 @@ use component::Api;
 use component::controller::{self, Next};
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
@@ -44,7 +44,7 @@ struct Controller {
 
 /// Starts the controller.
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
-    let queue: Queue<String> = Queue::new();
+    let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let concerns = |node: &Arc<Node>| (plan::is_ready(node), plan::taints(node).to_vec());

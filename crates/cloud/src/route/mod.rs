@@ -16,7 +16,7 @@ use component::Context;
 use component::controller::{self, Next};
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
@@ -42,7 +42,7 @@ struct Controller {
 /// Starts the controller.
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     // All routes are one key: they are listed at once.
-    let queue: Queue<&'static str> = Queue::new();
+    let queue: WorkQueue<&'static str> = WorkQueue::new();
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         let concerns = |node: &Arc<Node>| (plan::routes_of(node), plan::is_available(node));

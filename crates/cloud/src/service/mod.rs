@@ -16,7 +16,7 @@ use component::controller::{self, Next};
 use component::events::{EventType, Recorder, reference};
 use component::freshness::Freshness;
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, Service};
 use kube::api::{Patch, PatchParams};
@@ -46,7 +46,7 @@ struct Controller {
 
 /// Starts the controller.
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
-    let queue: Queue<ObjectKey> = Queue::new();
+    let queue: WorkQueue<ObjectKey> = WorkQueue::new();
     wake(&queue, informers);
     let controller = Arc::new(Controller {
         client: context.client.clone(),
@@ -79,7 +79,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     });
 }
 
-fn wake(queue: &Queue<ObjectKey>, informers: &Informers) {
+fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     let (keys, services) = (queue.clone(), informers.services.clone());
     informers.services.on_change(move |change: Change<'_, Service>| {
         // An address was released, and another Service may be waiting for one.

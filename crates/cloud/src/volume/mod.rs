@@ -23,7 +23,7 @@ use component::controller::{self, Next};
 use component::events::Recorder;
 use component::freshness::Freshness;
 use component::informer::{Change, Informer};
-use component::queue::Queue;
+use component::workqueue::WorkQueue;
 use component::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
@@ -59,10 +59,10 @@ struct Controller {
 /// The workqueues, by the kind of their keys.
 #[derive(Clone, Default)]
 struct Queues {
-    claims: Queue<ObjectKey>,
-    released: Queue<ObjectKey>,
-    wanted: Queue<ObjectKey>,
-    attachments: Queue<ObjectKey>,
+    claims: WorkQueue<ObjectKey>,
+    released: WorkQueue<ObjectKey>,
+    wanted: WorkQueue<ObjectKey>,
+    attachments: WorkQueue<ObjectKey>,
 }
 
 /// Starts the controllers.

@@ -209,8 +209,6 @@ const DEFAULT_HARD_THRESHOLDS: [(Signal, &str); 5] = [
     (Signal::ImageFsInodesFree, "5%"),
 ];
 
-pub use Fields as Told; // COMPAT
-
 impl Default for Settings {
     fn default() -> Self {
         Self::new(&Fields::default()).expect("the default thresholds are valid")

@@ -32,8 +32,6 @@ pub struct Fields {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings(Vec<Period>);
 
-pub use Fields as Told; // COMPAT
-
 impl Settings {
     /// Validates the fields.
     ///

@@ -1,7 +1,7 @@
 //! Local ephemeral storage limits, which the kernel does not enforce. Pure.
 
 use api_machinery::quantity::{Notation, Quantity};
-use host::space::Space;
+use host::disk_usage::DiskUsage;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::{all_containers, spec};
@@ -29,7 +29,7 @@ fn size_limit(volume: &k8s_openapi::api::core::v1::Volume) -> Option<Quantity> {
     Quantity::parse(&limit.0).ok().filter(|limit| limit.units() > 0)
 }
 
-fn exceeds(used: Space, limit: i64) -> bool {
+fn exceeds(used: DiskUsage, limit: i64) -> bool {
     i128::from(used.bytes) > i128::from(limit)
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimi
     }
     all_containers(pod).find_map(|container| {
         let limit = limit(container, STORAGE)?;
-        let part = |list: &std::collections::BTreeMap<String, Space>| {
+        let part = |list: &std::collections::BTreeMap<String, DiskUsage>| {
             list.get(&container.name).copied().unwrap_or_default()
         };
         let used = part(&disks.logs) + part(&disks.layers);
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn each_limit_has_its_own_words() {
-        let mib = |count: u64| Space { bytes: count << 20, inodes: 1 };
+        let mib = |count: u64| DiskUsage { bytes: count << 20, inodes: 1 };
         let volume = |name: &str, used| VolumeUse {
             name: name.to_owned(),
             claim: None,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use component::events::EventType;
 use component::informer::Informer;
-use host::space::Space;
+use host::disk_usage::DiskUsage;
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
@@ -275,13 +275,13 @@ fn inodes(disk: &Disk) -> Observation {
 }
 
 /// A pod's usage of the signal's file system. With a dedicated imagefs, writable layers are on it.
-fn on_short_disk(disks: &PodDisks, signal: Signal, apart: bool) -> Space {
-    let layers: Space = disks.layers.values().copied().sum();
+fn on_short_disk(disks: &PodDisks, signal: Signal, apart: bool) -> DiskUsage {
+    let layers: DiskUsage = disks.layers.values().copied().sum();
     match signal {
         Signal::ImageFsAvailable | Signal::ImageFsInodesFree if apart => layers,
         _ if apart => {
             let all = disks.ephemeral();
-            Space { bytes: all.bytes - layers.bytes, inodes: all.inodes - layers.inodes }
+            DiskUsage { bytes: all.bytes - layers.bytes, inodes: all.inodes - layers.inodes }
         }
         _ => disks.ephemeral(),
     }
@@ -306,7 +306,7 @@ mod tests {
 
     #[test]
     fn a_pod_counts_for_what_it_has_on_the_disk_that_is_short() {
-        let space = |bytes| Space { bytes, inodes: 1 };
+        let space = |bytes| DiskUsage { bytes, inodes: 1 };
         let disks = PodDisks {
             logs: [("c".to_owned(), space(3))].into(),
             layers: [("c".to_owned(), space(20))].into(),

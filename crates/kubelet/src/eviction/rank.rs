@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use api_machinery::quantity::{Notation, Quantity};
-use host::space::Space;
+use host::disk_usage::DiskUsage;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::thresholds::MetThreshold;
@@ -16,7 +16,7 @@ use crate::podspec::quantity;
 pub(crate) struct PodUsage {
     pub memory: u64,
     /// On the file system that is under pressure.
-    pub disk: Space,
+    pub disk: DiskUsage,
     pub processes: u64,
     /// Name, memory and disk usage of each container.
     pub containers: Vec<(String, u64, u64)>,
@@ -107,7 +107,7 @@ mod tests {
         });
         let used = PodUsage {
             memory,
-            disk: Space { bytes: memory, inodes: 1000_u64.saturating_sub(memory) },
+            disk: DiskUsage { bytes: memory, inodes: 1000_u64.saturating_sub(memory) },
             processes: memory,
             containers: vec![("c".to_owned(), memory, memory)],
         };

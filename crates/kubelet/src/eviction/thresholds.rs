@@ -84,7 +84,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::config::eviction::Told;
+    use crate::config::eviction::Fields;
 
     fn settings(hard: &str, soft: &str, reclaim: &str) -> Settings {
         let list = |text: &str| -> BTreeMap<String, String> {
@@ -92,7 +92,7 @@ mod tests {
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
         };
         let soft = list(soft);
-        let told = Told {
+        let told = Fields {
             hard: Some(list(hard)),
             soft_grace: soft.keys().map(|name| (name.clone(), Duration::from_secs(30))).collect(),
             soft,

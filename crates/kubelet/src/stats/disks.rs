@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use host::space::{Space, taken};
+use host::disk_usage::{DiskUsage, taken};
 use host::system::Disk;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
@@ -33,7 +33,7 @@ pub(crate) struct Disks {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Filesystem {
     pub disk: Disk,
-    pub used: Space,
+    pub used: DiskUsage,
 }
 
 /// A pod's disk usage.
@@ -41,18 +41,18 @@ pub(crate) struct Filesystem {
 pub(crate) struct PodDisks {
     pub volumes: Vec<VolumeUse>,
     /// Logs, by container.
-    pub logs: BTreeMap<String, Space>,
+    pub logs: BTreeMap<String, DiskUsage>,
     /// Writable layers, by container.
-    pub layers: BTreeMap<String, Space>,
+    pub layers: BTreeMap<String, DiskUsage>,
     /// Files that the kubelet creates and containers may write to, such as `/etc/hosts`.
-    pub own: Space,
+    pub own: DiskUsage,
 }
 
 impl PodDisks {
     /// The pod's local ephemeral storage usage.
-    pub fn ephemeral(&self) -> Space {
+    pub fn ephemeral(&self) -> DiskUsage {
         let volumes = self.volumes.iter().filter(|volume| volume.is_local).map(|volume| volume.used);
-        volumes.chain(self.logs.values().copied()).chain(self.layers.values().copied()).sum::<Space>()
+        volumes.chain(self.logs.values().copied()).chain(self.layers.values().copied()).sum::<DiskUsage>()
             + self.own
     }
 }
@@ -65,7 +65,7 @@ pub(crate) struct VolumeUse {
     pub claim: Option<String>,
     /// Whether it counts as local ephemeral storage.
     pub is_local: bool,
-    pub used: Space,
+    pub used: DiskUsage,
     pub disk: Disk,
 }
 
@@ -119,14 +119,14 @@ pub(crate) fn filesystem(told: &cri::messages::FilesystemUsage) -> Option<Filesy
     Some(Filesystem { disk, used: space(told) })
 }
 
-fn space(told: &cri::messages::FilesystemUsage) -> Space {
-    Space {
+fn space(told: &cri::messages::FilesystemUsage) -> DiskUsage {
+    DiskUsage {
         bytes: told.used_bytes.unwrap_or_default().value,
         inodes: told.inodes_used.unwrap_or_default().value,
     }
 }
 
-type Layers = BTreeMap<String, Space>;
+type Layers = BTreeMap<String, DiskUsage>;
 
 /// The usage of writable layers by pod and container; of one pod, or of all.
 pub(crate) async fn layers(
@@ -199,10 +199,10 @@ pub(super) fn read_or_log<T>(path: &Path, read: impl FnOnce(&Path) -> io::Result
     read(path).inspect_err(log).ok()
 }
 
-fn of_path(path: &Path) -> io::Result<Space> {
+fn of_path(path: &Path) -> io::Result<DiskUsage> {
     use std::os::unix::fs::MetadataExt;
     let found = std::fs::symlink_metadata(path)?;
-    if found.is_dir() { taken(path) } else { Ok(Space { bytes: found.blocks() * 512, inodes: 1 }) }
+    if found.is_dir() { taken(path) } else { Ok(DiskUsage { bytes: found.blocks() * 512, inodes: 1 }) }
 }
 
 fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::space::{Space, taken};
+use host::disk_usage::{DiskUsage, taken};
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Mutex;
@@ -22,7 +22,7 @@ use crate::volumes::{claim_name, volume_path};
 /// How long one round waits for all volumes together.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Usage = Option<(Disk, Space)>;
+type Usage = Option<(Disk, DiskUsage)>;
 
 /// Measurements by volume path.
 #[derive(Default)]
@@ -87,15 +87,15 @@ impl Measurement {
 }
 
 /// A file system of its own knows its usage; a directory on a shared one is walked.
-fn usage(path: &Path) -> io::Result<(Disk, Space)> {
+fn usage(path: &Path) -> io::Result<(Disk, DiskUsage)> {
     let path = path.canonicalize()?;
     let (disk, metadata) = (host::system::disk(&path)?, path.metadata()?);
     let used = if !metadata.is_dir() {
-        Space { bytes: metadata.len(), inodes: 1 }
+        DiskUsage { bytes: metadata.len(), inodes: 1 }
     } else if metadata.dev() == path.join("..").metadata()?.dev() {
         taken(&path)?
     } else {
-        Space {
+        DiskUsage {
             bytes: disk.total.saturating_sub(disk.available).saturating_sub(disk.reserved),
             inodes: disk.inodes.saturating_sub(disk.inodes_free),
         }
@@ -109,7 +109,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hung_volume_reports_its_previous_value_and_holds_one_thread() {
-        let used = |bytes| Some((Disk::default(), Space { bytes, inodes: 1 }));
+        let used = |bytes| Some((Disk::default(), DiskUsage { bytes, inodes: 1 }));
         let mut measurement = Measurement { running: None, latest: used(1) };
         let (release, hung) = std::sync::mpsc::channel();
         measurement.start(move || hung.recv().unwrap());

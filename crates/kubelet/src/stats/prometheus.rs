@@ -1,7 +1,7 @@
 //! `/metrics/resource` and `/metrics/cadvisor`, with upstream's metric names.
 
 use host::cgroup::Usage;
-use host::network::Passed;
+use host::network::LinkCounters;
 
 use super::{ContainerSample, PodSample, Sample};
 use crate::metrics::{Kind, Page, seconds};
@@ -139,7 +139,7 @@ fn cgroups(page: &mut Page, sample: &Sample, machine: &Usage) {
     family("container_threads", help, |usage| usage.processes as f64);
 }
 
-type Counter = (&'static str, &'static str, &'static str, fn(&Passed) -> u64);
+type Counter = (&'static str, &'static str, &'static str, fn(&LinkCounters) -> u64);
 
 const COUNTERS: [Counter; 4] = [
     (

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use host::cgroup::{Cpu, Hierarchy, Memory, Usage};
-use host::network::Traffic;
+use host::network::LinkStats;
 use host::system::MemoryUse;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
@@ -24,7 +24,7 @@ pub(crate) struct Sample {
     /// The whole machine's CPU time, reads and writes.
     pub machine: Usage,
     pub memory: MemoryUse,
-    pub network: Vec<Traffic>,
+    pub network: Vec<LinkStats>,
     /// Process IDs in use, and their limit.
     pub processes: (u64, u64),
     /// All pods together.
@@ -43,7 +43,7 @@ pub(crate) struct PodSample {
     pub started: Option<Timestamp>,
     pub usage: Usage,
     /// Empty with `hostNetwork`.
-    pub network: Vec<Traffic>,
+    pub network: Vec<LinkStats>,
     pub containers: Vec<ContainerSample>,
 }
 
@@ -203,7 +203,7 @@ fn containers(
 }
 
 /// Reads the counters through the sandbox's process, which lives longest.
-fn network(hierarchy: &Hierarchy, groups: &PodGroups, subject: &Subject) -> io::Result<Vec<Traffic>> {
+fn network(hierarchy: &Hierarchy, groups: &PodGroups, subject: &Subject) -> io::Result<Vec<LinkStats>> {
     if crate::pod::is_host_network(&subject.pod) {
         return Ok(Vec::new());
     }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use host::cgroup::{Memory, Usage};
-use host::network::Traffic;
-use host::space::Space;
+use host::disk_usage::DiskUsage;
+use host::network::LinkStats;
 use host::system::{Disk, MemoryUse};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -337,7 +337,7 @@ fn container_stats(
 }
 
 /// The external interfaces, the default one first.
-fn network(links: &[Traffic], time: Time) -> Option<NetworkStats> {
+fn network(links: &[LinkStats], time: Time) -> Option<NetworkStats> {
     let outer = links.iter().filter(|link| !INNER.iter().any(|inner| link.link.starts_with(inner)));
     let interfaces: Vec<_> = outer
         .map(|link| InterfaceStats {
@@ -356,7 +356,7 @@ fn network(links: &[Traffic], time: Time) -> Option<NetworkStats> {
 fn of_disk(at: Timestamp, disk: &Disk) -> FsStats {
     let free = disk.available + disk.reserved;
     let inodes = disk.inodes.saturating_sub(disk.inodes_free);
-    part(at, disk, Space { bytes: disk.total.saturating_sub(free), inodes })
+    part(at, disk, DiskUsage { bytes: disk.total.saturating_sub(free), inodes })
 }
 
 fn used(at: Timestamp, found: &Filesystem) -> FsStats {
@@ -364,7 +364,7 @@ fn used(at: Timestamp, found: &Filesystem) -> FsStats {
 }
 
 /// The statistics of a part of a file system.
-fn part(at: Timestamp, disk: &Disk, used: Space) -> FsStats {
+fn part(at: Timestamp, disk: &Disk, used: DiskUsage) -> FsStats {
     FsStats {
         time: Time(at),
         available_bytes: disk.available,

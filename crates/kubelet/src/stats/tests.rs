@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use host::cgroup::{Cpu, Memory, Usage};
-use host::network::{Passed, Traffic};
-use host::space::Space;
+use host::disk_usage::DiskUsage;
+use host::network::{LinkCounters, LinkStats};
 use host::system::{Disk, MemoryUse};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -31,9 +31,9 @@ fn usage(cpu: u64) -> Usage {
     Usage { cpu, memory, processes: 3, ..Usage::default() }
 }
 
-fn traffic(link: &str, bytes: u64) -> Traffic {
-    let passed = Passed { bytes, ..Passed::default() };
-    Traffic { link: link.to_owned(), received: passed, sent: passed }
+fn traffic(link: &str, bytes: u64) -> LinkStats {
+    let passed = LinkCounters { bytes, ..LinkCounters::default() };
+    LinkStats { link: link.to_owned(), received: passed, sent: passed }
 }
 
 /// A node with one pod, at this second, with containers by id, start and CPU time.
@@ -81,7 +81,7 @@ fn samples() -> SamplePair {
 
 fn disks() -> Disks {
     let disk = Disk { total: 1000, available: 600, reserved: 100, inodes: 50, inodes_free: 40 };
-    let space = |bytes| Space { bytes, inodes: 1 };
+    let space = |bytes| DiskUsage { bytes, inodes: 1 };
     let volume = |name: &str, claim: Option<&str>, is_local| VolumeUse {
         name: name.to_owned(),
         claim: claim.map(str::to_owned),

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 
 use api_machinery::quantity::Quantity;
-use cel::library::Opaque;
+use cel::opaque::Opaque;
 use cel::types::Type;
 use cel::value::{EvalError, Key, Map, Text, Value};
 use cel::{Environment, PER_CALL_LIMIT, Program, Variables};

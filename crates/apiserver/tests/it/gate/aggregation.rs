@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use apiserver::RequestHeader;
-use apiserver::serve::TlsError;
+use apiserver::tls::TlsError;
 use bytes::Bytes;
 use component::identity::Identity;
 use http::{Request, Response};
@@ -505,7 +505,7 @@ async fn only_front_proxies_say_who_asks() {
 async fn a_front_proxys_authority_that_signs_clients_needs_names() {
     let machine = Machine::start(local()).await;
     let pki = &machine.cluster.pki;
-    let tls = || apiserver::serve::Tls::from_pki(pki).expect("TLS");
+    let tls = || apiserver::tls::Tls::from_pki(pki).expect("TLS");
     let both = |names: &[&str]| Arc::new(RequestHeader::usual(pki.ca_certificate(), names));
     assert!(matches!(tls().with_front_proxies(both(&[])), Err(TlsError::EveryClientAProxy)));
     tls().with_front_proxies(both(&["front"])).expect("with names");

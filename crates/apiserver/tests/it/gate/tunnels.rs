@@ -61,7 +61,7 @@ impl Machine {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
         let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let tls = apiserver::serve::Tls::from_pki(&cluster.pki).expect("TLS");
+        let tls = apiserver::tls::Tls::from_pki(&cluster.pki).expect("TLS");
         tasks.spawn(serve::listen(cluster.server.clone(), listener, tls, shutdown.clone()));
         let machine = Machine { cluster, kubelet, url, tasks, shutdown };
         for (path, object) in objects(("127.0.0.1", machine.kubelet.address.port()), "a") {

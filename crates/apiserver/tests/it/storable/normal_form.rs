@@ -37,7 +37,7 @@ async fn store_old(fixture: &Fixture, group: &str, plural: &str, spec: Value) ->
         "managedFields": [{"manager": "first", "operation": "Update", "apiVersion": resource.api_version(),
             "time": "2026-01-01T00:00:00Z", "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {}}}],
     });
-    let key = format!("{}default/old", apiserver::catalog::prefix(resource));
+    let key = format!("{}default/old", apiserver::storage_keys::prefix(resource));
     fixture
         .store
         .commit(Txn::new().put(key, encode::stored(&object).expect("encoded")))

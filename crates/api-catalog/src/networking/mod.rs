@@ -109,7 +109,7 @@ fn ip_address(family: &GroupVersion) -> Resource {
         columns: columns(&[("ParentRef", "string", 0, computed(parent))]),
         selectable: selectable(&[]),
         rules: Rules {
-            validate_create: validate::address,
+            validate: validate::address,
             validate_update: validate::address_update,
             name: |name, _| crate::check::canonical_ip(name),
             ..Rules::default()

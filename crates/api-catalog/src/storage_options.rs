@@ -1,6 +1,6 @@
 //! Options of the request path in which upstream's resources differ for historical reasons.
 
-use api_machinery::resource::{MetadataValidation, Resource, Storage};
+use api_machinery::resource::{MetadataValidation, Propagation, Resource, Storage};
 
 /// Sets the options of a built-in resource for deletion, metadata validation and field management.
 pub(crate) fn install(resource: &mut Resource) {
@@ -37,6 +37,9 @@ pub(crate) fn install(resource: &mut Resource) {
         _ if NAME_CHECKED_ON_CREATE.split(' ').any(|name| name == kind) => MetadataValidation::OnCreate,
         _ => MetadataValidation::Always,
     };
+    if kind == "Event" {
+        resource.rules.propagation = Propagation::Unsupported;
+    }
     resource.rules.managed_spec = kind != "CertificateSigningRequest";
     resource.rules.qualified_finalizers = resource.storage == Storage::Stored
         && !ANY_FINALIZER.contains(&group)

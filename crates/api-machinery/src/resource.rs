@@ -323,6 +323,8 @@ pub enum Propagation {
     Background,
     /// Left behind: what a few old kinds do.
     Orphan,
+    /// The kind has no dependents, so a deletion adds no finalizer whatever it requests.
+    Unsupported,
 }
 
 /// The strategy of a kind: pure functions for defaulting, preparation and validation. Each sees whole objects.

@@ -47,6 +47,10 @@ pub(crate) fn table() -> Vec<Column> {
 }
 
 pub(crate) fn default(set: &mut Value) {
+    // Upstream's conversion adds the annotation to a new object, so that its creator owns it.
+    if meta::uid(set).is_empty() && meta::annotation(set, TEMPLATE_GENERATION).is_none() {
+        meta::set_annotation(set, TEMPLATE_GENERATION, "0");
+    }
     super::template_defaults(set);
     let Some(spec) = object_at(set, &["spec"]) else { return };
     fill(spec, &[("revisionHistoryLimit", Fill::Int(10))]);

@@ -188,13 +188,16 @@ fn clean_up_first(object: &mut Value, cleanup: Option<&str>) {
 
 /// Sets the garbage collector's finalizer for the propagation policy.
 fn set_propagation(object: &mut Value, asked: Option<Policy>, default: Propagation) {
+    if default == Propagation::Unsupported {
+        return;
+    }
     let mut finalizers: Vec<String> = meta::finalizers(object).into_iter().map(str::to_owned).collect();
     let has = |finalizers: &[String], name: &str| finalizers.iter().any(|finalizer| finalizer == name);
     let policy = asked.unwrap_or_else(|| match default {
         _ if has(&finalizers, ORPHAN) => Policy::Orphan,
         _ if has(&finalizers, FOREGROUND) => Policy::Foreground,
         Propagation::Orphan => Policy::Orphan,
-        Propagation::Background => Policy::Background,
+        Propagation::Background | Propagation::Unsupported => Policy::Background,
     });
     let wanted = match policy {
         Policy::Orphan => Some(ORPHAN),

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::field::{Errors, FieldError, Path};
+use api_machinery::names::NameRule;
 use api_machinery::resource::{MetadataValidation, Rules};
 use api_machinery::status::ApiError;
 use api_machinery::{meta, names};
@@ -105,9 +106,13 @@ fn version_rules(call: &ResourceCall) -> &Rules {
 
 /// `generateName` and the finalizers, which an update may change.
 fn mutable_names(rules: &Rules, lens: &Lens, object: &Value, errors: &mut Errors) {
-    let by_kind = rules.metadata_validation == MetadataValidation::Always && *lens != Lens::Status;
-    let name_rule = if by_kind { rules.name } else { names::path_segment_name };
-    let all = violations(|object, errors| meta::validate_meta(object, false, name_rule, errors), object);
+    let check = |rule: NameRule| {
+        violations(|object, errors| meta::validate_meta(object, false, rule, errors), object)
+    };
+    let mut all = check(names::path_segment_name);
+    if rules.metadata_validation == MetadataValidation::Always && *lens != Lens::Status {
+        all.extend(check(rules.name).into_iter().filter(|error| error.field == "metadata.generateName"));
+    }
     errors.extend(
         all.into_iter()
             .filter(|error| matches!(&*error.field, "metadata.generateName" | "metadata.finalizers")),

@@ -223,8 +223,8 @@ impl Parser {
             if self.eat(".") {
                 let optional = self.eat("?");
                 if !optional && !matches!(self.peek(), Kind::Ident(_)) {
-                    let message =
-                        format!("Syntax error: no viable alternative at input '.{}'", self.token().text);
+                    let next = if *self.peek() == Kind::End { "" } else { &self.token().text };
+                    let message = format!("Syntax error: no viable alternative at input '.{next}'");
                     return Err(Issue { offset: self.offset(), message });
                 }
                 let field = self.name()?;

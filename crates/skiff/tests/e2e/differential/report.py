@@ -9,7 +9,7 @@ from .sequence import Outcome
 
 KNOWN_LISTS = ("skew.txt", "deliberate.txt", "faults.txt")
 # The lists hold exactly the signatures of these seeds.
-LISTED_SEEDS = range(2700)
+LISTED_SEEDS = range(1080)
 MAX_SHOWN_LENGTH = 1500
 
 

@@ -4,7 +4,6 @@
 //! It knows how to decode kinds (see `api`) but not what they mean, and reaches the cluster only through the API.
 
 pub mod api;
-mod busy;
 mod cache;
 pub mod clients;
 pub mod connect;
@@ -26,6 +25,7 @@ mod pool;
 pub mod reload;
 pub mod reviews;
 pub mod service_account;
+mod throttling;
 mod token_file;
 pub mod tunnel;
 mod undecodable;

@@ -28,10 +28,10 @@ use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
 
 use self::connector::{CONNECT_TIMEOUT, Connector, NoCertificateVerification, Proxy, server_name};
-use crate::busy;
 use crate::identity::Identity;
 use crate::kubeconfig::{Credentials, Endpoint, Kubeconfig, KubeconfigError};
 use crate::reload::Reloading;
+use crate::throttling;
 use crate::token_file::TokenFile;
 
 /// Interval of HTTP/2 pings, and the timeout of each.
@@ -294,7 +294,7 @@ impl ConnectionPool {
             parts.scheme = Some(Scheme::HTTPS);
             parts.authority = authority;
             *request.uri_mut() = Uri::from_parts(parts)?;
-            Ok(busy::patiently(request, |request| http.request(request)).await?)
+            Ok(throttling::send_with_retries(request, |request| http.request(request)).await?)
         })
     }
 

@@ -15,7 +15,7 @@ const MAX_ATTEMPTS: usize = 10;
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// Sends a request, retrying while it is throttled.
-pub(crate) async fn patiently<B, E, F>(
+pub(crate) async fn send_with_retries<B, E, F>(
     mut request: Request<Body>,
     send: impl Fn(Request<Body>) -> F,
 ) -> Result<Response<B>, E>
@@ -67,7 +67,7 @@ mod tests {
         let (asked, began) = (Cell::new(0), Instant::now());
         let request =
             Request::post("/a?b").header("c", "d").body(Body::from(b"e".to_vec())).expect("a request");
-        let answer = patiently(request, async |request: Request<Body>| {
+        let answer = send_with_retries(request, async |request: Request<Body>| {
             assert_eq!((request.method().as_str(), request.uri().to_string()), ("POST", "/a?b".to_owned()));
             assert_eq!(
                 (&request.headers()["c"], request.body().try_clone().is_some()),

@@ -65,7 +65,7 @@ mod tests {
         let asker = ArpEndpoint { mac: OTHER, address: at(3) };
         let answer = Packet { operation: Operation::Reply, sender: ours, target: asker };
         assert_eq!(reaction(Operation::Request, (OTHER, 3), 9), Reaction::Answer(answer));
-        // A machine that looks whether the address is free hears that it is not.
+        // A probe for the address is told that it is in use.
         let probe = ArpEndpoint { mac: OTHER, address: Ipv4Addr::UNSPECIFIED };
         let question = Packet { operation: Operation::Request, sender: probe, target: ours };
         let handle_packet = react(&question, OWN, |address| address == at(9));

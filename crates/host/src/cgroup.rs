@@ -375,7 +375,7 @@ mod tests {
 
         let limits = Limits { cpu_quota: Some(5_000), memory: Some(32 << 20), ..Limits::default() };
         let Some(real) = Real::new("processes", &limits) else { return };
-        // It works until it is held up, or has done a hundred times what the quota has room for.
+        // The process runs until it is throttled, or has used a hundred times its quota.
         let statistics = real.file("cpu", "cpu.stat");
         let work = format!(
             "n=0; until grep -q '^nr_throttled [1-9]' {}; do n=$((n+1)); [ $n -lt 500 ]; done",
@@ -387,7 +387,7 @@ mod tests {
 
         let unlimited = Limits { cpu_quota: Some(-1), ..Limits::default() };
         real.hierarchy.apply(&real.group, &unlimited).expect("its CPU is its own again");
-        // One line without an end, which it keeps.
+        // One endless line, which `tail` keeps in memory.
         let status = real.start("exec tail /dev/zero").wait().expect("it ends");
         assert_eq!(status.signal(), Some(9), "more memory than its limit: {status}");
 

@@ -161,12 +161,13 @@ pub async fn all() -> Result<Vec<Link>, LinkError> {
 /// Finds the link that has an address.
 pub async fn underlay(address: IpAddr) -> Result<Underlay, LinkError> {
     blocking(RouteSocket::open()?, move |socket| {
-        let addresses = socket.addresses(None)?;
-        let found = socket.links()?.into_iter().find_map(|LinkDetails { index, name, mtu, .. }| {
-            let own = addresses.iter().find(|own| own.link == index && own.net.addr() == address)?;
-            Some(Underlay { link: name, mtu, address, prefix: own.net.prefix_len() })
-        });
-        found.ok_or(LinkError::NoSuchAddress(address))
+        // Link by link: a dump of all addresses may never be consistent while kube-proxy adds thousands for IPVS.
+        for LinkDetails { index, name, mtu, .. } in socket.links()? {
+            if let Some(own) = socket.addresses(Some(index))?.iter().find(|own| own.net.addr() == address) {
+                return Ok(Underlay { link: name, mtu, address, prefix: own.net.prefix_len() });
+            }
+        }
+        Err(LinkError::NoSuchAddress(address))
     })
     .await
 }

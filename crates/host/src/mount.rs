@@ -60,7 +60,7 @@ impl Mounts for LinuxMounts {
         self.bind(only, at)?;
         // A bind mount takes flags only on remount.
         rustix::mount::mount_remount(at, MountFlags::BIND | flags, "").map_err(|error| {
-            // No mount is safer than a writable one.
+            // Fail closed: do not leave a writable mount.
             self.unmount(at).err().unwrap_or_else(|| error.into())
         })
     }

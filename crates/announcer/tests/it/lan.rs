@@ -32,7 +32,7 @@ pub const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 9);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// Whatever is waited for happens within this time, on a slow machine too.
 const PATIENCE: Duration = Duration::from_secs(40);
-/// An answer that has not come by now does not come.
+/// How long to wait for an ARP reply.
 const ANSWER: Duration = Duration::from_millis(400);
 
 /// A node's announcer.
@@ -169,7 +169,7 @@ impl Lan {
         shutdown.cancel();
     }
 
-    /// Told to end.
+    /// Stops a node's announcer gracefully.
     pub async fn stop(&mut self, node: &str) {
         let Running { task, tasks, shutdown, .. } = self.running.remove(node).expect("it runs");
         shutdown.cancel();
@@ -240,7 +240,7 @@ impl Lan {
         api.patch(node, &PatchParams::default(), &patch).await.expect("it is labelled");
     }
 
-    /// Who says that the address is his, asked once.
+    /// The MAC addresses that reply to one ARP request for the address.
     pub async fn answers(&self) -> Vec<MacAddress> {
         let asker = ArpEndpoint { mac: self.client.hardware_address().expect("a link"), address: CLIENT };
         let target = ArpEndpoint { mac: MacAddress::UNKNOWN, address: ADDRESS };
@@ -260,14 +260,14 @@ impl Lan {
         found
     }
 
-    /// A machine says to all that the address is its own.
+    /// Broadcasts a claim to the address from a node.
     pub fn claim(&self, node: &str) {
         for packet in announcer::responder::announcements(ADDRESS, self.mac(node)) {
             self.wires[node].send(MacAddress::BROADCAST, &packet).expect("sent");
         }
     }
 
-    /// Whether a machine says so to all within a while.
+    /// Whether a node broadcasts a claim in time.
     pub async fn heard_claim(&self, node: &str) -> bool {
         let listening = async {
             loop {
@@ -282,13 +282,13 @@ impl Lan {
         timeout(ANSWER, listening).await.is_ok()
     }
 
-    /// Has the kernel look for the address.
+    /// Makes the kernel resolve the address.
     pub async fn touch(&self) {
         let socket = tokio::net::UdpSocket::bind(("192.0.2.1", 0)).await.expect("a socket");
         socket.send_to(b"x", (ADDRESS, 9)).await.expect("sent");
     }
 
-    /// What the kernel holds for the address.
+    /// The kernel's neighbour entry for the address.
     pub async fn neighbour(&self) -> Option<MacAddress> {
         let words = ["-json", "neighbour", "show", "to", &ADDRESS.to_string(), "dev", "lan"];
         let listed = host::process::run("ip", &words).await.expect("a list");

@@ -1,6 +1,5 @@
-//! Announcers on a real link, in a network namespace without a way out, with the real API server in this process: elected,
-//! heard, replaced, silenced. Needs root; without it the tests say loudly that they were skipped, unless
-//! SKIFF_REQUIRE_CONTAINERD demands the real parts.
+//! Announcers on a real link in an isolated network namespace, with an in-process API server: election, ARP replies,
+//! failover and withdrawal. Needs root; without it the tests report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set.
 
 mod lan;
 
@@ -33,7 +32,7 @@ fn an_address_is_announced_moves_when_its_node_dies_and_is_nobodys_in_the_end() 
         while Instant::now() < until {
             assert_eq!(lan.answers().await, [lan.mac("n2")]);
         }
-        // An orderly end is no death: nobody waits for the Lease to run out.
+        // A graceful stop releases the Lease, so the other node need not wait for it to expire.
         lan.stop("n2").await;
         lan.until("n1 answers", async |lan| lan.answers().await == [lan.mac("n1")]).await;
         lan.delete_service().await;
@@ -63,7 +62,7 @@ fn a_dead_control_plane_changes_nothing_and_who_is_elected_elsewhere_is_heard() 
         lan.start("n1");
         lan.service(json!({})).await;
         lan.until("n1 answers", async |lan| lan.answers().await == [lan.mac("n1")]).await;
-        // An address that somebody took by mistake stays, and is claimed back.
+        // After an address conflict the leader keeps the address and announces it again.
         lan.claim("n2");
         lan.until("n1 claims it back", async |lan| lan.heard_claim("n1").await).await;
         lan.cut_off();

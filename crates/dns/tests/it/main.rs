@@ -111,7 +111,7 @@ fn print(answer: &[u8]) -> String {
     words.join(" ")
 }
 
-/// An upstream that knows `mx.example.org` and `example.org`, and answers other ids with lies first.
+/// An upstream that knows `mx.example.org` and `example.org`, and first sends forged responses with other IDs.
 async fn upstream(tasks: &TaskTracker) -> SocketAddr {
     let tcp = TcpListener::bind(LOOPBACK).await.unwrap();
     let address = tcp.local_addr().unwrap();

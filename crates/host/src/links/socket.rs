@@ -121,12 +121,21 @@ impl RouteSocket {
         self.dump("list links", &Message::GetLink(LinkMessage::default()), &[AddressFamily::Unspec], link)
     }
 
-    /// The addresses of one link, or of all.
+    /// The addresses of one link, or of all. A link that was deleted meanwhile has none.
     pub(crate) fn addresses(&self, link: Option<u32>) -> Result<Vec<LinkAddress>, LinkError> {
         let mut request = AddressMessage::default();
         request.header.index = link.unwrap_or(0);
-        let all =
-            self.dump("list addresses", &Message::GetAddress(request), &IP_FAMILIES, AddressMessage::parse)?;
+        let all = match self.dump(
+            "list addresses",
+            &Message::GetAddress(request),
+            &IP_FAMILIES,
+            AddressMessage::parse,
+        ) {
+            Err(LinkError::Io { error, .. }) if Errno::from_io_error(&error) == Some(Errno::NODEV) => {
+                Vec::new()
+            }
+            all => all?,
+        };
         Ok(all
             .iter()
             .filter_map(address)

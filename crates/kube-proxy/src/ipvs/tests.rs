@@ -168,7 +168,7 @@ async fn a_destination_goes_when_its_connections_have_ended() {
     assert_eq!(pods(&world, web), [(1, 1), (2, 0)], "no new connections, but those that it has");
     assert_eq!(pods(&world, at(BALANCER, 80)), [(1, 1)]);
     assert_eq!(world.look_again().await, [], "not yet");
-    // It comes back before it was gone.
+    // The endpoint returns before it has drained.
     assert_eq!(
         world.apply("web", Some(port(&[1, 2], None))).await.first(),
         Some(&Change::SetDestination(web, backend(2), 1))

@@ -1,4 +1,4 @@
-//! Health-check node ports, asked as load balancers ask.
+//! Health check node ports, probed as a load balancer does.
 
 use std::collections::BTreeMap;
 use std::io;

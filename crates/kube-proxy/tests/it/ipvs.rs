@@ -1,5 +1,5 @@
-//! What only the mode `ipvs` has: virtual services that others delete, connections that outlive their backend's place in
-//! the Service, processes of the node that must not be reached at Services' addresses, and the way from and to other modes.
+//! Behaviour specific to IPVS mode: restoring deleted virtual services, graceful termination, shielding node processes
+//! at Service addresses, and switching modes.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -46,7 +46,7 @@ fn ipvs_services_and_addresses_that_others_delete_are_put_back() {
         let plan = plan([service(9, 2)]);
         world.apply(&plan).await;
         let mut touched = world.mode.monitor().unwrap();
-        // The kernel tells nobody of this one.
+        // The kernel sends no notification for this change.
         kernel.change(vec![Change::RemoveService(WEB)]).await.unwrap();
         world.mode.invalidate();
         world.apply(&plan).await;
@@ -68,7 +68,7 @@ fn ipvs_services_and_addresses_that_others_delete_are_put_back() {
     });
 }
 
-/// The proxy as a whole: the kernel tells nobody of virtual services that others delete, so they are looked for.
+/// The whole proxy: the kernel does not report deleted virtual services, so the periodic sync finds them.
 #[test]
 fn ipvs_services_that_others_delete_come_back_by_the_sync_period() {
     isolated_in(ProxyMode::Ipvs, async |world| {
@@ -159,7 +159,7 @@ fn ipvs_says_which_module_a_scheduler_lacks() {
     });
 }
 
-/// Nobody is kept waiting for a kernel that will never do it. Where it can, the proxy runs until it is told to end.
+/// Without IPVS the proxy fails at once; with it, it runs until shutdown.
 #[test]
 fn the_proxy_ends_with_a_reason_where_the_kernel_lacks_ipvs() {
     isolated_in(ProxyMode::Nftables, async |_world| {
@@ -204,7 +204,7 @@ fn ipvs_hundreds_of_services_come_and_go() {
     });
 }
 
-/// From mode to mode the Service answers, and nothing is left of the mode before.
+/// The Service works across every mode switch, and nothing of the previous mode remains.
 #[test]
 fn ipvs_and_other_modes_follow_each_other() {
     isolated_in(ProxyMode::Ipvs, async |world| {

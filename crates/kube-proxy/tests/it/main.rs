@@ -1,9 +1,8 @@
-//! The rules on a real kernel, with real packets, in a network namespace without a way out, in every mode of the proxy.
-//! Needs root, nft and iptables; without them the tests say loudly that they were skipped, unless
-//! SKIFF_REQUIRE_CONTAINERD demands the real parts. The mode `ipvs` needs a kernel that has IPVS, which `make vm-test`
-//! boots; SKIFF_REQUIRE_IPVS demands it.
+//! The rules of every proxy mode on a real kernel, with real packets, in an isolated network namespace. Needs root, nft
+//! and iptables; without them the tests report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set. IPVS mode needs a
+//! kernel with IPVS, which `make vm-test` boots; SKIFF_REQUIRE_IPVS requires it.
 
-/// A scenario in every mode: tests of their own, so that a kernel that lacks a mode says of which it did.
+/// Runs a scenario as one test per mode, so that a skip names the mode.
 macro_rules! every_mode {
     ($scenario:ident) => {
         mod $scenario {
@@ -78,7 +77,7 @@ fn isolated_in(mode: ProxyMode, scenario: impl AsyncFn(World)) {
     });
 }
 
-/// Whether the kernel can do it. A test that cannot run says so, unless the environment demands that it runs.
+/// Whether the kernel has IPVS. If not, the test reports a skip, or fails if IPVS is required.
 async fn has_ipvs() -> bool {
     match Kernel::new(TaskTracker::new()).prepare(false).await {
         Ok(()) => true,

@@ -1,4 +1,4 @@
-//! What clients see: spread over the backends, refusal where nothing answers, repair.
+//! Client-visible behaviour: load balancing, rejection without backends, and repair.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -156,7 +156,7 @@ async fn what_others_delete_is_noticed_and_put_back(mut world: World) {
     }
 }
 
-/// Nobody told of the damage yet: the change that meets it repairs it too.
+/// No resync has noticed the damage yet: the change that runs into it also repairs it.
 #[test]
 fn a_change_that_the_kernel_refuses_reads_it_anew() {
     isolated_in(ProxyMode::Nftables, async |mut world| {

@@ -1,5 +1,5 @@
-//! Pods in network namespaces of their own behind a bridge, as the kubelet's CNI configuration makes them, and a client
-//! outside of the node: services from within, the way back to oneself, what leaves and under which address, names.
+//! Pods in their own network namespaces behind a bridge, as the kubelet's CNI configuration creates them, and an
+//! external client: Services from pods, hairpin, egress masquerading, and DNS.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -25,7 +25,7 @@ use kube_proxy::ProxyMode;
 use crate::{World, plan, port};
 
 const PATIENCE: Duration = Duration::from_secs(5);
-/// What a silent network is given before its silence counts.
+/// How long to wait before concluding that a packet was dropped.
 pub const SILENCE: Duration = Duration::from_millis(300);
 pub const GATEWAY: &str = "10.42.0.254";
 pub const NODE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
@@ -35,7 +35,7 @@ const DNS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 10);
 
 type Job = Box<dyn FnOnce(&TaskTracker) + Send>;
 
-/// A thread in a network namespace of its own, which runs what it is given until this value goes.
+/// A thread in its own network namespace that runs work until this value is dropped.
 pub struct Elsewhere {
     jobs: mpsc::UnboundedSender<Job>,
     /// The thread's number, by which `ip` finds the namespace.
@@ -103,7 +103,7 @@ pub async fn ip(arguments: &[&str]) {
     process::run("ip", arguments).await.unwrap();
 }
 
-/// Two pods, a node with an address, and somebody outside who knows no way to pods or services.
+/// Two pods, a node, and an external host without routes to pods or Services.
 pub struct Site {
     pub pods: Vec<Elsewhere>,
     pub outside: Elsewhere,
@@ -132,7 +132,7 @@ pub async fn site() -> Site {
     Site { pods, outside }
 }
 
-/// A server that answers each connection with one line: who it is, and whom it sees.
+/// A server that responds to each connection with its own address and the client's.
 pub async fn serve(there: &Elsewhere, name: u8) {
     let listener = there.run(async { TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)).await.unwrap() }).await;
     there.leave(async move {
@@ -188,7 +188,7 @@ async fn a_pod_reaches_a_service_and_through_it_itself(mut world: World) {
             seen
         })
         .await;
-    // Another pod sees who asks; the pod itself must not see its own address, or it would answer itself directly.
+    // Another pod sees the client's address; the pod itself must not see its own, or it would reply directly.
     let (other, itself) = ((2, IpAddr::V4(pod(1))), (1, GATEWAY.parse().unwrap()));
     assert_eq!(seen, BTreeSet::from([other, itself]));
 }
@@ -257,7 +257,7 @@ async fn node_ports_answer_the_outside_and_pods_leave_under_the_nodes_address(mu
 every_mode!(nothing_leaves_untranslated_and_what_nothing_answers_is_refused);
 async fn nothing_leaves_untranslated_and_what_nothing_answers_is_refused(mut world: World) {
     let site = site().await;
-    // A trap: somebody outside has the addresses, and the way back.
+    // A trap: the external host has these addresses and a return route.
     let (lost_service, lost_pod) = (Ipv4Addr::new(10, 43, 0, 77), Ipv4Addr::new(10, 42, 7, 7));
     site.outside
         .run(async move {

@@ -44,7 +44,7 @@ async fn a_load_balancers_address_leads_to_pods_and_refuses_without_any(mut worl
     let (name, _) = site.outside.run(ask(at(BALANCER, 80))).await.unwrap();
     assert_eq!(name, 1);
     let (name, client) = site.pods[1].run(ask(at(BALANCER, 80))).await.unwrap();
-    // Upstream's layout lets whoever uses such an address come from the node.
+    // Upstream's layout masquerades clients of such an address.
     let gateway = IpAddr::V4(GATEWAY.parse().unwrap());
     let expected = if world.kind == ProxyMode::Iptables { gateway } else { IpAddr::V4(pod(2)) };
     assert_eq!((name, client), (1, expected), "a pod does not leave its node for it");
@@ -84,7 +84,7 @@ async fn external_traffic_that_stays_on_its_node_keeps_its_source(mut world: Wor
         assert_eq!(seen_by(&site.outside, to, 10).await, [2].into(), "{to}");
         let (_, client) = site.outside.run(ask(to)).await.unwrap();
         assert_eq!(client, IpAddr::V4(OUTSIDE), "the pod sees who asks at {to}");
-        // A virtual service is the same for everybody, also in upstream's mode.
+        // A virtual service cannot distinguish clients, as in upstream's IPVS mode.
         let all = if world.kind == ProxyMode::Ipvs { [2].into() } else { [1, 2].into() };
         assert_eq!(seen_by(&site.pods[0], to, 40).await, all, "what pods reach at {to}");
     }

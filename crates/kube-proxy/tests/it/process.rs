@@ -1,5 +1,5 @@
-//! The whole proxy against an API that the test plays: what stays while the API is away, what comes when it answers,
-//! what is put back, and what is left at the end.
+//! The whole proxy against a fake API: rules stay while the API is down, follow it when it responds, are restored after
+//! damage, and remain after shutdown.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use crate::{World, plan, ranges, service};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The real mode, which tells the test what was asked of it.
+/// The real mode, which reports its calls to the test.
 pub struct Told {
     pub mode: Box<dyn Proxier>,
     pub what: mpsc::UnboundedSender<&'static str>,
@@ -59,7 +59,7 @@ impl Proxier for Told {
     }
 }
 
-/// One Service and its slice, once `answers` says so; watches on them never end and say nothing.
+/// Serves one Service and its EndpointSlice once `answers` is true. Watches stay open without events.
 fn client(answers: watch::Receiver<bool>) -> kube::Client {
     let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
         let mut answers = answers.clone();
@@ -85,7 +85,7 @@ fn client(answers: watch::Receiver<bool>) -> kube::Client {
     kube::Client::new(service, "default")
 }
 
-/// How the proxy is started for a test: its surroundings, which end with `shutdown`, and its configuration.
+/// The context, which stops with `shutdown`, and the configuration of a test's proxy.
 pub fn surroundings(
     mode: ProxyMode,
     answers: watch::Receiver<bool>,
@@ -122,7 +122,7 @@ async fn rules_outlive_the_proxy_and_its_api_and_follow_the_api_when_it_answers(
         {
         }
     };
-    // What is asked of the mode may be nothing new: the answer of a pod counts.
+    // A sync may change nothing, so only a pod's response counts.
     let answers_after_work = async |told: &mut mpsc::UnboundedReceiver<&'static str>| {
         loop {
             until(told, "reconciled").await;

@@ -1,5 +1,5 @@
-//! Plans on a real kernel, in a network namespace without a way out: applied, damaged, repaired, removed. Needs root;
-//! without it the tests say loudly that they were skipped, unless SKIFF_REQUIRE_CONTAINERD demands the real parts.
+//! Plans on a real kernel, in an isolated network namespace: applied, damaged, repaired, removed. Needs root; without
+//! it the tests report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set.
 
 use std::time::Duration;
 

@@ -132,6 +132,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
         local_addresses: vec![dns],
         mode: ProxyMode::Nftables,
         ipvs: kube_proxy::ipvs::Settings::default(),
+        health: Default::default(),
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));
     let mut proxy = JoinSet::new();

@@ -139,7 +139,10 @@ fn container_statuses(inputs: &Inputs<'_>) -> Statuses {
 }
 
 fn container_status(inputs: &Inputs<'_>, container: &ContainerSpec, kind: Kind) -> ContainerStatus {
-    let mut found = inputs.runtime.named(&container.name);
+    // A restart counts once the new container has started.
+    let is_restart = |found: &&Container| found.state == State::Created && found.restart_count > 0;
+    let has_exited = inputs.runtime.named(&container.name).any(|found| found.state == State::Exited);
+    let mut found = inputs.runtime.named(&container.name).skip_while(|found| has_exited && is_restart(found));
     let newest = found.next();
     let previous = found.find(|earlier| earlier.state == State::Exited);
     let Some(newest) = newest else { return absent(inputs, container, kind) };

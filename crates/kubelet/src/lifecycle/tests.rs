@@ -291,6 +291,7 @@ fn what_ends_is_started_again_as_its_policy_says() {
         "five minutes at most": {} "", "sandbox s0 ready ip=1; main exited code=1 ago=0 n=9", "crash main times=9" => "wake +300s", "Running; main CrashLoopBackOff";
         "the time is over": {} "", "sandbox s0 ready ip=1; main exited code=1 ago=20 n=2", "crash main times=2" => "start main 3 then 40s", "Running; main Error:1";
         "being started again": {} "", "sandbox s0 ready ip=1; main exited code=1 ago=20 n=2", "crash main times=2; flight start main" => "", "Running; main CrashLoopBackOff";
+        "created again, not started": {} "", "sandbox s0 ready ip=1; main created n=3; main exited code=1 ago=20 n=2", "crash main times=2; flight start main" => "", "Running; main CrashLoopBackOff";
         "on failure, failed": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main exited code=1 ago=0", "" => "start main 1 then 10s", "Running; main Error:1";
         "on failure, done": {"restartPolicy": "OnFailure"} "", "sandbox s0 ready ip=1; main exited code=0 ago=0", "" => "stop s0", "Succeeded; main Completed:0";
         "never": {"restartPolicy": "Never"} "", "sandbox s0 ready ip=1; main exited code=7 ago=0", "" => "stop s0", "Failed; main Error:7";

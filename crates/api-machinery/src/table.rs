@@ -375,8 +375,8 @@ mod tests {
         assert_eq!(all["rows"][0]["cells"], json!(["a", 2, "1,x", "4m30s", 4, "5m"]));
         assert_eq!(all["rows"][1]["cells"], json!(["b", null, null, null, 0, "<unknown>"]));
         assert_eq!(all["rows"][0]["object"]["kind"], "PartialObjectMetadata");
-        assert_eq!(row(&columns, &bare, IncludeObject::None, now)["object"], Value::Null);
-        assert_eq!(row(&columns, &bare, IncludeObject::Object, now)["object"], bare);
+        assert_eq!(row(&columns, &bare, "v1", IncludeObject::None, now)["object"], Value::Null);
+        assert_eq!(row(&columns, &bare, "v1", IncludeObject::Object, now)["object"], bare);
         assert_eq!(IncludeObject::parse("object"), None);
     }
 }

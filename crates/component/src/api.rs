@@ -32,15 +32,9 @@ pub trait Decode: Sized {
     const PACKING: Option<Packing<Self>> = None;
 
     /// Decodes JSON text.
-    ///
-    /// # Errors
-    /// The text is not such an object.
     fn decode(json: &str) -> serde_json::Result<Self>;
 
     /// Decodes for a cache. Decoding leaves spare capacity in every list, a quarter of a pod's size; a clone has none.
-    ///
-    /// # Errors
-    /// As [`Decode::decode`].
     fn decode_compact(json: &str) -> serde_json::Result<Self>
     where
         Self: Clone,
@@ -489,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_what_they_say() {
+    fn watch_events_decode_by_type() {
         let event = |kind: &str, object: &str| {
             event(&format!(r#"{{"type":"{kind}","object":{object}}}"#), ConfigMap::decode)
         };

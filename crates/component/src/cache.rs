@@ -87,13 +87,11 @@ impl<K> Cache<K> {
         self.indices.len() - 1
     }
 
-    /// The objects that an index has under a value, in the order of their keys.
     pub(crate) fn indexed(&self, index: usize, value: &str) -> Vec<Arc<K>> {
         let objects = self.indices[index].objects.get(value);
         objects.into_iter().flat_map(BTreeMap::values).map(|held| self.packer.get_and_keep(held)).collect()
     }
 
-    /// How many objects an index has under a value.
     pub(crate) fn count(&self, index: usize, value: &str) -> usize {
         self.indices[index].objects.get(value).map_or(0, BTreeMap::len)
     }
@@ -108,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn an_index_follows_what_comes_changes_and_goes() {
+    fn an_index_follows_adds_updates_and_deletes() {
         let mut cache: Cache<Vec<&'static str>> = Cache::new(Arc::new(Packer::new(None)));
         let (a, b) = (ObjectKey::new("x", "a"), ObjectKey::new("x", "b"));
         cache.store(b.clone(), Some(Arc::new(vec!["n1"])));

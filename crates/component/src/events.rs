@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
-use crate::Api;
 use api_machinery::entropy::Entropy;
 use api_machinery::names::is_dns1123_subdomain;
 use futures::future::join_all;
@@ -15,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{Patch, PatchParams};
 use tokio::sync::mpsc;
 
-use crate::Context;
+use crate::{Api, Context};
 
 /// The most events that wait to be written.
 const MAX_QUEUED: usize = 1000;
@@ -134,7 +133,6 @@ fn event_name(object: &str, stamp: u64) -> String {
     }
 }
 
-/// One Event object.
 #[derive(Clone, Copy)]
 struct Series {
     /// The hash of its message; `None` for the combined event.
@@ -154,7 +152,6 @@ struct Correlator {
 }
 
 impl Correlator {
-    /// Counts a record in the series that it belongs to.
     fn count(&mut self, record: &Record, entropy: &Entropy) -> Series {
         self.forget_oldest();
         let all = self.topics.entry(record.topic()).or_default();

@@ -57,7 +57,6 @@ type Handler<K> = Box<dyn Fn(Change<'_, K>) + Send + Sync>;
 /// How soon a reconciler that waits for an unreadable object checks again. Handlers are not told when one is deleted.
 pub const UNREADABLE_RECHECK: Duration = Duration::from_secs(10);
 
-/// Items in one page of a list.
 const PAGE_SIZE: u32 = 500;
 /// Seconds after which the server ends a watch, which is then resumed.
 const WATCH_TIMEOUT_SECONDS: u32 = 290;

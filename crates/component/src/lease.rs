@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use crate::Api;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
 use kube::api::PostParams;
@@ -15,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::Context;
+use crate::{Api, Context};
 
 /// The lease duration, renew deadline and retry period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +28,7 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// Upstream's.
+    /// Upstream's defaults.
     fn default() -> Self {
         Self {
             duration: Duration::from_secs(15),
@@ -58,9 +57,6 @@ pub enum TimingError {
 
 impl Timing {
     /// Validates the timing.
-    ///
-    /// # Errors
-    /// Names the values that conflict.
     pub fn checked(self) -> Result<Timing, TimingError> {
         if self.duration.as_secs() == 0 || self.renew_deadline.is_zero() || self.retry.is_zero() {
             return Err(TimingError::Zero);
@@ -245,7 +241,6 @@ impl Candidate {
         Ok(Attempt::Held)
     }
 
-    /// The Lease as this candidate holds it.
     fn held(&self, before: Option<&LeaseSpec>) -> LeaseSpec {
         let now = MicroTime(self.context.clock.now());
         let mine = before.is_some_and(|before| before.holder_identity.as_deref() == Some(&self.identity));

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn only_what_is_recent_or_gone_through_stays_decoded() {
+    async fn only_recent_or_listed_objects_stay_decoded() {
         let packer = Packer::new(Some(Packing {
             pack: |number: &usize| Some(Arc::new(number.to_string())),
             unpack: |text| text.parse().expect("a number"),

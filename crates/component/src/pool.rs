@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_holds_is_forgotten() {
+    fn dead_entries_are_swept() {
         for number in 0..10 * MIN_SWEEP_SIZE {
             assert_eq!(*word(&format!("only {number}")), format!("only {number}"));
         }

@@ -41,9 +41,6 @@ impl<T: Clone> Reloading<T> {
     }
 
     /// Calls `build` now, and again whenever one of the files has changed. Pipes are never read a second time.
-    ///
-    /// # Errors
-    /// The error of the first call of `build`.
     pub fn from_files<E: Display>(
         paths: impl IntoIterator<Item = PathBuf>,
         build: impl Fn() -> Result<T, E> + Send + 'static,

@@ -20,9 +20,6 @@ pub enum Wanted {
 }
 
 /// Authenticates a bearer token; `None` if it is invalid.
-///
-/// # Errors
-/// The TokenReview request failed.
 pub async fn whose(client: &kube::Client, token: &str) -> kube::Result<Option<UserInfo>> {
     let review = TokenReview {
         metadata: ObjectMeta::default(),
@@ -35,9 +32,6 @@ pub async fn whose(client: &kube::Client, token: &str) -> kube::Result<Option<Us
 }
 
 /// Whether a user is authorized.
-///
-/// # Errors
-/// The SubjectAccessReview request failed.
 pub async fn may(client: &kube::Client, user: &UserInfo, wanted: Wanted) -> kube::Result<bool> {
     let (path, resource) = match wanted {
         Wanted::Path(path) => (Some(path), None),

@@ -59,7 +59,6 @@ impl Accounts {
     }
 }
 
-/// A service account and its token.
 pub(crate) struct Account {
     accounts: Api<ServiceAccount>,
     name: String,
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_token_is_asked_for_when_there_is_none_that_is_good() {
+    async fn a_token_is_requested_when_missing_or_old() {
         let (accounts, asked) = api();
         let account = Account { accounts, name: "a".to_owned(), held: Mutex::default() };
         let now = async || account.authorization().await.expect("a token");

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_who_is_asked_to_comes_again() {
+    async fn only_throttled_requests_are_retried() {
         assert_eq!(ask(0, 429, "1").await, (201, 1, 0));
         assert_eq!(ask(3, 429, "2").await, (201, 4, 6));
         assert_eq!(ask(1, 429, "soon").await, (429, 1, 0));

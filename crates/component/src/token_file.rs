@@ -10,7 +10,6 @@ use tokio::time::Instant;
 /// How long a token is used before the file is read again, as in client-go.
 const REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A file with a bearer token.
 pub(crate) struct TokenFile {
     path: PathBuf,
     held: Mutex<Option<(HeaderValue, Instant)>>,

@@ -10,7 +10,6 @@ use tokio::time::Instant;
 
 /// Delay after the first failure; it doubles with each further one.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// The longest delay after a failure.
 const MAX_BACKOFF: Duration = Duration::from_secs(1000);
 
 /// A handle to a workqueue. Cheaply cloned.

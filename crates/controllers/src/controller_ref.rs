@@ -26,12 +26,10 @@ pub(crate) fn owner_reference<K: kube::Resource<DynamicType = ()>>(owner: &K) ->
     }
 }
 
-/// The owner that controls an object.
 pub(crate) fn controller_of(meta: &ObjectMeta) -> Option<&OwnerReference> {
     meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
-/// Whether an object is controlled by the owner with this uid.
 pub(crate) fn is_controlled_by(meta: &ObjectMeta, uid: &str) -> bool {
     controller_of(meta).is_some_and(|owner| owner.uid == uid)
 }
@@ -39,7 +37,6 @@ pub(crate) fn is_controlled_by(meta: &ObjectMeta, uid: &str) -> bool {
 /// How an object relates to an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ownership {
-    /// Controlled and selected.
     Owned,
     /// Selected and without a controller: adopt it.
     Orphan,
@@ -206,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_whose() {
+    fn ownership_classification() {
         let selector = LabelSelector::parse("app=web").expect("a literal");
         let table = [
             // label, controlled by, object ends, owner ends, stance

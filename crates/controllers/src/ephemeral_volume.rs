@@ -6,22 +6,19 @@
 
 use std::sync::Arc;
 
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimTemplate};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, volumes};
 
-use crate::Informers;
-use crate::api_errors;
-use crate::controller_ref;
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors, controller_ref};
 
 const WORKERS: usize = 4;
 

@@ -12,16 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::Api;
-use component::ObjectKey;
 use component::api::Object;
 use component::controller::Next;
 use component::freshness::Freshness;
+use component::{Api, ObjectKey};
 use kube::api::{DeleteParams, ListParams, PostParams};
 use serde::Serialize;
 
-use crate::api_errors;
-use crate::controller_ref;
+use crate::{api_errors, controller_ref};
 
 /// The fallback requeue while waiting for expectations. The awaited change normally queues the key, unless the object
 /// was created and deleted within a gap of the watch.
@@ -35,7 +33,6 @@ pub(crate) struct Expectations {
     unknown: Mutex<BTreeMap<ObjectKey, UnknownWrites>>,
 }
 
-/// Writes whose outcome is unknown.
 #[derive(Clone, Debug, Default)]
 struct UnknownWrites {
     /// An object may have been created.

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use api_machinery::selector::SelectorError;
-use component::Api;
 use component::events::{EventType, Recorder};
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use kube::api::DeleteParams;
@@ -37,11 +36,9 @@ pub(crate) enum Error {
     Pods(#[from] Failure),
 }
 
-/// Writes pods for the owners of one kind.
 pub(crate) struct PodControl {
     client: kube::Client,
     events: Recorder,
-    /// Writes of pods, by owner.
     pub writes: Expectations,
 }
 

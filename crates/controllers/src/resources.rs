@@ -51,7 +51,7 @@ pub struct Discovered {
     pub verbs: BTreeSet<String>,
 }
 
-/// What discovery found.
+/// The result of API discovery.
 #[derive(Debug, Default)]
 pub struct Discovery {
     /// Each kind once, in its group's preferred version where it has it; by group and plural.

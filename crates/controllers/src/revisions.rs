@@ -17,12 +17,10 @@ use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use kube::api::{DeleteParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::Informers;
-use crate::api_errors;
 use crate::controller_ref::{self, CannotAdopt};
-use crate::deployment;
 use crate::expectations::Expectations;
 use crate::indices::ByOwner;
+use crate::{Informers, api_errors, deployment};
 
 /// The label of pods that names their revision, or its hash.
 pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
@@ -34,7 +32,6 @@ fn data(template: &PodTemplateSpec) -> Value {
     json!({"spec": {"template": template}})
 }
 
-/// The template that a revision holds.
 pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = revision.data.0.pointer("/spec/template")?.clone();
     template.as_object_mut()?.remove("$patch");
@@ -52,7 +49,6 @@ pub(crate) enum Newest {
     Create(Box<ControllerRevision>),
 }
 
-/// Sorts revisions by their number, oldest first.
 pub(crate) fn sort(revisions: &mut [Arc<ControllerRevision>]) {
     revisions.sort_by(|a, b| {
         let key = |one: &ControllerRevision| (one.revision, one.metadata.name.clone());
@@ -96,7 +92,6 @@ pub(crate) fn newest(
     }
 }
 
-/// The revisions of an owner.
 #[derive(Debug)]
 pub(crate) struct History {
     /// All of them, oldest first.
@@ -115,12 +110,10 @@ pub(crate) enum Synced {
     Ending,
 }
 
-/// The revisions of all owners of one kind.
 pub(crate) struct RevisionStore {
     client: kube::Client,
     revisions: Informer<ControllerRevision>,
     by_owner: ByOwner<ControllerRevision>,
-    /// Writes of revisions, by owner.
     writes: Expectations,
     /// The label of a revision that has the hash in its name.
     hash_label: &'static str,
@@ -137,7 +130,6 @@ impl RevisionStore {
         }
     }
 
-    /// Whether the cache shows what was written for an owner.
     pub(crate) fn met(&self, key: &ObjectKey) -> bool {
         self.writes.met(key, self.revisions.revision(), |_| false)
     }
@@ -147,7 +139,7 @@ impl RevisionStore {
         self.writes.forget(key);
     }
 
-    /// Makes the newest of the owner's revisions hold its template.
+    /// Syncs the newest revision with the owner's template.
     pub(crate) async fn keep<O>(
         &self,
         key: &ObjectKey,
@@ -223,7 +215,6 @@ impl RevisionStore {
         Ok(Err(Synced::Collision))
     }
 
-    /// Deletes revisions beyond the limit that are not used.
     pub(crate) async fn prune(
         &self,
         key: &ObjectKey,

@@ -69,7 +69,6 @@ const ACCOUNTS: [(&str, &str); 22] = [
     ("token-cleaner-controller", "token-cleaner"),
 ];
 
-/// The service account that a controller acts as.
 pub(crate) fn account(controller: &str) -> &str {
     ACCOUNTS.iter().find(|(name, _)| *name == controller).map_or(controller, |(_, account)| account)
 }
@@ -91,9 +90,6 @@ impl Default for Selection {
 
 impl Selection {
     /// Parses the flag: `*` enables all, `name` one, and `-name` disables one. The first entry for a controller wins.
-    ///
-    /// # Errors
-    /// An unknown controller name.
     pub fn new(words: &[String]) -> Result<Self, UnknownController> {
         let canonical = |word: &String| {
             let (sign, name) = word.strip_prefix('-').map_or(("", word.as_str()), |name| ("-", name));
@@ -106,7 +102,6 @@ impl Selection {
         words.iter().map(canonical).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Whether a controller runs.
     pub(crate) fn has(&self, name: &str) -> bool {
         let word = self.0.iter().find(|word| word.strip_prefix('-').unwrap_or(word) == name);
         word.map_or_else(|| self.0.iter().any(|word| word == "*"), |word| !word.starts_with('-'))

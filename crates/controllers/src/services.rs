@@ -12,9 +12,8 @@ use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use pod_rules::view::{ContainerRole, PodView};
 
-use crate::Informers;
 use crate::indices::ByLabel;
-use crate::wiring;
+use crate::{Informers, wiring};
 
 /// The label on the endpoints of a headless Service.
 pub(crate) const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
@@ -55,7 +54,6 @@ pub(crate) fn addresses(pod: &PartialPod) -> Vec<&str> {
     all.into_iter().filter(|address| !address.is_empty()).collect()
 }
 
-/// `IPv4` or `IPv6`.
 pub(crate) fn family_of(address: &str) -> &'static str {
     if address.contains(':') { "IPv6" } else { "IPv4" }
 }
@@ -82,12 +80,10 @@ pub(crate) fn publishes_not_ready(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses) == Some(true)
 }
 
-/// The Service's ports.
 pub(crate) fn ports(service: &Service) -> &[ServicePort] {
     service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default()
 }
 
-/// `TCP` unless the port says otherwise.
 pub(crate) fn protocol(protocol: Option<&String>) -> &str {
     protocol.map_or("TCP", String::as_str)
 }

@@ -11,7 +11,6 @@ use kube::api::{DeleteParams, PostParams};
 use crate::expectations::Expectations;
 use crate::services;
 
-/// Names the Service of a slice.
 pub(crate) const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// Names the controller that manages a slice.
 pub(crate) const MANAGER_LABEL: &str = "endpointslice.kubernetes.io/managed-by";
@@ -75,7 +74,6 @@ pub(crate) struct ManagedSlices {
     client: kube::Client,
     slices: Informer<EndpointSlice>,
     manager: &'static str,
-    /// Writes of slices, by Service.
     writes: Expectations,
 }
 
@@ -113,7 +111,6 @@ impl ManagedSlices {
         Ok(self.writes.met(service, seen, alive).then_some(slices))
     }
 
-    /// Writes what is planned for a Service.
     pub(crate) async fn apply(&self, service: &ObjectKey, plan: Plan) -> kube::Result<()> {
         let api: Api<EndpointSlice> = Api::namespaced(self.client.clone(), &service.namespace);
         for slice in &plan.create {

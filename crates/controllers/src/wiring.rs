@@ -67,7 +67,6 @@ pub(crate) fn run<C, T, F, E>(
     context.tasks.spawn(work);
 }
 
-/// Queues every object of a kind that changes.
 pub(crate) fn enqueue_on_change<K: Object>(queue: &WorkQueue<ObjectKey>, objects: &Informer<K>) {
     let keys = queue.clone();
     objects.on_change(move |change: Change<'_, K>| keys.add(ObjectKey::of(&**change.latest())));

@@ -70,7 +70,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_node_says_where_folders_are_and_which_are_gone() {
+    fn node_annotations_show_directory_and_removals() {
         let node: Node = serde_json::from_value(json!({"metadata": {"annotations": {
             FOLDER: "/d", "a/b": "c", removal_key("v1"): "wanted", removal_key("v2"): "done"}}}))
         .expect("a node");
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_one_volumes() {
+    fn a_directory_belongs_to_one_volume() {
         let name = folder_name("pvc-1", "default", "data");
         assert!(is_folder_of(&name, "pvc-1"));
         for other in ["pvc-", "pvc-11", "", "pvc-1_default"] {

@@ -175,9 +175,6 @@ impl k8s_openapi::Metadata for PartialPod {
 }
 
 /// Decodes the metadata of any object without `managedFields`, which may be nested too deeply to decode.
-///
-/// # Errors
-/// The input is not an `ObjectMeta`.
 pub fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D::Error> {
     #[derive(Deserialize)]
     #[serde(remote = "ObjectMeta", rename_all = "camelCase")]

@@ -36,7 +36,7 @@ pub fn available_at(pod: &impl PodView, min_ready_seconds: i32) -> Option<Timest
     }
 }
 
-/// Whether the pod has been ready for `min_ready_seconds`. Zero asks for readiness alone.
+/// Whether the pod has been ready for `min_ready_seconds`. Zero means readiness alone.
 pub fn is_available(pod: &impl PodView, min_ready_seconds: i32, now: Timestamp) -> bool {
     if min_ready_seconds <= 0 {
         return is_ready(pod);

@@ -321,7 +321,7 @@ mod tests {
         )
         .expect("a node");
         let table = [
-            // What the claim says, whether it waits for its node, and the volume without and with one.
+            // The PVC's spec, whether it waits for a consumer, and the expected PV without and with a node.
             (json!({}), false, "far", "right"),
             (json!({}), true, "", "right"),
             (json!({"storageClassName": "fast"}), false, "fast", "fast"),

@@ -9,7 +9,6 @@ use crate::pod_info::PendingPod;
 use crate::profile::{MAX_SCORE, Strategy};
 use crate::resources::{Column, NodeResources};
 
-/// Fractions are counted in millionths.
 const MILLION: i64 = 1_000_000;
 
 /// The resource filter's result and the resource scores for one pod on one node.
@@ -88,7 +87,6 @@ impl Shortage {
     }
 }
 
-/// One node and one pod.
 struct Evaluation<'a> {
     resources: &'a NodeResources,
     slot: usize,
@@ -191,7 +189,6 @@ fn along(points: &[(i64, i64)], x: i64) -> i64 {
     }
 }
 
-/// The standard deviation of some fractions.
 fn deviation(values: impl Iterator<Item = i64>) -> i64 {
     let (mut count, mut sum, mut squares) = (0, 0, 0);
     for value in values {

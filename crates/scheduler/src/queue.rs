@@ -18,14 +18,13 @@ use crate::pod_info::PendingPod;
 /// An unschedulable pod is retried after this time even without an event.
 const MAX_UNSCHEDULABLE_DURATION: Duration = Duration::from_secs(300);
 
-/// Order of the active pods.
 type Rank = (Reverse<i32>, Timestamp, u64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SubQueue {
     Active,
     Backoff(Instant),
-    /// Until then at the latest.
+    /// Until this time at the latest.
     Unschedulable(Instant),
     /// In flight, with the strongest hint since it was taken.
     Taken(QueueingHint),

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use component::Api;
 use component::api::Object;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer, Selection};
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Node, ObjectReference, PodCondition};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -36,7 +35,6 @@ const CYCLES_PER_YIELD: usize = 32;
 /// The timeout of one API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a pod was not bound.
 #[derive(Debug, thiserror::Error)]
 enum BindError {
     #[error(transparent)]
@@ -107,7 +105,6 @@ impl Dirty {
     }
 }
 
-/// Notes the keys of objects that change.
 fn mark_changed<K: Object>(
     dirty: &Arc<Dirty>,
     objects: &Informer<K>,

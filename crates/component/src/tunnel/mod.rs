@@ -34,7 +34,7 @@ pub struct Config {
     pub authority: Arc<[u8]>,
     /// The node's certificate.
     pub identity: Arc<Identity>,
-    /// What may be reached.
+    /// The allowed targets.
     pub targets: Arc<Targets>,
 }
 

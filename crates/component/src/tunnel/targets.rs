@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_the_nodes_own() {
+    fn only_the_nodes_own_targets_are_allowed() {
         let kubelet = "192.0.2.7:10250".parse().expect("an address");
         let targets = Targets::new(vec![kubelet], None);
         assert!(targets.check("10.42.1.7:80").is_err(), "no range is known yet");

@@ -1,4 +1,4 @@
-//! An API server of few words: a script of answers, handed out in order, and a record of what was asked.
+//! A mock API server: it returns scripted responses in order, and records the requests.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -86,7 +86,7 @@ impl Api {
     }
 }
 
-/// What a component lives on in these tests.
+/// A component context for tests.
 pub fn context(client: kube::Client, shutdown: CancellationToken) -> Context {
     let start = "2026-01-01T00:00:00Z".parse().expect("a time");
     let (clock, entropy) = (Clock::simulated(start), Entropy::seeded(1));

@@ -1,4 +1,4 @@
-//! What an informer's users see: pages, changes, gaps, failures.
+//! Informer tests: pagination, changes, expired watches and failures.
 
 use std::sync::{Arc, Mutex};
 

@@ -62,7 +62,7 @@ impl Store {
         self.spec()["holderIdentity"].as_str().unwrap_or("").to_owned()
     }
 
-    /// Somebody takes the Lease by force.
+    /// Another candidate takes the Lease by force.
     fn steal(&self) {
         let thief = json!({"metadata": {"name": "lease", "resourceVersion": "99"},
                            "spec": {"holderIdentity": "thief", "leaseDurationSeconds": 3600}});
@@ -95,7 +95,7 @@ async fn one_leads_and_another_takes_over_when_it_no_longer_renews() {
     assert!((Duration::from_secs(10)..=Duration::from_secs(20)).contains(&took), "{took:?}");
 }
 
-/// Whoever is told to end leads until all that it has begun is done, and then another leads at once.
+/// A stopping leader keeps the Lease until its work is done, and then another leads at once.
 #[tokio::test(start_paused = true)]
 async fn another_leads_at_once_when_the_last_that_a_leader_did_has_ended() {
     let store = Store::default();
@@ -128,7 +128,7 @@ async fn another_leads_at_once_when_the_last_that_a_leader_did_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_was_lost_is_not_given_up_by_whoever_lost_it() {
+async fn a_lost_lease_is_not_released() {
     let store = Store::default();
     let stop = CancellationToken::new();
     let leadership = store.candidate("first", &stop).lead().await.expect("it is free");
@@ -145,7 +145,7 @@ async fn a_lease_that_was_lost_is_not_given_up_by_whoever_lost_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_is_told_to_end_while_another_leads_waits_no_longer() {
+async fn shutdown_stops_a_waiting_candidate() {
     let store = Store::default();
     let stop = CancellationToken::new();
     let _first = store.candidate("first", &CancellationToken::new()).lead().await.expect("it is free");
@@ -158,7 +158,7 @@ async fn who_is_told_to_end_while_another_leads_waits_no_longer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_cannot_renew_stops_leading_before_another_may_begin() {
+async fn a_leader_that_cannot_renew_stops_before_its_successor_starts() {
     let store = Store::default();
     let stop = CancellationToken::new();
     let leadership = store.candidate("first", &stop).lead().await.expect("it is free");

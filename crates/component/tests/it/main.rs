@@ -1,4 +1,4 @@
-//! The control-loop kit against APIs that the tests play, on paused time.
+//! Tests against mock API servers, on paused time.
 
 mod api;
 mod decode;

@@ -1,10 +1,9 @@
 //! The token cleaner: deletes expired bootstrap tokens. Triggered by changes of tokens and by each one's expiry.
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, Preconditions};

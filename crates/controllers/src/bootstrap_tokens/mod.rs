@@ -11,7 +11,6 @@ use k8s_openapi::api::core::v1::Secret;
 
 pub use crate::informers::{BOOTSTRAP_TOKEN_NAMESPACE as NAMESPACE, BOOTSTRAP_TOKEN_TYPE as TYPE};
 
-/// An entry of a Secret as text.
 fn entry<'a>(secret: &'a Secret, key: &str) -> &'a str {
     let bytes = secret.data.as_ref().and_then(|data| data.get(key));
     bytes.and_then(|bytes| std::str::from_utf8(&bytes.0).ok()).unwrap_or_default()

@@ -62,7 +62,7 @@ fn tokens_that_are_for_signing_sign() {
 }
 
 #[test]
-fn what_a_token_says_of_its_end() {
+fn token_expiry() {
     for (said, want) in [
         ("", None),
         ("2026-01-01T00:00:00Z", Some(at("2026-01-01T00:00:00Z"))),

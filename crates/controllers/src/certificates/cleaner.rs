@@ -1,12 +1,11 @@
 //! The CSR cleaner: deletes decided CSRs after an hour, pending ones after a day, those with an expired certificate at
 //! once, and PodCertificateRequests after 15 minutes. Triggered by changes and by each request's deadline.
 
-use component::Api;
 use component::api::Object;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition, PodCertificateRequest,
@@ -63,7 +62,6 @@ fn created(metadata: &ObjectMeta) -> Timestamp {
     metadata.creation_timestamp.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0)
 }
 
-/// When a request is no longer needed.
 pub(super) fn deadline(request: &CertificateSigningRequest) -> Timestamp {
     let created = created(&request.metadata);
     let since = |condition: &CertificateSigningRequestCondition| {

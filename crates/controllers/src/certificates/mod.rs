@@ -29,7 +29,6 @@ pub const NODE_NETWORK: &str = "skiff:node-network";
 /// The reason of the conditions that the approver writes.
 const AUTO_APPROVED: &str = "AutoApproved";
 
-/// The condition of a type.
 fn condition<'a>(
     request: &'a CertificateSigningRequest,
     kind: &str,
@@ -38,13 +37,11 @@ fn condition<'a>(
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Whether the request holds a certificate.
 fn is_issued(request: &CertificateSigningRequest) -> bool {
     let certificate = request.status.as_ref().and_then(|status| status.certificate.as_ref());
     certificate.is_some_and(|certificate| !certificate.0.is_empty())
 }
 
-/// The request with one condition more.
 fn with_condition(
     request: &CertificateSigningRequest,
     kind: &str,

@@ -13,7 +13,7 @@ use super::{API_CLIENT, KUBELET_CLIENT, KUBELET_SERVING, der};
 
 /// The group of nodes.
 pub const NODES: &str = "system:nodes";
-/// What the names of nodes' users begin with.
+/// The prefix of node user names.
 pub const NODE_USER: &str = "system:node:";
 
 /// The contents of a request whose signature was checked.

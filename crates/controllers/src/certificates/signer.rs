@@ -7,12 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::reload::Reloading;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;

@@ -54,7 +54,7 @@ const CLIENT: [&str; 2] = ["digital signature", "client auth"];
 const SERVER: [&str; 2] = ["digital signature", "server auth"];
 
 #[test]
-fn what_signers_issue() {
+fn signer_rules() {
     let node = "system:node:a";
     let nodes = "system:nodes";
     let table: [(&str, &[&str], ParsedCsr, bool); 13] = [
@@ -96,7 +96,7 @@ fn a_request_that_another_key_signed_is_none() {
 }
 
 #[test]
-fn what_is_approved() {
+fn approval_decisions() {
     let node: Node = serde_json::from_value(json!({
         "metadata": {"name": "a"}, "status": {"addresses": [
             {"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a.example.com"},
@@ -135,7 +135,7 @@ fn what_is_approved() {
 }
 
 #[test]
-fn what_is_signed() {
+fn signing_decisions() {
     let approved = json!({"conditions": [{"type": "Approved", "status": "True"}]});
     assert!(is_due(&request(KUBELET_CLIENT, &CLIENT, "u", approved.clone())));
     assert!(!is_due(&request("example.com/x", &CLIENT, "u", approved.clone())));
@@ -162,7 +162,7 @@ fn authority() -> (Authority, String) {
 }
 
 #[test]
-fn a_certificate_is_what_was_asked_for() {
+fn a_certificate_matches_its_csr() {
     let (authority, ca) = authority();
     let now: Timestamp = "2026-06-01T00:00:00Z".parse().unwrap();
     let usages = SERVER.map(str::to_owned);

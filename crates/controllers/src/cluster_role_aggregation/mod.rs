@@ -9,19 +9,17 @@ mod tests;
 
 use std::sync::Arc;
 
-use component::Api;
 use component::controller::Next;
 use component::freshness::Freshness;
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use crate::Informers;
-use crate::api_errors;
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors};
 
 const WORKERS: usize = 1;
 /// The field manager.

@@ -1,4 +1,4 @@
-//! Sums of roles, as tables.
+//! Table tests of ClusterRole aggregation.
 
 use std::sync::Arc;
 

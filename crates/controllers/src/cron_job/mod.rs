@@ -13,21 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PropagationPolicy};
 
-use crate::Informers;
-use crate::api_errors;
-use crate::controller_ref;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors, controller_ref};
 
 const WORKERS: usize = 2;
 const KIND: &str = "CronJob";
@@ -38,9 +35,7 @@ struct Controller {
     crons: Informer<CronJob>,
     jobs: Informer<Job>,
     jobs_by_owner: ByOwner<Job>,
-    /// Writes of Jobs, by CronJob.
     job_writes: Expectations,
-    /// Writes of the CronJobs themselves.
     cron_writes: Expectations,
     events: Recorder,
 }

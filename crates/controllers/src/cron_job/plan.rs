@@ -10,8 +10,7 @@ use k8s_openapi::api::batch::v1::{CronJob, CronJobSpec, CronJobStatus, Job};
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use crate::controller_ref;
-use crate::job;
+use crate::{controller_ref, job};
 
 /// The annotation with a Job's scheduled time.
 const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -32,10 +31,9 @@ pub(crate) struct Plan {
     pub notes: Vec<Event>,
     /// Finished Jobs beyond the history limits, and active ones that are replaced.
     pub delete: Vec<Arc<Job>>,
-    /// The Job that is due.
     pub create: Option<Box<Job>>,
     pub status: CronJobStatus,
-    /// When the next one is.
+    /// The next scheduled time.
     pub wake: Option<Timestamp>,
 }
 
@@ -45,7 +43,6 @@ impl Plan {
     }
 }
 
-/// Compares a CronJob with its Jobs.
 pub(crate) fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     let mut plan = Plan { status: cron.status.clone().unwrap_or_default(), ..Plan::default() };
     let spec = &cron.spec;
@@ -108,7 +105,6 @@ fn look_at(jobs: &[Arc<Job>], plan: &mut Plan) {
     plan.status.active = (!active.is_empty()).then_some(active);
 }
 
-/// How a status names a Job.
 pub(crate) fn entry(job: &Job) -> ObjectReference {
     ObjectReference {
         api_version: Some("batch/v1".to_owned()),

@@ -47,7 +47,7 @@ fn jobs(text: &str) -> Vec<Arc<Job>> {
     text.split_whitespace().map(job).collect()
 }
 
-/// `+10:10` makes the Job of that time, `-10:10c` deletes, `"Reason"` is told.
+/// `+10:10` creates the Job of that time, `-10:10c` deletes one, `"Reason"` is an event.
 fn told(plan: &Plan) -> String {
     let clock = |job: &Job| {
         let due = &job.metadata.annotations.as_ref().expect("one")["batch.kubernetes.io/cronjob-scheduled-timestamp"];
@@ -60,7 +60,7 @@ fn told(plan: &Plan) -> String {
 }
 
 #[test]
-fn what_is_due() {
+fn due_jobs() {
     let deadline = |seconds: i64| json!({"startingDeadlineSeconds": seconds});
     for (spec, last, now, known, expected) in [
         (json!({}), "", "10:05:00", "", ""),
@@ -89,7 +89,7 @@ fn what_is_due() {
 }
 
 #[test]
-fn what_is_over_goes_but_for_a_few() {
+fn finished_jobs_beyond_the_history_limit_are_deleted() {
     let known = "10:10c 10:20f 10:30c 10:40f 10:50c 11:00c 11:10";
     let plan = plan(&cron(&json!({}), "11:10:00"), &jobs(known), at("11:11:00"));
     assert_eq!(told(&plan), "-10:10c -10:20f");

@@ -18,25 +18,23 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::LabelSelector;
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
-use crate::Informers;
-use crate::controller_ref;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::pod_control::{Error, Failure, PodControl};
 use crate::revisions::{History, REVISION_LABEL, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
+use crate::{Informers, controller_ref};
 use backoff::FailedPodBackoff;
 use plan::{Plan, Snapshot};
 
@@ -52,7 +50,6 @@ struct Controller {
     pods_by_owner: ByOwner<PartialPod>,
     control: PodControl,
     archive: RevisionStore,
-    /// Writes of the sets themselves.
     set_writes: Expectations,
     backoffs: FailedPodBackoff,
     events: Recorder,
@@ -147,7 +144,6 @@ impl Controller {
         Ok(self.next(uid, &owned, &world, now))
     }
 
-    /// Whether the caches show all that was written for this set.
     fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {
         let alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
@@ -223,7 +219,6 @@ impl Controller {
     }
 }
 
-/// The hash in the newest revision's name.
 fn hash_of(history: &History) -> String {
     let labels = history.newest.metadata.labels.as_ref();
     labels.and_then(|labels| labels.get(REVISION_LABEL)).cloned().unwrap_or_default()

@@ -18,24 +18,20 @@ const BURST: usize = 250;
 /// The writes of one reconcile.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Plan {
-    /// Names of the nodes that get a pod.
     pub create: Vec<String>,
     pub delete: Vec<Arc<PartialPod>>,
     /// The terminal pods among those to delete, which get an event.
     pub ended: Vec<Arc<PartialPod>>,
 }
 
-/// The new and the old pod of one node.
 type Generations<'a> = (Option<&'a Arc<PartialPod>>, Option<&'a Arc<PartialPod>>);
 
-/// A set, its nodes and their pods.
 pub(crate) struct Snapshot<'a> {
     set: &'a DaemonSet,
     /// The eligibility of every node.
     nodes: BTreeMap<&'a str, Eligibility>,
     /// The pods by the name of their node, the oldest first.
     pods: BTreeMap<&'a str, Vec<&'a Arc<PartialPod>>>,
-    /// Hash of the template.
     hash: &'a str,
     now: Timestamp,
 }
@@ -141,7 +137,7 @@ impl<'a> Snapshot<'a> {
                 Some((Some(new), None)) => missing += usize::from(!self.is_available(new)),
                 Some((None, Some(old))) if self.is_available(old) => serving.push(old.clone()),
                 Some((None, Some(old))) => idle.push(old.clone()),
-                // On its way.
+                // Not available yet.
                 _ => missing += 1,
             }
         }
@@ -222,7 +218,7 @@ impl<'a> Snapshot<'a> {
         self.share(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), 1).max(1)
     }
 
-    /// What the set's status is; of several pods on a node the oldest counts.
+    /// The status. Of several pods on a node the oldest counts.
     pub(crate) fn status(&self, collisions: i32) -> DaemonSetStatus {
         let [mut wanted, mut scheduled, mut misplaced, mut ready, mut available, mut updated] = [0; 6];
         for (node, eligibility) in &self.nodes {
@@ -253,7 +249,6 @@ impl<'a> Snapshot<'a> {
         }
     }
 
-    /// When the next pod that is ready becomes available.
     pub(crate) fn wake(&self) -> Option<Timestamp> {
         let wait = self.set.spec.min_ready_seconds.unwrap_or(0);
         let times = self.pods.values().flatten().filter_map(|pod| status::available_at(pod, wait));

@@ -45,7 +45,6 @@ impl NodeConstraints {
         Self { asked: of(spec), tolerant: of(tolerant) }
     }
 
-    /// Whether a node is to have a pod of this set.
     pub(crate) fn eligibility(&self, node: &Node) -> Eligibility {
         let named = status::node_name(&self.asked);
         let elsewhere = !named.is_empty() && node.metadata.name.as_deref() != Some(named);
@@ -75,7 +74,6 @@ pub(crate) fn node_of(pod: &PartialPod) -> &str {
     }
 }
 
-/// The hash of the template that a pod was made from.
 pub(crate) fn hash(pod: &PartialPod) -> &str {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION_LABEL)).map_or("", String::as_str)
 }

@@ -85,7 +85,7 @@ fn planned(set: &DaemonSet, there: &str, text: &str) -> Plan {
     Snapshot::new(set, &nodes, &pods, "new", now()).plan(|node| node == "resting")
 }
 
-/// `+a` makes one for node `a`, `-a1` deletes.
+/// `+a` creates a pod for node `a`, `-a1` deletes one.
 fn told(plan: &Plan) -> String {
     let name = |pod: &Arc<PartialPod>| pod.metadata.name.clone().expect("named");
     let made = plan.create.iter().map(|node| format!("+{node}"));
@@ -217,7 +217,7 @@ fn the_status_counts_nodes() {
 }
 
 #[test]
-fn a_node_rests_longer_each_time() {
+fn failed_pod_backoff_grows() {
     let (backoffs, second) = (FailedPodBackoff::default(), SignedDuration::from_secs(1));
     assert_eq!(backoffs.until("set", "a", now()), None);
     backoffs.failed("set", "a", now());

@@ -36,12 +36,10 @@ impl Bounds {
         Self { replicas, surge, unavailable: unavailable.min(replicas), rolling: true }
     }
 
-    /// Most pods that may be there.
     pub(crate) fn most(self) -> i32 {
         self.replicas.saturating_add(self.surge)
     }
 
-    /// Fewest pods that must be available.
     pub(crate) fn fewest(self) -> i32 {
         self.replicas - self.unavailable
     }
@@ -62,10 +60,8 @@ fn resolve(value: Option<&IntOrString>, replicas: i32, up: bool) -> i32 {
     }
 }
 
-/// One ReplicaSet that takes part in a scaling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Share {
-    /// Its size now.
     pub size: i32,
     /// The most pods that the Deployment allowed when the set was last scaled.
     pub most_before: i32,

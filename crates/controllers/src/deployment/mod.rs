@@ -22,24 +22,22 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::SelectorError;
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use pod_rules::labels;
 use pod_rules::partial::PartialPod;
 use serde_json::json;
 
-use crate::Informers;
-use crate::api_errors;
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors};
 use bounds::Bounds;
 use plan::Plan;
 
@@ -47,7 +45,6 @@ pub(crate) use template::{hash as template_hash, same as same_template};
 
 const WORKERS: usize = 4;
 
-/// Why a Deployment could not be reconciled now.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
@@ -77,9 +74,7 @@ struct Controller {
     sets: Informer<ReplicaSet>,
     sets_by_owner: ByOwner<ReplicaSet>,
     pods_by_owner: ByOwner<PartialPod>,
-    /// Writes of ReplicaSets, by Deployment.
     set_writes: Expectations,
-    /// Writes of the Deployments themselves.
     deployment_writes: Expectations,
     events: Recorder,
 }
@@ -130,7 +125,6 @@ fn wake(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
     });
 }
 
-/// The Deployment that controls a set.
 fn owner(set: &ReplicaSet) -> Option<ObjectKey> {
     let owner = controller_ref::controller_of(&set.metadata).filter(|owner| owner.kind == "Deployment")?;
     Some(ObjectKey::new(set.metadata.namespace.clone().unwrap_or_default(), owner.name.clone()))

@@ -14,7 +14,6 @@ use super::revision;
 use super::status::{self, Conditions};
 use super::world::{WorkingSets, available, size};
 
-/// Everything to do for a Deployment now.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
     /// The new ReplicaSet, if it must be created.
@@ -23,9 +22,8 @@ pub(crate) struct Plan {
     pub updates: Vec<(ReplicaSet, i32)>,
     /// Old ReplicaSets beyond the history limit.
     pub forget: Vec<Arc<ReplicaSet>>,
-    /// The status.
     pub status: DeploymentStatus,
-    /// The revision that the Deployment is to be annotated with, if it is not.
+    /// The Deployment's new revision annotation, if it must change.
     pub revision: Option<i64>,
     /// When to check the progress deadline.
     pub wake: Option<Timestamp>,

@@ -23,7 +23,6 @@ const NOT_COPIED: [&str; 6] = [
     DESIRED,
     MAX,
 ];
-/// Longest history of revisions.
 const HISTORY_LENGTH: usize = 2000;
 
 type Annotations = BTreeMap<String, String>;
@@ -47,14 +46,13 @@ pub(crate) fn most(set: &ReplicaSet) -> Option<i32> {
     get(&set.metadata, MAX)?.parse().ok()
 }
 
-/// Notes the Deployment's size in a set.
 pub(crate) fn note_size(set: &mut ReplicaSet, bounds: Bounds) {
     let annotations = set.metadata.annotations.get_or_insert_default();
     annotations.insert(DESIRED.to_owned(), bounds.replicas.to_string());
     annotations.insert(MAX.to_owned(), bounds.most().to_string());
 }
 
-/// Makes a set the Deployment's newest: copies annotations and raises its revision above all others.
+/// Marks a ReplicaSet as the new one: copies annotations and raises its revision above all others.
 pub(crate) fn note_newest(set: &mut ReplicaSet, deployment: &Deployment, newest_other: i64) {
     let before = of(&set.metadata);
     let annotations = set.metadata.annotations.get_or_insert_default();

@@ -22,7 +22,6 @@ pub(crate) const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 pub(crate) const PAUSED: &str = "DeploymentPaused";
 pub(crate) const RESUMED: &str = "DeploymentResumed";
 
-/// The conditions of a Deployment while they are worked on.
 #[derive(Clone, Debug)]
 pub(crate) struct Conditions {
     list: Vec<DeploymentCondition>,
@@ -30,7 +29,6 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// Those that a Deployment has.
     pub(crate) fn of(deployment: &Deployment, now: Timestamp) -> Self {
         let list =
             deployment.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
@@ -51,7 +49,7 @@ impl Conditions {
         self.list.retain(|condition| condition.type_.as_deref() != Some(kind));
     }
 
-    /// Sets a condition, unless it says the same already.
+    /// Sets a condition, unless its status and reason are unchanged.
     pub(crate) fn set(&mut self, kind: &str, status: &str, reason: &str, message: String) {
         let same = |condition: &DeploymentCondition| {
             condition.status.as_deref() == Some(status) && condition.reason.as_deref() == Some(reason)
@@ -61,7 +59,7 @@ impl Conditions {
         }
     }
 
-    /// Sets a condition, and its time of update whatever it said before.
+    /// Sets a condition and always refreshes its `lastUpdateTime`.
     fn renew(&mut self, kind: &str, status: &str, reason: &str, message: String) {
         let before = self.get(kind).filter(|condition| condition.status.as_deref() == Some(status));
         let since = before.and_then(|condition| condition.last_transition_time.clone());
@@ -81,7 +79,6 @@ impl Conditions {
     }
 }
 
-/// The time within which a Deployment must make progress, if it has one.
 pub(crate) fn deadline(deployment: &Deployment) -> Option<SignedDuration> {
     let seconds = deployment.spec.progress_deadline_seconds.filter(|seconds| *seconds != i32::MAX)?;
     Some(SignedDuration::from_secs(i64::from(seconds)))
@@ -110,7 +107,6 @@ pub(crate) fn counts(deployment: &Deployment, sets: &[ReplicaSet], new: Option<u
     }
 }
 
-/// Sets `Available`.
 pub(crate) fn availability(conditions: &mut Conditions, counts: &DeploymentStatus, bounds: Bounds) {
     if counts.available_replicas.unwrap_or(0) >= bounds.fewest() {
         let message = "Deployment has minimum availability.".to_owned();

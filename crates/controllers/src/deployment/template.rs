@@ -18,13 +18,12 @@ use sha2::{Digest, Sha256};
 use super::revision;
 use crate::controller_ref;
 
-/// The label by which the pods of a Deployment's ReplicaSets are told apart.
+/// The label that distinguishes the pods of a Deployment's ReplicaSets.
 pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 /// An alphabet without vowels, so that hashes form no words.
 const SAFE: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
 
-/// The template as JSON, without the hash label.
 fn without_hash_label(template: &PodTemplateSpec) -> Value {
     let mut template = template.clone();
     if let Some(labels) = template.metadata.as_mut().and_then(|metadata| metadata.labels.as_mut()) {
@@ -52,7 +51,7 @@ fn prune(value: &mut Value) {
             fields.retain(|name, field| match field {
                 Value::Null => false,
                 Value::Array(items) => !items.is_empty(),
-                // An empty map is none, but an empty object (`emptyDir: {}`) says something.
+                // An empty map equals none, but an empty object (`emptyDir: {}`) is significant.
                 Value::Object(fields) => {
                     let map = matches!(
                         name.as_str(),
@@ -74,7 +73,6 @@ fn prune(value: &mut Value) {
     }
 }
 
-/// Whether two templates make the same pods.
 pub(crate) fn same(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bool {
     one == two || normal_form(one) == normal_form(two)
 }
@@ -114,7 +112,6 @@ pub(crate) fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> Strin
     text
 }
 
-/// The set that a Deployment's template asks for, without pods yet.
 pub(crate) fn new_set(deployment: &Deployment) -> ReplicaSet {
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count);
     let spec = &deployment.spec;

@@ -46,7 +46,7 @@ fn version(version: &str) -> Value {
     json!({"spec": {"template": {"metadata": {"annotations": {"version": version}}}}})
 }
 
-/// What the API and the ReplicaSet controller hold: plans are carried out here.
+/// A model of the API and the ReplicaSet controller, to which plans are applied.
 struct Cluster {
     deployment: Deployment,
     sets: Vec<ReplicaSet>,

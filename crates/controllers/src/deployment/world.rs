@@ -10,11 +10,10 @@ use super::revision;
 use super::status::{self, Conditions};
 use super::template;
 
-/// The working copies.
 pub(crate) struct WorkingSets<'a> {
     pub deployment: &'a Deployment,
     pub bounds: Bounds,
-    /// Oldest first; the one that is to be made, if any, is last and has no counterpart in `before`.
+    /// Oldest first. A set that must be created is last, and has no counterpart in `before`.
     pub sets: Vec<ReplicaSet>,
     pub before: Vec<Arc<ReplicaSet>>,
     /// Which set has the Deployment's template.
@@ -22,7 +21,6 @@ pub(crate) struct WorkingSets<'a> {
     pub conditions: Conditions,
 }
 
-/// A set's size.
 pub(crate) fn size(set: &ReplicaSet) -> i32 {
     set.spec.replicas.unwrap_or(1).max(0)
 }
@@ -38,7 +36,6 @@ fn pods(set: &ReplicaSet) -> i32 {
     size(set).max(set.status.as_ref().map_or(0, |status| status.replicas))
 }
 
-/// Whether the set's controller has seen the set's size.
 fn is_observed(set: &ReplicaSet) -> bool {
     set.metadata.generation <= set.status.as_ref().and_then(|status| status.observed_generation)
 }
@@ -63,12 +60,11 @@ impl<'a> WorkingSets<'a> {
         (0..self.sets.len()).filter(move |index| Some(*index) != new)
     }
 
-    /// Pods that all sets together are to have.
+    /// The desired replicas of all sets.
     pub(crate) fn total(&self) -> i32 {
         self.sets.iter().map(size).sum()
     }
 
-    /// Pods that the old sets are to have.
     pub(crate) fn old_total(&self) -> i32 {
         self.old().map(|index| size(&self.sets[index])).sum()
     }
@@ -144,7 +140,6 @@ impl<'a> WorkingSets<'a> {
         now + room.min(self.bounds.replicas - now).max(0)
     }
 
-    /// Whether the Deployment's size changed since its sets were last scaled.
     pub(crate) fn is_scaling(&self) -> bool {
         let active = self.sets.iter().filter(|set| size(set) > 0);
         active.filter_map(revision::desired).any(|desired| desired != self.bounds.replicas)

@@ -15,12 +15,11 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::SelectorError;
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -28,11 +27,9 @@ use kube::api::PostParams;
 use pod_rules::labels;
 use pod_rules::partial::PartialPod;
 
-use crate::Informers;
-use crate::api_errors;
-use crate::controller_ref;
 use crate::indices::ByLabel;
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors, controller_ref};
 use plan::{OwnerScale, Plan, SelectedPod};
 
 const WORKERS: usize = 2;
@@ -209,7 +206,7 @@ impl Controller {
         let changed = PodDisruptionBudget { status: Some(status), ..budget.clone() };
         match api.replace_status(&key.name, &PostParams::default(), &changed).await {
             Ok(_) => Ok(()),
-            // An eviction was faster; the change queues the budget again.
+            // A concurrent eviction conflicted; its change requeues the PDB.
             Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => Ok(()),
             Err(error) => Err(error.into()),
         }

@@ -42,7 +42,7 @@ pub(crate) struct Plan {
     pub unmanaged: bool,
     /// Pods that were to be deleted and were not.
     pub not_deleted: Vec<Arc<PartialPod>>,
-    /// Why nothing is allowed for the time being.
+    /// Why no disruption is allowed.
     pub failure: Option<String>,
 }
 
@@ -109,7 +109,6 @@ fn numbers(budget: &PodDisruptionBudget, pods: &[SelectedPod]) -> Result<(Number
     }
 }
 
-/// The sum of what the owners of the pods want.
 fn wanted(pods: &[SelectedPod]) -> Result<(i32, bool), String> {
     let mut owners: BTreeMap<&str, i32> = BTreeMap::new();
     let mut unmanaged = false;
@@ -190,7 +189,6 @@ fn whole(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-/// Whether a status says something new.
 pub(crate) fn differs(old: Option<&PodDisruptionBudgetStatus>, new: &PodDisruptionBudgetStatus) -> bool {
     let pods = |status: &PodDisruptionBudgetStatus| status.disrupted_pods.clone().unwrap_or_default();
     old.is_none_or(|old| {

@@ -47,7 +47,7 @@ fn pods(healthy: usize, other: usize, size: i32) -> Vec<SelectedPod> {
 }
 
 #[test]
-fn what_is_allowed() {
+fn allowed_disruptions() {
     let table = [
         // spec, healthy, not healthy, wanted by the owner -> expected, desired, allowed
         (json!({"minAvailable": 2}), 3, 0, 3, (3, 2, 1)),
@@ -102,7 +102,7 @@ fn evictions_that_do_not_show_yet_count_until_they_are_late() {
 }
 
 #[test]
-fn what_cannot_be_counted_allows_nothing() {
+fn an_unknown_scale_allows_no_disruption() {
     let spec = json!({"maxUnavailable": 1});
     let lost = [pod("p", true, false, OwnerScale::Unknown)];
     let told = plan(

@@ -15,7 +15,6 @@ use pod_rules::status;
 use crate::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, comparable, written};
 use crate::{controller_ref, services};
 
-/// Most endpoints in one slice.
 pub(crate) const CAPACITY: usize = 100;
 /// Our value of the `managed-by` label.
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -23,8 +22,7 @@ pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
 /// Endpoints by the name and uid of their pods.
 type Endpoints = BTreeMap<(String, String), Endpoint>;
 
-/// Compares the Service's slices with its pods. `zone_of` says in which zone a node is: `None` if there is no such node,
-/// `Some(None)` if it does not say.
+/// Plans the Service's slices. `zone_of` returns `None` for an unknown node and `Some(None)` for one without a zone.
 pub(crate) fn plan(
     service: &Service,
     pods: &[Arc<PartialPod>],
@@ -133,13 +131,11 @@ fn identity(endpoint: &Endpoint) -> (String, String) {
     )
 }
 
-/// The slices of one address family.
 struct Family<'a> {
     service: &'a Service,
     family: &'a str,
 }
 
-/// A slice while it is worked on.
 struct Draft {
     before: Arc<EndpointSlice>,
     endpoints: Vec<Endpoint>,
@@ -252,7 +248,6 @@ fn fill(existing: &[Arc<EndpointSlice>], mut wanted: Endpoints) -> (Vec<Draft>, 
     (drafts, new)
 }
 
-/// Whether nothing needs to be written.
 fn same(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
     before.metadata.labels == wanted.metadata.labels
         && before.metadata.owner_references == wanted.metadata.owner_references

@@ -1,4 +1,4 @@
-//! Which slices a Service gets, as tables, and that nothing is written without need.
+//! Table tests of the EndpointSlice controller, including that it writes nothing needlessly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -148,7 +148,7 @@ fn conditions_follow_the_pod() {
 }
 
 #[test]
-fn who_is_an_endpoint_at_all() {
+fn which_pods_are_endpoints() {
     let table = [
         ("running", json!({}), true),
         ("other labels", json!({"metadata": {"labels": {"app": "db"}}}), false),

@@ -20,10 +20,8 @@ const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const NOT_COPIED: [&str; 2] =
     ["endpoints.kubernetes.io/last-change-trigger-time", "kubectl.kubernetes.io/last-applied-configuration"];
 
-/// Address family and ports.
 type Group = (&'static str, Ports);
 
-/// Whether Endpoints are published by this controller.
 pub(crate) fn is_mirrored(endpoints: &Endpoints, service: Option<&Service>) -> bool {
     let meta = &endpoints.metadata;
     let skipped = meta.labels.iter().flatten().any(|(key, value)| key == SKIP_LABEL && value == "true");
@@ -152,7 +150,6 @@ fn slice(
     }
 }
 
-/// Whether nothing needs to be written.
 fn same(before: &EndpointSlice, wanted: &EndpointSlice) -> bool {
     let (was, is) = (&before.metadata, &wanted.metadata);
     was.labels == is.labels

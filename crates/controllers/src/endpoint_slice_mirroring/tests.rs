@@ -32,7 +32,7 @@ fn stored(plan: Plan) -> Vec<Arc<EndpointSlice>> {
     named.collect()
 }
 
-/// `db-0 IPv4 5432 192.0.2.1 !192.0.2.2`: who is not ready has a mark.
+/// `db-0 IPv4 5432 192.0.2.1 !192.0.2.2`, where `!` marks an endpoint that is not ready.
 fn told(slice: &EndpointSlice) -> String {
     let mut words = vec![slice.metadata.name.clone().unwrap_or_default(), slice.address_type.clone()];
     words.extend(slice.ports.iter().flatten().map(|port| port.port.unwrap_or(0).to_string()));
@@ -44,7 +44,7 @@ fn told(slice: &EndpointSlice) -> String {
 }
 
 #[test]
-fn whose_endpoints_are_mirrored() {
+fn which_endpoints_are_mirrored() {
     let service =
         |spec: Value| -> Service { serde_json::from_value(json!({"spec": spec})).expect("a Service") };
     let (plain, selective) = (service(json!({})), service(json!({"selector": {"app": "db"}})));
@@ -65,7 +65,7 @@ fn whose_endpoints_are_mirrored() {
 }
 
 #[test]
-fn slices_say_what_endpoints_say() {
+fn slices_mirror_endpoints() {
     let table = [
         (vec![subset(&["192.0.2.1"], &["192.0.2.2"], 80)], vec!["IPv4 80 192.0.2.1 !192.0.2.2"], 0),
         (

@@ -11,12 +11,11 @@ mod tests;
 
 use std::sync::Arc;
 
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer, UNREADABLE_RECHECK};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 use kube::api::{DeleteParams, PostParams, Preconditions};
 use pod_rules::partial::PartialPod;

@@ -10,9 +10,8 @@ use pod_rules::status;
 
 use crate::services;
 
-/// Most addresses in one object.
 pub(crate) const CAPACITY: usize = 1000;
-/// Says that there are more addresses than the object holds.
+/// The annotation of a truncated object.
 pub(crate) const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 /// Names the controller that manages the object.
 pub(crate) const MANAGER_LABEL: &str = "endpoints.kubernetes.io/managed-by";
@@ -24,7 +23,7 @@ type Ports = Vec<(String, String, i32, Option<String>)>;
 /// Addresses in the order in which they are written, each with whether it is ready.
 type Addresses = BTreeMap<(String, String), (EndpointAddress, bool)>;
 
-/// The object as it is to be, if it differs from the one that is there.
+/// The desired object, if it differs from the existing one.
 pub(crate) fn plan(
     service: &Service,
     pods: &[Arc<PartialPod>],
@@ -81,7 +80,7 @@ fn grouped(service: &Service, pods: &[Arc<PartialPod>]) -> BTreeMap<Ports, Addre
             services::addresses(pod).into_iter().filter(|address| services::family_of(address) == family);
         let Some(address) = of_family.next() else { continue };
         let ports = ports_of(service, pod);
-        // Only a Service that asks for no port at all has addresses without one.
+        // Only a Service without ports has addresses without a port.
         if ports.is_empty() && !(services::ports(service).is_empty() && services::is_headless(service)) {
             continue;
         }

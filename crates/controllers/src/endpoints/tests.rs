@@ -106,7 +106,7 @@ fn pods_that_disagree_on_a_port_are_in_different_subsets() {
 }
 
 #[test]
-fn what_an_address_and_the_object_say() {
+fn address_and_object_fields() {
     let headless = service(json!({"spec": {"clusterIP": "None"}}));
     let named = json!({"spec": {"hostname": "db-0", "subdomain": "web"}});
     let made = serde_json::to_value(made(&headless, &[pod("a", "10.42.0.1", named)])).expect("JSON");
@@ -125,7 +125,7 @@ fn what_an_address_and_the_object_say() {
 }
 
 #[test]
-fn too_many_addresses_are_cut_off_and_that_is_said() {
+fn too_many_addresses_are_truncated_and_marked() {
     let pods: Vec<_> = (0..CAPACITY + 5)
         .map(|n| {
             pod(

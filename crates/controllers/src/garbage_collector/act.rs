@@ -30,12 +30,7 @@ pub(super) enum Error {
     Api(#[from] kube::Error),
     /// An owner's kind is not in discovery.
     #[error("an owner reference names the unknown kind {kind} in {api_version}")]
-    UnknownKind {
-        /// As the reference has it.
-        api_version: String,
-        /// As the reference has it.
-        kind: String,
-    },
+    UnknownKind { api_version: String, kind: String },
     /// The cache of owners is far behind.
     #[error("the owner {0} exists, but was not observed yet")]
     NotObserved(Item),
@@ -70,7 +65,7 @@ impl Collector {
         Ok(Next::Done)
     }
 
-    /// Whether the caches show any reason to ask the API server.
+    /// Whether the caches show any reason for a live read.
     fn needs_a_look(&self, item: &Item, object: &ObjectMeta) -> bool {
         if object.deletion_timestamp.is_some() {
             return plan::propagation(object).is_some();
@@ -81,7 +76,7 @@ impl Collector {
         })
     }
 
-    /// Whether an owner is there and stays, as far as the cache knows. If that changes, the change wakes its dependents.
+    /// Whether the cache has the owner and it is not terminating. A change of that requeues its dependents.
     fn is_present(&self, owner: &Item, reference: &OwnerReference) -> bool {
         let cached = self.resources.get(&owner.kind).and_then(|followed| followed.objects.get(&owner.key));
         cached.is_some_and(|cached| {
@@ -199,7 +194,6 @@ impl Collector {
         }
     }
 
-    /// Takes an owner out of a dependent's references.
     async fn orphan(&self, item: &Item, owner: &str) -> Result<(), Error> {
         let Some(followed) = self.resources.get(&item.kind) else { return Ok(()) };
         let api = followed.kind.metadata_api(&self.client, &item.key.namespace);
@@ -233,7 +227,7 @@ impl Collector {
         self.patch(followed, item, object, "finalizers", json!(kept)).await.map(drop)
     }
 
-    /// Sets a field of the metadata, if the object is still as it was read; `None` if it is gone.
+    /// Conditionally sets a metadata field; `None` if the object was deleted.
     async fn patch(
         &self,
         followed: &WatchedKind,

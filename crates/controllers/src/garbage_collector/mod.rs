@@ -13,11 +13,10 @@ mod tests;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use component::Context;
-use component::ObjectKey;
 use component::events::Recorder;
 use component::informer::Change;
 use component::workqueue::WorkQueue;
+use component::{Context, ObjectKey};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use crate::any_kind::AnyObject;

@@ -57,7 +57,7 @@ fn decisions() {
         ("x owner:a", &[Waiting], &[], delete(None, false)),
         ("x owner:a", &[Waiting], &[idle], delete(foreground, false)),
         ("x owner:a", &[Waiting], &[waiting], delete(foreground, true)),
-        // What the object itself asked for when it goes for lack of owners.
+        // An ownerless object is deleted with the propagation of its own finalizers.
         ("x owner:a orphan", &[Absent], &[idle], delete(Some(Propagation::Orphan), false)),
         ("x owner:a foreground", &[Absent], &[idle], delete(foreground, false)),
         ("x owner:a owner:b", &[Absent, Unresolvable], &[], Action::Nothing),
@@ -81,7 +81,7 @@ fn decisions() {
 }
 
 #[test]
-fn what_a_change_wakes() {
+fn objects_affected_by_a_change() {
     // Before, after: the object itself, its owners, its dependents.
     let cases = [
         ("", "x", (false, false, false)),

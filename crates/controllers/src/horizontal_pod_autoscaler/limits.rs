@@ -50,14 +50,12 @@ pub(crate) struct Bounds {
 }
 
 impl History {
-    /// The target is seen for the first time, or again.
     pub(crate) fn begin(&mut self, current: i32, now: Timestamp) {
         if self.recommended.is_empty() {
             note(&mut self.recommended, now, current);
         }
     }
 
-    /// The target was resized.
     pub(crate) fn resized(&mut self, from: i32, to: i32, now: Timestamp) {
         let (entries, change) =
             if to > from { (&mut self.added, to - from) } else { (&mut self.removed, from - to) };

@@ -15,7 +15,6 @@ use super::replicas::{self, Counted, PodTarget, Readings, Tolerances};
 /// A metric's value.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Measured {
-    /// By pod.
     Pods(Readings),
     /// A single value, in thousandths.
     Total(i64),
@@ -25,7 +24,7 @@ pub(crate) enum Measured {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Proposal {
     pub replicas: i32,
-    /// As events and conditions call it.
+    /// The name in events and conditions.
     pub name: String,
     pub status: MetricStatus,
 }
@@ -186,7 +185,7 @@ impl Evaluation<'_> {
         Ok(Found { replicas, name: format!("pods metric {metric}"), current })
     }
 
-    /// A target for a value as a whole, or for each pod's share of it.
+    /// Evaluates a `Value` or `AverageValue` target.
     fn shared(
         &self,
         target: &MetricTarget,

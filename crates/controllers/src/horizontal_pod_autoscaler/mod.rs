@@ -79,7 +79,6 @@ impl Default for Settings {
 #[derive(Default)]
 struct HpaState {
     history: History,
-    /// The pods of its target, as far as that is known.
     selector: Option<LabelSelector>,
 }
 
@@ -91,7 +90,6 @@ struct Controller {
     pods_by_label: ByLabel<PartialPod>,
     metrics: MetricsClient,
     states: Mutex<BTreeMap<ObjectKey, HpaState>>,
-    /// Writes of the autoscalers themselves.
     writes: Expectations,
     events: Recorder,
 }

@@ -24,9 +24,8 @@ use super::replicas::Tolerances;
 pub(crate) struct View<'a> {
     pub autoscaler: &'a HorizontalPodAutoscaler,
     pub scale: &'a Scale,
-    /// Those that the target's selector selects.
     pub pods: &'a [Arc<PartialPod>],
-    /// Autoscalers by whose targets some of the pods are selected, this one among them.
+    /// The HPAs, including this one, that select any of these pods.
     pub overlapping: &'a [ObjectKey],
     /// The value of each metric; empty if none were read.
     pub measured: &'a [Result<Measured, String>],
@@ -35,12 +34,12 @@ pub(crate) struct View<'a> {
 }
 
 impl View<'_> {
-    /// How many replicas the target wants.
+    /// The target's `spec.replicas`.
     pub(crate) fn current(&self) -> i32 {
         current(self.scale)
     }
 
-    /// How many it has.
+    /// The target's `status.replicas`.
     pub(crate) fn reported(&self) -> i32 {
         self.scale.status.as_ref().map_or(0, |status| status.replicas)
     }
@@ -62,7 +61,6 @@ pub(crate) struct Event {
     pub text: String,
 }
 
-/// Another size for the target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Resize {
     pub from: i32,
@@ -86,7 +84,6 @@ enum Case {
     Disabled,
     /// It is out of its bounds.
     Outside(i32, &'static str),
-    /// It depends on the metrics.
     Measured,
 }
 
@@ -106,7 +103,6 @@ fn knows_without_pods(autoscaler: &HorizontalPodAutoscaler) -> bool {
     metrics(autoscaler).iter().any(|metric| metric.object.is_some() || metric.external.is_some())
 }
 
-/// Whether it was an autoscaler that left no replica.
 fn scaled_to_zero(autoscaler: &HorizontalPodAutoscaler) -> bool {
     let mut conditions = autoscaler.status.iter().flat_map(|status| status.conditions.iter().flatten());
     conditions.any(|one| one.type_ == "ScaledToZero" && one.status == "True")

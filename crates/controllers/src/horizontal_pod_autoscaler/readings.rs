@@ -70,10 +70,8 @@ struct GroupVersion {
     version: String,
 }
 
-/// Reads metrics.
 pub(super) struct MetricsClient {
     pub client: kube::Client,
-    /// By which names kinds are found.
     pub resources: Resources,
 }
 
@@ -86,7 +84,7 @@ fn millis(text: &str) -> Result<i64, String> {
 }
 
 impl MetricsClient {
-    /// What a metric is now; `pods` selects the target's pods.
+    /// Reads a metric's current value. `pods` selects the target's pods.
     pub(super) async fn read(
         &self,
         namespace: &str,
@@ -242,7 +240,6 @@ impl MetricsClient {
     }
 }
 
-/// No resource of that kind is served.
 pub(super) fn unknown_kind(api_version: &str, kind: &str) -> String {
     let group = api_version.split_once('/').map_or("", |(group, _)| group);
     format!("no matches for kind {kind:?} in group {group:?}")

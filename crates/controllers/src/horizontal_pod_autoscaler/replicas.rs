@@ -14,14 +14,11 @@ use pod_rules::view::{ContainerRole, ContainerView, PodView};
 
 use super::Settings;
 
-/// What a pod uses, in thousandths of the metric's unit.
+/// A pod's usage, in thousandths of the metric's unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reading {
-    /// When it was measured.
     pub at: Timestamp,
-    /// Over which time.
     pub window: SignedDuration,
-    /// How much.
     pub value: i64,
 }
 
@@ -44,18 +41,18 @@ impl Tolerances {
 /// The per-pod target of a metric.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum PodTarget {
-    /// So many thousandths.
+    /// An average value, in thousandths.
     Usage(i64),
-    /// So many per cent of what it requests: the requests by name, in thousandths.
+    /// A percentage of the requests, and those requests by pod name, in thousandths.
     Utilization(i32, BTreeMap<String, i64>),
 }
 
 /// The pods' current usage.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct CurrentUsage {
-    /// Compared with the aim.
+    /// Usage divided by the target.
     ratio: f64,
-    /// In per cent of the requests, if that is the aim.
+    /// The utilization, for a utilization target.
     pub percent: Option<i32>,
     /// Of each pod, in thousandths.
     pub average: i64,
@@ -116,7 +113,7 @@ pub(crate) struct Counted {
 }
 
 impl Counted {
-    /// Sorts the pods. `resource` is empty for metrics that are no resource's.
+    /// Groups the pods. `resource` is empty for custom metrics.
     pub(crate) fn of(
         pods: &[Arc<PartialPod>],
         readings: &Readings,
@@ -153,7 +150,7 @@ impl Counted {
         Ok(Self { values, ready, unready, missing })
     }
 
-    /// How many replicas there are to be, and what the pods use now.
+    /// The desired replicas and the current usage.
     pub(crate) fn replicas(
         mut self,
         current: i32,
@@ -188,7 +185,7 @@ impl Counted {
 
 const NO_PODS: &str = "no pods returned by selector while calculating replica count";
 
-/// Whether what a pod uses of the CPU is still that of its start.
+/// Whether a pod's CPU usage may still be a startup spike.
 fn is_starting(pod: &PartialPod, reading: &Reading, settings: &Settings, now: Timestamp) -> bool {
     let started = pod.status.as_ref().and_then(|status| status.start_time.as_ref());
     let (Some(ready), Some(started)) = (status::condition(pod, "Ready"), started) else { return true };
@@ -233,7 +230,7 @@ pub(crate) fn for_share(current: i32, (total, aim): (i64, i64), tolerances: Tole
     (replicas, (total as f64 / f64::from(current)).ceil() as i64)
 }
 
-/// What the pods request of a resource, or one container of each, by name in thousandths.
+/// The requests for a resource of each pod, or of one container of each, in thousandths.
 pub(crate) fn requests(
     pods: &[Arc<PartialPod>],
     container: &str,

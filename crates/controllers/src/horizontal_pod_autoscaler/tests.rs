@@ -54,7 +54,7 @@ fn reading(value: i64) -> Reading {
 }
 
 #[test]
-fn what_pods_use_asks_for_replicas() {
+fn pod_usage_determines_replicas() {
     let table = [
         // replicas now, pods, and then wanted; aimed at are 50 % of 1000
         (2, "a=500 b=500", 2),
@@ -62,12 +62,12 @@ fn what_pods_use_asks_for_replicas() {
         (2, "a=560 b=560", 3),
         (2, "a=1000 b=1000", 4),
         (2, "a=100 b=100", 1),
-        // Who says nothing is idle when there would be more, and busy when there would be fewer.
+        // A pod without metrics counts as idle when scaling up, and as busy when scaling down.
         (2, "a=1000 b?", 2),
         (3, "a=1500 b=1500 c?", 6),
         (2, "a=100 b?", 2),
         (4, "a=0 b=0 c=0 d?", 2),
-        // Who does not run yet counts against more replicas, and not for fewer.
+        // A pending pod dampens scaling up, and is ignored when scaling down.
         (3, "a=1000 b=1000 c!", 4),
         (2, "a=100 b!", 1),
         (2, "a=500 b=500 d-", 2),
@@ -86,7 +86,7 @@ fn what_pods_use_asks_for_replicas() {
 }
 
 #[test]
-fn what_cannot_be_counted_is_said() {
+fn calculation_errors_are_reported() {
     let counted = |text: &str| {
         let (pods, readings) = pods(text);
         Counted::of(&pods, &readings, "cpu", &Settings::default(), at(0)).map(drop)
@@ -254,7 +254,7 @@ fn conditions(autoscaler: &HorizontalPodAutoscaler) -> String {
 }
 
 #[test]
-fn autoscalers_say_what_they_do() {
+fn status_reports_the_decision() {
     let failed = "unable to get external metric n/queue/nil: away";
     let whole =
         format!("failed to get queue external metric value: failed to get queue external metric: {failed}");

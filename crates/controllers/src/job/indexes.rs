@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-/// Indexes in order.
 pub(crate) type Indexes = BTreeSet<i32>;
 
-/// Reads what a status or a rule says. What is not an index below `completions` is left out.
+/// Parses an index list, dropping entries that are not indexes below `completions`.
 pub(crate) fn parse(text: &str, completions: i32) -> Indexes {
     let mut indexes = Indexes::new();
     for part in text.split(',') {

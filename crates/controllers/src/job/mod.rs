@@ -19,12 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Index, Informer, UNREADABLE_RECHECK};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use futures::future::join_all;
 use k8s_openapi::api::batch::v1::{Job, JobStatus};
 use k8s_openapi::api::core::v1::Pod;
@@ -34,13 +33,11 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
 
-use crate::Informers;
-use crate::api_errors;
-use crate::controller_ref;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::pod_control::{Error, PodControl};
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors, controller_ref};
 use plan::Plan;
 
 pub(crate) use conditions::finished;
@@ -57,7 +54,6 @@ struct Controller {
     /// Tracked pods by namespace and name of the Job that controls them, whether that is there or not.
     tracked: Index<PartialPod>,
     control: PodControl,
-    /// Writes of the Jobs themselves.
     job_writes: Expectations,
     events: Recorder,
 }
@@ -203,7 +199,6 @@ impl Controller {
         Ok(())
     }
 
-    /// Events for the conditions that are new.
     fn tell(&self, before: &Job, after: &Job) {
         let conditions =
             |job: &Job| job.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();

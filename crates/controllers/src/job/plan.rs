@@ -32,7 +32,7 @@ pub(crate) type NewPodIndex = Option<(i32, Option<Failures>)>;
 pub(crate) struct Plan {
     /// The new status. Nothing below happens until it is written.
     pub status: Option<JobStatus>,
-    /// Pods that are counted: their finalizer goes.
+    /// Counted pods, whose finalizer is removed.
     pub release: Vec<Arc<PartialPod>>,
     /// Pods that are too many: deleted without being counted.
     pub discard: Vec<Arc<PartialPod>>,
@@ -55,7 +55,6 @@ struct Snapshot<'a> {
     now: Timestamp,
 }
 
-/// Compares a Job with its pods.
 pub(crate) fn plan(job: &Job, pods: &[Arc<PartialPod>], now: Timestamp) -> Plan {
     let Some(spec) = job.spec.as_ref() else { return Plan::default() };
     let tracked = || pods.iter().filter(|pod| pod::is_tracked(pod)).cloned().collect();
@@ -90,7 +89,7 @@ impl Snapshot<'_> {
         self.spec.suspend == Some(true)
     }
 
-    /// Whether and how the Job is over, apart from pods that still run.
+    /// The Job's outcome, ignoring pods that still run.
     fn end(&self) -> Option<Outcome> {
         let tally = &self.tally;
         if let Some(why) = &tally.fatal {
@@ -139,7 +138,6 @@ impl Snapshot<'_> {
         restarts > 0 && restarts >= self.spec.backoff_limit.unwrap_or(6)
     }
 
-    /// When the Job has been active for too long.
     fn deadline(&self) -> Option<Timestamp> {
         let seconds = self.spec.active_deadline_seconds.filter(|_| !self.is_suspended())?;
         let started = self.job.status.as_ref()?.start_time.as_ref()?.0;
@@ -163,7 +161,6 @@ impl Snapshot<'_> {
         self.tally.ended.iter().filter(|pod| !holds(pod)).cloned().collect()
     }
 
-    /// The pod of an index that failed last, among those that are tracked.
     fn last_failed(&self, index: i32) -> Option<&Arc<PartialPod>> {
         let failed = self
             .tally
@@ -196,7 +193,6 @@ impl Snapshot<'_> {
         plan.discard = surplus;
     }
 
-    /// How many pods should run now.
     fn wanted(&self) -> usize {
         if self.is_suspended() {
             return 0;
@@ -257,7 +253,7 @@ impl Snapshot<'_> {
         }
     }
 
-    /// What a pod that follows another one starts with.
+    /// The failure counts for the pod that replaces `last`.
     fn failures_after(&self, last: Option<&Arc<PartialPod>>) -> Failures {
         let Some(last) = last else { return Failures::default() };
         let before = Failures::of(last);
@@ -340,7 +336,7 @@ impl Snapshot<'_> {
     }
 }
 
-/// The time of a failure and the pause that follows so many of them.
+/// The end of the backoff after the given number of failures.
 fn after(failure: Timestamp, times: i32) -> Timestamp {
     let doublings = u32::try_from(times.saturating_sub(1)).unwrap_or(0).min(16);
     let pause = INITIAL_BACKOFF.checked_mul(1 << doublings).unwrap_or(MAX_BACKOFF).min(MAX_BACKOFF);

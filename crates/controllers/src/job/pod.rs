@@ -17,7 +17,6 @@ const IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 /// The longest `generateName`: the server appends five characters.
 const MAX_PREFIX_LEN: usize = 63 - 5;
 
-/// Whether a pod waits for being counted.
 pub(crate) fn is_tracked(pod: &PartialPod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
 }
@@ -26,7 +25,6 @@ fn annotation<'a>(pod: &'a PartialPod, key: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-/// The index that a pod works for.
 pub(crate) fn index(pod: &PartialPod) -> Option<i32> {
     annotation(pod, INDEX)?.parse().ok().filter(|index| *index >= 0)
 }
@@ -34,9 +32,7 @@ pub(crate) fn index(pod: &PartialPod) -> Option<i32> {
 /// The failures of an index before this pod was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Failures {
-    /// Those that count against the limit.
     pub counted: i32,
-    /// Those that the failure policy ignores.
     pub ignored: i32,
 }
 
@@ -51,7 +47,6 @@ impl Failures {
     }
 }
 
-/// Containers of every kind that have a status.
 pub(crate) fn containers(pod: &PartialPod) -> impl Iterator<Item = &PartialContainerStatus> {
     let status = pod.status.iter();
     status.flat_map(|status| {
@@ -60,7 +55,6 @@ pub(crate) fn containers(pod: &PartialPod) -> impl Iterator<Item = &PartialConta
     })
 }
 
-/// How often the containers of a pod were started again.
 pub(crate) fn restarts(pod: &PartialPod) -> i32 {
     containers(pod).map(|container| container.restart_count).sum()
 }

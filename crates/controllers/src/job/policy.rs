@@ -12,13 +12,9 @@ use super::pod;
 /// The action of a pod failure policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It counts towards the limit.
     Count,
-    /// It does not count.
     Ignore,
-    /// Its index is not tried again.
     FailIndex,
-    /// The whole Job has failed, and why.
     FailJob(String),
 }
 

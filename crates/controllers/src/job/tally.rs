@@ -27,7 +27,6 @@ pub(crate) struct Tally {
     pub lost: Indexes,
     /// The first failure that is one of the whole Job, and why.
     pub fatal: Option<String>,
-    /// Pods that ended and are still tracked.
     pub ended: Vec<Arc<PartialPod>>,
 }
 
@@ -55,7 +54,7 @@ pub(crate) fn indexed(job: &Job) -> Option<i32> {
 }
 
 impl Tally {
-    /// Counts on from what the status says.
+    /// Continues counting from the Job's status.
     pub(crate) fn of(job: &Job, pods: &[Arc<PartialPod>]) -> Self {
         let told = job.status.clone().unwrap_or_default();
         let completions = indexed(job);

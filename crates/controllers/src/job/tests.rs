@@ -72,7 +72,7 @@ fn planned(spec: &Value, status: &Value, text: &str) -> Plan {
     plan::plan(&job(spec, status), &pods(text), now())
 }
 
-/// `+` makes a pod, `+2` one for index 2; `~a` is let go, `-a` discarded, `!a` deleted.
+/// `+` creates a pod, `+2` one for index 2; `~a` loses its finalizer, `-a` is discarded, `!a` deleted.
 fn told(plan: &Plan) -> String {
     let name = |pod: &Arc<PartialPod>| pod.metadata.name.clone().expect("named");
     let made = plan.create.iter().map(|place| match place {
@@ -244,7 +244,7 @@ fn every_pod_is_counted_once() {
         (&noted, "as! bf", "4  0 b"),
         (&noted, "bf!", "4  1 "),
         (&noted, "as bf cs", "3 a,c 0 b"),
-        // Counted already, and kept by somebody else.
+        // Already counted, and held by another finalizer.
         (&json!({"succeeded": 1}), "as!", "1  0 "),
     ] {
         assert_eq!(counts(status, pods), expected, "{status}: {pods}");
@@ -286,7 +286,7 @@ fn indexes_are_read_and_written() {
 }
 
 #[test]
-fn failures_are_judged() {
+fn failures_are_evaluated() {
     let evaluate = |rule: Value| {
         policy::evaluate(&job(&json!({"podFailurePolicy": {"rules": [rule]}}), &json!({})), &pods("af5")[0])
     };

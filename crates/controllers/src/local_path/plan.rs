@@ -43,7 +43,7 @@ pub(super) enum VolumeStep {
     LetGo,
 }
 
-/// What to do for a claim. `volume` is the one that it is bound to, `node` the one that was chosen for its first pod.
+/// The next step for a PVC. `volume` is its bound PV, and `node` its selected node.
 pub(super) fn claim(
     claim: &PersistentVolumeClaim,
     class: Option<&StorageClass>,
@@ -87,7 +87,6 @@ pub(super) fn claim(
     ClaimStep::Provision(Box::new(new_volume(claim, class, node, folder)))
 }
 
-/// The name of the volume that is made for a claim.
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
@@ -172,7 +171,7 @@ fn is_deleted_after_use(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
 }
 
-/// What to do about a volume whose node is this one, if the node still exists.
+/// The next step for a PV. `node` is its node, if that still exists.
 pub(super) fn volume(volume: &PersistentVolume, node: Option<&Node>) -> VolumeStep {
     let Some(node_name) = leaves(volume) else { return VolumeStep::Nothing };
     let name = volume.metadata.name.as_deref().unwrap_or_default();

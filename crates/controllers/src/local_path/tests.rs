@@ -37,7 +37,7 @@ fn node(annotations: Value) -> Node {
 }
 
 #[test]
-fn a_claim_gets_a_folder_of_the_chosen_node() {
+fn a_pvc_gets_a_directory_on_the_selected_node() {
     let class = super::default_class();
     let ready = node(json!({"local-path.skiff.dev/folder": "/d/storage"}));
     let step = |spec: Value, annotations: Value, node: Option<&Node>| {
@@ -69,7 +69,7 @@ fn a_claim_gets_a_folder_of_the_chosen_node() {
 }
 
 #[test]
-fn a_folder_grows_by_being_said_to() {
+fn a_resize_only_updates_the_objects() {
     let made = json!({"pv.kubernetes.io/provisioned-by": "rancher.io/local-path"});
     let step = |wanted: &str, has: &str, says: &str| {
         let spec = json!({"volumeName": "v", "resources": {"requests": {"storage": wanted}}});
@@ -91,7 +91,7 @@ fn a_folder_grows_by_being_said_to() {
 }
 
 #[test]
-fn a_volume_goes_after_its_folder() {
+fn a_pv_is_deleted_after_its_directory() {
     let wish = "remove.local-path.skiff.dev/v";
     let (none, asked, done) = (node(json!({})), node(json!({wish: "wanted"})), node(json!({wish: "done"})));
     let many: serde_json::Map<String, Value> =

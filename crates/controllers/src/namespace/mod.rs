@@ -12,12 +12,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::metadata_api::MetadataApi;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::Namespace;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use serde_json::json;
@@ -38,7 +37,6 @@ const MIN_TERMINATION_DELAY: Duration = Duration::from_secs(5);
 const DEBOUNCE: Duration = Duration::from_millis(100);
 /// The recheck interval for content that is not watched.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Items in one page of a list.
 const PAGE_SIZE: u32 = 500;
 
 /// A namespace's uid, and when its deletion was first seen.
@@ -49,7 +47,6 @@ struct Controller {
     context: Context,
     namespaces: Informer<Namespace>,
     resources: Resources,
-    /// When the deletion of a namespace was first seen, by name.
     seen: Arc<Mutex<BTreeMap<String, Seen>>>,
 }
 
@@ -124,7 +121,6 @@ impl Controller {
         }
     }
 
-    /// When the deletion of this very namespace was first seen.
     fn first_seen(&self, name: &str, uid: &Option<String>) -> Instant {
         let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         match seen.get(name) {

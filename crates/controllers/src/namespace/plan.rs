@@ -65,7 +65,6 @@ pub fn finalized(namespace: &Namespace) -> Namespace {
     finalized
 }
 
-/// Type, status, reason and message of a condition.
 type ConditionText = (&'static str, bool, &'static str, String);
 
 /// The conditions for a reconcile's result; `None` if they are up to date.

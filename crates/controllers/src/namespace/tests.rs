@@ -37,7 +37,7 @@ fn only_a_namespace_that_is_deleted_and_waits_for_us_is_ours() {
 }
 
 #[test]
-fn the_conditions_say_what_is_left() {
+fn conditions_report_remaining_content() {
     let held = ObjectMeta { finalizers: Some(vec!["x/y".to_owned()]), ..ObjectMeta::default() };
     let mut left = Content::default();
     left.remains("pods.", [&ObjectMeta::default(), &held].into_iter());

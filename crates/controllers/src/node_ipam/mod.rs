@@ -12,12 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::range::Range;
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder};
 use component::informer::{Change, Informer, UNREADABLE_RECHECK};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, ObjectReference};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;

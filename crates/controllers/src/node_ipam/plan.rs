@@ -67,9 +67,6 @@ pub enum RangesError {
 }
 
 /// Checks that pods and Services have nothing in common.
-///
-/// # Errors
-/// One range is within the other.
 pub fn check_apart(cluster: &Range, services: &Range) -> Result<(), RangesError> {
     match cluster.overlaps(services) {
         true => Err(RangesError::Services(*cluster, *services)),
@@ -102,9 +99,6 @@ pub enum Decision {
 
 impl Allocations {
     /// An empty allocator.
-    ///
-    /// # Errors
-    /// The CIDRs and mask sizes are inconsistent.
     pub fn new(cluster: &[Range], prefixes: (u8, u8)) -> Result<Self, RangesError> {
         let mut pools: Vec<Pool> = Vec::new();
         for whole in cluster {
@@ -165,7 +159,6 @@ impl Allocations {
         Decision::Assign(given)
     }
 
-    /// The first other node that has a part of these ranges.
     fn sharer(&self, name: &str, ranges: &[Range]) -> Option<&str> {
         let shares = |held: &[Range]| held.iter().any(|one| ranges.iter().any(|other| one.overlaps(other)));
         let mut others = self.held.iter().filter(|(other, held)| *other != name && shares(held));

@@ -1,4 +1,4 @@
-//! Ranges as arithmetic, and who gets which.
+//! Tests of the pod CIDR allocator.
 
 use api_machinery::range::Range;
 use k8s_openapi::api::core::v1::Node;
@@ -92,7 +92,7 @@ fn every_node_gets_its_own_and_keeps_it() {
 }
 
 #[test]
-fn what_was_known_at_the_start_is_not_given_again() {
+fn existing_cidrs_are_not_reassigned() {
     let mut pool = pool(&["10.42.0.0/22"]);
     pool.see("old", &node(&["10.42.0.0/24"]));
     pool.see("far", &node(&["10.42.3.0/24"]));
@@ -105,7 +105,7 @@ fn what_was_known_at_the_start_is_not_given_again() {
 }
 
 #[test]
-fn a_range_rests_before_it_is_given_again() {
+fn a_released_cidr_is_not_reused_at_once() {
     let mut pool = pool(&["10.42.0.0/22"]);
     pool.decide("a", &Node::default());
     pool.forget("a");

@@ -8,13 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::freshness::Freshness;
 use component::informer::{Index, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
@@ -137,7 +136,6 @@ impl Monitor {
         self.heard().get(name).map_or(Duration::ZERO, |heard| now - heard.at)
     }
 
-    /// The nodes that have missed renewals.
     fn silent(&self) -> BTreeSet<String> {
         let now = Instant::now();
         let heard = self.heard();
@@ -273,7 +271,7 @@ impl Monitor {
             return Ok(());
         }
         let keys = self.by_node.get(name).into_iter().map(|pod| ObjectKey::of(&*pod));
-        // Each as it is when its turn comes.
+        // Each pod is read from the cache just before its write.
         let stale = keys.filter_map(|key| self.pods.get(&key).map(|pod| (key, pod)));
         for (key, pod) in stale.filter(|(_, pod)| plan::is_stale_ready(pod, node)) {
             let api: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
@@ -288,7 +286,7 @@ impl Monitor {
                     let object = reference(&*pod);
                     self.recorder.event(&object, EventType::Warning, "NodeNotReady", "Node is not ready");
                 }
-                // It has changed: that change wakes the node again.
+                // The conflicting change requeues the node.
                 Err(error) if is_not_found(&error) || is_conflict(&error) => {}
                 Err(error) => return Err(error),
             }

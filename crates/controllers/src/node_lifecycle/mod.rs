@@ -93,7 +93,7 @@ fn follow_pods(informers: &Informers, nodes: &WorkQueue<String>, pods: &WorkQueu
         if change.old.and_then(concerns) != change.new.and_then(concerns) {
             pods.add(ObjectKey::of(&**change.latest()));
         }
-        // It may be one that says it is ready on a node that is not.
+        // The pod may be Ready on a NotReady node.
         if let Some(pod) = change.new.filter(|pod| is_ready(pod) && !change.old.is_some_and(is_ready)) {
             nodes.add(node_name(pod).to_owned());
         }

@@ -103,7 +103,7 @@ pub enum Permission {
     Revoked,
 }
 
-/// The `NoExecute` taint that the node's state asks for.
+/// The `NoExecute` taint for the node's state.
 fn evicting_key(node: &Node) -> Option<&'static str> {
     match condition(node, "Ready")?.status.as_str() {
         "False" => Some(NOT_READY),

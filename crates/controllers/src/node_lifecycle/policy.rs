@@ -5,9 +5,9 @@ use std::time::Duration;
 /// The policy; upstream's by default.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
-    /// How long a node may be silent (`--node-monitor-grace-period`).
+    /// How long a node may send no heartbeat (`--node-monitor-grace-period`).
     pub grace: Duration,
-    /// How long a node may be silent that has never said that it is ready (`--node-startup-grace-period`).
+    /// The same for a node that has never been ready (`--node-startup-grace-period`).
     pub startup_grace: Duration,
     /// Nodes per second and zone whose eviction may start (`--node-eviction-rate`).
     pub eviction_rate: f64,

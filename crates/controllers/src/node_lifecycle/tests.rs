@@ -1,4 +1,4 @@
-//! Silence, taints, zones and deadlines, as tables.
+//! Table tests of heartbeats, taints, zones and eviction deadlines.
 
 mod outage;
 
@@ -221,7 +221,6 @@ fn pods_leave_when_their_toleration_runs_out() {
     }
 }
 
-/// A node of a zone.
 fn zoned(zone: &str, state: &str) -> Node {
     let mut node = node(state);
     node.metadata.labels = Some([("topology.kubernetes.io/zone".to_owned(), zone.to_owned())].into());
@@ -279,7 +278,7 @@ fn nodes_of_a_zone_are_emptied_one_after_the_other() {
 }
 
 #[test]
-fn who_is_silent_counts_before_it_is_known_to_be_lost() {
+fn missed_renewals_count_before_a_node_is_lost() {
     let silent: BTreeSet<String> = (0..3).map(|number| format!("a-Ready=True-{number}")).collect();
     // Of the zone's nodes, the one that is asked for is the only one that is known to be lost.
     let cases = [
@@ -311,7 +310,7 @@ fn after_a_halt_each_node_has_its_grace() {
 }
 
 #[test]
-fn only_a_change_of_what_is_allowed_is_told() {
+fn only_mode_changes_are_reported() {
     let (mut zones, now) = (Zones::default(), Instant::now());
     assert!(zones.see("x", Some(&node("Ready=True")), now));
     assert!(!zones.see("x", Some(&node("Ready=True")), now));
@@ -322,7 +321,7 @@ fn only_a_change_of_what_is_allowed_is_told() {
 }
 
 #[test]
-fn a_zone_is_emptied_as_fast_as_was_asked_for() {
+fn evictions_follow_the_configured_rate() {
     assert_eq!(interval(0.1), Some(Duration::from_secs(10)));
     assert_eq!(
         (interval(0.0), interval(-1.0), interval(f64::NAN), interval(1e-300)),

@@ -51,7 +51,6 @@ pub struct Zones {
     next: BTreeMap<String, Instant>,
 }
 
-/// The zone of a node: region and zone, by its labels.
 fn zone(node: &Node) -> String {
     let label = |name: &str| {
         node.metadata.labels.as_ref().and_then(|labels| labels.get(name)).map_or("", String::as_str)
@@ -126,7 +125,7 @@ impl Zones {
         counts.into_iter().map(|(zone, count)| (zone, mode(count))).collect()
     }
 
-    /// What may happen to a node.
+    /// The mode of a node's zone.
     pub fn mode(&self, name: &str) -> Mode {
         let zone = self.nodes.get(name).map(|(zone, _)| zone.as_str()).unwrap_or_default();
         self.modes.get(zone).copied().unwrap_or(Mode::Normal)

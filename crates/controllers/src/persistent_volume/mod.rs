@@ -16,20 +16,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::Api;
 use component::api::Object;
 use component::controller::Next;
 use component::events::{Recorder, reference};
 use component::informer::{Change, Index, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::PostParams;
 use pod_rules::partial::PartialPod;
-use pod_rules::status;
-use pod_rules::volumes;
+use pod_rules::{status, volumes};
 
 use crate::Informers;
 use crate::api_errors::is_not_found;

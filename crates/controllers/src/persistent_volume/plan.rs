@@ -37,7 +37,6 @@ pub(super) struct Event {
     pub text: String,
 }
 
-/// The next step, if there is one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Step {
     pub write: Option<Write>,
@@ -59,7 +58,7 @@ impl Step {
 pub(super) struct ClaimContext<'a> {
     /// The volume that the claim names.
     pub named: Option<&'a PersistentVolume>,
-    /// Volumes of its class, and those that were promised to it.
+    /// The PVs of its class, and those pre-bound to it.
     pub candidates: &'a [Arc<PersistentVolume>],
     pub class: Option<&'a StorageClass>,
     pub default_class: Option<&'a str>,
@@ -67,7 +66,7 @@ pub(super) struct ClaimContext<'a> {
     pub waiting: &'a [String],
 }
 
-/// The class that claims get that name none: the newest default.
+/// The newest default StorageClass.
 pub(super) fn default_class(classes: &[Arc<StorageClass>]) -> Option<&str> {
     let is_default = |class: &&Arc<StorageClass>| {
         DEFAULT_CLASS.iter().any(|key| annotation(&class.metadata, key) == Some("true"))
@@ -243,7 +242,7 @@ pub(super) fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeC
     }
     let Some(claim) = claim else { return released(volume) };
     match volumes::volume_name(claim) {
-        // The claim's own pass completes the binding.
+        // The PVC's own reconcile completes the binding.
         None => Step::default(),
         Some(name) if Some(name) == volume.metadata.name.as_deref() => phase(volume, "Bound"),
         Some(_)
@@ -256,7 +255,7 @@ pub(super) fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeC
     }
 }
 
-/// The volume, free again; one that a user promised stays promised to the name.
+/// The PV without its binding. One that a user pre-bound keeps the PVC's name.
 fn unbound_volume(volume: &PersistentVolume) -> PersistentVolume {
     let mut changed = volume.clone();
     let by_controller = annotation(&volume.metadata, volumes::BOUND_BY_CONTROLLER).is_some();

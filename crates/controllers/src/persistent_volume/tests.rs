@@ -49,7 +49,7 @@ fn class(provisioner: &str, mode: &str) -> StorageClass {
     parsed(json!({"metadata": {"name": "a"}, "provisioner": provisioner, "volumeBindingMode": mode}))
 }
 
-/// What is written, and the reason of what is told.
+/// The write, and the reason of the event.
 fn shown(step: &Step) -> (&'static str, &'static str) {
     let write = step.write.as_ref().map_or("", |write| match write {
         Write::Claim(_) => "claim",
@@ -162,7 +162,7 @@ fn a_volume_follows_its_claim() {
 }
 
 #[test]
-fn whoever_stops_at_any_write_finds_what_is_left_to_do() {
+fn binding_resumes_after_any_write() {
     let (mut claim, mut volume) = (claim(&json!({})), volume(&json!({})));
     let mut steps = Vec::new();
     while steps.len() < 10 {

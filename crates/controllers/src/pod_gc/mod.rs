@@ -12,11 +12,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::{Change, Index, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
@@ -37,11 +36,9 @@ const WORKERS: usize = 2;
 /// The workqueue key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
-    /// How many pods have ended.
+    /// The number of terminal pods.
     Ended,
-    /// A node that pods are assigned to.
     Node(String),
-    /// A pod that is being deleted.
     Pod(ObjectKey),
 }
 
@@ -62,7 +59,6 @@ struct Collector {
     nodes: Informer<Node>,
     by_node: Index<PartialPod>,
     ended: Arc<Mutex<BTreeSet<plan::Ended>>>,
-    /// When each node was first seen to be missing.
     missing: Arc<Mutex<BTreeMap<String, Instant>>>,
 }
 
@@ -140,14 +136,14 @@ impl Collector {
         }
     }
 
-    /// Deletes the pods that have ended and are too many.
+    /// Deletes the terminal pods beyond the threshold.
     async fn thin_out(&self) -> kube::Result<Next> {
         let too_many = {
             let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
             plan::too_many(&ended, plan::THRESHOLD)
         };
         for key in too_many {
-            // One that is gone already counts no longer; the cache will say so.
+            // The cache will show the deletion of a pod that is already gone.
             if let Some(pod) = self.pods.get(&key).filter(|pod| plan::ended(pod).is_some()) {
                 self.remove(&key, &pod, None).await?;
             }
@@ -176,7 +172,7 @@ impl Collector {
             return Ok(Next::Done);
         }
         for key in pods.iter().map(|pod| ObjectKey::of(&**pod)) {
-            // As it is now: every removal takes its time.
+            // Read again: each deletion takes time.
             if let Some(pod) = self.pods.get(&key).filter(|pod| node_name(pod) == name) {
                 self.remove(&key, &pod, Some("PodGC: node no longer exists")).await?;
             }

@@ -15,7 +15,7 @@ const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 /// A terminal pod, in deletion order: evicted ones first, then by age.
 pub type Ended = (bool, Timestamp, ObjectKey);
 
-/// Where a pod stands in that order; `None` if it has not ended, or goes already.
+/// A pod's position in that order; `None` if it is not terminal, or already terminating.
 pub fn ended(pod: &PartialPod) -> Option<Ended> {
     if !is_terminal(pod) || is_deleting(pod) {
         return None;

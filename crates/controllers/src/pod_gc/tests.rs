@@ -1,4 +1,4 @@
-//! Which pods go, and in which order.
+//! Tests of which pods are deleted, and in which order.
 
 use std::collections::BTreeSet;
 

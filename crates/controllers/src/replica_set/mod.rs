@@ -14,24 +14,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::Api;
 use component::controller::Next;
 use component::events::reference;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 
-use crate::Informers;
-use crate::controller_ref;
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::pod_control::{Error, Failure, PodControl};
 use crate::wiring::{self, Cache};
+use crate::{Informers, controller_ref};
 use plan::Scale;
 use set::Set;
 
@@ -47,7 +45,6 @@ struct Controller<K> {
     pods_by_owner: ByOwner<PartialPod>,
     sets_by_owner: ByOwner<K>,
     control: PodControl,
-    /// Writes of the sets themselves.
     set_writes: Expectations,
 }
 
@@ -151,7 +148,7 @@ impl<K: Set> Controller<K> {
 
     async fn write_status(&self, key: &ObjectKey, set: &K, status: ReplicaSetStatus) -> Result<(), Error> {
         let changed = set.told(status);
-        // Compared as the kind can tell it.
+        // Compare only the fields that this kind's status has.
         let news = match &changed.view().status {
             Some(status) => plan::differs(set.view().status.as_ref(), status),
             None => false,

@@ -21,8 +21,7 @@ pub(crate) const BURST: usize = 500;
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 
-/// Sorts the pods of the set's namespace. Pods that have ended or are ending are in no part: they are neither counted, nor
-/// adopted, nor released.
+/// Groups pods by ownership. Terminal and terminating pods are neither counted, adopted nor released.
 pub(crate) fn claims(
     set: &ReplicaSet,
     selector: &LabelSelector,
@@ -31,7 +30,6 @@ pub(crate) fn claims(
     controller_ref::sort(&set.metadata, selector, pods.iter().filter(status::is_active))
 }
 
-/// How many of the set's pods are being deleted and have not ended yet.
 pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<PartialPod>]) -> usize {
     let uid = set.metadata.uid.as_deref().unwrap_or_default();
     let ending = |pod: &&Arc<PartialPod>| status::is_deleting(pod) && !status::is_terminal(pod);
@@ -41,7 +39,6 @@ pub(crate) fn terminating(set: &ReplicaSet, pods: &[Arc<PartialPod>]) -> usize {
 /// The creations or deletions that bring a ReplicaSet to its size.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Scale {
-    /// The size is right, or the set is being deleted.
     Nothing,
     /// Create this many pods.
     Create(usize),
@@ -78,7 +75,6 @@ pub(crate) fn scale(
     }
 }
 
-/// The size that a set is to have.
 pub(crate) fn replicas(set: &ReplicaSet) -> i32 {
     set.spec.replicas.unwrap_or(1).max(0)
 }
@@ -171,7 +167,7 @@ fn template(set: &ReplicaSet) -> PodTemplateSpec {
     set.spec.template.clone().unwrap_or_default()
 }
 
-/// The set's status, from its active pods as they were before this pass.
+/// The status, from the active pods before this reconcile's writes.
 pub(crate) fn status_of(
     set: &ReplicaSet,
     owned: &[Arc<PartialPod>],

@@ -15,10 +15,8 @@ use serde::Serialize;
 pub(crate) trait Set:
     Object + Serialize + kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
 {
-    /// As a ReplicaSet.
     fn view(&self) -> Cow<'_, ReplicaSet>;
 
-    /// With another status.
     fn told(&self, status: ReplicaSetStatus) -> Self;
 }
 

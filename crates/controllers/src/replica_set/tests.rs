@@ -92,7 +92,7 @@ fn a_set_is_brought_to_its_size() {
 
 /// In each row the first pod goes before the second, whatever their uids say, in either order of the input.
 #[test]
-fn who_is_deleted_first() {
+fn pods_are_deleted_in_rank_order() {
     let cost = |cost: &str| json!({"metadata": {"annotations": {"controller.kubernetes.io/pod-deletion-cost": cost}}});
     let table = [
         ("unassigned", json!({"spec": {"nodeName": null}}), json!({"status": {"phase": "Pending"}})),
@@ -154,7 +154,7 @@ fn status_counts_and_waits() {
 }
 
 #[test]
-fn a_failure_is_told_until_it_is_over() {
+fn a_failure_is_reported_until_it_is_resolved() {
     let mut set = set(json!({"replicas": 1}));
     let failure = Failure { reason: "FailedCreate", message: "exceeded quota".to_owned() };
     let first = plan::status_of(&set, &[], 0, Some(&failure), now());
@@ -168,7 +168,7 @@ fn a_failure_is_told_until_it_is_over() {
 }
 
 #[test]
-fn whose_pods() {
+fn pod_ownership() {
     let set = set(json!({"replicas": 1}));
     let selector = pod_rules::labels::compile(Some(&set.spec.selector)).expect("a selector");
     let orphan = json!({"metadata": {"ownerReferences": null}});

@@ -14,12 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::quantity::{Notation, Quantity};
-use component::Api;
 use component::api::Object;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, ResourceQuota, Service};
@@ -31,10 +30,9 @@ use pod_rules::quota::{self, Kind, Quota};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::Informers;
-use crate::api_errors;
 use crate::resources::{Resources, WatchedKind};
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors};
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 5;
@@ -151,7 +149,7 @@ fn kind_of(followed: &WatchedKind) -> Option<Kind> {
     Kind::of(&followed.kind.api.group, &followed.kind.api.plural).filter(|_| followed.kind.namespaced)
 }
 
-/// An object as it is on the wire, which is what the rules about quotas read.
+/// An object as JSON, which the quota rules read.
 fn wire(object: &impl Serialize) -> kube::Result<Value> {
     let text = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
     serde_json::from_slice(&text).map_err(kube::Error::SerdeError)

@@ -53,7 +53,7 @@ fn statuses() {
 }
 
 #[test]
-fn what_was_never_counted() {
+fn new_quotas_are_detected() {
     let counted = json!({"hard": {"pods": "5"}, "used": {"pods": "0"}});
     for (hard, status, new) in [
         (json!({"pods": "5"}), json!({}), true),

@@ -9,11 +9,10 @@ mod tests;
 
 use std::sync::Arc;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::PostParams;
 
@@ -65,7 +64,7 @@ impl Publisher {
         let written = match plan::plan(namespace.as_deref(), known.as_deref(), &self.authority) {
             Action::Nothing => return Ok(Next::Done),
             Action::Create(map) => api.create(&parameters, &map).await,
-            // It carries the resourceVersion that it is based on: an older view is refused.
+            // The resourceVersion precondition rejects a stale view.
             Action::Repair(map) => api.replace(ROOT_CA, &parameters, &map).await,
         };
         match written {

@@ -7,7 +7,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::informers::ROOT_CA;
 
-/// The key that pods mount.
 const KEY: &str = "ca.crt";
 const DESCRIPTION: &str = "kubernetes.io/description";
 const DESCRIBED: &str = "Certificate authority by which pods verify the API server at its address inside the cluster. \

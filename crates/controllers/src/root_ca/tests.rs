@@ -10,7 +10,7 @@ fn parsed<T: serde::de::DeserializeOwned>(value: Value) -> T {
 }
 
 #[test]
-fn the_config_map_is_made_and_kept_right() {
+fn the_config_map_is_created_and_repaired() {
     let namespace: Namespace = parsed(json!({"metadata": {"name": "a"}}));
     let Action::Create(made) = plan(Some(&namespace), None, "PEM") else { panic!("must be made") };
     assert_eq!(made.metadata.name.as_deref(), Some("kube-root-ca.crt"));
@@ -35,7 +35,7 @@ fn the_config_map_is_made_and_kept_right() {
 }
 
 #[test]
-fn a_namespace_that_goes_gets_nothing() {
+fn a_terminating_namespace_gets_nothing() {
     let deleted: Namespace =
         parsed(json!({"metadata": {"name": "a", "deletionTimestamp": "2026-01-01T00:00:00Z"}}));
     assert_eq!(plan(Some(&deleted), None, "PEM"), Action::Nothing);

@@ -7,11 +7,10 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use kube::api::PostParams;
 
@@ -60,7 +59,7 @@ impl Controller {
         let api: Api<ServiceAccount> = Api::namespaced(self.client.clone(), name);
         match api.create(&PostParams::default(), &missing).await {
             Ok(_) => Ok(Next::Done),
-            // A cache that is behind makes one request too many, and no harm.
+            // A stale cache only causes a harmless extra request.
             Err(error) if is_conflict(&error) || is_not_found(&error) || namespace_terminates(&error) => {
                 Ok(Next::Done)
             }

@@ -1,4 +1,4 @@
-//! When a namespace gets its ServiceAccount.
+//! Tests of the service account controller.
 
 use k8s_openapi::api::core::v1::{Namespace, ServiceAccount};
 use serde_json::{Value, json};

@@ -12,11 +12,10 @@ mod tests;
 
 use std::sync::Arc;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
 use kube::api::{DeleteParams, PostParams, Preconditions};
@@ -84,7 +83,7 @@ impl Issuer {
                 let uid = Preconditions { uid: secret.metadata.uid.clone(), resource_version: None };
                 secrets.delete(&key.name, &DeleteParams::default().preconditions(uid)).await
             }
-            // It carries the resourceVersion that it is based on: an older view is refused.
+            // The resourceVersion precondition rejects a stale view.
             Action::Write(filled) => {
                 secrets.replace(&key.name, &PostParams::default(), &filled).await.map(drop)
             }

@@ -45,9 +45,6 @@ impl std::fmt::Debug for Signer {
 
 impl Signer {
     /// With a private key in PEM (PKCS #8) whose public one API servers know.
-    ///
-    /// # Errors
-    /// The key is of another kind.
     pub fn from_pem(pem: &str) -> Result<Signer, SignerError> {
         let pair = rcgen::KeyPair::from_pem(pem).map_err(|_| SignerError::Key)?;
         let (der, random) = (pair.serialized_der(), SystemRandom::new());
@@ -72,9 +69,6 @@ impl Signer {
     }
 
     /// A token of the account for the Secret.
-    ///
-    /// # Errors
-    /// There are no random numbers.
     pub fn sign(&self, secret: &Secret, account: &ServiceAccount) -> Result<String, SignerError> {
         let namespace = account.metadata.namespace.as_deref().unwrap_or_default();
         let name = account.metadata.name.as_deref().unwrap_or_default();

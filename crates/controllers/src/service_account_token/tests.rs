@@ -62,7 +62,7 @@ fn what_is_signed_here_names_secret_and_account() {
 }
 
 #[test]
-fn a_secret_goes_with_its_account() {
+fn a_secret_is_deleted_with_its_account() {
     assert_eq!(plan(&secret(None), None, "PEM"), Action::Delete);
     assert_eq!(plan(&secret(Some("1")), Some(&account("2")), "PEM"), Action::Delete, "that is another");
     let mut going = secret(None);

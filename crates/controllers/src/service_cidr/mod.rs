@@ -11,11 +11,10 @@ mod tests;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::PostParams;
 
@@ -78,7 +77,7 @@ impl Controller {
         let step = finalizers::step(&range.metadata, FINALIZER);
         match &range.metadata.deletion_timestamp {
             None => {
-                // What it covers is needed from others no longer.
+                // Other ServiceCIDRs may no longer be needed for the addresses that this one covers.
                 self.wake_leaving();
                 if step == Step::Nothing {
                     return self.say(&range, plan::READY).await;
@@ -105,7 +104,6 @@ impl Controller {
         Api::all(self.context.client.clone())
     }
 
-    /// The addresses that API servers gave out.
     fn addresses(&self) -> Vec<IpAddr> {
         let objects =
             self.resources.get(ADDRESSES).map(|followed| followed.objects.list()).unwrap_or_default();

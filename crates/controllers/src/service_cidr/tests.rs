@@ -1,4 +1,4 @@
-//! Which ranges may go.
+//! Tests of which ServiceCIDRs may be finalized.
 
 use std::net::IpAddr;
 use std::sync::Arc;

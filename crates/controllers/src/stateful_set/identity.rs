@@ -23,12 +23,10 @@ pub(crate) fn ordinal(set: &StatefulSet, pod: &str) -> Option<i32> {
     number.parse().ok().filter(|ordinal: &i32| ordinal.to_string() == number)
 }
 
-/// The number of the set's first pod.
 pub(crate) fn first(set: &StatefulSet) -> i32 {
     set.spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0)
 }
 
-/// The revision that a pod was made from.
 pub(crate) fn revision(pod: &PartialPod) -> &str {
     let labels = pod.metadata.labels.as_ref();
     labels.and_then(|labels| labels.get(REVISION_LABEL)).map_or("", String::as_str)
@@ -80,7 +78,6 @@ pub(crate) struct Claim {
     pub object: PersistentVolumeClaim,
 }
 
-/// The claims of the pod with this number.
 pub(crate) fn claims(set: &StatefulSet, ordinal: i32) -> Vec<Claim> {
     let templates = set.spec.volume_claim_templates.iter().flatten();
     templates

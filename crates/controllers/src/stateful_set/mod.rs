@@ -19,31 +19,28 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::selector::{LabelSelector, SelectorError};
-use component::Api;
 use component::controller::Next;
 use component::events::{EventType, Recorder, reference};
 use component::informer::{Change, Informer};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, PostParams};
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
-use crate::Informers;
-use crate::api_errors;
 use crate::controller_ref::{self, CannotAdopt};
 use crate::expectations::{AWAIT_CACHE, Expectations};
 use crate::indices::ByOwner;
 use crate::revisions::{self, History, RevisionStore, Synced};
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors};
 use plan::{Action, Revisions};
 use retention::Replica;
 
 const WORKERS: usize = 4;
 
-/// Why a set could not be reconciled now.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
@@ -66,9 +63,7 @@ struct Controller {
     claims: Informer<PersistentVolumeClaim>,
     pods_by_owner: ByOwner<PartialPod>,
     archive: RevisionStore,
-    /// Writes of pods, by set.
     pod_writes: Expectations,
-    /// Writes of the sets themselves.
     set_writes: Expectations,
     claim_writes: Expectations,
     events: Recorder,
@@ -161,7 +156,6 @@ impl Controller {
         Api::namespaced(self.client.clone(), &key.namespace)
     }
 
-    /// Whether the caches show all that was written for this set.
     fn is_fresh(&self, key: &ObjectKey, seen: u64, pods: &[Arc<PartialPod>]) -> bool {
         let alive = |uid: &str| {
             pods.iter().any(|pod| pod.metadata.uid.as_deref() == Some(uid) && !status::is_deleting(pod))
@@ -264,7 +258,7 @@ impl Controller {
                 self.tell(set, "SuccessfulDelete", format!("{what} successful"));
                 Ok(())
             }
-            // Another by now: the cache will show it.
+            // The pod was replaced: the cache will show it.
             Err(error) if api_errors::is_conflict(&error) => Ok(()),
             Err(error) => {
                 self.warn(

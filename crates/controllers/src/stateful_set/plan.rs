@@ -11,7 +11,6 @@ use pod_rules::status;
 
 use super::identity;
 
-/// The revisions of a set, by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Revisions {
     /// The revision of pods that are not yet updated.
@@ -21,12 +20,10 @@ pub(crate) struct Revisions {
     pub collisions: i32,
 }
 
-/// One thing to do.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Action {
     /// Create the pod with this ordinal from the named revision, its PVCs first.
     Create(i32, String),
-    /// Delete a pod.
     Delete(Arc<PartialPod>),
     /// Ensure that the PVCs of this pod exist and have the right owners.
     Keep(i32, Arc<PartialPod>),
@@ -47,13 +44,12 @@ struct Snapshot<'a> {
     set: &'a StatefulSet,
     revisions: &'a Revisions,
     now: Timestamp,
-    /// The pods that are to be, by number.
+    /// The desired pods, by ordinal.
     slots: BTreeMap<i32, Option<Arc<PartialPod>>>,
-    /// Those that are not, by number.
+    /// The surplus pods, by ordinal.
     condemned: BTreeMap<i32, Arc<PartialPod>>,
 }
 
-/// Compares the set with its pods.
 pub(crate) fn plan(
     set: &StatefulSet,
     revisions: &Revisions,
@@ -143,7 +139,7 @@ impl Snapshot<'_> {
             if status::is_deleting(pod) || identity::revision(pod) == self.revisions.update {
                 continue;
             }
-            // One that does not serve is missing already.
+            // An unhealthy pod already counts as unavailable.
             if self.is_healthy(pod) {
                 if budget == 0 {
                     continue;
@@ -176,7 +172,7 @@ impl Snapshot<'_> {
         most.max(1)
     }
 
-    /// Which revision a new pod is made from: below the partition, or not yet reached by the update, the current one.
+    /// The revision for a new pod: the current one below the partition or before the update reaches it.
     fn revision_of(&self, ordinal: i32) -> &str {
         let Revisions { current, update, .. } = self.revisions;
         let on_delete = self.set.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref())

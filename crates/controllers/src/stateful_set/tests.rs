@@ -57,7 +57,7 @@ fn planned(set: &StatefulSet, text: &str) -> Plan {
     plan(set, &revisions, &pods(text), now())
 }
 
-/// `+0new` makes, `-db-0` deletes; that pods are kept is not told.
+/// `+0new` creates, `-db-0` deletes. Pods that are kept are not shown.
 fn told(plan: &Plan) -> String {
     let name = |pod: &PartialPod| pod.metadata.name.clone().expect("named");
     let words = plan.actions.iter().filter_map(|action| match action {
@@ -157,7 +157,7 @@ fn a_pod_has_its_name_and_its_claims() {
 }
 
 #[test]
-fn claims_go_with_whom_they_should() {
+fn pvc_owners_follow_the_retention_policy() {
     let table = [
         // when deleted, when scaled, leaving -> kinds of the owners
         ("Retain", "Retain", false, None),

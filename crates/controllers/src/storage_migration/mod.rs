@@ -24,7 +24,6 @@ use plan::{Outcome, Phase};
 
 /// The number of concurrent migrations.
 const WORKERS: usize = 2;
-/// Items in one page of a list.
 const PAGE_SIZE: u32 = 500;
 /// The migrations, as [`Discovered::name`] has them.
 const MIGRATIONS: &str = "storageversionmigrations.storagemigration.k8s.io";
@@ -109,7 +108,7 @@ impl Controller {
         }
     }
 
-    /// Writes every object that there is when it begins. Those made later are stored in the new form anyhow.
+    /// Rewrites every object that exists at the start. Later ones are stored in the new version anyway.
     async fn migrate(&self, migration: &DynamicObject, kind: &Discovered) -> kube::Result<Outcome> {
         let name = migration.metadata.name.as_deref().unwrap_or_default();
         let all = MetadataApi::from(Api::all_with(self.context.client.clone(), &kind.api));
@@ -136,7 +135,7 @@ impl Controller {
 
     async fn write(&self, kind: &Discovered, object: &kube::core::ObjectMeta) -> kube::Result<()> {
         let api = kind.metadata_api(&self.context.client, object.namespace.as_deref().unwrap_or_default());
-        // With both it is refused if it is not this very object as it was seen.
+        // The UID and resourceVersion preconditions reject any other object or revision.
         let body = json!({"metadata": {"uid": object.uid, "resourceVersion": object.resource_version}});
         let parameters = PatchParams { field_manager: Some(MANAGER.to_owned()), ..PatchParams::default() };
         match api

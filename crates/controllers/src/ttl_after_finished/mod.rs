@@ -9,19 +9,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
 
-use crate::Informers;
-use crate::api_errors;
-use crate::job;
 use crate::wiring::{self, Cache};
+use crate::{Informers, api_errors, job};
 
 const WORKERS: usize = 2;
 
@@ -75,7 +72,7 @@ impl Controller {
         };
         let api: Api<Job> = Api::namespaced(self.client.clone(), &key.namespace);
         match api.delete(&key.name, &parameters).await {
-            // Gone, or changed meanwhile, perhaps to live longer: that change queues it again.
+            // Deleted or changed, perhaps with a longer TTL: that change requeues it.
             Err(error) if api_errors::is_not_found(&error) || api_errors::is_conflict(&error) => {
                 Ok(Next::Done)
             }

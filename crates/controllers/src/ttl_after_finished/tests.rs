@@ -1,4 +1,4 @@
-//! When finished Jobs go.
+//! Tests of when finished Jobs are deleted.
 
 use k8s_openapi::api::batch::v1::Job;
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::due;
 
 #[test]
-fn only_what_is_over_goes_and_only_if_it_says_so() {
+fn only_finished_jobs_with_a_ttl_are_deleted() {
     let at = "2026-03-01T12:00:00Z";
     let over = |kind: &str, status: &str| json!([{"type": kind, "status": status, "lastTransitionTime": at}]);
     let deleting = json!({"deletionTimestamp": at});

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::{Index, Informer, UNREADABLE_RECHECK};
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::{ListParams, PostParams};
 use pod_rules::partial::PartialPod;

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 use kube::api::PostParams;
@@ -53,7 +52,7 @@ pub fn start(context: &Context, informers: &Informers) {
     wiring::run(context, ("class-protection", queue, WORKERS), &caches, controller, wiring::call!(reconcile));
 }
 
-/// Wakes the classes that were named and are not any more.
+/// Queues the classes that an object no longer refers to.
 fn wake(queue: &WorkQueue<ObjectKey>, old: Option<BTreeSet<String>>, new: Option<BTreeSet<String>>) {
     let (old, new) = (old.unwrap_or_default(), new.unwrap_or_default());
     old.difference(&new).for_each(|name| queue.add(ObjectKey::new("", name.clone())));

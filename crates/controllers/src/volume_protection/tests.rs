@@ -1,4 +1,4 @@
-//! When a finalizer comes and goes, and who uses a claim.
+//! Tests of the protection finalizers, and of which pods use a PVC.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pod_rules::partial::PartialPod;
@@ -12,7 +12,7 @@ fn parsed<T: serde::de::DeserializeOwned>(value: Value) -> T {
 }
 
 #[test]
-fn the_finalizer_comes_to_what_lives_and_goes_from_what_is_deleted() {
+fn the_finalizer_is_added_and_removed() {
     let deleted = "2026-01-01T00:00:00Z";
     let table = [
         (json!({}), Step::Add, json!([CLAIM])),

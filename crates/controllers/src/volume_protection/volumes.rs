@@ -1,17 +1,15 @@
 //! PV protection: a PV is kept while its status is `Bound`. Triggered by PVs.
 
-use component::Api;
 use component::controller::Next;
 use component::informer::Informer;
 use component::workqueue::WorkQueue;
-use component::{Context, ObjectKey};
+use component::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::api::PostParams;
 
 use super::{WORKERS, plan};
-use crate::Informers;
 use crate::finalizers::{self, Step, written};
-use crate::wiring;
+use crate::{Informers, wiring};
 
 #[derive(Clone)]
 struct Controller {

@@ -22,7 +22,7 @@ type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 type Key = (String, String, String);
 type Line = (Instant, Bytes);
 
-/// What a scenario wants to know after every change.
+/// An invariant that a scenario checks after every change.
 pub type Check = Box<dyn Fn(&State) + Send>;
 
 pub struct State {

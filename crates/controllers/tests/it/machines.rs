@@ -1,5 +1,5 @@
-//! A scheduler and kubelets in one: pods get a node, an address and ready after a while, and go a while after they are told
-//! to. And the controllers as one process that can be stopped.
+//! A simulated scheduler and kubelets, which bind, start and delete pods after a delay, and a stoppable controller
+//! manager.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

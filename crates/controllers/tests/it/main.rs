@@ -1,4 +1,5 @@
-//! The controllers against a small API in memory, on paused time: their wiring, and that they act on nothing old.
+//! The controllers against a small in-memory API, on paused time: their wiring, and that they never act on stale
+//! caches.
 
 mod api;
 mod machines;

@@ -1,4 +1,4 @@
-//! Nodes that get their part of the pods' range, one for which nothing is left, and what it gets when another goes.
+//! Node IPAM: assignment, exhaustion, and reuse of a deleted node's CIDR.
 
 use controllers::node_ipam::{self, Allocations, NODE_PREFIXES};
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ fn range<'a>(state: &'a State, name: &str) -> &'a Value {
     &state.objects[&key(name)]["spec"]["podCIDR"]
 }
 
-/// What is said of a node, as `kubectl describe` finds it.
+/// A node's events, as `kubectl describe` finds them.
 fn told<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
     let of_it = move |event: &&Value| {
         let object = &event["involvedObject"];
@@ -30,7 +30,7 @@ fn told<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (&'a str, &
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_for_which_nothing_is_left_is_told_and_gets_what_another_had() {
+async fn exhaustion_is_reported_and_a_released_cidr_is_reused() {
     for seed in 1..=5 {
         let api = Api::new(seed);
         let cluster = "10.42.0.0/23".parse().expect("a range");

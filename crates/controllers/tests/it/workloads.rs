@@ -201,7 +201,7 @@ async fn replaced_at_once_old_and_new_never_meet() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_update_that_does_not_start_is_told_and_taken_back() {
+async fn a_stuck_rollout_is_reported_and_rolled_back() {
     let mut tasks = tokio::task::JoinSet::new();
     let api = cluster(5, &mut tasks);
     let controllers = Controllers::start(&api);
@@ -219,7 +219,7 @@ async fn an_update_that_does_not_start_is_told_and_taken_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quota_is_told_and_waited_for() {
+async fn an_exceeded_quota_is_reported_and_retried() {
     let mut tasks = tokio::task::JoinSet::new();
     let api = cluster(6, &mut tasks);
     api.state().quota = Some(2);

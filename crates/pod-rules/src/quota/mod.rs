@@ -77,7 +77,6 @@ impl Kind {
         }
     }
 
-    /// Whether an object is in a scope.
     fn is_in(&self, scope: &Scope, object: &Value) -> bool {
         match self {
             Kind::Pod => scope.has_pod(object),

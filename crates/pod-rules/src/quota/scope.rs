@@ -19,7 +19,6 @@ fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value
 }
 
 impl Scope {
-    /// All requirements of a quota.
     pub(super) fn of(quota: &Value) -> Vec<Scope> {
         let plain = items(quota, "/spec/scopes").map(|scope| Scope {
             name: scope.as_str().unwrap_or_default().to_owned(),

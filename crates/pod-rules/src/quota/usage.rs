@@ -19,7 +19,6 @@ const RESOURCE_CLAIMS: &str = "count/resourceclaims.resource.k8s.io";
 pub(super) const SERVICES: [&str; 4] =
     ["services", "services.nodeports", "services.loadbalancers", "count/services"];
 
-/// A number of objects.
 pub(super) fn number(count: i64) -> Quantity {
     Quantity::from_units(count, Notation::DecimalSi)
 }
@@ -182,7 +181,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_a_pod_costs() {
+    fn pod_usage() {
         let pod = json!({"spec": {"containers": [{"name": "c", "resources": {
             "requests": {"cpu": "100m", "ephemeral-storage": "1Gi", "hugepages-2Mi": "4Mi", "example.com/gpu": "2"},
             "limits": {"cpu": "1", "memory": "64Mi"},
@@ -202,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_to_be_said() {
+    fn missing_requests_are_listed() {
         let container = |name: &str, resources: Value| json!({"name": name, "resources": resources});
         let pod = json!({"spec": {
             "containers": [container("a", json!({"requests": {"cpu": "1"}})), container("b", json!({}))],
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_services_and_claims_cost() {
+    fn service_and_pvc_usage() {
         let ports = json!([{"port": 1}, {"port": 2, "nodePort": 30000}]);
         let table = [
             (json!({"type": "ClusterIP", "ports": ports}), ["0", "0"]),

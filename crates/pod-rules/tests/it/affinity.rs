@@ -16,7 +16,7 @@ fn expression(key: &str, operator: &str, values: Value) -> Value {
 }
 
 #[test]
-fn what_a_pod_requires_of_its_node() {
+fn required_node_affinity() {
     let node = node(json!({"metadata": {"name": "n", "labels": {"disk": "ssd", "size": "5"}}}));
     let field =
         |name: &str| json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}]}]);

@@ -18,7 +18,7 @@ fn sidecar(cpu: &str, memory: &str) -> Value {
 }
 
 #[test]
-fn a_pod_asks_for_the_most_it_needs_at_any_time() {
+fn requests_are_the_peak_over_the_pods_life() {
     const MI: i64 = 1 << 20;
     let two = json!([asks("100m", "100Mi"), asks("1", "1Mi")]);
     let cases = [
@@ -63,7 +63,7 @@ fn a_pod_asks_for_the_most_it_needs_at_any_time() {
 }
 
 #[test]
-fn a_container_that_asks_for_nothing_counts_a_little_in_comparisons() {
+fn scoring_defaults_missing_requests() {
     let spec = json!({"containers": [{"name": "a"}, {"name": "b", "resources": {"requests": {"cpu": "1"}}}]});
     let counted = resources::nonzero_requests(&pod(json!({"spec": spec})));
     assert_eq!((counted.milli_cpu, counted.memory), (1100, 400 << 20));
@@ -86,7 +86,7 @@ fn while_a_pod_is_resized_the_larger_counts() {
 }
 
 #[test]
-fn nodes_have_resources_and_room_for_pods() {
+fn node_allocatable_and_pod_capacity() {
     let node = node(json!({"status": {"allocatable":
         {"cpu": "1.5", "memory": "1Ki", "ephemeral-storage": "2", "pods": "110", "example.com/gpu": "4"}}}));
     let expected = Resources {
@@ -100,7 +100,7 @@ fn nodes_have_resources_and_room_for_pods() {
 }
 
 #[test]
-fn what_is_taken_away_can_be_given_back() {
+fn subtraction_is_reversible() {
     let some = Resources { milli_cpu: 5, extended: [("a/b".to_owned(), 2)].into(), ..Resources::default() };
     let mut left = Resources::default();
     left.subtract(&some);

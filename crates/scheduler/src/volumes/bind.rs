@@ -36,7 +36,6 @@ fn message(error: &kube::Error) -> String {
     }
 }
 
-/// An object that changed.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Changed {
     Claim(ObjectKey),

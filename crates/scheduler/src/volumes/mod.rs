@@ -189,9 +189,6 @@ impl Volumes {
     }
 
     /// The bindings to write before the pod can be bound to a node.
-    ///
-    /// # Errors
-    /// The pod's volumes rule out the node.
     pub fn choose(&self, pending: &PendingPod, node: &Node) -> Result<Vec<Choice>, Conflict> {
         let (mut choices, mut taken) = (Vec::new(), BTreeSet::new());
         let claims =

@@ -31,7 +31,7 @@ pub struct State {
     pub events: Vec<(String, String)>,
     /// How many bindings fail before one works.
     pub broken: u32,
-    /// How many bindings were asked for.
+    /// The number of binding requests.
     pub bindings: u32,
 }
 

@@ -28,7 +28,7 @@ fn reasons(node: &Value, pod: &Value) -> String {
 }
 
 #[test]
-fn every_filter_says_no_in_upstreams_words() {
+fn every_filter_has_upstreams_message() {
     let plain = json!({"status": {"allocatable": {"example.com/gpu": "2"}}});
     let taint = |effect: &str| json!({"spec": {"taints": [{"key": "k", "value": "v", "effect": effect}]}});
     let cordoned = json!({"spec": {"unschedulable": true}});

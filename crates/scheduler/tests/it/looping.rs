@@ -11,7 +11,6 @@ use tokio_util::task::TaskTracker;
 use crate::api::{Api, State};
 use crate::{asking, node, pod};
 
-/// A scheduler that runs until it is stopped.
 struct Running {
     tasks: TaskTracker,
     shutdown: CancellationToken,

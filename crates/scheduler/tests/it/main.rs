@@ -39,7 +39,7 @@ fn merge(base: &mut Value, over: &Value) {
     }
 }
 
-/// A node with four CPUs, 8 GiB and room for ten pods, changed by `over`.
+/// A node with four CPUs, 8 GiB and capacity for ten pods, changed by `over`.
 fn node(name: &str, over: &Value) -> Arc<Node> {
     let mut node = json!({
         "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
@@ -50,7 +50,7 @@ fn node(name: &str, over: &Value) -> Arc<Node> {
     Arc::new(serde_json::from_value(node).expect("a node"))
 }
 
-/// A pod that asks for nothing, changed by `over`.
+/// A pod without requests, changed by `over`.
 fn pod(name: &str, over: &Value) -> Arc<PartialPod> {
     let mut pod = json!({
         "metadata": {"name": name, "namespace": "default", "uid": format!("uid-{name}"), "resourceVersion": "1",
@@ -61,12 +61,12 @@ fn pod(name: &str, over: &Value) -> Arc<PartialPod> {
     Arc::new(serde_json::from_value(pod).expect("a pod"))
 }
 
-/// A spec whose container asks for this.
+/// A spec whose container has these requests.
 fn asking(requests: Value) -> Value {
     json!({"spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]}})
 }
 
-/// What a pod asks for by the usual rules.
+/// A pending pod with the default profile.
 fn asked(pod: Arc<PartialPod>) -> PendingPod {
     PendingPod::of(pod, Arc::new(Profile::new("default-scheduler")))
 }

@@ -1,4 +1,4 @@
-//! Who makes room for whom.
+//! Preemption tests.
 
 use pod_rules::labels;
 use scheduler::decide::{Decision, decide};
@@ -10,16 +10,17 @@ use tokio::time::Instant;
 use crate::{cache, key, merge, node, pending, place, pod};
 
 /// A pod of so many CPUs and this priority.
-fn has_filter(cpu: &str, priority: i32) -> Value {
+fn requesting(cpu: &str, priority: i32) -> Value {
     json!({"metadata": {"labels": {"app": "x"}}, "spec": {"priority": priority,
         "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}})
 }
 
-/// Who goes for a pod, on nodes with four CPUs; `NAME CPU PRIORITY` for those that are there, named by their node first.
+/// The victims for a pod, on nodes with four CPUs. Existing pods are `NAME CPU PRIORITY`, their names starting with
+/// their node's.
 fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> String {
     let mut cache = cache(&[("a", json!({})), ("b", json!({}))]);
     for (name, cpu, priority) in there {
-        place(&mut cache, name, &name[..1], &has_filter(cpu, *priority));
+        place(&mut cache, name, &name[..1], &requesting(cpu, *priority));
     }
     let pending = pending(new);
     cache.learn(&pending);
@@ -41,7 +42,7 @@ fn victims(there: &[(&str, &str, i32)], new: &Value, budgets: &Budgets) -> Strin
 #[test]
 fn the_fewest_and_the_least_important() {
     let none = Budgets::new();
-    let new = |cpu: &str| has_filter(cpu, 10);
+    let new = |cpu: &str| requesting(cpu, 10);
     for (there, cpu, expected) in [
         (&[("a1", "4", 10), ("b1", "4", 20)][..], "1", "hopeless"),
         (&[("a1", "4", 5), ("b1", "4", 3)], "1", "b1"),
@@ -69,22 +70,22 @@ fn budgets_are_broken_last() {
         Budgets::from([(key("budget"), Budget { selector, allowed, leaving: Vec::new() })])
     };
     let there = [("a1", "2", 1), ("a2", "2", 1), ("b1", "4", 2)];
-    assert_eq!(victims(&there, &has_filter("4", 10), &budget(2)), "a1 a2");
+    assert_eq!(victims(&there, &requesting("4", 10), &budget(2)), "a1 a2");
     assert_eq!(
-        victims(&there, &has_filter("4", 10), &budget(1)),
+        victims(&there, &requesting("4", 10), &budget(1)),
         "b1",
         "one budget is broken there and none here"
     );
     assert_eq!(
-        victims(&there, &has_filter("4", 10), &budget(0)),
+        victims(&there, &requesting("4", 10), &budget(0)),
         "b1",
         "everybody breaks it: one does less than two"
     );
 }
 
 #[test]
-fn those_whom_it_must_not_be_near_to_go() {
-    let mut new = has_filter("1", 10);
+fn anti_affinity_victims_are_preempted() {
+    let mut new = requesting("1", 10);
     merge(
         &mut new,
         &json!({"spec": {"affinity": {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
@@ -93,7 +94,7 @@ fn those_whom_it_must_not_be_near_to_go() {
     assert_eq!(victims(&[("a1", "1", 5), ("b1", "1", 20)], &new, &Budgets::new()), "a1");
 }
 
-/// Tells the scheduler that what it decided has been written.
+/// Reports a successful write to the scheduler.
 fn written(scheduler: &mut Scheduler, action: Option<Action>) -> (Vec<String>, String) {
     let Some(Action::Preempt { report, victims, node }) = action else { panic!("{action:?}") };
     assert_eq!(report.write.as_ref().and_then(|write| write.nominated.as_deref()), Some(&*node));
@@ -102,7 +103,7 @@ fn written(scheduler: &mut Scheduler, action: Option<Action>) -> (Vec<String>, S
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_made_free_is_kept_for_whom_it_was() {
+async fn freed_capacity_is_reserved_for_the_preemptor() {
     let mut scheduler = Scheduler::default();
     scheduler.node_changed("a", Some(node("a", &json!({}))));
     let on = |over: &Value| {
@@ -110,15 +111,15 @@ async fn what_is_made_free_is_kept_for_whom_it_was() {
         merge(&mut over, &json!({"spec": {"nodeName": "a"}}));
         over
     };
-    scheduler.pod_changed(&key("low"), Some(pod("low", &on(&has_filter("4", 0)))), Instant::now());
-    scheduler.pod_changed(&key("high"), Some(pod("high", &has_filter("4", 10))), Instant::now());
+    scheduler.pod_changed(&key("low"), Some(pod("low", &on(&requesting("4", 0)))), Instant::now());
+    scheduler.pod_changed(&key("high"), Some(pod("high", &requesting("4", 10))), Instant::now());
     let action = scheduler.next(Instant::now(), |_| 0);
     assert_eq!(written(&mut scheduler, action), (vec!["low".to_owned()], "a".to_owned()));
-    // It is on its way out: nothing is done twice, and nobody else takes its place.
-    let mut leaving = on(&has_filter("4", 0));
+    // The victim is terminating: it is not preempted twice, and no other pod takes the freed capacity.
+    let mut leaving = on(&requesting("4", 0));
     merge(&mut leaving, &json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}));
     scheduler.pod_changed(&key("low"), Some(pod("low", &leaving)), Instant::now());
-    scheduler.pod_changed(&key("other"), Some(pod("other", &has_filter("1", 5))), Instant::now());
+    scheduler.pod_changed(&key("other"), Some(pod("other", &requesting("1", 5))), Instant::now());
     scheduler.pod_changed(&key("low"), None, Instant::now());
     scheduler.wake(Instant::now());
     let mut bound = Vec::new();

@@ -1,4 +1,4 @@
-//! Profiles as files describe them: what they change in decisions, and what is wrong with them.
+//! Profile configuration: its effect on decisions, and its errors.
 
 use scheduler::Settings;
 use scheduler::decide::{Decision, decide};
@@ -17,7 +17,7 @@ fn read(all: Value) -> Result<Profiles, String> {
     profiles(&all).map_err(|error| error.to_string())
 }
 
-/// What a pod asks for by the only profile, which has this beside its name.
+/// A pending pod for a single profile with these settings.
 fn pending(pod_over: &Value, profile: Value) -> PendingPod {
     let profiles = read(json!([profile])).expect("a profile");
     PendingPod::of(pod("new", pod_over), profiles.get("").expect("the default").clone())
@@ -28,7 +28,7 @@ fn args(plugin: &str, args: Value) -> Value {
 }
 
 #[test]
-fn what_points_are_given_for() {
+fn score_configuration() {
     let strategy = |strategy: Value| args("NodeResourcesFit", json!({"scoringStrategy": strategy}));
     let half = asking(json!({"cpu": "2", "memory": "4Gi"}));
     let little = asking(json!({"cpu": "100m", "memory": "200Mi"}));
@@ -53,7 +53,7 @@ fn what_points_are_given_for() {
 }
 
 #[test]
-fn what_filters_say() {
+fn filter_configuration() {
     let tainted = json!({"spec": {"taints": [{"key": "k", "effect": "NoSchedule"}]}});
     let off = |point: &str, name: &str| json!({"plugins": {point: {"disabled": [{"name": name}]}}});
     let gpu = asking(json!({"example.com/gpu": "1"}));
@@ -127,7 +127,7 @@ async fn pods_choose_a_profile_by_name() {
 }
 
 #[test]
-fn what_is_wrong_is_named() {
+fn errors_name_their_field() {
     let one = |profile: Value| json!([profile]);
     let cases = [
         (one(json!({"plugins": {"score": {"enabled": [{"name": "Mine"}]}}})), "unknown variant `Mine`"),

@@ -1,4 +1,4 @@
-//! Whose turn it is, on paused time.
+//! The scheduling queue, on paused time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,7 +87,7 @@ async fn what_helps_soon_after_a_refusal_still_lets_it_back_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_ends_a_backoff_early_if_nobody_else_waits_and_it_lasts() {
+async fn a_pod_that_fits_leaves_backoff_if_none_is_active() {
     let mut queue = Queue::default();
     let early =
         |queue: &mut Queue, fits: bool| queue.take_early(Instant::now(), |_| fits).map(|(key, _)| key.name);

@@ -1,4 +1,4 @@
-//! Which of several nodes is best.
+//! Scoring tests.
 
 use std::sync::Arc;
 
@@ -79,7 +79,7 @@ fn the_best_nodes() {
     }
 }
 
-/// What was found about nodes for one pod is used for the next, so it must be true of that one, too.
+/// Memoized node results must also be valid for the next pod.
 #[test]
 fn nodes_are_looked_at_again_when_they_or_the_question_change() {
     let profile = Arc::new(Profile::new("default-scheduler"));

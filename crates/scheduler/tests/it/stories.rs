@@ -114,7 +114,7 @@ async fn a_failed_binding_frees_the_node_and_backs_off() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_about_a_pod_of_before_changes_nothing() {
+async fn a_response_about_a_replaced_pod_is_ignored() {
     let mut world = World::default();
     world.node("n", &json!({}));
     world.pod("a", &json!({}));
@@ -165,7 +165,7 @@ async fn a_pod_that_still_does_not_fit_says_the_new_reason() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn room_is_used_at_once_and_only_as_far_as_it_goes() {
+async fn freed_capacity_is_used_at_once_and_not_exceeded() {
     let mut world = World::default();
     let three = asking(json!({"cpu": "3"}));
     let mut there = three.clone();

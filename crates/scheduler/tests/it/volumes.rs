@@ -1,4 +1,4 @@
-//! Where pods with claims can run, and what is chosen for them.
+//! Volume binding: where pods with PVCs can run, and which PVs they get.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ fn set_volume(cache: &mut SchedulerCache, name: &str, class: &str, node: &str) {
     cache.volumes_mut().set_volume(name, Some(parsed(&volume)));
 }
 
-/// Two nodes, a class whose volumes somebody makes, one whose volumes are there, and one that does not wait for nodes.
+/// Two nodes and three StorageClasses: dynamic, static, and with immediate binding.
 fn cluster() -> SchedulerCache {
     let mut cache = cache(&[("a", json!({})), ("b", json!({}))]);
     for (name, provisioner, mode) in [
@@ -56,7 +56,7 @@ fn cluster() -> SchedulerCache {
     cache
 }
 
-/// The names of the nodes that are equally good, or what is said.
+/// The names of the best nodes, or the failure message.
 fn decided(cache: &SchedulerCache, pod: &Value) -> String {
     let pending = pending(pod);
     match decide(cache, &pending) {
@@ -117,7 +117,7 @@ fn claims_decide_where_a_pod_runs() {
 }
 
 #[test]
-fn what_was_chosen_is_nobody_elses_until_it_is_given_up() {
+fn an_assumed_pv_is_reserved_until_forgotten() {
     let mut cache = cluster();
     set_volume(&mut cache, "on-b", "local", "b");
     set_claim(&mut cache, "first", "local", &json!({}), &json!({}));

@@ -6,7 +6,7 @@ use super::super::bounds::{Bounds, Share, proportional};
 use super::deployment;
 
 #[test]
-fn what_a_strategy_allows() {
+fn strategy_bounds() {
     let table = [
         // replicas, maxSurge, maxUnavailable, most, fewest
         (4, json!(1), json!(0), 5, 4),
@@ -51,7 +51,7 @@ fn shares_are_proportional() {
     }
 }
 
-/// Whatever the sizes before: nothing is negative, all that is allowed is given out, and growing shrinks nobody.
+/// For any sizes: none is negative, all allowed replicas are distributed, and scaling up shrinks no set.
 #[test]
 fn shares_add_up() {
     for (replicas, surge, before) in

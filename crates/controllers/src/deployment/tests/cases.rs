@@ -212,7 +212,7 @@ fn replaced_at_once_the_old_end_before_the_new_begin() {
 }
 
 #[test]
-fn want_of_progress_is_told_after_the_deadline() {
+fn the_progress_deadline_is_reported() {
     let mut cluster = Cluster::settled(deployment(json!({})));
     cluster.change(version("2"));
     let old_only = |set: &ReplicaSet| if annotation(set, revision::REVISION) == "1" { 3 } else { 0 };
@@ -255,7 +255,7 @@ fn trouble_of_the_newest_set_is_passed_on() {
 }
 
 #[test]
-fn a_refused_or_taken_set_is_told() {
+fn a_rejected_or_colliding_set_is_reported() {
     let mut cluster = Cluster::new(deployment(json!({})));
     let set = cluster.plan(now()).create.expect("a set");
     cluster.deployment.status = Some(plan::refused(&cluster.deployment, &set, "no", now()));

@@ -9,7 +9,6 @@ use serde_json::json;
 use super::super::world::size;
 use super::{Cluster, deployment, now, version};
 
-/// The pods of one set.
 #[derive(Clone, Copy, Debug, Default)]
 struct Pods {
     ready: i32,

@@ -45,7 +45,7 @@ fn node() -> Value {
            "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
-/// Lists once, never tells of a change, and answers questions for the Lease.
+/// Serves one list, no watch events, and GETs of the Lease.
 fn answer(api: &Api, request: &Request<Body>) -> Result<Answer, &'static str> {
     let mut state = api.lock().unwrap();
     if state.away {

@@ -138,7 +138,7 @@ fn errors_name_their_field() {
         ),
         (
             one(json!({"plugins": {"preFilter": {"disabled": [{"name": "NodePorts"}]}}})),
-            "profiles[0].plugins.preFilter.disabled: the filter NodePorts needs it",
+            "profiles[0].plugins.preFilter.disabled: required by the filter plugin NodePorts",
         ),
         (
             one(json!({"plugins": {"multiPoint": {"disabled": [{"name": "DefaultBinder"}]}}})),

@@ -110,7 +110,6 @@ fn place(spec: &At, e: &mut Errors) {
     }
 }
 
-/// The decoded length of a base64 string.
 fn base64_length(text: &str) -> usize {
     text.len() / 4 * 3 - text.bytes().rev().take_while(|byte| *byte == b'=').count().min(2)
 }

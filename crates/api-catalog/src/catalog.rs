@@ -82,7 +82,6 @@ impl Catalog {
     }
 }
 
-/// All entries, in discovery's order of groups.
 fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let mut all = core::entries(arena);
     all.push(apps::replication_controller(arena));

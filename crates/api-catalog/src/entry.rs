@@ -98,12 +98,10 @@ fn column(name: &'static str, kind: &'static str, format: &'static str, priority
     }
 }
 
-/// A computed cell.
 pub(crate) const fn computed(cell: fn(&Value, Timestamp) -> Value) -> Cell {
     Cell::Fn(cell)
 }
 
-/// `/status` only.
 pub(crate) fn with_status() -> Subresources {
     Subresources { status: true, ..Subresources::default() }
 }

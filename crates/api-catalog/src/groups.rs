@@ -376,7 +376,7 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
             prepare_update: |new, old| {
                 drop_deprecated_topology(new, old);
                 if meta::labels(new) != meta::labels(old) {
-                    meta::set_generation(new, meta::generation(old) + 1);
+                    meta::set_generation(new, meta::generation(old).saturating_add(1));
                 }
             },
             validate: validate_slice,

@@ -9,12 +9,10 @@ use crate::fill::text;
 /// The cell of an unset value.
 pub const NONE: &str = "<none>";
 
-/// A string, or `<none>`.
 pub fn or_none(text: &str) -> Value {
     Value::from(if text.is_empty() { NONE } else { text })
 }
 
-/// Comma-separated strings, or `<none>`.
 pub fn joined<'a>(texts: impl Iterator<Item = &'a str>) -> Value {
     or_none(&texts.collect::<Vec<_>>().join(","))
 }
@@ -51,12 +49,10 @@ pub fn selector(selector: &Value) -> Value {
     or_none(&terms.join(","))
 }
 
-/// Names of a pod spec's containers.
 pub fn container_names(spec: &Value) -> Value {
     Value::from(container_texts(spec, "name"))
 }
 
-/// Images of a pod spec's containers.
 pub fn images(spec: &Value) -> Value {
     Value::from(container_texts(spec, "image"))
 }

@@ -186,7 +186,6 @@ fn validate_subjects(binding: &Value, namespaced: bool, e: &mut Errors) {
     }
 }
 
-/// `roleRef` is immutable.
 fn validate_binding_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     let (role, before) = (new.get("roleRef"), old.get("roleRef"));

@@ -62,7 +62,6 @@ fn load() -> Arc<Arena> {
     Arc::new(arena)
 }
 
-/// Reads the descriptions of all definitions and their fields.
 pub(crate) fn descriptions(arena: &Arena) -> Descriptions {
     let mut all = Descriptions::default();
     for line in decompress(DESCRIPTIONS).lines() {

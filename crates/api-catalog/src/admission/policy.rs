@@ -120,7 +120,6 @@ fn mutation(one: &At, e: &mut Errors) {
     }
 }
 
-/// The match constraints, for both kinds of policies.
 fn constraints(spec: &At, e: &mut Errors) {
     check::supported(&spec.get("failurePolicy"), &["Fail", "Ignore"], e);
     let kind = spec.get("paramKind");
@@ -146,7 +145,6 @@ fn constraints(spec: &At, e: &mut Errors) {
     }
 }
 
-/// The expression is required.
 fn said(expression: &At, field: &str, e: &mut Errors) {
     if expression.text().trim().is_empty() {
         expression.required(e, &format!("{field} is not specified"));
@@ -264,7 +262,6 @@ pub fn validate_mutating_binding(binding: &Value, e: &mut Errors) {
     operations(&spec.get("matchResources").get("resourceRules"), e);
 }
 
-/// The fields that both kinds of bindings have.
 fn bound(binding: &Value, e: &mut Errors) {
     let root = At::root(binding);
     let spec = root.get("spec");
@@ -317,7 +314,6 @@ fn validation_actions(actions: &At, e: &mut Errors) {
     }
 }
 
-/// The table cell of a policy's `paramKind`.
 pub fn shown_kind(policy: &Value) -> Value {
     let kind = &policy["spec"]["paramKind"];
     if !kind.is_object() {
@@ -327,7 +323,6 @@ pub fn shown_kind(policy: &Value) -> Value {
     format!("{}/{}", text("apiVersion"), text("kind")).into()
 }
 
-/// The table cell of a binding's `paramRef`.
 pub fn shown_ref(binding: &Value) -> Value {
     let reference = &binding["spec"]["paramRef"];
     let text = |field: &str| reference[field].as_str().unwrap_or_default();

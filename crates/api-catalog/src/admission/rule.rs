@@ -10,7 +10,6 @@ use crate::check;
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 
-/// A rule with its operations.
 pub fn validate(rule: &At, e: &mut Errors) {
     let operations = rule.get("operations");
     alone(&operations, "operations", e);

@@ -128,7 +128,6 @@ fn review_versions(versions: &At, e: &mut Errors) {
     }
 }
 
-/// A `clientConfig`: a URL or a Service.
 pub fn client(client: &At, e: &mut Errors) {
     let (url, service) = (client.get("url"), client.get("service"));
     match (url.is_set(), service.is_set()) {
@@ -256,7 +255,6 @@ fn service_path(path: &At, e: &mut Errors) {
     }
 }
 
-/// `matchConditions`: named boolean CEL expressions.
 fn match_conditions(list: &At, e: &mut Errors) {
     if list.len() <= MAX_CONDITIONS
         && let Some(value) = list.value()

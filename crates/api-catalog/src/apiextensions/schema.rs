@@ -63,7 +63,6 @@ fn root_with_status(validation: &At, schema: &At, e: &mut Errors) {
     }
 }
 
-/// Whether a value is Go's zero value.
 fn is_zero(value: &Value) -> bool {
     matches!(value, Value::Null | Value::Bool(false)) || value == "" || value == 0
 }

@@ -17,7 +17,6 @@ enum Level {
 /// The logical junctors that take a list of schemas.
 const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
-/// Checks that a schema is structural.
 pub fn validate(schema: &At, e: &mut Errors) {
     let mut wrong = Errors::new();
     invariants(schema, Level::Root, &mut wrong);

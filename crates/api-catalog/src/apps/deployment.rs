@@ -54,7 +54,7 @@ pub(crate) fn default(deployment: &mut Value) {
 pub(crate) fn prepare_update(new: &mut Value, old: &Value) {
     keep_status(new, old);
     if !check::same(new["metadata"].get("annotations"), old["metadata"].get("annotations")) {
-        meta::set_generation(new, meta::generation(old) + 1);
+        meta::set_generation(new, meta::generation(old).saturating_add(1));
     }
 }
 

@@ -155,19 +155,16 @@ fn stateful_set(apps: &GroupVersion) -> Resource {
     }
 }
 
-/// The status of a new object.
 pub(crate) fn empty_replica_status(object: &mut Value) {
     set(object, "status", json!({"replicas": 0}));
 }
 
-/// The selector of an apps kind never changes.
 pub(crate) fn validate_selector_update(new: &Value, old: &Value, e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     let (spec, before) = (new.get("spec"), old.get("spec"));
     check::immutable(&spec.get("selector"), &before.get("selector"), e);
 }
 
-/// Defaults of `spec.template`.
 pub(crate) fn template_defaults(object: &mut Value) {
     if let Some(template) = object_at(object, &["spec", "template"]) {
         pod::defaults::template(template);

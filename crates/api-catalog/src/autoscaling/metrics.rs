@@ -6,9 +6,7 @@ use crate::fill::{at, object_at, set, text};
 
 /// A metric source type.
 pub(super) struct Source {
-    /// The value of `type`.
     pub kind: &'static str,
-    /// The field of that source.
     pub field: &'static str,
     /// Each `v1` field with its path in `v2`, for targets; see [`Part`].
     names: &'static [(&'static str, &'static str)],
@@ -67,7 +65,6 @@ pub(super) const SOURCES: [Source; 5] = [
     },
 ];
 
-/// The source of a kind of metrics.
 pub(super) fn source(kind: &str) -> Option<&'static Source> {
     SOURCES.iter().find(|source| source.kind == kind)
 }

@@ -111,7 +111,6 @@ fn converted<'a>(
     metrics.and_then(Value::as_array).into_iter().flatten().filter_map(convert)
 }
 
-/// Removes an annotation and parses it.
 fn take(autoscaler: &mut Value, key: &str) -> Option<Value> {
     let annotations = at_mut(autoscaler, &["metadata", "annotations"])?;
     let note = remove(annotations, key)?;

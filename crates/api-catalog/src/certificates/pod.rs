@@ -94,7 +94,6 @@ fn longest_of(signer: &At) -> i64 {
 
 const KEY_TYPES: &[&str] = &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"];
 
-/// A `podCertificate` projected volume source.
 pub(crate) fn projected(part: &At, e: &mut Errors) {
     let (signer, kind, life) =
         (part.get("signerName"), part.get("keyType"), part.get("maxExpirationSeconds"));
@@ -177,7 +176,6 @@ fn key(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'static str)> {
     }
 }
 
-/// The signer's terminal condition, if any.
 fn answer(request: &Value) -> Option<&str> {
     let conditions = request.pointer("/status/conditions")?.as_array()?;
     let given = conditions.iter().find(|condition| condition["status"] == "True")?;

@@ -26,14 +26,12 @@ pub const IMMUTABLE: &str = "field is immutable";
 /// A name validator, which returns error details.
 pub(crate) type NameCheck = fn(&str) -> Vec<String>;
 
-/// An integer, if there is one, is not below zero.
 pub(crate) fn not_negative(at: &At, e: &mut Errors) {
     if at.int().is_some_and(|n| n < 0) {
         at.invalid(e, NEGATIVE);
     }
 }
 
-/// An integer, if there is one, is between two bounds.
 pub(crate) fn between(at: &At, low: i64, high: i64, e: &mut Errors) {
     if at.int().is_some_and(|n| n < low || n > high) {
         at.invalid(e, names::inclusive_range(low, high));
@@ -54,14 +52,12 @@ pub(crate) fn supported(at: &At, supported: &[&str], e: &mut Errors) {
     }
 }
 
-/// A required enum.
 pub(crate) fn required_one_of(at: &At, supported: &[&str], e: &mut Errors) {
     if at.must_be_set(e) && !supported.contains(&at.text()) {
         at.not_supported(e, supported);
     }
 }
 
-/// An optional name.
 pub(crate) fn name(at: &At, check: NameCheck, e: &mut Errors) {
     if !at.is_empty() {
         at.all_invalid(e, check(at.text()));
@@ -75,7 +71,6 @@ pub(crate) fn name_if_set(at: &At, check: NameCheck, e: &mut Errors) {
     }
 }
 
-/// A required name.
 pub(crate) fn required_name(at: &At, check: NameCheck, e: &mut Errors) {
     if at.must_be_set(e) {
         at.all_invalid(e, check(at.text()));
@@ -89,7 +84,6 @@ pub(crate) fn first_invalid_label(name: &str) -> Option<(&str, Vec<String>)> {
         .find(|(_, messages)| !messages.is_empty())
 }
 
-/// A map of labels.
 pub(crate) fn labels(at: &At, e: &mut Errors) {
     if let Some(map) = at.object() {
         api_machinery::meta::validate_labels(map, &Path::new(&at.path()), e);
@@ -110,7 +104,6 @@ pub(crate) fn template_metadata(metadata: &At, e: &mut Errors) {
     }
 }
 
-/// A label selector in its object form.
 pub(crate) fn label_selector(at: &At, e: &mut Errors) {
     if let Some(value) = at.value() {
         selector::validate_label_selector(value, &Path::new(&at.path()), e);
@@ -128,7 +121,6 @@ pub(crate) fn unique_field(list: &At, field: &str, e: &mut Errors) {
     }
 }
 
-/// The field may not change.
 pub(crate) fn immutable(new: &At, old: &At, e: &mut Errors) {
     if !same(new.value(), old.value()) {
         new.invalid(e, IMMUTABLE);
@@ -156,7 +148,6 @@ pub(crate) fn same(new: Option<&Value>, old: Option<&Value>) -> bool {
     }
 }
 
-/// A port by number or by name.
 pub(crate) fn port(at: &At, e: &mut Errors) {
     match at.value() {
         Some(Value::String(name)) => at.all_invalid(e, names::is_valid_port_name(name)),
@@ -166,7 +157,6 @@ pub(crate) fn port(at: &At, e: &mut Errors) {
     }
 }
 
-/// A port by number.
 pub(crate) fn port_number(at: &At, e: &mut Errors) {
     for message in names::is_valid_port_num(at.int().unwrap_or(0)) {
         at.invalid_as(e, at.int().unwrap_or(0), message);
@@ -185,7 +175,6 @@ pub(crate) fn int_or_percent_value(at: &At) -> i64 {
     percent_of(at).or(at.int()).or(at.text().parse().ok()).unwrap_or(0)
 }
 
-/// A number that is not negative, or a percentage.
 pub(crate) fn int_or_percent(at: &At, e: &mut Errors) {
     match at.value() {
         None => {}

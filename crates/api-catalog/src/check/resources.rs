@@ -33,12 +33,10 @@ const AMOUNTS: [&str; 10] = [
 const HUGE_PAGES: &str = "hugepages-";
 const INTEGER: &str = "must be an integer";
 
-/// The quantity here, if it reads as one.
 pub(crate) fn parse(at: &At) -> Option<Quantity> {
     Quantity::from_json(at.value()?)
 }
 
-/// Whether the quantity here is zero or absent.
 pub(crate) fn is_zero(at: &At) -> bool {
     parse(at).is_none_or(Quantity::is_zero)
 }
@@ -63,7 +61,6 @@ pub(crate) fn is_standard_for_quota(name: &str) -> bool {
     COUNTS.contains(&name) || AMOUNTS.contains(&name) || huge_pages
 }
 
-/// A resource's name.
 pub(crate) fn name(at: &At, name: &str, e: &mut Errors) {
     let messages = names::is_qualified_name(name);
     let sound = messages.is_empty();
@@ -76,7 +73,6 @@ pub(crate) fn name(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// A resource's name, as containers may ask for it.
 pub(crate) fn container_name(at: &At, name: &str, e: &mut Errors) {
     self::name(at, name, e);
     let standard = matches!(name, "cpu" | "memory" | "ephemeral-storage") || name.starts_with(HUGE_PAGES);
@@ -87,12 +83,10 @@ pub(crate) fn container_name(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// Whether `spec.resources` of a pod may name this resource.
 pub(crate) fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES)
 }
 
-/// A resource's name, as a pod as a whole may ask for it.
 fn pod_level_name(at: &At, name: &str, e: &mut Errors) {
     let before = e.len();
     self::name(at, name, e);
@@ -126,7 +120,6 @@ fn whole_pages(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// `resources` of a container, or of a pod as a whole.
 pub(crate) fn requirements(at: &At, pod_level: bool, e: &mut Errors) {
     let (requests, limits) = (at.get("requests"), at.get("limits"));
     let mut basic = false;

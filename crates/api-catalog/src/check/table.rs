@@ -10,25 +10,17 @@ use crate::at::At;
 
 /// A constraint on a field. Absent fields pass unless it is a `Required` one.
 pub(crate) enum Rule {
-    /// Not empty.
     Required,
-    /// An optional enum.
     OneOf(&'static [&'static str]),
-    /// A required enum.
     RequiredOneOf(&'static [&'static str]),
-    /// An optional name.
     Name(NameCheck),
     /// A name that is checked even if it is empty.
     NameIfSet(NameCheck),
-    /// A required name.
     RequiredName(NameCheck),
-    /// 0 or more.
     NotNegative,
     /// Between two bounds, both included.
     Between(i64, i64),
-    /// A map of labels.
     Labels,
-    /// A label selector.
     Selector,
     /// An object whose fields follow a table.
     Object(&'static [(&'static str, Rule)]),
@@ -41,7 +33,6 @@ pub(crate) enum Rule {
 /// Fields and their constraints.
 pub(crate) type Table = [(&'static str, Rule)];
 
-/// Checks the fields of an object.
 pub(crate) fn follow(at: &At, table: &Table, e: &mut Errors) {
     for (field, rule) in table {
         rule.apply(&at.get(field), e);
@@ -49,7 +40,6 @@ pub(crate) fn follow(at: &At, table: &Table, e: &mut Errors) {
 }
 
 impl Rule {
-    /// Checks one field.
     pub(crate) fn apply(&self, at: &At, e: &mut Errors) {
         match self {
             Rule::Required => {

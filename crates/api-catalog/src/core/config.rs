@@ -51,7 +51,6 @@ fn value_key(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// The decoded length of a base64 string.
 fn decoded_len(text: &str) -> usize {
     let padding = text.bytes().rev().take_while(|b| *b == b'=').count();
     (text.len() / 4 * 3).saturating_sub(padding)

@@ -122,7 +122,7 @@ fn contradictions(named: &[&str], at: &At, shown: &At, e: &mut Errors) {
     }
 }
 
-/// What can be limited: resources, `requests.` and `limits.` of them, and counts of objects.
+/// Quota resource names: compute resources, their `requests.` and `limits.` forms, and object counts.
 fn quota_name(at: &At, name: &str, e: &mut Errors) {
     resources::name(at, name, e);
     if !name.contains('/') && !resources::is_standard_for_quota(name) {

@@ -66,9 +66,7 @@ pub(super) struct Junctors {
 pub(super) enum List {
     #[default]
     Atomic,
-    /// Items are unique by value.
     Set,
-    /// Items are unique by these fields.
     Map(Box<[Box<str>]>),
 }
 
@@ -110,7 +108,6 @@ impl Types {
         Types(TYPES.iter().position(|known| *known == name).map_or(0, |bit| 1 << bit))
     }
 
-    /// Whether any type will do.
     pub fn is_any(self) -> bool {
         self.0 == 0
     }
@@ -129,7 +126,6 @@ impl Types {
 }
 
 impl Check {
-    /// Reads a schema.
     pub fn read(schema: &Value) -> Check {
         Check::at(schema, 0)
     }
@@ -160,7 +156,6 @@ impl Check {
         found.map(|at| &self.properties[at].1).or(self.values.as_deref())
     }
 
-    /// The list type.
     pub fn list(&self) -> &List {
         self.more.as_ref().map_or(&List::Atomic, |more| &more.list)
     }

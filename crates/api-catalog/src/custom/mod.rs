@@ -147,7 +147,6 @@ fn texts(from: &Value) -> Vec<Text> {
     words.map(|word| Text::Owned(word.to_owned())).collect()
 }
 
-/// A string, or a fallback if it is unset.
 fn text_or(from: &Value, otherwise: impl FnOnce() -> String) -> Text {
     let text = from.as_str().filter(|text| !text.is_empty());
     Text::Owned(text.map_or_else(otherwise, str::to_owned))

@@ -18,7 +18,6 @@ pub(super) fn arena(schema: &Value, built_in: &Arena) -> Arena {
     nodes(schema, true, built_in)
 }
 
-/// The nodes of a part of a schema.
 pub(super) fn part(schema: &Value, built_in: &Arena) -> Arena {
     nodes(schema, false, built_in)
 }
@@ -32,7 +31,6 @@ fn nodes(schema: &Value, is_root: bool, built_in: &Arena) -> Arena {
     writer.arena
 }
 
-/// Whether a flag such as `nullable` is set.
 pub(super) fn flag(schema: &Value, name: &str) -> bool {
     schema[name] == Value::Bool(true)
 }

@@ -22,7 +22,7 @@ fn widget() -> Value {
 }
 
 #[test]
-fn entries_are_what_the_definition_says() {
+fn entries_follow_the_crd() {
     let defined = define(&widget()).expect("is a definition");
     let names: Vec<(&str, bool)> =
         defined.versions.iter().map(|version| (&*version.resource.version, version.served)).collect();
@@ -56,7 +56,7 @@ fn entries_are_what_the_definition_says() {
 }
 
 #[test]
-fn what_has_not_the_form_of_a_definition() {
+fn malformed_crds_are_refused() {
     assert_eq!(define(&json!({})).map(|_| ()), Err(Error::Missing("spec.versions")));
     let mut nameless = widget();
     nameless["spec"]["names"]["kind"] = Value::Null;

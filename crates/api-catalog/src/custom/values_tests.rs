@@ -3,7 +3,6 @@
 use super::*;
 use serde_json::json;
 
-/// A resource whose `spec` has this schema.
 fn resource(spec: Value) -> Arc<Resource> {
     let definition = json!({"spec": {
         "group": "example.com", "scope": "Namespaced", "names": {"kind": "Widget", "plural": "widgets"},
@@ -26,7 +25,7 @@ fn of_spec(schema: Value, spec: Value) -> Vec<String> {
 }
 
 #[test]
-fn values_and_what_is_said_of_them() {
+fn value_validation_messages() {
     let table = include_str!("../../tests/fixtures/custom/values.txt");
     let mut cases = 0;
     for block in table.split("\n\n").skip(1) {
@@ -48,7 +47,7 @@ fn values_and_what_is_said_of_them() {
 }
 
 #[test]
-fn what_has_not_changed_is_not_held_against_anybody() {
+fn unchanged_values_ratchet() {
     let resource = resource(json!({"type": "object", "properties": {
         "a": {"type": "string", "maxLength": 1}, "b": {"type": "string", "maxLength": 1},
         "list": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": {
@@ -76,7 +75,7 @@ fn what_has_not_changed_is_not_held_against_anybody() {
 }
 
 #[test]
-fn rules_are_not_evaluated_over_what_they_do_not_expect() {
+fn blocking_errors_skip_cel_rules() {
     let resource =
         resource(json!({"type": "object", "required": ["a"], "properties": {"a": {"type": "integer"}},
         "x-kubernetes-validations": [{"rule": "self.a > 1", "message": "too small"}]}));
@@ -94,7 +93,7 @@ fn rules_are_not_evaluated_over_what_they_do_not_expect() {
 }
 
 #[test]
-fn objects_inside_of_objects() {
+fn embedded_resources_are_validated() {
     let embedded = json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
     let fine = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"labels": {"a": "b"}}});
     assert_eq!(of_spec(embedded.clone(), fine), Vec::<String>::new());
@@ -107,7 +106,7 @@ fn objects_inside_of_objects() {
 }
 
 #[test]
-fn what_a_scale_reads() {
+fn scale_paths_are_validated() {
     let resource = resource(json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
     let wrong = json!({"spec": {"replicas": -1}, "status": {"replicas": 4294967296i64, "selector": 1}});
     assert_eq!(

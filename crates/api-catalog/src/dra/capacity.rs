@@ -11,7 +11,6 @@ const MAX_VALUES: usize = 10;
 const NOT_A_MILLI: &str = "value cannot be represented as a milli value";
 const NANOS_OF_MILLI: i128 = 1_000_000;
 
-/// The policy of a capacity.
 pub(super) fn policy(capacity: &At, e: &mut Errors) {
     let policy = capacity.get("requestPolicy");
     let (default, values, range) =

@@ -246,7 +246,6 @@ fn new_allocation(allocation: &At, names: &RequestNames, e: &mut Errors) {
     }
 }
 
-/// The driver, pool and device name.
 fn device_name(device: &At, e: &mut Errors) {
     driver_name(&device.get("driver"), e);
     pool_name(&device.get("pool"), e);

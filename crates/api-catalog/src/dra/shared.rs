@@ -101,7 +101,6 @@ pub(super) fn qualified(at: &At, name: &str, e: &mut Errors) {
     }
 }
 
-/// A name with a domain.
 pub(super) fn fully_qualified(at: &At, e: &mut Errors) {
     qualified(at, at.text(), e);
     if !at.text().contains('/') {
@@ -118,7 +117,6 @@ fn identifier(at: &At, id: &str, e: &mut Errors) {
     }
 }
 
-/// Opaque driver configuration.
 pub(super) fn configuration(config: &At, e: &mut Errors) {
     let opaque = config.get("opaque");
     if !opaque.is_set() {
@@ -142,7 +140,6 @@ pub(super) fn raw(at: &At, e: &mut Errors) {
 
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
-/// A taint of a device.
 pub(super) fn taint(taint: &At, e: &mut Errors) {
     let key = taint.get("key");
     key.all_invalid(e, names::is_qualified_name(key.text()));
@@ -150,7 +147,6 @@ pub(super) fn taint(taint: &At, e: &mut Errors) {
     check::required_one_of(&taint.get("effect"), EFFECTS, e);
 }
 
-/// A toleration of such taints.
 pub(super) fn toleration(toleration: &At, e: &mut Errors) {
     let (key, operator, value) = (toleration.get("key"), toleration.get("operator"), toleration.get("value"));
     check::name(&key, names::is_qualified_name, e);

@@ -56,7 +56,6 @@ pub(super) fn class(class: &Value, e: &mut Errors) {
     }
 }
 
-/// A typed local object reference.
 fn object_reference(reference: &At, e: &mut Errors) {
     let group = reference.get("apiGroup");
     if group.is_set() {

@@ -54,7 +54,7 @@ fn driver(family: &GroupVersion) -> Resource {
 const DRIVER_GENERATION: DerivedFields = DerivedFields {
     on_update: |new, old, _| {
         if new["spec"] != old["spec"] {
-            meta::set_generation(new, meta::generation(old) + 1);
+            meta::set_generation(new, meta::generation(old).saturating_add(1));
         }
     },
     ..DerivedFields::NONE

@@ -19,7 +19,6 @@ const TOKEN_LIFETIME_SECONDS: (i64, i64) = (600, 1 << 32);
 /// The minimum of `nodeAllocatableUpdatePeriodSeconds`.
 const MIN_UPDATE_PERIOD_SECONDS: i64 = 10;
 
-/// Forbids changes to these fields.
 pub(super) fn fixed(new: &Value, old: &Value, fields: &[&str], e: &mut Errors) {
     let (new, old) = (At::root(new), At::root(old));
     for field in fields {

@@ -15,7 +15,6 @@ const MAX_WARNINGS: usize = 100;
 pub(super) struct Warnings(Vec<String>);
 
 impl Warnings {
-    /// Runs `check` on the root of an object.
     pub(super) fn collect(object: &Value, check: impl FnOnce(&At, &mut Warnings)) -> Vec<String> {
         let mut warnings = Warnings(Vec::new());
         check(&At::root(object), &mut warnings);

@@ -35,7 +35,6 @@ impl fmt::Display for File<'_> {
 
 /// Compares each file of a volume with the earlier ones.
 struct Overlaps<'v> {
-    /// The start of each warning.
     heading: String,
     earlier: Vec<File<'v>>,
 }

@@ -3,7 +3,6 @@
 use super::collector::{Warnings, visit};
 use crate::at::At;
 
-/// What to say about a deprecated label.
 pub(super) fn deprecation(key: &str) -> Option<&'static str> {
     Some(match key {
         "beta.kubernetes.io/arch" => r#"deprecated since v1.14; use "kubernetes.io/arch" instead"#,
@@ -33,7 +32,6 @@ pub(super) fn key(at: &At, w: &mut Warnings) {
     }
 }
 
-/// The `nodeSelectorTerms` of a node selector.
 pub(super) fn selector(selector: &At, w: &mut Warnings) {
     visit(selector, "nodeSelectorTerms.*.matchExpressions.*.key", &mut |at| key(at, w));
 }

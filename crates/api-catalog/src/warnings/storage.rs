@@ -57,7 +57,6 @@ pub(super) fn claim(claim: &Value, _: Option<&Value>) -> Vec<String> {
     })
 }
 
-/// The `resources` of a PVC or of a template for one.
 pub(super) fn claim_resources(resources: &At, w: &mut Warnings) {
     for side in ["requests", "limits"] {
         w.fractional_bytes(&resources.get(side).key("storage"));

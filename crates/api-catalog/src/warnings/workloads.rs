@@ -53,7 +53,6 @@ pub(super) fn pod_template(new: &Value, old: Option<&Value>) -> Vec<String> {
     })
 }
 
-/// ReplicaSets and Deployments.
 pub(super) fn replica_set(new: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(new, |root, w| {
         controller_name(new, old, w);

@@ -1,5 +1,4 @@
-//! Custom resources from outside: what holds for any schema and any object, what definitions cost in memory, and what
-//! OpenAPI documents say of them.
+//! Custom resources through the public API: property tests, the memory use of CRDs, and their OpenAPI schemas.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +31,7 @@ fn said(resource: &Resource, new: &Value, old: Option<&Value>) -> Vec<String> {
     errors.iter().map(ToString::to_string).collect()
 }
 
-/// Whether a value is what a schema says: JSON schema as it is in the book, without any messages.
+/// A reference implementation of JSON Schema validation, without messages.
 fn is_valid(schema: &Value, value: &Value) -> bool {
     let all = |name: &str| schema[name].as_array().into_iter().flatten();
     let number = value.as_f64();
@@ -92,7 +91,7 @@ fn is_valid_inside(schema: &Value, value: &Value) -> bool {
     }
 }
 
-/// Objects without what structural schemas do not specify.
+/// A reference implementation of pruning.
 fn pruned(schema: &Value, value: &Value) -> Value {
     match value {
         Value::Object(fields) => {
@@ -135,7 +134,7 @@ fn value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// What may be said of any value, with the type or without it.
+/// Value validations that apply with or without a type.
 fn validations() -> impl Strategy<Value = Map<String, Value>> {
     let one = prop_oneof![
         (prop::sample::select(vec!["maximum", "minimum"]), -1..2i64).prop_map(|(name, at)| (name, json!(at))),
@@ -226,7 +225,7 @@ proptest! {
     }
 }
 
-/// A schema such as tools write: mostly descriptions, some limits, a rule now and then.
+/// A typical generated schema: mostly descriptions, some limits and a few rules.
 fn made_up(bytes: usize) -> Value {
     let mut groups = Map::new();
     let mut size = 0;

@@ -8,7 +8,7 @@ use api_machinery::normalize;
 use crate::fixture::{files, resource_of, yaml};
 
 #[test]
-fn what_clients_leave_out_is_filled_in() {
+fn defaults_match_the_fixtures() {
     for (file, text) in files("defaults") {
         let documents: Vec<&str> = text.split("\n---\n").collect();
         assert!(documents.len().is_multiple_of(2), "{file}: documents come in pairs");

@@ -1,5 +1,4 @@
-//! What discovery must say of every kind: names, scope, verbs, short names, categories and subresources, as upstream
-//! publishes them for this version.
+//! Compares discovery with upstream's for this version: names, scope, verbs, short names, categories and subresources.
 
 use std::path::Path;
 
@@ -15,7 +14,7 @@ fn verbs(verbs: Verbs) -> String {
     verbs.iter().map(Verb::as_str).collect::<Vec<_>>().join(",")
 }
 
-/// The lines of one resource: itself, then what hangs below it by name.
+/// The lines of one resource: itself, then its subresources by name.
 fn lines(resource: &Resource) -> Vec<String> {
     let scope = if resource.namespaced() { "namespaced" } else { "cluster" };
     let mut line = format!(
@@ -50,7 +49,7 @@ fn lines(resource: &Resource) -> Vec<String> {
 }
 
 #[test]
-fn discovery_says_what_upstreams_does() {
+fn discovery_matches_upstream() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/discovery.txt");
     let text = std::fs::read_to_string(path).expect("fixture");
     let expected: Vec<&str> = text.lines().filter(|line| !line.starts_with('#')).collect();

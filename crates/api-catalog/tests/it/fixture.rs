@@ -31,7 +31,7 @@ pub fn resource_of(object: &Value) -> Arc<Resource> {
     )
 }
 
-/// Sets what a JSON pointer names, making what is on the way; null removes.
+/// Sets the value at a JSON pointer, creating its parents. Null removes it.
 pub fn set(object: &mut Value, pointer: &str, value: Value) {
     let steps: Vec<String> =
         pointer.split('/').skip(1).map(|s| s.replace("~1", "/").replace("~0", "~")).collect();

@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use crate::fixture::{files, resource_of, set, yaml};
 
-/// Kinds that hold nothing that can be wrong.
-const NEVER_WRONG: [&str; 1] = ["SelfSubjectReview"];
+/// Kinds that have no validation in the catalog.
+const NEVER_WRONG: [&str; 3] = ["SelfSubjectReview", "SelfSubjectRulesReview", "TokenReview"];
 
 #[derive(Default)]
 struct Case<'a> {
@@ -54,7 +54,7 @@ fn assignment(line: &str) -> (&str, Value) {
     (pointer, serde_json::from_str(value).unwrap_or_else(|e| panic!("{e}: {line}")))
 }
 
-/// The object as the resource has it whose rules judge it, and that.
+/// Converts an object to its stored resource, whose rules validate it.
 fn stored(mut object: Value) -> (Value, std::sync::Arc<Resource>) {
     let resource = resource_of(&object);
     if resource.namespaced() && meta::namespace(&object).is_empty() && resource.storage == Storage::Stored {
@@ -156,7 +156,7 @@ fn objects_get_the_errors_that_upstream_gives() {
 }
 
 #[test]
-fn every_kind_has_objects_that_are_valid_and_some_that_are_not() {
+fn every_kind_has_valid_and_invalid_fixtures() {
     let mut known: BTreeMap<String, usize> = BTreeMap::new();
     for (file, text) in files("invalid") {
         let (base, rest) = text.split_once("\n---\n").unwrap_or_else(|| panic!("{file}: no ---"));
@@ -164,7 +164,7 @@ fn every_kind_has_objects_that_are_valid_and_some_that_are_not() {
         let wrong = cases(rest).iter().filter(|case| !case.errors.is_empty()).count();
         *known.entry(resource.definition.to_string()).or_default() += wrong;
     }
-    // Nobody writes what is computed.
+    // Computed resources cannot be written.
     for resource in catalog().iter().filter(|resource| resource.storage != Storage::Computed) {
         let wrong = known.get(&*resource.definition);
         let never = NEVER_WRONG.contains(&&*resource.kind);

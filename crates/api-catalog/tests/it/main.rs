@@ -1,4 +1,4 @@
-//! Tests of the catalogue: fixtures as data, a walk over every entry, and rules under arbitrary input.
+//! Tests of the catalog: fixtures, invariants of every entry, and fuzzing of the rules.
 
 mod custom;
 mod defaults;
@@ -11,6 +11,6 @@ mod survive;
 mod tables;
 mod walk;
 
-/// What the process holds, so that a test can say what something costs.
+/// Measures heap use.
 #[global_allocator]
 static HEAP: peak_alloc::PeakAlloc = peak_alloc::PeakAlloc;

@@ -1,8 +1,7 @@
-//! How lists and maps merge, against types that were generated from upstream's published document: our facts about them
-//! are written by hand.
+//! Compares the hand-written merge strategies of lists and maps with types generated from upstream's OpenAPI document.
 //!
-//! Each list and map of each kind is merged with another of its like by those types, and what comes out says whether
-//! it is atomic, a set, or keyed and by which fields. Where patches have a key of their own, the types merge by that.
+//! Each list and map is merged with another by those types, and the result shows whether it is atomic, a set, or keyed
+//! and by which fields. A patch merge key takes precedence there.
 
 use std::collections::BTreeSet;
 
@@ -88,7 +87,7 @@ enum Step {
     Entry,
 }
 
-/// An object that has nothing but `leaf` at the end of a way.
+/// An object that has only `leaf`, at the end of a path.
 fn build(way: &[Step], leaf: &Value) -> Value {
     way.iter().rev().fold(leaf.clone(), |inner, step| match step {
         Step::Field(name) => json!({name.as_str(): inner}),
@@ -109,7 +108,7 @@ fn find<'a>(object: &'a Value, way: &[Step]) -> &'a Value {
     })
 }
 
-/// One of two values of a scalar; nothing for what is none.
+/// One of two values of a scalar; `None` for other types.
 fn scalar(view: View, second: bool) -> Option<Value> {
     let pick = |first: Value, other: Value| Some(if second { other } else { first });
     match (view.kind(), view.format()) {
@@ -137,7 +136,7 @@ impl Walk {
         find(&(self.merge)(build(way, first), build(way, second)), way).clone()
     }
 
-    /// How many items come of two.
+    /// The number of items after merging two lists.
     fn count(&self, way: &[Step], first: &Value, second: &Value) -> usize {
         self.merged(way, &json!([first]), &json!([second])).as_array().map_or(0, Vec::len)
     }

@@ -1,4 +1,4 @@
-//! Rules under arbitrary input: they may complain, and must not panic.
+//! Fuzzes defaulting and validation, which must not panic.
 
 use api_catalog::catalog;
 use api_machinery::field::Errors;
@@ -37,7 +37,7 @@ const WORDS: [&str; 24] = [
     "2026-01-01T00:00:00Z",
 ];
 
-/// Makes values: mostly of the type that a schema says, sometimes of another.
+/// Generates values: mostly of the schema's type, sometimes of another.
 struct Maker {
     rng: TestRng,
 }
@@ -142,7 +142,7 @@ proptest! {
 }
 
 #[test]
-fn rules_never_panic_on_what_is_no_object() {
+fn rules_never_panic_on_non_objects() {
     for resource in catalog().iter() {
         for value in
             [Value::Null, json!([]), json!("a"), json!(1), json!({"metadata": 1, "spec": [], "status": "x"})]
@@ -154,7 +154,7 @@ fn rules_never_panic_on_what_is_no_object() {
 }
 
 #[test]
-fn a_view_and_its_stored_form_hold_the_same() {
+fn views_round_trip() {
     let view = catalog().get("events.k8s.io", "v1", "events").expect("events").view_of.expect("a view");
     let event = json!({"apiVersion": "events.k8s.io/v1", "kind": "Event", "regarding": {"name": "a"}, "note": "n",
         "deprecatedCount": 2, "reportingController": "c"});
@@ -168,7 +168,7 @@ fn a_view_and_its_stored_form_hold_the_same() {
 }
 
 #[test]
-fn an_autoscaler_of_v1_holds_in_annotations_what_only_v2_can_say() {
+fn hpa_v1_keeps_v2_fields_in_annotations() {
     let view = catalog().get("autoscaling", "v1", "horizontalpodautoscalers").expect("autoscalers").view_of;
     let view = view.expect("a view");
     let stored = json!({"apiVersion": "autoscaling/v2", "metadata": {"name": "a"},

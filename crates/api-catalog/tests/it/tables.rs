@@ -1,6 +1,6 @@
-//! What tables say about pods and other kinds in many states.
+//! Table cells of pods and other kinds in many states.
 //!
-//! Each file is a list of YAML documents: `cells` are the expected ones by column, `object` what they are of.
+//! Each file is a list of YAML documents, with an `object` and its expected `cells` by column.
 
 use api_machinery::table;
 use jiff::Timestamp;

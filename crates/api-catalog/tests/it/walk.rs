@@ -1,4 +1,4 @@
-//! A walk over every entry: what one entry promises, its schema and the others must keep.
+//! Invariants of every catalog entry and its schema.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 #[test]
-fn every_entry_is_found_by_what_names_it() {
+fn every_entry_can_be_looked_up() {
     let mut seen = BTreeSet::new();
     for resource in catalog().iter() {
         let (group, version) = (&*resource.group, &*resource.version);
@@ -147,7 +147,7 @@ fn pointers_of_selectors_scale_and_columns_exist() {
 }
 
 #[test]
-fn tables_show_objects_that_hold_nothing() {
+fn tables_handle_empty_objects() {
     let now: Timestamp = "2026-01-01T00:00:00Z".parse().expect("time");
     for resource in catalog().iter() {
         for object in [json!({}), json!({"metadata": {"name": "a"}, "spec": {}, "status": {}}), Value::Null] {

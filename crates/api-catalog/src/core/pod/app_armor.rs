@@ -90,7 +90,6 @@ pub(super) fn validate(annotations: &At, spec: &At, e: &mut Errors) {
     }
 }
 
-/// Compares a pod's new annotations with its old ones.
 pub(super) fn validate_update(new: &At, old: &At, e: &mut Errors) {
     for (key, before) in old.entries().filter(|(key, _)| key.starts_with(PREFIX)) {
         if new.key(key).value() != before.value() {

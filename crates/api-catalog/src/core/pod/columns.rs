@@ -75,7 +75,7 @@ impl Summary {
         summary
     }
 
-    /// Counts what init containers say; true while some have not finished.
+    /// Adds the init containers to the summary. Returns whether some have not finished.
     fn init_containers(&mut self, pod: &Value, sidecars: &mut Restarts) -> bool {
         let declared = list(&pod["spec"], "initContainers");
         let is_sidecar = |name: &str| {

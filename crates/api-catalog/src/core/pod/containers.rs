@@ -28,7 +28,6 @@ const AFTER_MOUNTS: &Table = &[
 
 const RESTART: &[&str] = &["Always", "Never", "OnFailure"];
 
-/// Containers, init containers and ephemeral containers of a pod's spec.
 pub(crate) fn all(spec: &At, volumes: &[&Value], e: &mut Errors) {
     let (main, init, ephemeral) =
         (spec.get("containers"), spec.get("initContainers"), spec.get("ephemeralContainers"));
@@ -138,7 +137,7 @@ fn ephemeral_container(container: &At, targets: &BTreeSet<&str>, e: &mut Errors)
     }
 }
 
-/// A container's own policy, and the exits that it does not hold for.
+/// A container's own `restartPolicy` and `restartPolicyRules`.
 fn restart_policy(container: &At, e: &mut Errors) {
     const MAX_RULES: usize = 20;
     const MAX_CODES: usize = 255;
@@ -187,7 +186,7 @@ fn ports(ports: &At, e: &mut Errors) {
     }
 }
 
-/// No two of these containers may want the same port of the host. Errors count them from the start of `list`.
+/// Host ports must be unique among these containers. Error indices count from the start of `list`.
 fn host_ports<'v>(list: &At<'_, 'v>, containers: impl Iterator<Item = Option<&'v Value>>, e: &mut Errors) {
     let mut taken = BTreeSet::new();
     for (index, container) in containers.enumerate() {
@@ -332,7 +331,6 @@ const RESOURCES: &[&str] = &[
     "requests.memory",
 ];
 
-/// The amount of a container's resource, in units of a divisor.
 pub(crate) fn resource_ref(at: &At, in_volume: bool, e: &mut Errors) {
     let resource = at.get("resource");
     if in_volume && at.get("containerName").is_empty() {

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use super::volumes::SOURCES;
 use crate::fill::{Fill, at, each_mut, fill, get, object_at, round_resources, set, set_if_absent, text};
 
-/// Defaults of a `Pod`.
 pub fn pod(pod: &mut Value) {
     if let Some(status) = pod.get_mut("status") {
         for list in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
@@ -43,7 +42,6 @@ pub fn template(template: &mut Value) {
     object_at(template, &["metadata"]);
 }
 
-/// Defaults of a pod's spec.
 pub fn pod_spec(spec: &mut Value) {
     fill(
         spec,

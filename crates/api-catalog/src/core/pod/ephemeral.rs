@@ -12,7 +12,6 @@ use crate::fill::keep_old;
 
 pub(crate) const PART: Part = Part { name: "ephemeralcontainers", prepare, validate: added };
 
-/// Nothing else changes.
 fn prepare(new: &mut Value, old: &Value) {
     let wanted = super::restored(new, old);
     keep_old(&mut new["spec"], &wanted, "ephemeralContainers");

@@ -14,7 +14,6 @@ const PROBE: &Table = &[
     ("failureThreshold", Rule::NotNegative),
 ];
 
-/// The lifecycle hooks and probes of a container in a pod with this spec.
 pub(super) fn all(container: &At, spec: &At, e: &mut Errors) {
     let grace = spec.get("terminationGracePeriodSeconds").int().unwrap_or(30);
     let hooks = container.get("lifecycle");
@@ -42,7 +41,6 @@ fn stop_signal(signal: &At, os: &At, e: &mut Errors) {
     }
 }
 
-/// The three probes of a container.
 fn probes(container: &At, grace: i64, e: &mut Errors) {
     for name in ["livenessProbe", "readinessProbe", "startupProbe"] {
         let probe = container.get(name);
@@ -65,7 +63,6 @@ fn probes(container: &At, grace: i64, e: &mut Errors) {
     }
 }
 
-/// `postStart` and `preStop`.
 fn lifecycle(lifecycle: &At, grace: i64, e: &mut Errors) {
     for hook in ["postStart", "preStop"] {
         let at = lifecycle.get(hook);
@@ -75,7 +72,6 @@ fn lifecycle(lifecycle: &At, grace: i64, e: &mut Errors) {
     }
 }
 
-/// Exactly one handler type must be set.
 fn handler(at: &At, ways: &[&str], grace: i64, e: &mut Errors) {
     let mut found = 0;
     for way in ways {

@@ -18,8 +18,8 @@ const LISTS: [&str; 2] = ["containers", "initContainers"];
 const ONLY_CPU_AND_MEMORY: &str = "only cpu and memory resources are mutable";
 const ONLY_SIDECARS: &str = "only cpu and memory resources for sidecar containers are mutable";
 
-/// Nothing but resources and their policies is taken over. A list with other containers, or in another order, is kept as it
-/// was sent, for validation to refuse.
+/// Only resources and resize policies are taken from the request. A list with other containers, or in another order, is
+/// kept as sent, for validation to refuse.
 fn prepare(new: &mut Value, old: &Value) {
     let wanted = super::restored(new, old);
     let spec = &mut new["spec"];

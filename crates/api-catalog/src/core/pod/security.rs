@@ -32,7 +32,6 @@ const CONTAINER: &Table = &[
     ("appArmorProfile", Rule::Check(app_armor)),
 ];
 
-/// `spec.securityContext`.
 pub(crate) fn pod(spec: &At, e: &mut Errors) {
     let context = spec.get("securityContext");
     follow(&context, POD, e);
@@ -46,7 +45,6 @@ pub(crate) fn pod(spec: &At, e: &mut Errors) {
     }
 }
 
-/// `securityContext` of a container.
 pub(crate) fn container(context: &At, spec: &At, e: &mut Errors) {
     follow(context, CONTAINER, e);
     if context.get("procMount").text() == "Unmasked"

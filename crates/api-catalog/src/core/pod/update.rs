@@ -9,7 +9,6 @@ use crate::fill::{each_mut, keep_old, set, text};
 
 const MUTABLE_FIELDS_DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-/// Checks an update of the main resource.
 pub(crate) fn validate(new: &Value, old: &Value, e: &mut Errors) {
     let (root, old_root) = (At::root(new), At::root(old));
     annotations(&root, &old_root, e);

@@ -34,7 +34,6 @@ pub(crate) fn pod(pod: &Value, e: &mut Errors) {
     }
 }
 
-/// Checks that apply only on create.
 pub(crate) fn new_pod(pod: &Value, e: &mut Errors) {
     let root = At::root(pod);
     let spec = root.get("spec");
@@ -68,7 +67,6 @@ fn deletion_cost(annotations: &At, e: &mut Errors) {
     }
 }
 
-/// A pod template: its labels, annotations and spec.
 pub(crate) fn template(template: &At, e: &mut Errors) {
     let metadata = template.get("metadata");
     // Upstream names them as if they were fields of the template.

@@ -372,7 +372,6 @@ pub(crate) fn no_backsteps(path: &At, e: &mut Errors) {
     }
 }
 
-/// `volumeMounts` and `volumeDevices` of a container.
 pub(crate) fn mounts(container: &At, volumes: &[&Value], e: &mut Errors) {
     let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
     let (names, paths) = (texts(&devices, "name"), texts(&devices, "devicePath"));

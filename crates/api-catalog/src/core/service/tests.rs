@@ -95,26 +95,28 @@ fn new_services() {
             "spec.ipFamilyPolicy: Invalid value: \"SingleStack\": must be 'RequireDualStack' or 'PreferDualStack' when \
              multiple cluster IPs are specified",
         ),
-        // Endpoints that somebody else names may be of any family, whatever the cluster has.
+        // A Service with externally managed endpoints may have any family, whatever the cluster has.
         (V4, headless(json!(null)), "RequireDualStack IPv4,IPv6 [None]"),
         (V4, with(headless(json!({})), "ipFamilyPolicy", "SingleStack".into()), "SingleStack IPv4 [None]"),
         (V4, with(headless(json!({})), "ipFamilies", json!(["IPv6"])), "RequireDualStack IPv6,IPv4 [None]"),
         (BOTH, headless(json!({"a": "b"})), "SingleStack IPv4 [None]"),
         (BOTH, json!({"type": "ExternalName"}), "-  []"),
-        (
-            BOTH,
-            json!({"ipFamilies": [""]}),
-            r#"spec.ipFamilies[0]: Unsupported value: "": supported values: "IPv4", "IPv6""#,
-        ),
-        (
-            BOTH,
-            policy(""),
-            r#"spec.ipFamilyPolicy: Unsupported value: "": supported values: "PreferDualStack", "RequireDualStack", "SingleStack""#,
-        ),
     ];
     for (configured, spec, expected) in table {
         assert_eq!(settled(configured, None, spec.clone()), expected, "{configured:?} {spec}");
     }
+}
+
+#[test]
+fn empty_families_and_policies_are_refused() {
+    assert_eq!(
+        settled(BOTH, None, json!({"ipFamilies": [""]})),
+        r#"spec.ipFamilies[0]: Unsupported value: "": supported values: "IPv4", "IPv6""#
+    );
+    assert_eq!(
+        settled(BOTH, None, json!({"ipFamilyPolicy": ""})),
+        r#"spec.ipFamilyPolicy: Unsupported value: "": supported values: "PreferDualStack", "RequireDualStack", "SingleStack""#
+    );
 }
 
 #[test]
@@ -147,7 +149,7 @@ fn services_that_change() {
         ),
         (BOTH, &dual, json!({"clusterIPs": ["10.0.0.7"]}), released("cluster IP")),
         (BOTH, &dual, json!({"ipFamilies": ["IPv4"]}), released("IP family")),
-        // The cluster has more, or less, than when they were made: that alone changes nothing.
+        // A change of the cluster's families alone changes nothing.
         (BOTH, &prefers(&single), json!({}), "PreferDualStack IPv4 [10.0.0.7]".to_owned()),
         (V4, &prefers(&dual), json!({}), "PreferDualStack IPv4,IPv6 [10.0.0.7,fd00::7]".to_owned()),
         (

@@ -187,7 +187,7 @@ fn date_first_phase(volume: &mut Value) -> Vec<String> {
     Vec::new()
 }
 
-/// A new phase is dated now, unless the client sets another time.
+/// Sets `lastPhaseTransitionTime` on a phase change, unless the client sets another time.
 fn date_phase_change(new: &mut Value, old: &Value, now: &str) {
     let (Some(status), before) = (new.get_mut("status"), &old["status"]) else { return };
     let sent = get(status, PHASE_TIME);

@@ -249,7 +249,6 @@ pub(crate) fn validate_volume(volume: &Value, e: &mut Errors) {
     }
 }
 
-/// Exactly one source.
 fn source(spec: &At, volume_name: &str, e: &mut Errors) {
     let mut found = SOURCES.iter().filter(|source| spec.get(source).is_set());
     let Some(first) = found.next() else { return spec.required(e, "must specify a volume type") };
@@ -309,7 +308,6 @@ fn csi(source: &At, e: &mut Errors) {
     }
 }
 
-/// The name of a CSI driver.
 pub(crate) fn driver_name(name: &At, e: &mut Errors) {
     if !name.must_be_set(e) {
         return;

@@ -142,7 +142,7 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
             }
             let left = if shorter { grace } else { before };
             match (left == 0 && !waits, new == *old) {
-                (true, _) => Step::Remove(new),
+                (true, _) => Step::Remove(if shorter { new } else { old.clone() }),
                 (false, true) => Step::Nothing,
                 (false, false) => Step::Mark(new),
             }
@@ -154,11 +154,15 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
                 clean_up_first(&mut new, rules.cleanup);
             } else {
                 new["status"]["phase"] = "Terminating".into();
+                // For a namespace, `orphanDependents: false` means foreground deletion.
+                if options.cascades {
+                    set_propagation(&mut new, Some(Policy::Foreground), rules.propagation);
+                }
             }
             meta::set_text(&mut new, "deletionTimestamp", &rfc3339(now));
             Step::Mark(new)
         }
-        None if grace == 0 && !waits && rules.graceful_delete.is_none() => Step::Remove(new),
+        None if grace == 0 && !waits && rules.graceful_delete.is_none() => Step::Remove(old.clone()),
         None => {
             let deadline = now.checked_add(SignedDuration::from_secs(grace)).unwrap_or(Timestamp::MAX);
             mark(&mut new, deadline, grace);

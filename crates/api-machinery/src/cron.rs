@@ -17,7 +17,6 @@ pub enum Schedule {
     Every(Duration),
 }
 
-/// A bit set of field values.
 type Set = u64;
 
 /// The minutes, hours, days and months that match.
@@ -43,9 +42,7 @@ const MAX_SEARCH_YEARS: i16 = 5;
 
 impl Schedule {
     /// Reads a schedule.
-    ///
-    /// # Errors
-    /// What is wrong with it, in upstream's words.
+    /// Errors have upstream's messages.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Err("empty spec string".to_owned());

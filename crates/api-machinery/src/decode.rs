@@ -31,7 +31,6 @@ const FIELD_BYTES: usize = 112;
 /// The memory charged for a non-empty object.
 const OBJECT_BYTES: usize = 600;
 
-/// The limit on reported unknown and duplicate fields.
 const MAX_FINDINGS: usize = 100;
 
 /// The text formats of request bodies.
@@ -179,17 +178,11 @@ pub struct MemoryBudget(usize);
 
 impl MemoryBudget {
     /// Charges one list item.
-    ///
-    /// # Errors
-    /// The budget is exceeded.
     pub fn item(&mut self) -> Result<(), DecodeError> {
         self.charge(ITEM_BYTES)
     }
 
     /// Charges one field of an object that already has `others`.
-    ///
-    /// # Errors
-    /// The budget is exceeded.
     pub fn field(&mut self, key: &str, others: usize) -> Result<(), DecodeError> {
         self.charge(FIELD_BYTES + key.len() + if others == 0 { OBJECT_BYTES } else { 0 })
     }
@@ -338,7 +331,6 @@ impl<'de> Visitor<'de> for Seed<'_> {
     }
 }
 
-/// Whether an object knows all its fields by name.
 pub(crate) fn is_closed(schema: View<'_>) -> bool {
     matches!(schema.kind(), Kind::Object(_)) && !schema.preserve_unknown()
 }

@@ -211,11 +211,6 @@ pub fn dns_label_name(name: &str, prefix: bool) -> Vec<String> {
     is_dns1123_label(&unprefixed(name, prefix))
 }
 
-/// Name rule of services: a DNS label that starts with a letter.
-pub fn dns1035_label_name(name: &str, prefix: bool) -> Vec<String> {
-    is_dns1035_label(&unprefixed(name, prefix))
-}
-
 /// Name rule of kinds with free names, such as roles: anything that is one segment of a path.
 pub fn path_segment_name(name: &str, prefix: bool) -> Vec<String> {
     if prefix { path_segment_prefix(name) } else { is_path_segment(name) }
@@ -258,7 +253,6 @@ fn max_len(length: usize) -> String {
     format!("must be no more than {length} bytes")
 }
 
-/// `RegexError`.
 fn regex_error(message: &str, pattern: &str, examples: &[&str]) -> String {
     let mut text = format!("{message} (");
     if !examples.is_empty() {

@@ -6,7 +6,6 @@
 use crate::decode::Format;
 use crate::status::{ApiError, Details, Reason};
 
-/// The media types of built-in resources.
 const MEDIA_TYPES: [&str; 3] = ["application/json", "application/yaml", PROTOBUF];
 
 /// The encoding of a response.
@@ -66,7 +65,6 @@ pub fn content_type(header: Option<&str>) -> Result<Format, ApiError> {
     }
 }
 
-/// One clause of an `Accept` header.
 struct Clause<'a> {
     media: String,
     parameters: Vec<(&'a str, &'a str)>,

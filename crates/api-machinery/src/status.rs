@@ -277,13 +277,6 @@ impl ApiError {
         ApiError::new(Reason::Unauthorized, "Unauthorized")
     }
 
-    /// 405: `create is not supported on resources of kind "pods"`.
-    pub fn method_not_supported(group: &str, plural: &str, verb: &str) -> ApiError {
-        let resource = go_quote(&qualified(group, plural));
-        let message = format!("{verb} is not supported on resources of kind {resource}");
-        ApiError::new(Reason::MethodNotAllowed, message).with_details(about(group, plural, ""))
-    }
-
     /// 405 for a method that a path does not know at all.
     pub fn method_not_allowed() -> ApiError {
         let message = "the server does not allow this method on the requested resource";
@@ -500,11 +493,6 @@ mod tests {
             (ApiError::already_exists("", "pods", "x"), 409, "pods \"x\" already exists"),
             (ApiError::forbidden("", "pods", "", "no"), 403, "pods is forbidden: no"),
             (ApiError::forbidden("", "pods", "x", "no"), 403, "pods \"x\" is forbidden: no"),
-            (
-                ApiError::method_not_supported("", "pods", "create"),
-                405,
-                "create is not supported on resources of kind \"pods\"",
-            ),
             (ApiError::body_too_large(3145728), 413, "Request entity too large: limit is 3145728"),
             (ApiError::internal("x"), 500, "Internal error occurred: x"),
         ];

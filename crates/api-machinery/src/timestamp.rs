@@ -40,7 +40,6 @@ fn has_go_layout(text: &[u8], format: Format) -> bool {
     fits(seconds, b"9999-19-39T29:59:59") && zone_fits && (format != Format::MicroTime || digits == 6)
 }
 
-/// Whether this canonical text is Go's zero time.
 pub(crate) fn is_zero(text: &str) -> bool {
     text == ZERO || text == "0001-01-01T00:00:00.000000Z"
 }

@@ -11,7 +11,6 @@ use crate::schema::{Format, Kind, View};
 use crate::status::ApiError;
 use crate::structural::{self, Checks};
 
-/// How many bytes of an unrecognized body the error quotes.
 const MAX_QUOTED_BYTES: usize = 30;
 
 /// Why Go cannot decode a normalized object, if it cannot. Of a custom resource only the metadata has a Go type.

@@ -49,7 +49,6 @@ pub(crate) fn zero(schema: View<'_>) -> Value {
     }
 }
 
-/// Whether `omitempty` drops this value.
 pub(crate) fn is_empty(value: &Value, schema: View<'_>) -> bool {
     match (value, schema.kind()) {
         (Value::Null, _) => true,

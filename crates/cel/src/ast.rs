@@ -5,11 +5,9 @@ use crate::types::Type;
 /// One node.
 #[derive(Clone, Debug)]
 pub struct Expr {
-    /// The offset in the source, in characters.
     pub offset: u32,
     /// Levels below it, itself included.
     pub depth: u32,
-    /// The kind of node.
     pub node: Node,
     /// The kind of its type: set by the checker.
     pub class: Class,
@@ -22,13 +20,9 @@ pub enum Class {
     Scalar,
     /// A list of strings or of bytes.
     TextList,
-    /// Any other list.
     List,
-    /// A map.
     Map,
-    /// An object with named fields.
     Object,
-    /// Any other optional value.
     Optional,
     /// A type that only functions know.
     Opaque,
@@ -38,7 +32,6 @@ pub enum Class {
 }
 
 impl Class {
-    /// The class of a type.
     pub fn of(ty: &Type) -> Class {
         match ty {
             scalar if scalar.is_scalar() => Class::Scalar,
@@ -57,13 +50,10 @@ impl Class {
 /// The kind of an expression node.
 #[derive(Clone, Debug)]
 pub enum Node {
-    /// A constant.
     Literal(Literal),
-    /// A name.
     Ident(String),
     /// `operand.field`, `operand.?field`.
     Select(Box<Select>),
-    /// A function, method or operator.
     Call(Box<Call>),
     /// `[a, ?b]`: whether each is optional.
     List(Vec<(bool, Expr)>),
@@ -71,7 +61,6 @@ pub enum Node {
     Map(Vec<Entry>),
     /// `Name{field: value, ?field: value}`.
     Message(Box<Message>),
-    /// A macro that goes through a list or a map.
     Fold(Box<Comprehension>),
     /// `cel.bind(name, value, body)`.
     Bind(Box<Bind>),
@@ -95,9 +84,7 @@ pub enum Literal {
 /// `operand.field`.
 #[derive(Clone, Debug)]
 pub struct Select {
-    /// The value selected from.
     pub operand: Expr,
-    /// The field name.
     pub field: String,
     /// `has(operand.field)`.
     pub test: bool,
@@ -123,7 +110,6 @@ pub struct Call {
 /// The overloads that the type checker found for a call.
 #[derive(Clone, Debug, Default)]
 pub struct Resolved {
-    /// The function.
     pub function: Option<&'static crate::library::Function>,
     /// Indices of its overloads that fit.
     pub overloads: Vec<usize>,
@@ -134,18 +120,14 @@ pub struct Resolved {
 pub struct Entry {
     /// `?key: value`.
     pub optional: bool,
-    /// The key.
     pub key: Expr,
-    /// The value.
     pub value: Expr,
 }
 
 /// `Name{field: value}`.
 #[derive(Clone, Debug)]
 pub struct Message {
-    /// The name of the type.
     pub name: String,
-    /// The field initializers.
     pub fields: Vec<Member>,
     /// The type: set by the checker.
     pub ty: Option<std::sync::Arc<crate::types::Object>>,
@@ -156,18 +138,14 @@ pub struct Message {
 pub struct Member {
     /// `?field: value`.
     pub optional: bool,
-    /// The field.
     pub name: String,
-    /// The value.
     pub value: Expr,
 }
 
 /// `cel.bind` and similar macros.
 #[derive(Clone, Debug)]
 pub struct Bind {
-    /// The variable.
     pub name: String,
-    /// The bound value.
     pub value: Expr,
     /// The scope of the binding.
     pub body: Expr,
@@ -176,9 +154,7 @@ pub struct Bind {
 /// A comprehension macro.
 #[derive(Clone, Debug)]
 pub struct Comprehension {
-    /// The macro.
     pub fold: Fold,
-    /// The list or map.
     pub range: Expr,
     /// The variable; with two of them the index or key.
     pub first: String,

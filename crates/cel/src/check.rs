@@ -16,7 +16,6 @@ use crate::types::{Schema, Type};
 /// The budget for compiling an expression's constant regular expressions, in the unit of [`Pattern::measured`].
 const PATTERN_COMPILE_BUDGET: u64 = 250_000;
 
-/// The result of type checking.
 pub(crate) struct Checked {
     pub result: Type,
     pub issues: Vec<Issue>,
@@ -44,7 +43,6 @@ pub(crate) fn check(expr: &mut Expr, variables: &BTreeMap<String, Arc<Schema>>, 
     Checked { result, issues: checker.issues, patterns: checker.patterns, variables: checker.used }
 }
 
-/// Types that have a name in expressions.
 pub(crate) fn type_named(name: &str) -> Option<Type> {
     Some(match name {
         "bool" => Type::Bool,
@@ -84,7 +82,6 @@ struct Checker<'e> {
     /// Inside a call of `format`, where literals may mix types.
     in_format: bool,
     scopes: Vec<(String, Type)>,
-    /// The bindings of type parameters, by number.
     bindings: Vec<Option<Type>>,
     issues: Vec<Issue>,
     patterns: BTreeMap<String, Arc<Pattern>>,

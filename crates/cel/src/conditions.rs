@@ -26,7 +26,6 @@ pub fn environment() -> Environment {
         .with_type("authorizer.requestResource", request_resource_type())
 }
 
-/// The admission variables without `authorizer`.
 pub(crate) fn objects() -> Environment {
     let environment = Environment::new().with_type("object", Type::Dyn).with_type("oldObject", Type::Dyn);
     environment.with("request", request_schema()).with("namespaceObject", namespace_schema())

@@ -22,11 +22,8 @@ pub struct Range {
 const STRING_TRAVERSAL_COST: f64 = 0.1;
 /// The cost factor of each character of a regular expression.
 const REGEX_COST_FACTOR: f64 = 0.25;
-/// The cost of creating a list.
 pub(crate) const NEW_LIST: u64 = 10;
-/// The cost of creating a map.
 pub(crate) const NEW_MAP: u64 = 30;
-/// The cost of creating an object from named fields.
 pub(crate) const NEW_MESSAGE: u64 = 40;
 /// An address has four bytes or sixteen.
 const ADDRESS: Range = Range { min: 4, max: 16 };

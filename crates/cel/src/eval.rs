@@ -27,7 +27,6 @@ impl<'a> Activation<'a> for Variables<'a> {
     }
 }
 
-/// The state of one evaluation.
 pub(crate) struct Evaluator<'p, 'a> {
     variables: &'p dyn Activation<'a>,
     locals: Vec<(&'a str, Value<'a>)>,
@@ -39,7 +38,6 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         Evaluator { variables, locals: Vec::new(), meter }
     }
 
-    /// The value of an expression.
     pub(crate) fn eval(&mut self, expr: &'a Expr) -> Outcome<'a> {
         match &expr.node {
             Node::Literal(literal) => Ok(constant(literal)),

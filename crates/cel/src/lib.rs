@@ -7,7 +7,7 @@
 //! Protocol buffers, enums and containers are left out, since Kubernetes does not use them. Object construction is
 //! available only in mutating policies.
 
-pub mod ast;
+mod ast;
 pub mod authorizer;
 mod check;
 pub mod conditions;

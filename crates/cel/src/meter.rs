@@ -29,12 +29,10 @@ impl<'a> Meter<'a> {
         Meter { patterns, cached_patterns: Vec::new(), cost: 0, limit, work: 0 }
     }
 
-    /// The cost so far.
     pub(crate) fn cost(&self) -> u64 {
         self.cost
     }
 
-    /// Spends.
     pub(crate) fn charge(&mut self, cost: u64) -> Result<(), EvalError> {
         self.cost = self.cost.saturating_add(cost);
         if self.cost > self.limit { Err(EvalError::CostExceeded) } else { Ok(()) }

@@ -33,7 +33,6 @@ static STEP: LazyLock<Arc<Object>> = LazyLock::new(|| {
     Arc::new(Object { name: PATCH.to_owned(), fields: fields.into() })
 });
 
-/// The constructible type with this name.
 pub(crate) fn named(name: &str) -> Option<Arc<Object>> {
     if name == PATCH {
         return Some(Arc::clone(&STEP));
@@ -90,9 +89,6 @@ fn check(value: &Value<'_>, path: &mut Vec<String>, wrong: &mut Vec<String>) {
 }
 
 /// A value as JSON.
-///
-/// # Errors
-/// There is none for it.
 pub fn to_json(value: &Value<'_>) -> Result<Json, String> {
     json_at(value, 0)
 }
@@ -134,12 +130,10 @@ fn json_at(value: &Value<'_>, depth: usize) -> Result<Json, String> {
     })
 }
 
-/// A value of named fields.
 pub(crate) fn made<'a>(ty: Arc<Object>, fields: BTreeMap<Key<'a>, Value<'a>>) -> Value<'a> {
     Value::Map(Map::Message(Rc::new(Message { ty, fields })))
 }
 
-/// A field's name as the key that it is held under.
 pub(crate) fn key<'a>(name: &'a str) -> Key<'a> {
     Key::String(Text::Borrowed(name))
 }

@@ -10,9 +10,7 @@ use regex_syntax::hir::translate::TranslatorBuilder;
 
 /// The size limit of an automaton, in bytes: a few thousand states.
 const MAX_AUTOMATON: usize = 1 << 20;
-/// The longest pattern, in bytes.
 const MAX_PATTERN: usize = 64 << 10;
-/// The deepest nesting of groups.
 const MAX_NESTING: u32 = 100;
 /// The limit on the work of compiling one pattern, in the unit of [`Pattern::measured`].
 const MAX_EFFORT: u64 = 250_000;
@@ -78,7 +76,6 @@ impl Pattern {
     }
 }
 
-/// The work of compiling a pattern's character classes.
 fn classes(parsed: &Ast) -> u64 {
     let mut classes = Classes::default();
     let Ok(()) = ast::visit(parsed, &mut classes);

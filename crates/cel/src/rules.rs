@@ -23,9 +23,7 @@ pub const RULE_LIMIT: u64 = 10_000_000;
 pub const SCHEMA_LIMIT: u64 = 100_000_000;
 /// How many expressions are named when the total cost exceeds its limit.
 const MAX_NAMED_EXPRESSIONS: usize = 4;
-/// The length limit of a computed message.
 const MAX_MESSAGE_BYTES: usize = 5 * 1024;
-/// The nesting limit of a schema.
 const MAX_DEPTH: usize = 100;
 
 /// The rules of a schema.

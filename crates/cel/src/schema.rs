@@ -13,7 +13,6 @@ use crate::types::{Field, ListKind, Object, Schema, Type, escape};
 
 /// The size limit of a request, in bytes.
 pub const MAX_REQUEST: u64 = 3 * 1024 * 1024;
-/// The nesting limit of a schema.
 const MAX_DEPTH: usize = 100;
 /// The JSON size of an empty string.
 const MIN_STRING: u64 = 2;

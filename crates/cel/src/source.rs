@@ -22,7 +22,6 @@ pub struct CompileError {
 /// The longest source, in characters.
 pub(crate) const MAX_SOURCE: usize = 100_000;
 
-/// The limit on reported issues.
 const MAX_ISSUES: usize = 100;
 
 impl CompileError {

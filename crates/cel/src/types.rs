@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// CEL's reserved identifiers.
 pub(crate) const RESERVED: &[&str] = &[
     "as",
     "break",

@@ -21,7 +21,6 @@ pub(super) fn check(value: &Value, schema: View<'_>) -> Option<String> {
     }
 }
 
-/// The limit on reported errors.
 const MAX_ERRORS: usize = 100;
 
 fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<String>) {
@@ -81,7 +80,6 @@ fn walk(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Str
     }
 }
 
-/// The error for a value of the wrong type.
 fn scalar(kind: &Kind, value: &Value) -> Option<String> {
     let shown = match value {
         Value::String(text) => text.clone(),

@@ -111,7 +111,6 @@ fn write_step(element: &Element<'_>, scratch: &mut String, out: &mut String) {
     }
 }
 
-/// A text as JSON.
 pub(super) fn quoted(text: &str) -> String {
     serde_json::to_string(text).expect("writing a string to memory cannot fail")
 }

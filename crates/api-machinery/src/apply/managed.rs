@@ -24,7 +24,6 @@ const MERGED_MANAGER: &str = "ancient-changes";
 pub(super) enum Operation {
     /// Server-side apply: fields that the next apply omits are removed.
     Apply,
-    /// By any other write.
     Update,
 }
 
@@ -56,7 +55,6 @@ impl Entry<'_> {
         self.order(other).is_eq()
     }
 
-    /// An order of managers.
     pub fn order(&self, other: &Entry<'_>) -> Ordering {
         let version = |entry: &Entry<'_>| match entry.operation {
             Operation::Apply => String::new(),
@@ -114,7 +112,6 @@ pub enum ManagedError {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Managed<'a>(pub Vec<Entry<'a>>);
 
-/// The list in an object's metadata.
 pub(super) fn list_of(object: Option<&Value>) -> &[Value] {
     let list = object.and_then(|object| object.get("metadata")?.get("managedFields")?.as_array());
     list.map_or(&[], Vec::as_slice)

@@ -246,7 +246,6 @@ fn forget_versions(managed: &mut Managed<'_>, write: &Write<'_>) -> bool {
     managed.0.len() != before
 }
 
-/// Removes the fields that this write cannot own.
 fn strip(set: &mut FieldSet<'_>, part: Part) {
     set.member = false;
     set.inner.retain_mut(|(element, inner)| {
@@ -398,7 +397,6 @@ fn refuse(
     Err(ApplyError::Conflicts(told.collect()))
 }
 
-/// An object as errors name it.
 fn named(object: &Value, api_version: &str) -> String {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     let (namespace, name) = (crate::meta::namespace(object), crate::meta::name(object));

@@ -14,13 +14,10 @@ use crate::field::go_quote;
 /// One element of a field path.
 #[derive(Clone, Debug)]
 pub enum Element<'a> {
-    /// A field of an object, or an entry of a map.
     Field(Cow<'a, str>),
     /// The item of a list that has these values in its key fields; in order of the fields' names.
     Key(Vec<(Cow<'a, str>, Cow<'a, Value>)>),
-    /// This member of a set.
     Value(Cow<'a, Value>),
-    /// The item at this position.
     Index(i64),
 }
 
@@ -172,18 +169,15 @@ pub struct FieldSet<'a> {
 }
 
 impl<'a> FieldSet<'a> {
-    /// Whether nothing is in the set.
     pub fn is_empty(&self) -> bool {
         !self.member && self.inner.is_empty()
     }
 
-    /// The subset at a path element.
     pub(super) fn get(&self, element: &Element<'_>) -> Option<&FieldSet<'a>> {
         let at = self.inner.binary_search_by(|(known, _)| known.cmp(element)).ok()?;
         Some(&self.inner[at].1)
     }
 
-    /// The subset at a field.
     pub(super) fn field(&self, name: &str) -> Option<&FieldSet<'a>> {
         self.get(&Element::Field(Cow::Borrowed(name)))
     }

@@ -16,15 +16,11 @@ use crate::zero_value;
 /// The granularity at which a value is owned.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Shape {
-    /// As a whole.
     Leaf,
-    /// Field by field, or entry by entry.
     Fields,
-    /// Item by item.
     Items,
 }
 
-/// How a value of this schema is owned.
 pub(super) fn shape(schema: Option<View<'_>>, value: &Value) -> Shape {
     let Some(view) = schema else {
         return if value.is_object() { Shape::Fields } else { Shape::Leaf };
@@ -44,7 +40,6 @@ pub(super) fn child<'s>(schema: Option<View<'s>>, name: &str) -> (Option<View<'s
     (field, named)
 }
 
-/// Collects the paths of atomic lists, maps and structs.
 pub(super) fn atomics(value: &Value, schema: View<'_>, path: &mut String, found: &mut Vec<String>) {
     let before = path.len();
     let is_atomic = match (schema.kind(), value) {
@@ -161,11 +156,8 @@ pub(super) fn stated<'a>(value: &'a Value, schema: Option<View<'a>>) -> FieldSet
 /// The fields added, modified and removed between two objects.
 #[derive(Debug, Default)]
 pub(super) struct Difference<'a> {
-    /// Fields only in the new object.
     pub added: FieldSet<'a>,
-    /// Fields whose values differ.
     pub modified: FieldSet<'a>,
-    /// Fields only in the old object.
     pub removed: FieldSet<'a>,
 }
 

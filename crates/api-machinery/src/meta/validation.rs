@@ -85,7 +85,6 @@ fn validate_generation(object: &Value, path: &Path<'_>, errors: &mut Errors) {
     }
 }
 
-/// The checks common to create and update.
 fn validate_common(object: &Value, path: &Path<'_>, errors: &mut Errors) {
     if let Some(labels) = super::labels(object) {
         validate_labels(labels, &path.child("labels"), errors);

@@ -20,14 +20,12 @@ const CUSTOM_PATCH_TYPES: [&str; 3] =
 const MEDIA_TYPES: [&str; 2] = ["application/json", "application/yaml"];
 const WATCH_TYPES: [&str; 2] = ["application/json;stream=watch", "application/yaml"];
 
-/// A path and its operations.
 pub(super) struct PathItem {
     pub(super) path: String,
     parameters: Vec<&'static Parameter>,
     operations: Vec<Operation>,
 }
 
-/// One method of a path.
 struct Operation {
     method: &'static str,
     id: String,
@@ -37,7 +35,6 @@ struct Operation {
     action: &'static str,
     /// `x-kubernetes-group-version-kind`.
     kind: Value,
-    /// The supported patch types.
     patches: &'static [&'static str],
     parameters: Vec<&'static Parameter>,
     /// The definition of the body, and whether it must be there.
@@ -47,7 +44,6 @@ struct Operation {
     codes: &'static [(&'static str, &'static str)],
 }
 
-/// A parameter that is not the body.
 struct Parameter {
     name: &'static str,
     place: &'static str,
@@ -103,7 +99,6 @@ const OK_CREATED: &[(&str, &str)] = &[("200", "OK"), ("201", "Created")];
 const OK_CREATED_ACCEPTED: &[(&str, &str)] = &[("200", "OK"), ("201", "Created"), ("202", "Accepted")];
 const OK_ACCEPTED: &[(&str, &str)] = &[("200", "OK"), ("202", "Accepted")];
 
-/// All paths of a resource.
 pub(super) fn paths(resource: &Resource, schemas: &Catalogue<'_>) -> Vec<PathItem> {
     let group_version = group_version(&resource.group, &resource.version);
     let prefix = if resource.group.is_empty() { "/api" } else { "/apis" };

@@ -95,7 +95,6 @@ impl<'a> Catalogue<'a> {
         number
     }
 
-    /// Whether there is a definition of this name.
     pub(super) fn has(&self, name: &str) -> bool {
         self.definitions.contains_key(name) || self.defined.contains_key(name)
     }
@@ -211,7 +210,6 @@ fn wrap_reference(schema: &mut Map<String, Value>, style: Style) {
     }
 }
 
-/// The definition of a resource's list kind.
 pub(super) fn list_name(resource: &Resource) -> String {
     match resource.definition.rsplit_once('.') {
         Some((package, _)) => format!("{package}.{}", resource.list_kind),

@@ -204,7 +204,6 @@ fn read(mut bytes: &[u8]) -> Fields {
     fields
 }
 
-/// The values of `NamedSomething` by name.
 fn named(list: &[Vec<u8>]) -> BTreeMap<String, Vec<u8>> {
     let pair = |bytes: &Vec<u8>| {
         let fields = read(bytes);

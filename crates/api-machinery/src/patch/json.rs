@@ -57,7 +57,6 @@ impl From<PatchError> for ApiError {
     }
 }
 
-/// The schema of a list of operations.
 static OPERATIONS: LazyLock<SchemaRef> = LazyLock::new(|| {
     let mut arena = Arena::new();
     let text = arena.add(Node::of(Kind::String));
@@ -329,7 +328,6 @@ fn get_mut<'a>(root: &'a mut Value, steps: &[String]) -> Result<Option<&'a mut V
     Ok(Some(at))
 }
 
-/// Levels of objects and lists.
 fn height(value: &Value) -> usize {
     match value {
         Value::Object(fields) => 1 + fields.values().map(height).max().unwrap_or(0),

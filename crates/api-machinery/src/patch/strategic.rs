@@ -141,7 +141,6 @@ fn merges(schema: Option<View<'_>>) -> bool {
     schema.and_then(View::patch).is_some_and(|patch| patch.merge)
 }
 
-/// Whether an object is replaced and not merged.
 fn replaces(schema: Option<View<'_>>) -> bool {
     schema.and_then(View::patch).is_some_and(|patch| !patch.merge && !patch.retain_keys)
 }

@@ -97,7 +97,6 @@ impl fmt::Display for FieldSelector {
     }
 }
 
-/// Splits at commas that no backslash precedes.
 fn split_terms(text: &str) -> impl Iterator<Item = &str> {
     let mut escaped = false;
     text.split(move |character| {
@@ -107,7 +106,6 @@ fn split_terms(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Splits at the first operator.
 fn split_term(term: &str) -> Option<(&str, bool, &str)> {
     let at = term.char_indices().find_map(|(index, _)| {
         let rest = &term[index..];

@@ -48,7 +48,6 @@ impl<'e> Bounds<'e> {
         Bounds { size, parts: self.parts.clone() }
     }
 
-    /// No larger than `most`, if that is given.
     pub fn capped(mut self, most: Option<u64>) -> Bounds<'e> {
         if let Some(most) = most {
             self.size = self.size.at_most(most);
@@ -84,7 +83,6 @@ impl<'e> Bounds<'e> {
         }
     }
 
-    /// Bounds that hold for both values.
     pub fn union(&self, other: &Bounds<'e>) -> Bounds<'e> {
         let size = self.size.union(other.size);
         match (&self.parts, &other.parts) {

@@ -20,7 +20,6 @@ use crate::types::{Schema, Type};
 /// The cost of a name or a selection.
 const STEP: Range = Range::exactly(1);
 
-/// The range of costs of a checked expression.
 pub(crate) fn estimate(expr: &Expr, variables: &BTreeMap<String, Arc<Schema>>) -> Range {
     let root = variables.get("self").map(|schema| &**schema);
     Estimator { variables, root, scopes: Vec::new() }.at(expr).0

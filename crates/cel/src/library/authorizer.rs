@@ -112,13 +112,8 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
 ];
 
 fn stage<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Stage<'a>, EvalError> {
-    match value {
-        Value::Opaque(opaque) => match &**opaque {
-            Opaque::Authorization(stage) => Ok(stage),
-            _ => Err(EvalError::NoOverload),
-        },
-        _ => Err(EvalError::NoOverload),
-    }
+    let Opaque::Authorization(stage) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+    Ok(stage)
 }
 
 fn step<'a>(args: &[Value<'a>], next: impl FnOnce(Stage<'a>, &str) -> Option<Stage<'a>>) -> Outcome<'a> {

@@ -129,7 +129,6 @@ fn to_string<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     Ok(Value::text(shown(&args[0])))
 }
 
-/// A scalar as text.
 pub(crate) fn shown(value: &Value<'_>) -> String {
     match value {
         Value::Null => "null".to_owned(),

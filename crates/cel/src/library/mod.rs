@@ -29,6 +29,7 @@ pub use operators::{equal, join_lists};
 
 use crate::cost::Charge;
 use crate::meter::Meter;
+use crate::opaque::Opaque;
 use crate::types::Type;
 use crate::value::{EvalError, Value};
 
@@ -62,10 +63,8 @@ pub type Call = for<'a> fn(&mut Meter<'a>, &[Value<'a>]) -> Result<Value<'a>, Ev
 /// An entry of a library's table: name, signature, cost formula and implementation.
 pub(crate) type Declaration = (&'static str, &'static str, Charge, Call);
 
-/// The result of an evaluation.
 pub(crate) type Outcome<'a> = Result<Value<'a>, EvalError>;
 
-/// All libraries, joined.
 static FUNCTIONS: LazyLock<BTreeMap<&'static str, Function>> = LazyLock::new(|| {
     let tables = [
         operators::DECLARATIONS,
@@ -114,7 +113,6 @@ fn signature_of(text: &'static str) -> (bool, Vec<Type>, Type) {
     (method, params, type_of(result))
 }
 
-/// Parts between commas that are not in brackets.
 fn split(text: &'static str) -> Vec<&'static str> {
     let (mut depth, mut start, mut parts) = (0, 0, Vec::new());
     for (index, character) in text.char_indices() {
@@ -192,7 +190,6 @@ pub(crate) fn fits(ty: &Type, value: &Value<'_>) -> bool {
     }
 }
 
-/// The text of an argument that has been found to be one.
 pub(crate) fn text<'v>(value: &'v Value<'_>) -> Result<&'v str, EvalError> {
     match value {
         Value::String(text) => Ok(text.as_str()),
@@ -200,7 +197,11 @@ pub(crate) fn text<'v>(value: &'v Value<'_>) -> Result<&'v str, EvalError> {
     }
 }
 
-/// The number of an argument that has been found to be one.
+fn opaque<'v, 'a>(value: &'v Value<'a>) -> Result<&'v Opaque<'a>, EvalError> {
+    let Value::Opaque(opaque) = value else { return Err(EvalError::NoOverload) };
+    Ok(&**opaque)
+}
+
 pub(crate) fn int(value: &Value<'_>) -> Result<i64, EvalError> {
     match value {
         Value::Int(value) => Ok(*value),

@@ -96,21 +96,11 @@ fn parse_cidr(source: &str) -> Result<IpNet, EvalError> {
 }
 
 fn address(value: &Value<'_>) -> Result<IpAddr, EvalError> {
-    match value {
-        Value::Opaque(opaque) => match &**opaque {
-            Opaque::Ip(ip) => Ok(*ip),
-            _ => Err(EvalError::NoOverload),
-        },
-        _ => Err(EvalError::NoOverload),
-    }
+    let Opaque::Ip(ip) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+    Ok(*ip)
 }
 
 fn range(value: &Value<'_>) -> Result<IpNet, EvalError> {
-    match value {
-        Value::Opaque(opaque) => match &**opaque {
-            Opaque::Cidr(cidr) => Ok(*cidr),
-            _ => Err(EvalError::NoOverload),
-        },
-        _ => Err(EvalError::NoOverload),
-    }
+    let Opaque::Cidr(cidr) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+    Ok(*cidr)
 }

@@ -329,7 +329,6 @@ fn equal_maps<'a>(meter: &mut Meter<'a>, a: &Map<'a>, b: &Map<'a>) -> Result<boo
     Ok(true)
 }
 
-/// Whether a list has it.
 pub(super) fn contains<'a>(
     meter: &mut Meter<'a>,
     list: &List<'a>,

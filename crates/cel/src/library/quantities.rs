@@ -60,13 +60,8 @@ fn value<'a>(quantity: Quantity) -> Value<'a> {
 }
 
 fn of(value: &Value<'_>) -> Result<Quantity, EvalError> {
-    match value {
-        Value::Opaque(opaque) => match &**opaque {
-            Opaque::Quantity(quantity) => Ok(*quantity),
-            _ => Err(EvalError::NoOverload),
-        },
-        _ => Err(EvalError::NoOverload),
-    }
+    let Opaque::Quantity(quantity) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+    Ok(*quantity)
 }
 
 fn whole(value: &Value<'_>) -> Result<Quantity, EvalError> {

@@ -43,13 +43,8 @@ fn is_semver<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
 }
 
 fn of<'v>(value: &'v Value<'_>) -> Result<&'v Semver, EvalError> {
-    match value {
-        Value::Opaque(opaque) => match &**opaque {
-            Opaque::Semver(version) => Ok(version),
-            _ => Err(EvalError::NoOverload),
-        },
-        _ => Err(EvalError::NoOverload),
-    }
+    let Opaque::Semver(version) = super::opaque(value)? else { return Err(EvalError::NoOverload) };
+    Ok(version)
 }
 
 fn part<'a>(args: &[Value<'a>], index: usize) -> Outcome<'a> {

@@ -6,7 +6,6 @@ use super::{Outcome, text};
 use crate::meter::Meter;
 use crate::value::{EvalError, Value};
 
-/// The limit on the precision of a format clause.
 const MAX_PRECISION: usize = 1000;
 
 pub(super) fn format<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {

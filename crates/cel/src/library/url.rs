@@ -38,13 +38,8 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
 ];
 
 fn of<'v>(args: &'v [Value<'_>]) -> Result<&'v Url, EvalError> {
-    match &args[0] {
-        Value::Opaque(opaque) => match &**opaque {
-            Opaque::Url(url) => Ok(url),
-            _ => Err(EvalError::NoOverload),
-        },
-        _ => Err(EvalError::NoOverload),
-    }
+    let Opaque::Url(url) = super::opaque(&args[0])? else { return Err(EvalError::NoOverload) };
+    Ok(url)
 }
 
 fn query<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {

@@ -52,7 +52,6 @@ impl Url {
         (port_fits && brackets && host.chars().all(hosts)).then_some(url)
     }
 
-    /// Name and port.
     pub(crate) fn host_parts(&self) -> (&str, &str) {
         if let Some(rest) = self.host.strip_prefix('[') {
             let (name, rest) = rest.split_once(']').unwrap_or((rest, ""));

@@ -13,9 +13,7 @@ pub(super) enum Kind {
     Literal(Literal),
     /// An integer literal that fits only with a minus in front.
     SmallestInt,
-    /// An operator or bracket.
     Symbol(&'static str),
-    /// The end.
     End,
 }
 

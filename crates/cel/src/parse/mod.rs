@@ -12,7 +12,6 @@ use crate::ast::{Call, Class, Entry, Expr, Literal, Member, Message, Node, Selec
 use crate::source::{CompileError, Issue, MAX_SOURCE};
 use crate::types::RESERVED;
 
-/// The depth limit of the syntax tree.
 const MAX_DEPTH: u32 = 250;
 
 /// The nesting limit of brackets and conditionals: the parser recurses, and its threads have small stacks.
@@ -38,7 +37,6 @@ const OPERATORS: &[(&str, &str, u8)] = &[
     ("%", "_%_", 3),
 ];
 
-/// Reads an expression.
 pub fn parse(source: &str) -> Result<Expr, CompileError> {
     let refuse = |issue| CompileError::new(source, vec![issue]);
     let size = source.chars().count();
@@ -89,7 +87,6 @@ impl Parser {
         &self.token().kind
     }
 
-    /// The offset of the next token.
     fn offset(&self) -> u32 {
         self.token().offset
     }
@@ -252,7 +249,6 @@ impl Parser {
         }
     }
 
-    /// The field initializers after a type name.
     fn message(&mut self, name: String, offset: u32) -> Parsed {
         self.expect("{")?;
         let mut fields = Vec::new();

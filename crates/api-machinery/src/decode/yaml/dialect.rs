@@ -5,7 +5,6 @@ use std::ops::Range;
 
 use serde_saphyr::granit_parser::{ErrorKind, ScanError, Span};
 
-/// A replacement for some bytes of the text.
 pub(super) struct Rewrite {
     pub range: Range<usize>,
     pub text: String,

@@ -18,7 +18,6 @@ pub(super) enum Resolved {
 }
 
 impl Resolved {
-    /// Resolves a scalar that has neither quotes nor a tag.
     pub fn plain(text: &str) -> Self {
         match text {
             "" | "~" | "null" | "Null" | "NULL" => Self::Null,

@@ -46,7 +46,6 @@ pub(super) struct Duplicate {
     pub by_merge: bool,
 }
 
-/// The first document of a text.
 pub(super) struct Document<'a> {
     pub root: Node<'a>,
     pub duplicates: Vec<Duplicate>,
@@ -54,7 +53,6 @@ pub(super) struct Document<'a> {
     pub has_more: bool,
 }
 
-/// Parses the first document and passes it to `read`.
 pub(super) fn with_document<T>(
     text: &str,
     read: impl FnOnce(Document<'_>) -> Result<T, DecodeError>,
@@ -337,7 +335,6 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// Sets a key of the innermost mapping.
     fn set(&mut self, name: Cow<'a, str>, node: Node<'a>, is_string: bool, is_merged: bool) {
         let Some(Open { children: Children::Entries { entries, merged, .. }, .. }) = self.open.last_mut()
         else {

@@ -122,7 +122,6 @@ fn diff_lists(
     }
 }
 
-/// Joins the two halves of a patch.
 fn join(patch: &mut Fields, other: Fields, schema: Option<View<'_>>) {
     for (key, value) in other {
         let inner = schema.and_then(|schema| schema.field(&key));
@@ -208,7 +207,6 @@ fn merged_fields(last: &Value, new: &Fields, old: &Fields, schema: Option<View<'
     merged.into()
 }
 
-/// Merged lists without their order.
 fn unordered(value: &Value, schema: Option<View<'_>>) -> Value {
     match value {
         Value::Object(fields) => fields

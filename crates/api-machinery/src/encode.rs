@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_written_as_they_are() {
+    fn managed_fields_are_written_verbatim() {
         let object = json!({"metadata": {"name": "a", "managedFields": [{"manager": "old"}]}, "spec": {}});
         let with = |list| stored_with(&object, list).expect("has metadata");
         assert_eq!(&with("[1]")[..], br#"{"metadata":{"name":"a","managedFields":[1]},"spec":{}}"#);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_stored_form() {
+    fn values_that_cannot_be_stored() {
         for value in
             [json!(1), json!({}), json!({"metadata": {}}), json!({"metadata": {"resourceVersion": "1"}})]
         {

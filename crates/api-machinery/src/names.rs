@@ -289,7 +289,7 @@ mod tests {
     type Check = fn(&str) -> Vec<String>;
 
     #[test]
-    fn what_is_fine_and_what_is_not() {
+    fn valid_and_invalid_names() {
         let long = "a".repeat(64);
         let very_long = "a".repeat(254);
         let cases: [(Check, &[&str], &[&str]); 10] = [

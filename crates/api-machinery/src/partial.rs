@@ -130,7 +130,7 @@ mod tests {
     use crate::encode::{stored, stored_with};
 
     #[test]
-    fn places_are_read_without_the_rest() {
+    fn selected_fields_are_read_alone() {
         let object = json!({
             "metadata": {"name": "a", "labels": {"x/y": "1", "x~y": "2", "z": "3"}},
             "spec": {"node": "n", "nodeName": "m", "list": [{"a": 1}, 2], "deep": {"er": {"still": true}, "not": 0}},
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_what_the_whole_object_would_be_stored_as() {
+    fn a_partial_write_equals_a_full_encoding() {
         let before = json!({"kind": "K", "metadata": {"name": "a"}, "spec": {"a\"": [1], "list": [1], "odd": 1, "z": {}}});
         let partial = json!({
             "metadata": {"labels": {"a": "b"}, "uid": "u"}, "spec": {"list": [2], "metadata": 1, "odd": {"a": 1}}, "status": {},

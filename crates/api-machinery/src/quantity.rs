@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_quantity() {
+    fn invalid_quantities() {
         use QuantityError::{Format, Numeric, Suffix};
         let cases = [
             ("", Format),
@@ -379,7 +379,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_reads_back(
+        fn formatting_round_trips(
             number in "[0-9]{1,12}(\\.[0-9]{0,6})?",
             suffix in prop::sample::select(vec!["", "n", "u", "m", "k", "M", "G", "e3", "E-2", "e6"]),
         ) {
@@ -399,7 +399,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_read_is_what_is_written_out_in_full(
+        fn parsing_matches_the_expanded_digits(
             whole in 0..1_000_000i128, fraction in prop::option::of(0..1_000i128), negative in any::<bool>(),
             (suffix, up, down) in prop::sample::select(vec![
                 ("", 1, 1), ("n", 1, 1_000_000_000), ("u", 1, 1_000_000), ("m", 1, 1_000), ("k", 1_000, 1),
@@ -426,7 +426,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_makes_it_panic(text in "[-+0-9.eEinumkKMGTP]{0,60}") {
+        fn no_input_panics(text in "[-+0-9.eEinumkKMGTP]{0,60}") {
             if let Ok(quantity) = Quantity::parse(&text) {
                 let again = Quantity::parse(&quantity.to_string()).expect("canonical form is well formed");
                 prop_assert_eq!(again.units(), quantity.units());

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_a_range() {
+    fn containment() {
         let table = [
             ("10.42.1.0/24", "10.42.1.0", true),
             ("10.42.1.7/24", "10.42.1.255", true),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_by_their_place() {
+    fn addresses_by_offset() {
         // The range, how it is written, its size, the last address.
         let table = [
             ("10.43.7.1/16", "10.43.0.0/16", 1 << 16, "10.43.255.255"),

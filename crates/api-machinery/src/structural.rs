@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_fill_what_is_absent() {
+    fn defaults_fill_absent_fields() {
         let mut value = json!({"spec": {"items": [{"policy": "Never"}, {}]}});
         apply_defaults(&mut value, schema().view());
         let expected = json!({"spec": {
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn pruning_tells_what_it_removes() {
+    fn pruning_reports_unknown_fields() {
         let mut value =
             json!({"spec": {"count": 1, "at": null, "x": null, "items": [{"name": "a", "y": 1}]}});
         let findings = prune(&mut value, schema().view());
@@ -424,14 +424,14 @@ mod tests {
     }
 
     #[test]
-    fn required_only_when_asked_for() {
+    fn required_fields_are_checked_on_request() {
         let value = json!({"spec": {"items": [{}]}});
         assert_eq!(errors(&value, Checks::BUILT_IN), Vec::<String>::new());
         assert_eq!(errors(&value, Checks::ALL), ["spec.items[0].name: Required value"]);
     }
 
     #[test]
-    fn what_is_done_about_findings() {
+    fn field_validation_directives() {
         let findings = vec!["unknown field \"a\"".to_owned(), "duplicate field \"b\"".to_owned()];
         let refused = FieldValidation::Strict.judge(findings.clone(), "Pod", "v1").expect_err("is strict");
         assert_eq!(

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_made() {
+    fn objects_are_constructed() {
         assert_eq!(fine("Object{}"), json!({}));
         let labels = "Object{metadata: Object.metadata{labels: {'x': 'y'}}, spec: Object.spec{replicas: object.spec.replicas + 1}}";
         assert_eq!(fine(labels), json!({"metadata": {"labels": {"x": "y"}}, "spec": {"replicas": 3}}));
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn patches_are_made() {
+    fn patches_are_constructed() {
         let patch = "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b~c'), value: [1.5, 2.0]}]";
         assert_eq!(
             fine(patch),
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_made() {
+    fn invalid_constructions_are_refused() {
         for (source, wanted) in [
             ("Thing{}", "undeclared reference to 'Thing' (in container '')"),
             ("Objects{}", "undeclared reference to 'Objects'"),

@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_matches() {
+    fn patterns_match_as_in_re2() {
         let cases = [
             ("^[a-z0-9]([-a-z0-9]*[a-z0-9])?$", "abc-1", true),
             ("^[a-z]$", "ab", false),
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pattern() {
+    fn invalid_patterns_are_refused() {
         let cases = [
             ("[a", "missing closing ]: `[a`"),
             ("(a", "missing closing ): `(a`"),
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn weight_follows_what_it_becomes() {
+    fn weight_follows_the_automaton() {
         assert_eq!(Pattern::new("^[a-z]+$").expect("is well formed").weight, 8);
         assert!(Pattern::new("(a{100}){30}").expect("is well formed").weight > 500);
     }

@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_and_in_which_words() {
+    fn failed_validations_and_their_messages() {
         let spec = json!({
             "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"},
             "matchConditions": [{"name": "c", "expression": "object.kind == 'a'"}],
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_made_of_an_object() {
+    fn mutation_results() {
         let mutation = |kind: &str, field: &str, expression: &str| json!({"patchType": kind, field: {"expression": expression}});
         let merge = |expression: &str| mutation("ApplyConfiguration", "applyConfiguration", expression);
         let patch = |expression: &str| mutation("JSONPatch", "jsonPatch", expression);
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn mutations_that_make_something_else_are_refused() {
+    fn mutations_of_the_wrong_type_are_refused() {
         let mutation = |kind: &str, field: &str, expression: &str| json!({"patchType": kind, field: {"expression": expression}});
         let spec = json!({"mutations": [
             mutation("ApplyConfiguration", "applyConfiguration", "Object.spec{}"),
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_compile() {
+    fn compile_errors() {
         let spec = json!({
             "variables": [{"name": "a", "expression": "x"}],
             "validations": [

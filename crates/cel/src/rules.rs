@@ -479,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn what_rules_say() {
+    fn failed_rules_have_upstream_messages() {
         let new = json!({"spec": {"a": 2, "b": 1}});
         let cases = [
             (json!({"rule": "self.a > self.b"}), ""),
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn transitions_and_what_has_not_changed() {
+    fn transition_rules_and_ratcheting() {
         let old = json!({"spec": {"a": 1, "b": 2, "list": [{"k": "x", "v": 3}]}});
         let new = json!({"spec": {"a": 1, "b": 3, "list": [{"k": "y", "v": 0}, {"k": "x", "v": 2}]}});
         let (errors, warnings) = judged(json!({"rule": "self.b == oldSelf.b"}), &new, Some(&old));

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_see_what_schemas_say() {
+    fn values_are_typed_by_their_schema() {
         let object = json!({"apiVersion": "a/v1", "kind": "A", "metadata": {"name": "n", "uid": "u"}, "spec": {
             "replicas": 3, "port": "http", "my-name": "x", "namespace": "ns", "until": "2026-01-01T00:00:00Z",
             "wait": "5m", "data": "YWI=", "names": ["a", "b"], "labels": {"k": "v"},
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_declared_is_not_there() {
+    fn undeclared_fields_are_hidden() {
         let cases = [
             ("self.spec.anything == 1", "undefined field 'anything'"),
             ("self.spec.nothing == 1", "undefined field 'nothing'"),
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_decide_what_a_rule_can_cost() {
+    fn bounds_decide_the_estimated_cost() {
         let most = |rule: &str| environment().compile(rule).expect("is well typed").estimated_cost().max;
         assert_eq!(most("self.spec.ports.all(x, x.p > 0)"), 3 + 1 + 5 * 6);
         assert_eq!(most("self.spec.my__dash__name.contains('abc')"), 3 + 4);

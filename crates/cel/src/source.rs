@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caret_shows_the_place() {
+    fn a_caret_marks_the_column() {
         let issue = |offset, message: &str| Issue { offset, message: message.to_owned() };
         let error = CompileError::new("ä ==\n  x", vec![issue(7, "two"), issue(2, "one")]);
         let expected = "ERROR: <input>:1:3: one\n | ä ==\n | ..^\nERROR: <input>:2:3: two\n |   x\n | ..^";

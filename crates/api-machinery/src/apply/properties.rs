@@ -157,7 +157,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_applied_is_there_and_owned(live in spec(), applied in spec()) {
+    fn applied_fields_are_set_and_owned(live in spec(), applied in spec()) {
         let live = put(None, thing_of(live), &write("maker", 1));
         let applied = thing_of(applied);
         let done = put_applied(Some(&live), &applied, &write("me", 2), true).expect("forced");
@@ -170,7 +170,7 @@ proptest! {
     }
 
     #[test]
-    fn leaving_all_out_brings_back_what_was(live in spec(), applied in spec()) {
+    fn an_empty_apply_restores_the_object(live in spec(), applied in spec()) {
         // Other managers' fields and values stay unless they were forced.
         let live = put_applied(None, &thing_of(live), &write("other", 1), false).expect("free");
         if let Ok(both) = put_applied(Some(&live), &thing_of(applied), &write("me", 2), false) {

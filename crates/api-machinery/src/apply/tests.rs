@@ -153,7 +153,7 @@ fn spec_of(object: &Value) -> Value {
 }
 
 #[test]
-fn a_new_object_belongs_to_its_maker() {
+fn a_new_object_belongs_to_its_creator() {
     let mut new = thing_of(json!({
         "replicas": 2, "selector": {"a": "b"}, "words": ["x"], "strategy": {"surge": 1},
         "items": [{"name": "c", "image": "i", "ports": [{"port": 80}]}],
@@ -206,7 +206,7 @@ fn an_applied_object_is_owned_as_it_is_stated() {
 }
 
 #[test]
-fn conflicts_are_told_and_can_be_overruled() {
+fn conflicts_are_reported_and_can_be_forced() {
     let live = put(
         None,
         thing_of(json!({"replicas": 1, "items": [{"name": "c", "image": "i"}]})),
@@ -245,7 +245,7 @@ fn conflicts_are_told_and_can_be_overruled() {
 }
 
 #[test]
-fn what_is_left_out_goes_unless_somebody_else_has_it() {
+fn omitted_fields_are_pruned_unless_shared() {
     let first = thing_of(
         json!({"replicas": 1, "items": [{"name": "c", "env": [{"name": "A", "value": "1"}, {"name": "B", "value": "2"}]}, {"name": "d"}]}),
     );
@@ -347,7 +347,7 @@ fn bad_objects_are_refused_in_upstreams_words() {
 }
 
 #[test]
-fn updates_take_what_they_change_and_keep_times_otherwise() {
+fn updates_own_changed_fields_and_keep_other_times() {
     let live = put_applied(None, &thing_of(json!({"replicas": 1, "words": ["a"]})), &write("me", 1), false)
         .expect("free");
     let mut new = live.clone();
@@ -412,7 +412,7 @@ fn lists_that_clients_send() {
 
 /// The worst-case order: a quadratic algorithm would not finish.
 #[test]
-fn large_lists_take_no_long_time() {
+fn large_lists_are_not_quadratic() {
     let items: Vec<Value> = (0..20_000).rev().map(|at| json!({"name": format!("n{at:06}")})).collect();
     let applied = thing_of(json!({"items": items}));
     let made = put_applied(None, &applied, &write("me", 1), false).expect("free");

@@ -213,7 +213,7 @@ fn named(list: &[Vec<u8>]) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[test]
-fn version_two_in_protobuf_says_the_same() {
+fn v2_in_protobuf_matches_json() {
     let (resource, descriptions) = widget();
     let documents = Documents::new([&resource], &descriptions, "v1.37.0");
     let json: Value = serde_json::from_slice(&documents.v2()).expect("is JSON");

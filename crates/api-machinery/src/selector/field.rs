@@ -182,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_reads_back(terms in prop::collection::vec(("[a-z.]{1,8}", any::<bool>(), ".{0,8}"), 0..5)) {
+        fn formatting_round_trips(terms in prop::collection::vec(("[a-z.]{1,8}", any::<bool>(), ".{0,8}"), 0..5)) {
             let mut terms: Vec<FieldTerm> = terms
                 .into_iter()
                 .map(|(field, negated, value)| FieldTerm { field, negated, value })
@@ -193,7 +193,7 @@ mod tests {
         }
 
         #[test]
-        fn nothing_makes_it_panic(text in ".{0,64}") {
+        fn no_input_panics(text in ".{0,64}") {
             if let Ok(selector) = FieldSelector::parse(&text) {
                 prop_assert_eq!(FieldSelector::parse(&selector.to_string()), Ok(selector));
             }

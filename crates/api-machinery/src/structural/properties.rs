@@ -144,7 +144,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1024, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn pruning_is_what_it_should_be_and_needed_once(shape in shape(), value in value()) {
+    fn pruning_matches_the_model_and_is_idempotent(shape in shape(), value in value()) {
         let schema = shape.schema();
         let mut pruned = value.clone();
         let findings = prune(&mut pruned, schema.view());
@@ -155,7 +155,7 @@ proptest! {
     }
 
     #[test]
-    fn defaulting_is_what_it_should_be_and_needed_once(shape in shape(), value in value()) {
+    fn defaulting_matches_the_model_and_is_idempotent(shape in shape(), value in value()) {
         let schema = shape.schema();
         let mut filled = value.clone();
         apply_defaults(&mut filled, schema.view());

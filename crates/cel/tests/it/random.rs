@@ -159,7 +159,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_checked_has_its_overloads(source in expression()) {
+    fn checked_expressions_have_their_overloads(source in expression()) {
         prop_assert_ne!(run(&source), Some(Err(EvalError::NoOverload)));
     }
 }

@@ -73,7 +73,7 @@ fn costs() {
 }
 
 #[test]
-fn places_are_shown() {
+fn positions_are_shown() {
     let error = environment().compile("n == 'x'").map(|_| ()).expect_err("types differ");
     let expected = "ERROR: <input>:1:3: found no matching overload for '_==_' applied to '(int, string)'\n \
                     | n == 'x'\n | ..^";

@@ -164,7 +164,7 @@ fn rewritten(operation: &Value, value: &Value) -> Option<Value> {
 
 proptest! {
     #[test]
-    fn derived_operations_are_what_they_derive_from(
+    fn derived_operations_match_their_definitions(
         value in Just(json!({"a": {"a": [1, {"b": 2}], "b": 0}, "b": [[0], {"a": 1}]})),
         operations in prop::collection::vec(operation(), 1..6),
     ) {

@@ -280,7 +280,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn kubectls_patch_gives_what_its_users_expect(last in object(), wanted in object(), stored in object()) {
+    fn kubectls_patch_gives_the_expected_object(last in object(), wanted in object(), stored in object()) {
         let schema = schema();
         let view = schema.view();
         let patch = three_way(&last, &wanted, &stored);

@@ -150,13 +150,13 @@ fn requirement() -> impl Strategy<Value = Requirement> {
 
 proptest! {
     #[test]
-    fn what_is_printed_reads_back(requirements in prop::collection::vec(requirement(), 0..6)) {
+    fn formatting_round_trips(requirements in prop::collection::vec(requirement(), 0..6)) {
         let selector = LabelSelector::of(requirements);
         prop_assert_eq!(LabelSelector::parse(&selector.to_string()), Ok(selector));
     }
 
     #[test]
-    fn nothing_makes_it_panic(text in "[a-c=!<>(), in\0]{0,40}") {
+    fn no_input_panics(text in "[a-c=!<>(), in\0]{0,40}") {
         if let Ok(selector) = LabelSelector::parse(&text) {
             prop_assert_eq!(LabelSelector::parse(&selector.to_string()), Ok(selector));
         }

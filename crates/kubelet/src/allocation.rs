@@ -16,10 +16,8 @@ pub(crate) struct PendingResize {
     pub class: QosClass,
 }
 
-/// The result of a resize request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ResizeOutcome {
-    /// The new requests are allocated.
     Granted,
     /// It does not fit beside the other pods, and stays pending.
     Deferred(String),
@@ -60,7 +58,6 @@ impl Allocations {
         }
     }
 
-    /// Why the requests would not fit on an empty node.
     fn infeasible(&self, amount: &Resources) -> Option<String> {
         let all = [("memory", amount.memory, self.memory), ("cpu", amount.milli_cpu, self.milli_cpu)];
         let (name, asked, there) = all.into_iter().find(|(_, asked, there)| asked > there)?;
@@ -111,7 +108,6 @@ pub(crate) struct AllocationManager {
 }
 
 impl AllocationManager {
-    /// For a node with these allocatable resources.
     pub fn new(milli_cpu: i64, memory: i64, wake: impl Fn(&str) + Send + Sync + 'static) -> Self {
         Self {
             state: Mutex::new(Allocations { milli_cpu, memory, ..Allocations::default() }),
@@ -129,7 +125,6 @@ impl AllocationManager {
         uids.into_iter().for_each(|uid| (self.wake)(&uid));
     }
 
-    /// Records a pod's allocation.
     pub fn record(&self, uid: &str, amount: Resources) {
         let before = self.lock().granted.insert(uid.to_owned(), amount.clone());
         if before.is_some_and(|before| before != amount) {
@@ -151,12 +146,10 @@ impl AllocationManager {
         response
     }
 
-    /// Drops the pod's pending resize.
     pub fn cancel_resize(&self, uid: &str) {
         self.lock().waiting.retain(|(other, _)| other != uid);
     }
 
-    /// Releases the pod's allocation.
     pub fn release(&self, uid: &str) {
         self.cancel_resize(uid);
         if self.lock().granted.remove(uid).is_some() {
@@ -185,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn room_that_is_given_back_goes_to_who_waits() {
+    fn released_resources_go_to_deferred_resizes() {
         let told = Arc::new(Mutex::new(Vec::new()));
         let notes = told.clone();
         let ledger = AllocationManager::new(1000, 1 << 30, move |uid: &str| {
@@ -220,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_too_full_lets_pods_shrink() {
+    fn an_overcommitted_node_lets_pods_shrink() {
         let ledger = AllocationManager::new(1000, 1000, |_: &str| {});
         ledger.open([]);
         ledger.record("a", Resources { milli_cpu: 900, memory: 900, ..Resources::default() });

@@ -10,7 +10,6 @@ use kube::api::{DeleteParams, Preconditions};
 use crate::pod::{name, namespace};
 
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The error text of a request that exceeded [`REQUEST_TIMEOUT`].
 pub(crate) const TIMED_OUT: &str = "the request to the API server timed out";
 
 /// Sends a request with the deadline, and returns any error as text.

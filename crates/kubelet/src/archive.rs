@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 pub struct ImageFile {
     /// Path without the leading slash.
     pub path: String,
-    /// What is there.
+    /// The file, directory or link.
     pub content: Content,
 }
 
@@ -43,9 +43,6 @@ pub struct Image {
 
 impl Image {
     /// The archive, in OCI layout, for `architecture` (Go's name). Equal images give equal bytes.
-    ///
-    /// # Errors
-    /// A path does not fit a tar header.
     pub fn pack(&self, architecture: &str) -> io::Result<Vec<u8>> {
         let layer = self.layer()?;
         let layer_digest = digest(&layer);
@@ -146,9 +143,6 @@ fn descriptor(media_type: &str, bytes: &[u8]) -> Value {
 pub const PAUSE_IMAGE: &str = "skiff.local/pause:1";
 
 /// The sandbox image's archive.
-///
-/// # Errors
-/// None that can happen with its one short path.
 pub fn pause_image(architecture: &str) -> io::Result<Vec<u8>> {
     let file = ImageFile { path: "pause".into(), content: Content::File(host::pause::PAUSE.to_vec(), 0o755) };
     let image = Image {

@@ -5,7 +5,6 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::podspec::PodGroups;
 
-/// Creates, updates and removes the cgroups of pods.
 pub(crate) struct CgroupManager {
     /// `None` in tests, which have no cgroups.
     pub cgroups: Option<Groups>,

@@ -6,7 +6,6 @@ use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 
 use crate::pod::{ephemeral_containers, uid};
 
-/// Records the kubelet's events.
 #[derive(Clone)]
 pub(crate) struct EventRecorder {
     recorder: Recorder,
@@ -26,17 +25,14 @@ impl EventRecorder {
         Self { recorder: Recorder::new(context, "kubelet", name), node }
     }
 
-    /// Records an event about the node.
     pub fn node_event(&self, kind: EventType, reason: &str, note: impl Into<String>) {
         self.recorder.event(&self.node, kind, reason, note);
     }
 
-    /// Records an event about the pod.
     pub fn pod_event(&self, pod: &Pod, kind: EventType, reason: &str, note: impl Into<String>) {
         self.recorder.event(&subject(pod), kind, reason, note);
     }
 
-    /// Records an event about one of the pod's containers.
     pub fn container_event(
         &self,
         pod: &Pod,

@@ -20,7 +20,6 @@ use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
 use crate::user_namespaces;
 
-/// Why a sandbox or container is not created.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IsolationError {
     /// The node does not admit the pod.
@@ -31,12 +30,10 @@ pub(crate) enum IsolationError {
     Failed(String),
 }
 
-/// How a pod is isolated on this node.
 #[derive(Debug)]
 pub(crate) struct PodIsolation {
     /// The mapping of user and group IDs; empty in the host's user namespace.
     pub id_mappings: Vec<IdMapping>,
-    /// The pod's runtime handler supports recursively read-only mounts.
     pub recursive_read_only: bool,
     /// Volumes get the pod's SELinux label.
     pub relabel: bool,
@@ -44,14 +41,12 @@ pub(crate) struct PodIsolation {
     default_label: Option<SeLinuxOption>,
 }
 
-/// Checks pods against the features of the runtime and the host.
 pub(crate) struct IsolationResolver {
     pub runtime: Arc<dyn Runtime>,
     pub classes: Arc<RuntimeClassManager>,
     pub node: Arc<NodeInfo>,
     pub events: EventRecorder,
     pub paths: Paths,
-    /// The kubelet runs its own containerd.
     pub own_containerd: bool,
 }
 
@@ -122,7 +117,6 @@ impl IsolationResolver {
 }
 
 impl PodIsolation {
-    /// Completes a sandbox's configuration.
     pub fn apply_to_sandbox(&self, config: &mut PodSandboxConfig) {
         let context = config.linux.get_or_insert_default().security_context.get_or_insert_default();
         self.apply(context.namespace_options.get_or_insert_default(), &mut context.selinux_options);

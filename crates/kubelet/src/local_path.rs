@@ -16,10 +16,8 @@ use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 
-/// Backoff after a failed update or removal.
 const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 
-/// A failure to reconcile.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error("failed to update the Node's annotations: {0}")]
@@ -99,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_folders_of_the_volume_go() {
+    fn only_the_directories_of_the_volume_are_removed() {
         let folder = tempfile::tempdir().expect("a folder");
         for name in ["pvc-1_default_a", "pvc-11_default_b", "pvc-2_default_pvc-1", "pvc-1"] {
             std::fs::create_dir_all(folder.path().join(name).join("data")).expect("a folder");

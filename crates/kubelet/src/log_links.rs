@@ -33,9 +33,6 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
 }
 
 /// Removes dangling links.
-///
-/// # Errors
-/// The directory cannot be read, or a link cannot be removed.
 pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
     let mut dangling = files::list(directory)?.into_iter().filter(|link| link.is_symlink() && !link.exists());
     dangling.try_for_each(|link| files::remove_file(&link))
@@ -48,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_says_whose_the_log_is_and_goes_with_it() {
+    fn a_link_names_its_container_and_is_removed_with_its_log() {
         let root = tempfile::tempdir().expect("a folder");
         let (log, links) = (root.path().join("0.log"), links_beside(&root.path().join("pods")));
         std::fs::write(&log, "words").expect("a log");

@@ -17,7 +17,6 @@ use crate::lifecycle::{RuntimePod, State};
 /// Bytes read at once; a longer line is sent in parts.
 const READ_SIZE: usize = 64 << 10;
 
-/// The requested stream.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Stream {
     #[default]
@@ -26,7 +25,6 @@ pub(crate) enum Stream {
     Stderr,
 }
 
-/// The options of a log request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct LogOptions {
     pub follow: bool,
@@ -106,7 +104,6 @@ pub(crate) fn percent_decode(text: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// One line of a log file.
 struct Line<'a> {
     time: &'a [u8],
     stderr: bool,
@@ -137,7 +134,6 @@ pub(crate) fn plain(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Applies the options to the records of a log.
 struct Filter {
     timestamps: bool,
     since: Option<Timestamp>,
@@ -281,7 +277,6 @@ pub(crate) async fn send(
     }
 }
 
-/// Whether the log was rotated.
 async fn replaced(path: &Path, file: &File) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     match tokio::fs::metadata(path).await {

@@ -15,7 +15,6 @@ use crate::worker_registry::WorkerRegistry;
 /// How often sizes are checked; upstream's interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The limits of one container's log.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RotationPolicy {
     /// The size in bytes above which it is rotated.
@@ -24,7 +23,6 @@ pub(crate) struct RotationPolicy {
     pub files: usize,
 }
 
-/// Rotates all logs until it is dropped.
 pub(crate) async fn run(
     clock: Clock,
     runtime: Arc<dyn Runtime>,
@@ -87,7 +85,6 @@ fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(old)
 }
 
-/// Removes a log and its rotated files.
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     rotated_files(path)?.iter().try_for_each(|part| files::remove_file(part))?;
     files::remove_file(path)
@@ -102,7 +99,7 @@ mod tests {
     use crate::runtime::fake::FakeRuntime;
 
     #[tokio::test(start_paused = true)]
-    async fn long_logs_are_moved_aside_and_the_oldest_dropped() {
+    async fn long_logs_are_rotated_and_the_oldest_dropped() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("0.log");
         let runtime = FakeRuntime::new(Clock::simulated(jiff::Timestamp::UNIX_EPOCH), TaskTracker::new());

@@ -6,19 +6,16 @@ use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 
-/// A metric's type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Counter,
     Gauge,
 }
 
-/// The response to one scrape.
 #[derive(Debug, Default)]
 pub(crate) struct Page(Vec<Family>);
 
 impl Page {
-    /// Adds a metric family.
     pub fn family(&mut self, name: &'static str, kind: Kind, help: &str) -> &mut Family {
         self.0.push(Family { name, kind, help: help.to_owned(), samples: Vec::new(), times: Vec::new() });
         self.0.last_mut().expect("a family was just added")
@@ -47,7 +44,6 @@ impl Page {
     }
 }
 
-/// The samples of one metric name.
 #[derive(Debug)]
 pub(crate) struct Family {
     name: &'static str,
@@ -78,7 +74,6 @@ impl Collector for Family {
     }
 }
 
-/// Nanoseconds as seconds.
 pub(crate) fn seconds(nanoseconds: u64) -> f64 {
     std::time::Duration::from_nanos(nanoseconds).as_secs_f64()
 }

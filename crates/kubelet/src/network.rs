@@ -60,9 +60,6 @@ pub fn config(pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> String {
 }
 
 /// Writes the configuration into the runtime's directory, unless it is unchanged.
-///
-/// # Errors
-/// The file cannot be written.
 pub fn write(directory: &Path, pod_cidr: &str, mtu: Option<u32>, addresses: &Path) -> io::Result<()> {
     let text = config(pod_cidr, mtu, addresses);
     let path = directory.join(FILE);
@@ -78,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bridge_has_the_size_of_the_way_to_other_nodes() {
+    fn the_bridge_has_the_mtu_of_the_pod_network() {
         for (mtu, expected) in [(Some(1450), json!(1450)), (None, json!(null))] {
             let text = config("10.42.7.0/24", mtu, Path::new("/addresses"));
             let read: serde_json::Value = serde_json::from_str(&text).expect("JSON");

@@ -10,7 +10,6 @@ use crate::podspec::{ClusterFacts, Downward, NodeResources};
 pub(crate) struct NodeInfo {
     pub facts: NodeFacts,
     pub cluster: ClusterFacts,
-    /// Allocatable resources.
     pub resources: NodeResources,
 }
 

@@ -20,7 +20,6 @@ use crate::worker_registry::{Eviction, WorkerRegistry};
 
 const TERMINATED_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 const REJECTED_MESSAGE: &str = "Pod was rejected as the node is shutting down.";
-/// Backoff for connecting to logind.
 const LOGIND_BACKOFF: Backoff = Backoff::from_millis(1_000, 300_000);
 
 /// The rejection of a pod that has not started yet, during a shutdown.
@@ -34,7 +33,6 @@ pub(crate) fn refusal(ending: bool, pod: &Pod) -> Option<Eviction> {
     })
 }
 
-/// Terminates pods when the machine shuts down.
 pub(crate) struct ShutdownManager {
     pub settings: Settings,
     pub events: EventRecorder,
@@ -44,7 +42,6 @@ pub(crate) struct ShutdownManager {
 }
 
 impl ShutdownManager {
-    /// Watches logind until it is dropped.
     pub async fn run(self) {
         let mut backoff = LOGIND_BACKOFF;
         loop {

@@ -20,19 +20,15 @@ use crate::worker_registry::{Signal, WorkerRegistry};
 /// How long a container's start waits for the first read of ConfigMaps, Secrets and Services.
 pub(crate) const CACHE_SYNC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The name of a ConfigMap or Secret.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ObjectRef {
     ConfigMap(String),
     Secret(String),
 }
 
-/// The result of a cache lookup.
 #[derive(Debug, Clone)]
 pub(crate) enum Cached<K> {
-    /// As last read.
     Found(Arc<K>),
-    /// It does not exist.
     Missing,
     /// The watch has not synced, or the object cannot be decoded.
     Unread,
@@ -102,17 +98,14 @@ impl ObjectCache {
         self.adjust(&self.bundles, uid, &trust_bundles(pod), |client, _| Api::all(client));
     }
 
-    /// Drops the pod's references.
     pub fn forget(&self, uid: &str) {
         self.follow(uid, &Pod::default());
     }
 
-    /// A ConfigMap that a pod references.
     pub async fn config_map(&self, namespace: &str, name: &str) -> Cached<ConfigMap> {
         read_one(&self.config_maps, namespace, name).await
     }
 
-    /// A Secret that a pod references.
     pub async fn secret(&self, namespace: &str, name: &str) -> Cached<Secret> {
         read_one(&self.secrets, namespace, name).await
     }
@@ -197,12 +190,10 @@ async fn read_one<K: Object>(table: &Table<K>, namespace: &str, name: &str) -> C
     }
 }
 
-/// Whether the pod has a ClusterTrustBundle projection.
 pub(crate) fn has_trust_bundles(pod: &Pod) -> bool {
     !trust_bundles(pod).is_empty()
 }
 
-/// The watches for the pod's ClusterTrustBundle projections.
 fn trust_bundles(pod: &Pod) -> BTreeSet<WatchKey> {
     let volumes = spec(pod).volumes.iter().flatten();
     let sources = volumes.filter_map(|volume| volume.projected.as_ref()?.sources.as_ref()).flatten();

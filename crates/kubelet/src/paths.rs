@@ -8,12 +8,10 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::log_links;
 use crate::podspec::log_directory_name;
 
-/// The kubelet's directories.
 #[derive(Debug, Clone)]
 pub(crate) struct Paths {
     /// The data directory with its symlinks resolved.
     pub data_dir: PathBuf,
-    /// The data directory as it was configured.
     pub configured_data_dir: PathBuf,
     /// `podLogsDir`.
     pub pod_logs_dir: Option<PathBuf>,
@@ -37,7 +35,6 @@ impl Paths {
         self.agent_dir().join("pod-logs")
     }
 
-    /// The directory of container log links, if there is one.
     pub fn links_dir(&self) -> Option<PathBuf> {
         self.pod_logs_dir.as_deref().map(log_links::links_beside)
     }
@@ -47,7 +44,6 @@ impl Paths {
         self.configured_data_dir.join("storage")
     }
 
-    /// The image pull records.
     pub fn pulled_images(&self) -> PathBuf {
         self.agent_dir().join("pulled-images.json")
     }
@@ -56,17 +52,14 @@ impl Paths {
         self.agent_dir().join("images")
     }
 
-    /// The pod's own directory.
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods_dir().join(uid)
     }
 
-    /// The pod's log directory.
     pub fn log_dir(&self, pod: &Pod) -> PathBuf {
         self.logs_dir().join(log_directory_name(pod))
     }
 
-    /// Removes dangling container log links.
     pub fn remove_dead_links(&self) {
         if let Some(links) = self.links_dir()
             && let Err(error) = log_links::remove_dead_links(&links)
@@ -76,7 +69,6 @@ impl Paths {
     }
 }
 
-/// The kubelet's part of a data directory.
 pub(crate) fn agent_dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("agent")
 }
@@ -85,7 +77,6 @@ pub(crate) fn agent_dir_in(data_dir: &Path) -> PathBuf {
 pub(crate) const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
 /// The directories below it that CSI and DRA drivers use. Ours are in the agent directory.
 pub(crate) const PLUGIN_DIRS: [&str; 3] = ["plugins", PLUGIN_REGISTRY_DIR, "pods"];
-/// The directory of registration sockets.
 pub(crate) const PLUGIN_REGISTRY_DIR: &str = "plugins_registry";
 /// Maps a driver's path below upstream's root to ours; `None` for other paths.
 pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBuf> {
@@ -96,14 +87,11 @@ pub(crate) fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBu
     (whole || known).then(|| agent_dir_in(data_dir).join(below))
 }
 
-/// Whether the resolved data directory is upstream's kubelet root.
 pub(crate) fn is_upstream_root(data_dir: &Path) -> bool {
     host::paths::resolve(Path::new(UPSTREAM_ROOT)).is_ok_and(|root| root == data_dir)
 }
 
-/// The directory of device plugin sockets and their registration socket.
 pub(crate) const DEVICE_PLUGINS_DIR: &str = "device-plugins";
-/// The directory of the PodResources socket.
 pub(crate) const POD_RESOURCES_DIR: &str = "pod-resources";
 /// Resolves a hostPath. Plugin directories below upstream's root are mapped to ours.
 pub(crate) fn resolve_host_path(pod_dir: &Path, path: &Path) -> PathBuf {
@@ -126,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drivers_find_upstreams_folders_in_ours() {
+    fn upstream_plugin_directories_map_to_the_data_directory() {
         let cases = [
             ("/data", "/var/lib/kubelet/plugins/a/csi.sock", Some("/data/agent/plugins/a/csi.sock")),
             ("/data", "/var/lib/kubelet/plugins_registry/", Some("/data/agent/plugins_registry")),

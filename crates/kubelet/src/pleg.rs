@@ -13,36 +13,29 @@ use tokio::time::Instant;
 use crate::runtime::{Changed, POD_UID, Runtime};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
-/// The relist interval without an event stream.
 const RELIST_INTERVAL: Duration = Duration::from_secs(1);
 /// The relist interval with an event stream, in case an event is lost.
 const EVENTED_RELIST_INTERVAL: Duration = Duration::from_secs(60);
-/// Backoff for reaching a runtime that is down.
 const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(50, 2000);
 /// Backoff for resubscribing to an event stream that keeps closing, as CRI-O's does by default. Relisting continues
 /// meanwhile.
 const RESUBSCRIBE_BACKOFF: Backoff = Backoff::from_millis(1000, 60_000);
 /// Backoff for relisting until the lists show an exit that an event reported.
 const EXIT_RELIST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), EXIT_TIMEOUT);
-/// How long such an exit is waited for.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the runtime responds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RuntimeHealth {
     /// It has not responded yet, or stopped responding, with the error.
     Down(String),
-    /// It responds.
     Up,
 }
 
-/// Where the PLEG reports to.
 pub(crate) struct PlegOutput {
     pub health: watch::Sender<RuntimeHealth>,
     pub workers: WorkerRegistry,
 }
 
-/// Runs the PLEG until it is dropped.
 pub(crate) async fn follow(context: Context, runtime: Arc<dyn Runtime>, output: PlegOutput) {
     let mut backoff = RECONNECT_BACKOFF;
     let mut known = BTreeMap::new();
@@ -189,7 +182,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_end_is_looked_for_until_the_lists_show_it() {
+    async fn an_exit_is_relisted_until_it_is_visible() {
         let listed = |state: ContainerState| States::from([("c".to_owned(), ("u".to_owned(), state as i32))]);
         let mut ending = PendingExits::default();
         ending.add("c".to_owned());

@@ -18,13 +18,10 @@ use crate::dra::messages::DRA_PLUGIN;
 use crate::dra::plugins::Plugin;
 use crate::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, is_upstream_root, resolve_plugin_path};
 
-/// Backoff for watching the directory and for registering a plugin.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 
-/// A socket's path and inode.
 type Socket = (PathBuf, u64);
 
-/// A plugin that has registered.
 enum Registered {
     /// A CSI driver: its name, and which registration it is.
     Csi(String, u64),
@@ -32,7 +29,6 @@ enum Registered {
     Dra { _plugin: Arc<Plugin> },
 }
 
-/// Watches the registration directory.
 pub(crate) struct PluginWatcher {
     pub context: Context,
     pub paths: Paths,
@@ -41,7 +37,6 @@ pub(crate) struct PluginWatcher {
 }
 
 impl PluginWatcher {
-    /// Runs until it is dropped.
     pub async fn run(self: Arc<Self>) {
         let registry = self.paths.agent_dir().join(PLUGIN_REGISTRY_DIR);
         let mut known: BTreeMap<Socket, DropGuard> = BTreeMap::new();

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 
-/// The default `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 
 pub(crate) fn spec(pod: &Pod) -> &PodSpec {
@@ -17,17 +16,14 @@ pub(crate) fn init_containers(pod: &Pod) -> &[Container] {
     spec(pod).init_containers.as_deref().unwrap_or_default()
 }
 
-/// Whether an init container is a sidecar.
 pub(crate) fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// Whether the pod shares the node's network.
 pub(crate) fn is_host_network(pod: &Pod) -> bool {
     spec(pod).host_network.unwrap_or(false)
 }
 
-/// The containers that were added to look into the pod.
 pub(crate) fn ephemeral_containers(pod: &Pod) -> &[EphemeralContainer] {
     spec(pod).ephemeral_containers.as_deref().unwrap_or_default()
 }
@@ -64,7 +60,6 @@ pub(crate) fn as_container(found: &EphemeralContainer) -> Container {
     }
 }
 
-/// The container with this name, of whatever kind.
 pub(crate) fn find_container<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, Container>> {
     let mut declared = init_containers(pod).iter().chain(&spec(pod).containers);
     let found = declared.find(|container| container.name == name).map(Cow::Borrowed);
@@ -109,7 +104,6 @@ pub(crate) fn clamped_seconds(seconds: i64) -> Duration {
     Duration::from_secs(seconds.clamp(0, i32::MAX.into()).unsigned_abs())
 }
 
-/// Whether the pod has a deletion timestamp.
 pub(crate) fn is_deleted(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
@@ -133,7 +127,6 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec(pod).init_containers.iter().flatten().chain(&spec(pod).containers)
 }
 
-/// The annotations that mark static pods and mirror pods.
 const STATIC_POD_ANNOTATIONS: [&str; 2] = ["kubernetes.io/config.mirror", "kubernetes.io/config.source"];
 /// The priority of `system-cluster-critical`.
 pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;

@@ -21,10 +21,8 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair, SignatureAlgorithm};
 use crate::api::REQUEST_TIMEOUT;
 use crate::pod::{name, namespace, spec, uid};
 
-/// The delay after a failed renewal.
 const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A key and its certificates, in PEM.
 #[derive(Debug, Clone)]
 pub(crate) struct IssuedCertificate {
     pub key: String,
@@ -33,7 +31,6 @@ pub(crate) struct IssuedCertificate {
     expires: Timestamp,
 }
 
-/// A request that is not issued yet.
 #[derive(Debug, Clone)]
 struct PendingRequest {
     name: String,
@@ -97,13 +94,11 @@ impl PodCertificateManager {
         }
     }
 
-    /// Drops the pod's certificates.
     pub fn forget(&self, uid: &str) {
         self.lock().retain(|(pod, _), _| pod != uid);
     }
 }
 
-/// The pod and projection that a certificate is for.
 struct Requester<'a> {
     context: &'a Context,
     node: &'a str,
@@ -224,7 +219,6 @@ impl Requester<'_> {
     }
 }
 
-/// The condition with the signer's decision.
 fn decision(request: &PodCertificateRequest) -> Option<&Condition> {
     let conditions = request.status.as_ref()?.conditions.as_ref()?;
     conditions.iter().find(|condition| {

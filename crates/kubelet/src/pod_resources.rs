@@ -13,7 +13,6 @@ use crate::dra::DraManager;
 use crate::pod::{is_sidecar, name, namespace, spec, uid};
 use crate::worker_registry::WorkerRegistry;
 
-/// The PodResourcesLister service.
 pub(crate) fn service(
     devices: &Arc<DeviceManager>,
     dra: &Arc<DraManager>,

@@ -16,7 +16,6 @@ use crate::pod::uid;
 use crate::user_namespaces;
 use crate::volumes::VolumeManager;
 
-/// Creates and removes the node-side state of pods.
 pub(crate) struct PodSetup {
     pub paths: Paths,
     pub mounts: Arc<dyn Mounts>,

@@ -11,10 +11,8 @@ use kube::Client;
 use crate::api::request;
 use crate::pod::spec;
 
-/// Resolves RuntimeClasses to runtime handlers.
 pub(crate) struct RuntimeClassManager {
     pub client: Client,
-    /// Handlers by class name.
     pub handlers: Mutex<BTreeMap<String, String>>,
 }
 

@@ -23,7 +23,6 @@ use crate::pod::{name, namespace, uid};
 const RETRY_INITIAL: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// The result of a status write.
 pub(crate) enum WriteResult {
     Written(Box<Pod>),
     /// There is no such pod any more.
@@ -40,7 +39,6 @@ pub(crate) struct StatusManager {
     pub events: EventRecorder,
 }
 
-/// The state of one pod's status updates.
 #[derive(Default)]
 pub(crate) struct PodStatusWriter {
     wanted: Option<PodStatus>,
@@ -78,12 +76,10 @@ impl PodStatusWriter {
         if same_as_written { None } else { difference(pod, wanted) }
     }
 
-    /// When a failed write is due again.
     pub fn retry_at(&self) -> Option<Timestamp> {
         self.retry_at
     }
 
-    /// The last write failed.
     pub fn retry_after(&mut self, now: Timestamp) {
         self.failures += 1;
         let delay = retry::Backoff::new(RETRY_INITIAL, RETRY_MAX).delay(self.failures - 1);

@@ -15,7 +15,6 @@ use kube::api::PostParams;
 use crate::api;
 use crate::pod::{name, namespace, spec, uid};
 
-/// The default lifetime of a token.
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
 /// The parameters of a TokenRequest.
@@ -38,7 +37,6 @@ struct Key {
     lifetime: i64,
 }
 
-/// A token, and when to renew it.
 #[derive(Debug, Clone)]
 pub(crate) struct Token {
     pub text: String,
@@ -83,7 +81,6 @@ impl TokenManager {
         }
     }
 
-    /// Drops the pod's tokens.
     pub fn forget(&self, uid: &str) {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).retain(|key, _| key.pod != uid);
     }

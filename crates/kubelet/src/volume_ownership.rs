@@ -10,7 +10,6 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::events::EventRecorder;
 use crate::pod::{all_containers, spec};
 
-/// The pod's `fsGroup`.
 pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
     let group = spec(pod).security_context.as_ref()?.fs_group?;
     u32::try_from(group).ok().filter(|group| *group != u32::MAX)

@@ -10,7 +10,6 @@ use pod_rules::{affinity, ports, taints};
 use super::preempt;
 use crate::pod::{is_critical, is_mirror, spec};
 
-/// The reason and message for a pod whose `spec.os` is not Linux.
 pub(crate) const OS_NOT_SUPPORTED: (&str, &str) =
     ("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS");
 
@@ -20,7 +19,6 @@ pub(crate) struct Admitted {
     pub requests: Resources,
 }
 
-/// The result of admission.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Verdict {
     Admit,
@@ -32,7 +30,6 @@ pub(crate) enum Verdict {
     },
 }
 
-/// A resource that the node has too little of.
 pub(super) struct Shortage {
     pub resource: String,
     requested: i64,
@@ -46,7 +43,6 @@ impl Shortage {
     }
 }
 
-/// How much of a resource a pod with these requests takes.
 pub(super) fn amount(requests: &Resources, resource: &str) -> i64 {
     match resource {
         "pods" => 1,

@@ -36,7 +36,6 @@ pub(crate) fn is_new(pod: &Pod) -> bool {
 /// Facts that were read after some pods were found not to fit.
 pub(crate) struct Recheck {
     pub node: Node,
-    /// The UIDs of those pods, and whether each has a sandbox.
     pub has_sandbox: BTreeMap<String, bool>,
 }
 
@@ -67,12 +66,10 @@ impl AdmissionQueue {
         self.pods.insert(uid(&pod).to_owned(), pod);
     }
 
-    /// Returns whether the pod was queued.
     pub fn remove(&mut self, uid: &str) -> bool {
         self.pods.remove(uid).is_some()
     }
 
-    /// The queued pods, oldest first.
     pub fn pods(&self) -> Vec<Arc<Pod>> {
         let mut pods: Vec<_> = self.pods.values().cloned().collect();
         pods.sort_by_key(|pod| {
@@ -83,7 +80,6 @@ impl AdmissionQueue {
         pods
     }
 
-    /// The informer's copy of this node.
     pub fn cached_node(&self) -> Option<Arc<Node>> {
         self.nodes.get(&ObjectKey::new("", &self.node_name)).filter(|node| has_allocatable(node))
     }

@@ -1,4 +1,4 @@
-//! The predicates and the choice of victims, on a node with 2 CPUs and room for 4 pods.
+//! Admission predicates and preemption, on a node with 2 CPUs and a limit of 4 pods.
 
 use pod_rules::resources::spec_requests;
 use serde_json::{Value, json};

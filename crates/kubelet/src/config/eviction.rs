@@ -217,9 +217,6 @@ impl Default for Settings {
 
 impl Settings {
     /// Parses and validates the fields.
-    ///
-    /// # Errors
-    /// Names the invalid field and the reason.
     pub fn new(told: &Fields) -> Result<Settings, Invalid> {
         let reclaim = amounts("evictionMinimumReclaim", &told.minimum_reclaim)?;
         let mut hard = amounts("evictionHard", told.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
@@ -334,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_field() {
         let hard = |pairs| Fields { hard: Some(list(pairs)), ..Fields::default() };
         let soft = Fields { soft: list(&[("memory.available", "1Gi")]), ..Fields::default() };
         let grace = [("disk".to_owned(), Duration::ZERO)].into();

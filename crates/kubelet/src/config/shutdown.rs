@@ -34,9 +34,6 @@ pub struct Settings(Vec<Period>);
 
 impl Settings {
     /// Validates the fields.
-    ///
-    /// # Errors
-    /// Names the invalid field and the reason.
     pub fn new(told: &Fields) -> Result<Self, Invalid> {
         const GRACE: &str = "shutdownGracePeriod";
         const CRITICAL_PODS: &str = "shutdownGracePeriodCriticalPods";
@@ -117,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_important_end_first() {
+    fn the_lowest_priority_terminates_first() {
         let pod = |priority: Option<i32>| -> Arc<Pod> {
             Arc::new(
                 serde_json::from_value(json!({"spec": {"containers": [], "priority": priority}}))
@@ -147,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_field() {
         let period = Period { priority: 0, time: seconds(1) };
         let cases = [
             (

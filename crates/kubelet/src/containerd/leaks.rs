@@ -35,9 +35,6 @@ impl Containerd {
     }
 
     /// Kills the shims of containers that containerd does not know, and returns their IDs.
-    ///
-    /// # Errors
-    /// Processes cannot be listed, or containerd does not respond.
     pub async fn end_lost_shims(&self) -> Result<Vec<String>, ContainerdError> {
         let socket = &self.layout.socket;
         let client = cri::Client::new(socket);
@@ -148,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_own_shims_that_stay_are_looked_at() {
+    fn only_shims_of_this_containerd_are_considered() {
         let of = |line: &str| {
             let detail: Vec<String> = line.split(' ').map(str::to_owned).collect();
             container_of(&detail, Path::new("/run/our.sock"))

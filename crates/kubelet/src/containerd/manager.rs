@@ -15,7 +15,6 @@ use crate::paths::Paths;
 use crate::worker_registry::{Signal, WorkerRegistry};
 use crate::{files, network};
 
-/// Backoff for starting containerd and importing the sandbox image.
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
 
 pub(crate) struct ContainerdManager {

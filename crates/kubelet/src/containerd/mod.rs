@@ -29,7 +29,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often its socket is polled during startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The longest delay between restarts of a containerd that keeps crashing.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 
 /// An error in managing containerd.
@@ -76,9 +75,6 @@ pub struct Containerd {
 
 impl Containerd {
     /// The containerd of `data_dir`; nothing is started yet.
-    ///
-    /// # Errors
-    /// The data directory cannot be created or read.
     pub fn new(data_dir: &Path, program: PathBuf, cni_plugins: PathBuf) -> Result<Self, ContainerdError> {
         let layout = Layout::under(data_dir);
         let fail = |path: &Path| {
@@ -126,9 +122,6 @@ impl Containerd {
     }
 
     /// Adopts the running containerd if its configuration is current, or starts one. Returns when it responds.
-    ///
-    /// # Errors
-    /// See [`ContainerdError`].
     pub async fn ensure(&self) -> Result<Identity, ContainerdError> {
         let wanted = config::render(&self.layout, &self.facts);
         let current = std::fs::read_to_string(self.layout.config()).unwrap_or_default();
@@ -173,9 +166,6 @@ impl Containerd {
     }
 
     /// Stops containerd; containers keep running.
-    ///
-    /// # Errors
-    /// It does not exit.
     pub async fn stop(&self, running: Identity) -> Result<(), ContainerdError> {
         let fail = |cause| ContainerdError::File { path: self.layout.identity(), cause };
         running.terminate().map_err(fail)?;
@@ -261,9 +251,6 @@ impl Containerd {
     }
 
     /// Imports the sandbox image unless it is there.
-    ///
-    /// # Errors
-    /// The import fails.
     pub async fn ensure_pause_image(
         &self,
         client: &cri::Client,
@@ -286,9 +273,6 @@ impl Containerd {
     }
 
     /// Imports an image archive from a file.
-    ///
-    /// # Errors
-    /// The import fails.
     pub async fn import_file(&self, path: &Path, runner: &dyn Runner) -> Result<(), ContainerdError> {
         let command = self.import(&path.to_string_lossy()).limit(Duration::from_secs(600));
         runner.run(&command).await?;

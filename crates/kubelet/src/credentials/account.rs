@@ -20,11 +20,9 @@ pub(super) struct Account {
     pub identity: [String; 3],
     pub annotations: BTreeMap<String, String>,
     pub token: String,
-    /// When the token is renewed.
     pub renew_at: Timestamp,
 }
 
-/// Why a plugin is not invoked for a pod.
 #[derive(Debug, Error)]
 pub(super) enum SkipReason {
     #[error("the pod has no service account")]
@@ -71,7 +69,6 @@ pub(super) async fn account(
     }))
 }
 
-/// The annotations that are passed to the plugin.
 fn annotations(
     mut all: BTreeMap<String, String>,
     wanted: &TokenAttributes,
@@ -94,7 +91,7 @@ mod tests {
     use crate::fake_api::FakeApi;
 
     #[tokio::test(start_paused = true)]
-    async fn a_program_is_told_what_it_may_know() {
+    async fn a_plugin_receives_only_the_configured_account_data() {
         let api = FakeApi::default();
         let (context, tokens) = (context(&api), TokenManager::default());
         let asked = async |name: Option<&str>, wanted: Value| {

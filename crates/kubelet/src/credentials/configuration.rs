@@ -43,9 +43,7 @@ pub(super) struct TokenAttributes {
     pub optional_service_account_annotation_keys: Vec<String>,
 }
 
-/// A response is cached for all pods of a service account.
 const CACHE_BY_ACCOUNT: &str = "ServiceAccount";
-/// A response is cached per token.
 const CACHE_BY_TOKEN: &str = "Token";
 
 /// Validates the providers, with upstream's messages.
@@ -113,12 +111,10 @@ impl ProviderConfiguration {
 }
 
 impl TokenAttributes {
-    /// Whether the plugin is skipped for pods without a service account.
     pub fn needs_account(&self) -> bool {
         self.require_service_account == Some(true)
     }
 
-    /// Whether responses are cached per token.
     pub fn is_for_token(&self) -> bool {
         self.cache_type == CACHE_BY_TOKEN
     }
@@ -216,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wanted_of_a_service_account_is_clear() {
+    fn token_attributes_are_validated() {
         for (changes, detail) in [
             (json!({"serviceAccountTokenAudience": ""}), ".serviceAccountTokenAudience: Required value"),
             (json!({"requireServiceAccount": null}), ".requireServiceAccount: Required value"),

@@ -23,7 +23,6 @@ pub(crate) fn repository(image: &str) -> String {
     format!("{host}/{official}{path}")
 }
 
-/// The registry of a repository.
 pub(super) fn registry(repository: &str) -> &str {
     repository.split_once('/').map_or(repository, |(host, _)| host)
 }
@@ -46,7 +45,6 @@ pub(super) fn means(pattern: &str, repository: &str) -> bool {
             .all(|(part, real)| fits(part.as_bytes(), real.as_bytes()))
 }
 
-/// Host and path, the latter with its slash.
 fn split(name: &str) -> (&str, &str) {
     name.find('/').map_or((name, ""), |slash| name.split_at(slash))
 }
@@ -160,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_mean_hosts_by_parts_and_paths_by_their_beginning() {
+    fn patterns_match_hosts_by_label_and_paths_by_prefix() {
         let yes = [
             ("a.example", "a.example/app"),
             ("*.example", "a.example/app"),

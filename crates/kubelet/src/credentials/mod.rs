@@ -12,7 +12,6 @@ pub(crate) use keyring::{of_secret, repository};
 pub(crate) use provider::CredentialProviders;
 pub use provider::Provider;
 
-/// A login for a registry.
 #[derive(Debug, Clone)]
 pub(crate) struct Credentials {
     pub auth: AuthConfig,
@@ -25,26 +24,16 @@ mod testing {
     //! Fixtures on a fake API server.
 
     use api_machinery::clock::Clock;
-    use api_machinery::entropy::Entropy;
     use component::Context;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::json;
-    use tokio_util::sync::CancellationToken;
-    use tokio_util::task::TaskTracker;
 
     use crate::fake_api::FakeApi;
 
     pub fn context(api: &FakeApi) -> Context {
-        Context {
-            client: api.client(),
-            clock: Clock::simulated("2026-01-01T00:00:00Z".parse().expect("a time")),
-            entropy: Entropy::seeded(1),
-            tasks: TaskTracker::new(),
-            shutdown: CancellationToken::new(),
-        }
+        api.context(Clock::simulated("2026-01-01T00:00:00Z".parse().expect("a time")))
     }
 
-    /// Creates or replaces a service account.
     pub fn make_account(api: &FakeApi, name: &str, uid: &str) {
         let metadata = json!({"uid": uid, "annotations": {"a": "1", "b": "2", "c": "3"}});
         api.put(&format!("namespaces/n/serviceaccounts/{name}"), json!({"metadata": metadata}));

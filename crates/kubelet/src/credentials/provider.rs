@@ -23,7 +23,6 @@ use super::configuration::{ProviderConfiguration, validate};
 use super::{Credentials, keyring};
 use crate::tokens::TokenManager;
 
-/// How long a plugin may run.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The supported API versions. They are identical, except that only the first has service account fields.
 pub(super) const VERSIONS: [&str; 3] = [
@@ -41,9 +40,6 @@ pub struct Provider {
 
 impl Provider {
     /// The configured plugins, whose executables are in `directory`.
-    ///
-    /// # Errors
-    /// Names the invalid fields and the reasons.
     pub fn all(list: &[ProviderConfiguration], directory: &Path) -> Result<Vec<Provider>, String> {
         let errors = validate(list).into_vec();
         if !errors.is_empty() {
@@ -62,7 +58,6 @@ impl Provider {
         list.iter().enumerate().map(provider).collect()
     }
 
-    /// Invokes the plugin.
     async fn ask(
         &self,
         runner: &dyn Runner,
@@ -122,7 +117,6 @@ impl Provider {
     }
 }
 
-/// A CredentialProviderResponse.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Response {
@@ -136,7 +130,6 @@ struct Response {
     auth: BTreeMap<String, Login>,
 }
 
-/// The scope for which a response is cached.
 #[derive(Deserialize, Clone, Copy)]
 enum CacheKeyType {
     Image,
@@ -168,7 +161,6 @@ type Logins = BTreeMap<String, Login>;
 /// Responses and their expiry, by cache key and service account key.
 type Cache = BTreeMap<(String, String), (Timestamp, Logins)>;
 
-/// The node's plugins and their cached responses.
 pub(crate) struct CredentialProviders {
     runner: Arc<dyn Runner>,
     all: Vec<(Provider, Mutex<Cache>)>,
@@ -355,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_holds_for_what_and_as_long_as_it_says() {
+    async fn responses_are_cached_by_their_key_type_and_duration() {
         let answer = |kind: &str, holds: Value| {
             json!({"apiVersion": VERSIONS[0], "kind": "CredentialProviderResponse", "cacheKeyType": kind,
                 "cacheDuration": holds,
@@ -391,7 +383,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_for_a_service_account_is_for_nobody_else() {
+    async fn cached_responses_are_not_shared_between_service_accounts() {
         let wants = |kind: &str| {
             json!({"tokenAttributes": {"serviceAccountTokenAudience": "r", "cacheType": kind,
                 "requireServiceAccount": false, "requiredServiceAccountAnnotationKeys": null,
@@ -427,7 +419,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_no_answer_gives_no_credentials() {
+    async fn invalid_responses_give_no_credentials() {
         let strange = [
             json!("nothing"),
             json!({"apiVersion": "v1", "kind": "CredentialProviderResponse", "cacheKeyType": "Image", "auth": {"*.example": {}}}),

@@ -25,12 +25,10 @@ use crate::tokens::TokenManager;
 
 pub(crate) use self::volumes::{in_use, of_pod, of_volume};
 
-/// The timeout of calls that only return information.
 pub(crate) const INFO_TIMEOUT: Duration = Duration::from_secs(15);
 /// The timeout of volume operations, which may have to format a device.
 const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A registered CSI driver.
 #[derive(Clone, Debug)]
 struct Driver {
     connection: Connection,
@@ -57,7 +55,6 @@ struct State {
     registrations: u64,
 }
 
-/// The CSI drivers of this node.
 pub(crate) struct CsiManager {
     context: Context,
     node: String,
@@ -67,14 +64,12 @@ pub(crate) struct CsiManager {
     mounts: Arc<dyn Mounts>,
     state: Mutex<State>,
     volume_locks: KeyedLock<String>,
-    /// Notified when the set of volumes in use changes.
     changed: watch::Sender<()>,
     /// Serializes updates of the CSINode and the Node.
     writer: tokio::sync::Mutex<()>,
 }
 
 impl CsiManager {
-    /// A manager without drivers.
     pub fn new(
         context: Context,
         config: &Config,
@@ -96,7 +91,6 @@ impl CsiManager {
         })
     }
 
-    /// Notifies when the set of volumes in use changes.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }

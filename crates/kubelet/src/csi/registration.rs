@@ -16,7 +16,6 @@ use super::messages::*;
 use super::{CsiManager, Driver, INFO_TIMEOUT};
 use crate::paths::resolve_plugin_path;
 
-/// Backoff for updating the CSINode.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 /// The node's ID per driver, as a JSON object.
 const NODE_ID_ANNOTATION: &str = "csi.volume.kubernetes.io/nodeid";

@@ -21,9 +21,7 @@ use crate::pod::{name, namespace, spec, uid};
 use crate::tokens;
 use crate::volume_ownership::apply_fs_group;
 
-/// The directory of a pod's CSI volumes.
 const VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
-/// The mount point and the record in a volume's directory.
 const MOUNT_DIR: &str = "mount";
 const RECORD_FILE: &str = "vol_data.json";
 /// How often the Node's `volumesInUse` is polled.
@@ -33,7 +31,6 @@ type Map = BTreeMap<String, String>;
 /// A secret's namespace and name.
 type Reference = (String, String);
 
-/// A CSI volume as a pod uses it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CsiVolume {
     /// The name of the PersistentVolume, or of the inline volume.
@@ -65,7 +62,6 @@ impl VolumeRecord {
     }
 }
 
-/// The volume of a CSI PersistentVolume; `None` for other types.
 pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<CsiVolume> {
     let spec = volume.spec.clone()?;
     let source = spec.csi?;
@@ -89,7 +85,6 @@ pub(crate) fn of_volume(volume: &PersistentVolume, read_only: bool) -> Option<Cs
     })
 }
 
-/// An inline CSI volume; `None` for other types.
 pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
     let source = volume.csi.clone()?;
     let secret = source.node_publish_secret_ref.map(|secret| (namespace(pod).to_owned(), secret.name));
@@ -109,7 +104,6 @@ pub(crate) fn of_pod(pod: &Pod, volume: &Volume) -> Option<CsiVolume> {
 }
 
 impl CsiVolume {
-    /// The CSI access mode.
     fn access_mode(&self, driver: &Driver) -> i32 {
         let has = |mode: &str| self.modes.iter().any(|one| one == mode);
         match driver.capabilities.contains(&SINGLE_NODE_MULTI_WRITER) {
@@ -134,7 +128,6 @@ impl CsiVolume {
         }
     }
 
-    /// Whether the kubelet applies `fsGroup` to the volume.
     fn is_given_to_group(&self, policy: Option<&str>, driver: &Driver) -> bool {
         let single_node = self.modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod");
         let by_type = || !self.fs_type.is_empty() && (single_node || self.record.ephemeral);
@@ -337,7 +330,6 @@ impl CsiManager {
     }
 }
 
-/// The staging path of a volume.
 fn staging(paths: &Paths, record: &VolumeRecord) -> PathBuf {
     let own = attachments::digest(&[&record.volume_handle]);
     paths
@@ -437,7 +429,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn modes_and_groups_are_as_the_driver_knows_them() {
+    async fn access_modes_and_fs_group_follow_driver_capabilities() {
         let driver = |capabilities: &[i32]| Driver {
             connection: grpc::Connection::new(Path::new("/nobody")),
             capabilities: capabilities.iter().copied().collect(),

@@ -9,7 +9,6 @@ use super::messages::{ContainerAllocateResponse, ContainerDevices, Device, HEALT
 
 pub(super) type Ids = BTreeSet<String>;
 
-/// The devices of one resource that are allocated to a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Allocation {
     pub ids: Ids,
@@ -20,12 +19,9 @@ pub(super) struct Allocation {
 /// A pod's allocations, by container and resource.
 pub(super) type PodAllocations = BTreeMap<String, BTreeMap<String, Allocation>>;
 
-/// The device counts of a resource.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Amount {
-    /// All devices.
     pub capacity: usize,
-    /// Healthy devices.
     pub allocatable: usize,
     /// A plugin is registered for the resource.
     pub is_served: bool,
@@ -48,7 +44,6 @@ impl Resource {
     }
 }
 
-/// A container's request for devices of one resource.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DeviceRequest<'a> {
     pub uid: &'a str,
@@ -64,7 +59,6 @@ pub(super) struct DeviceRequest<'a> {
 pub(super) struct Offer {
     /// Already allocated to the pod.
     pub kept: Ids,
-    /// Unallocated.
     pub free: Ids,
 }
 
@@ -190,17 +184,14 @@ impl DeviceAllocations {
         self.pods.entry(uid.to_owned()).or_default();
     }
 
-    /// Restores a pod's allocations.
     pub fn hold(&mut self, uid: String, holdings: PodAllocations) {
         self.pods.insert(uid, holdings);
     }
 
-    /// Releases the pod's devices.
     pub fn release(&mut self, uid: &str) {
         self.pods.remove(uid);
     }
 
-    /// The devices that one container has.
     pub fn devices_of(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
         let given = self.pods.get(uid).and_then(|pod| pod.get(container)).into_iter().flatten();
         let each = given.flat_map(|(name, given)| given.ids.iter().map(move |id| (name, id)));
@@ -284,8 +275,8 @@ mod tests {
     }
 
     #[test]
-    fn a_container_gets_what_its_pod_has_then_what_is_preferred_then_any() {
-        // What others have, what is left in the pod, how many, what the plugin prefers; and what follows.
+    fn allocation_takes_reusable_then_preferred_then_any_devices() {
+        // Devices of other pods, reusable devices, the count, the plugin's preference, and the result.
         let cases = [
             ("", "", 1, "", Ok("a")),
             ("a", "", 2, "", Ok("b c")),
@@ -312,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_has_a_device_twice_and_what_is_released_is_free() {
+    fn devices_are_exclusive_until_released() {
         let (mut allocations, none) = (allocations("a b"), Ids::new());
         assert_eq!(allocations.take(&request("u", 1, &none), &[]), Ok(ids("a")));
         assert_eq!(allocations.take(&request("v", 1, &none), &["a".to_owned()]), Ok(ids("b")));
@@ -341,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_follow_health_and_plugins() {
+    fn counts_follow_health_and_registration() {
         let (mut allocations, none) = (allocations("a b! c"), Ids::new());
         assert_eq!((figures(&allocations), allocations.usable().len()), ((3, 2), 2));
         allocations.lose(GPU, 1);

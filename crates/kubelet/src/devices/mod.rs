@@ -43,7 +43,6 @@ pub(crate) use self::run_options::DeviceRunOptions;
 
 /// How long after a kubelet start pods wait for plugins to register again.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Backoff for restoring allocations from the runtime.
 const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 
 #[derive(Default)]
@@ -53,10 +52,8 @@ struct State {
     plugins: BTreeMap<String, (Plugin, DropGuard)>,
 }
 
-/// The devices of one node.
 pub(crate) struct DeviceManager {
     context: Context,
-    /// The directory of plugin sockets and the registration socket.
     directory: PathBuf,
     /// The checkpoint of resource names.
     names: PathBuf,
@@ -101,7 +98,6 @@ impl DeviceManager {
         })
     }
 
-    /// Watches the device counts.
     pub fn amounts(&self) -> watch::Receiver<Amounts> {
         self.amounts.subscribe()
     }
@@ -124,7 +120,6 @@ impl DeviceManager {
         self.news.subscribe()
     }
 
-    /// Sets `allocatedResourcesStatus` in the pod's container statuses.
     pub fn set_health_status(&self, uid: &str, status: &mut PodStatus) {
         let state = self.lock();
         for container in status.container_statuses.iter_mut().flatten() {
@@ -140,17 +135,14 @@ impl DeviceManager {
         }
     }
 
-    /// Serves the device plugin registration API.
     pub fn serve(self: &Arc<Self>) {
         serve(&self.context, &self.directory, registration::service(self.clone()));
     }
 
-    /// The devices that are allocated to a container.
     pub fn allocated(&self, uid: &str, container: &str) -> Vec<ContainerDevices> {
         self.lock().allocations.devices_of(uid, container)
     }
 
-    /// All healthy devices.
     pub fn allocatable(&self) -> Vec<ContainerDevices> {
         self.lock().allocations.usable()
     }
@@ -253,7 +245,6 @@ impl DeviceManager {
         ))
     }
 
-    /// Releases the pod's devices.
     pub fn release(&self, uid: &str) {
         self.lock().allocations.release(uid);
     }

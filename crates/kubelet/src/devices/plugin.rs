@@ -8,9 +8,7 @@ use grpc::{Connection, Error, Streaming};
 use super::allocations::{Ids, Offer};
 use super::messages::*;
 
-/// The timeout of calls that only return information.
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of `PreStartContainer`.
 const PRE_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of allocation calls, which may have to prepare devices.
 const ALLOCATE_TIMEOUT: Duration = Duration::from_secs(240);
@@ -23,7 +21,6 @@ pub(super) struct Plugin {
 }
 
 impl Plugin {
-    /// Connects to the plugin and reads its options.
     pub async fn reach(socket: &Path) -> Result<Self, Error> {
         let connection = Connection::new(socket);
         let path = "/v1beta1.DevicePlugin/GetDevicePluginOptions";
@@ -53,7 +50,6 @@ impl Plugin {
         Ok(answer.container_responses.into_iter().flat_map(|response| response.devices_ids).collect())
     }
 
-    /// Calls `Allocate`.
     pub async fn allocate(&self, ids: &Ids) -> Result<Option<ContainerAllocateResponse>, Error> {
         let question = AllocateRequest { container_requests: vec![request(ids)] };
         let path = "/v1beta1.DevicePlugin/Allocate";

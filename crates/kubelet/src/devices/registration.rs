@@ -14,10 +14,8 @@ use super::plugin::Plugin;
 
 /// How long the devices of a disconnected plugin stay in the node's capacity.
 const DISCONNECT_GRACE_PERIOD: Duration = Duration::from_secs(300);
-/// The limit on registered resources.
 const MAX_RESOURCES: usize = 512;
 
-/// The Registration service.
 pub(super) fn service(devices: Arc<DeviceManager>) -> Service {
     Service::default()
         .unary("/v1beta1.Registration/Register", move |request| register(devices.clone(), request))
@@ -91,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_sound_registrations_are_taken() {
+    fn invalid_registrations_are_rejected() {
         let cases = [
             ("v1beta1", "a.sock", "example.com/gpu", ""),
             (

@@ -10,7 +10,6 @@ use super::messages::ContainerAllocateResponse;
 /// the pod's author.
 pub(super) const DEVICES_ANNOTATION: &str = "skiff.dev/devices";
 
-/// Additions to a container's configuration.
 #[derive(Debug, Default)]
 pub(crate) struct DeviceRunOptions {
     with: ContainerAllocateResponse,
@@ -88,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_plugin_and_the_pods_owner_have_the_say() {
+    fn the_first_plugin_and_the_pod_spec_take_precedence() {
         let part = |value: serde_json::Value| -> ContainerAllocateResponse {
             serde_json::from_value(value).expect("an answer")
         };

@@ -1,12 +1,10 @@
-//! Pods that are given devices by a plugin on a real socket. Containers that see them are in the integration tests.
+//! Device allocation with a plugin on a real socket. The integration tests cover containers.
 
 use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
 use serde_json::{Value, json};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::*;
+use crate::fake_api::FakeApi;
 
 #[path = "../../tests/it/plugin.rs"]
 mod plugin;
@@ -14,19 +12,10 @@ mod plugin;
 use plugin::{FakePlugin, RESOURCE};
 
 fn context() -> Context {
-    let refuse = |_: http::Request<kube::client::Body>| async {
-        Err::<http::Response<kube::client::Body>, _>(std::io::Error::other("nobody is asked"))
-    };
-    Context {
-        client: kube::Client::new(tower::service_fn(refuse), "default"),
-        clock: Clock::system(),
-        entropy: Entropy::seeded(1),
-        tasks: TaskTracker::new(),
-        shutdown: CancellationToken::new(),
-    }
+    FakeApi::default().context(Clock::system())
 }
 
-/// Init containers and containers by how many devices they want; `+` marks a sidecar.
+/// A pod whose init containers and containers request these device counts; `+` marks a sidecar.
 fn pod(uid: &str, init: &[&str], containers: &[&str]) -> Pod {
     let container = |(position, text): (usize, &&str)| -> Value {
         let count = text.trim_end_matches('+');
@@ -53,7 +42,7 @@ async fn until(devices: &DeviceManager, allocatable: usize) {
 }
 
 #[test]
-fn manifests_that_name_upstreams_directories_mean_ours() {
+fn upstream_host_paths_map_to_the_data_directory() {
     let pod_dir = Config::new("n", "/data").paths().pods_dir().join("u");
     let cases = [
         ("/var/lib/kubelet/device-plugins", "/data/device-plugins"),
@@ -69,7 +58,7 @@ fn manifests_that_name_upstreams_directories_mean_ours() {
 }
 
 #[tokio::test]
-async fn containers_of_a_pod_share_what_they_do_not_need_at_once() {
+async fn devices_of_init_containers_are_reused() {
     let data = tempfile::tempdir().expect("a directory");
     let config = Config::new("n", data.path());
     host::files::make_dir(&config.paths().agent_dir(), 0o755).expect("a directory");
@@ -82,8 +71,8 @@ async fn containers_of_a_pod_share_what_they_do_not_need_at_once() {
     until(&devices, 5).await;
     assert!(plugin.calls().is_empty());
 
-    // The sidecar keeps one of the two that the first had; the last one gets the other and, what the plugin prefers being
-    // that, any new one.
+    // The sidecar reuses one of the first init container's two devices; the last container gets the other and a new
+    // one.
     assert_eq!(devices.admit(&pod("u", &["2", "1+"], &["2"])).await, Ok(()));
     assert_eq!(plugin.calls(), ["allocate a e", "allocate a", "allocate b e"]);
     assert_eq!(devices.admit(&pod("u", &["2", "1+"], &["2"])).await, Ok(()), "it has them");

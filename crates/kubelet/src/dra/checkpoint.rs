@@ -21,7 +21,6 @@ pub(super) struct DriverState {
     pub devices: Vec<Device>,
 }
 
-/// A ResourceClaim on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ClaimState {
     pub namespace: String,
@@ -85,7 +84,6 @@ impl ClaimState {
     }
 }
 
-/// Namespace and name.
 pub(super) type ClaimKey = (String, String);
 
 /// The claims, in memory and on disk.

@@ -31,7 +31,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often claims without pods are tried again after `NodeUnprepareResources` failed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The ResourceClaims and DRA drivers of this node.
 pub(crate) struct DraManager {
     context: Context,
     node: String,
@@ -239,10 +238,8 @@ impl DraManager {
         }
     }
 
-    /// The claims that a container uses, with the devices of the requests that it names.
-    ///
-    /// # Errors
-    /// One of them is not prepared for this pod.
+    /// The claims that a container uses, with the devices of the requests that it names. Fails if one of them is not
+    /// prepared for this pod.
     pub fn resources(&self, pod: &Pod, container: &Container) -> Result<Vec<DynamicResource>, String> {
         let used = container
             .resources
@@ -282,7 +279,6 @@ impl DraManager {
         Ok(resources)
     }
 
-    /// The names of a container's CDI devices.
     pub async fn cdi_devices(&self, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
         // The sandbox may be from a release that did not prepare claims.
         if self.resources(pod, container).is_err() {

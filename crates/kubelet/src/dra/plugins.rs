@@ -81,7 +81,6 @@ impl Plugins {
         Ok(plugin)
     }
 
-    /// Notifies whenever a plugin registers.
     pub(super) fn registrations(&self) -> watch::Receiver<()> {
         self.registered.subscribe()
     }
@@ -97,7 +96,6 @@ impl Plugins {
         sockets
     }
 
-    /// Fails unless a plugin of the driver is registered.
     pub fn require(&self, driver: &str) -> Result<(), String> {
         let plugins = self.lock().get(driver).cloned().unwrap_or_default();
         if plugins.iter().any(|plugin| plugin.upgrade().is_some()) {
@@ -127,7 +125,6 @@ impl Plugins {
         Err(failure)
     }
 
-    /// Calls `NodePrepareResources`.
     pub(super) async fn prepare(&self, driver: &str, claim: &Claim) -> Result<Vec<Device>, String> {
         let response =
             self.call::<NodePrepareResourcesResponse>(driver, |service| service.prepare, claim).await;
@@ -141,7 +138,6 @@ impl Plugins {
         }
     }
 
-    /// Calls `NodeUnprepareResources`.
     pub(super) async fn unprepare(&self, driver: &str, claim: &Claim) -> Result<(), String> {
         let response =
             self.call::<NodeUnprepareResourcesResponse>(driver, |service| service.unprepare, claim).await;

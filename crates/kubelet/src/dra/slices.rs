@@ -19,7 +19,6 @@ const WIPING_DELAY: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs until it is dropped.
 pub(super) async fn wipe_abandoned(client: kube::Client, node: &str, plugins: &Plugins) {
     let api = Api::<ResourceSlice>::all(client);
     let mut registrations = plugins.registrations();

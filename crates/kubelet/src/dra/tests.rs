@@ -5,11 +5,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::messages::*;
 use super::plugins::Plugin;
@@ -54,16 +51,9 @@ impl TestNode {
         Self { directory: tempfile::tempdir().unwrap(), api: FakeApi::default(), driver: Arc::default() }
     }
 
-    /// A manager as after a start of the kubelet.
+    /// A manager as after a kubelet restart.
     fn manager(&self) -> Arc<DraManager> {
-        let context = Context {
-            client: self.api.client(),
-            clock: Clock::system(),
-            entropy: Entropy::seeded(1),
-            tasks: TaskTracker::new(),
-            shutdown: CancellationToken::new(),
-        };
-        DraManager::new(context, &Config::new("n", self.directory.path()))
+        DraManager::new(self.api.context(Clock::system()), &Config::new("n", self.directory.path()))
     }
 
     /// Serves the driver. Each claim gets a device for the request `a`, one for `b/sub`, and one for all requests.

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_does_no_harm_begins_on_a_node_in_trouble() {
+    fn admission_under_node_pressure() {
         let memory = json!({"requests": {"memory": "1Mi"}});
         let pod = |resources: &Value, more: Value, status: Value| -> Pod {
             let mut spec = json!({"containers": [{"name": "c", "resources": resources}]});

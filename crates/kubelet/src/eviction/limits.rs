@@ -10,7 +10,6 @@ use crate::stats::PodDisks;
 
 const STORAGE: &str = "ephemeral-storage";
 
-/// A limit that a pod has exceeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ExceededLimit {
     /// The `eviction_signal` label of the metric.
@@ -18,7 +17,6 @@ pub(crate) struct ExceededLimit {
     pub message: String,
 }
 
-/// Whether a pod has any ephemeral storage limit.
 pub(crate) fn has_limits(pod: &Pod) -> bool {
     let sized = |volume: &k8s_openapi::api::core::v1::Volume| size_limit(volume).is_some();
     spec(pod).volumes.iter().flatten().any(sized) || total_limit(pod, STORAGE).is_some()
@@ -33,7 +31,6 @@ fn exceeds(used: DiskUsage, limit: i64) -> bool {
     i128::from(used.bytes) > i128::from(limit)
 }
 
-/// The first limit that the pod has exceeded.
 pub(crate) fn exceeded_limit(pod: &Pod, disks: &PodDisks) -> Option<ExceededLimit> {
     for volume in spec(pod).volumes.iter().flatten() {
         let Some(limit) = size_limit(volume) else { continue };
@@ -85,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_has_its_own_words() {
+    fn each_limit_has_its_own_message() {
         let mib = |count: u64| DiskUsage { bytes: count << 20, inodes: 1 };
         let volume = |name: &str, used| VolumeUse {
             name: name.to_owned(),

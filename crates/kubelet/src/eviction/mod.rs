@@ -34,17 +34,14 @@ use crate::worker_registry::{EVICTED, Eviction, WorkerRegistry};
 
 pub(crate) use self::admit::refusal;
 
-/// How often thresholds are evaluated.
 const MONITORING_INTERVAL: Duration = Duration::from_secs(10);
 /// The grace period of a hard eviction.
 const IMMEDIATE_GRACE: Duration = Duration::from_secs(1);
 /// How long beyond its grace period an evicted pod is waited for before the next eviction.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pressure conditions that are true.
 pub(crate) type Conditions = BTreeSet<Condition>;
 
-/// The number of evictions by signal.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct EvictionCounts(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
@@ -62,7 +59,6 @@ impl EvictionCounts {
     }
 }
 
-/// Evicts pods under node pressure.
 pub(crate) struct EvictionManager {
     pub settings: Settings,
     pub stats: Arc<Stats>,
@@ -79,7 +75,6 @@ pub(crate) struct EvictionManager {
 }
 
 impl EvictionManager {
-    /// Runs until it is dropped.
     pub async fn run(self) {
         let mut memory = ThresholdHistory::default();
         loop {
@@ -116,7 +111,6 @@ impl EvictionManager {
         }
     }
 
-    /// Reads all eviction signals.
     async fn observe(&self) -> Result<Observations, StatsError> {
         // Active page cache counts as used in reported statistics, here and upstream. It must not cause evictions,
         // because the kernel reclaims it on demand.
@@ -143,7 +137,6 @@ impl EvictionManager {
         Ok(seen)
     }
 
-    /// The pods that may be evicted.
     fn pods(&self) -> Vec<Arc<Pod>> {
         let mut pods = self.pods.list();
         pods.retain(|pod| !pod_rules::status::is_terminal(pod) && !is_critical(pod));
@@ -292,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_reserved_of_a_disk_makes_it_no_shorter() {
+    fn reserved_disk_blocks_do_not_cause_pressure() {
         let disk = Disk { total: 1000, reserved: 900, available: 11, ..Disk::default() };
         let seen = Observations::from([(Signal::NodeFsAvailable, bytes(&disk))]);
         let verdict = evaluate(
@@ -305,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_counts_for_what_it_has_on_the_disk_that_is_short() {
+    fn usage_counts_only_on_the_file_system_under_pressure() {
         let space = |bytes| DiskUsage { bytes, inodes: 1 };
         let disks = PodDisks {
             logs: [("c".to_owned(), space(3))].into(),

@@ -11,7 +11,6 @@ use super::thresholds::MetThreshold;
 use crate::pod::{all_containers, name, namespace, spec};
 use crate::podspec::quantity;
 
-/// A pod's resource usage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PodUsage {
     pub memory: u64,
@@ -22,7 +21,6 @@ pub(crate) struct PodUsage {
     pub containers: Vec<(String, u64, u64)>,
 }
 
-/// A pod that may be evicted.
 #[derive(Debug, Clone)]
 pub(crate) struct Candidate {
     pub pod: Arc<Pod>,
@@ -50,7 +48,6 @@ pub(crate) fn rank(resource: &str, candidates: &mut [Candidate]) {
     });
 }
 
-/// The message for the evicted pod's status.
 pub(crate) fn message(shortage: &MetThreshold, candidate: &Candidate) -> String {
     let resource = shortage.threshold.signal.resource();
     let mut text = format!("The node was low on resource: {resource}. ");
@@ -115,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_more_than_he_asked_for_and_matters_least_goes_first() {
+    fn pods_are_ranked_by_excess_usage_and_priority() {
         let mut all = vec![
             candidate("modest", 0, 500, 400),
             candidate("important", 100, 100, 900),
@@ -139,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_message_says_what_was_short_and_who_took_it() {
+    fn the_message_names_the_resource_and_its_consumers() {
         let threshold = Threshold {
             signal: Signal::MemoryAvailable,
             amount: Amount::Units(100 << 20),
@@ -156,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_needs_stays() {
+    fn critical_pods_are_not_evicted() {
         assert!(!is_critical(&candidate("p", 1_000_000_000, 0, 0).pod));
         assert!(is_critical(&candidate("p", CRITICAL_PRIORITY, 0, 0).pod));
         let marked = |value: &str| Pod {

@@ -6,7 +6,6 @@ use jiff::Timestamp;
 
 use crate::config::eviction::{Condition, Settings, Signal, Threshold};
 
-/// The available amount and the capacity of a signal.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Observation {
     pub available: u64,
@@ -37,16 +36,13 @@ pub(crate) struct MetThreshold {
     pub observation: Observation,
 }
 
-/// The result of an evaluation.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Verdict {
-    /// The node's pressure conditions.
     pub conditions: BTreeSet<Condition>,
     /// The most urgent threshold that is met.
     pub shortage: Option<MetThreshold>,
 }
 
-/// Evaluates the observations made at `now`.
 pub(crate) fn evaluate(
     settings: &Settings,
     seen: &Observations,
@@ -155,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn once_pods_had_to_go_there_must_be_more_again() {
+    fn eviction_continues_until_the_minimum_reclaim() {
         let settings = settings("nodefs.available=100", "", "nodefs.available=50");
         play(
             &settings,

@@ -18,7 +18,6 @@ use crate::config::image_gc::ImageSettings;
 use crate::events::EventRecorder;
 use crate::runtime::Runtime;
 
-/// How often images are collected.
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// When an image was first seen and last used.
@@ -94,7 +93,6 @@ fn excess(settings: &ImageSettings, disk: &Disk) -> u64 {
     free_at(settings.low).saturating_sub(disk.available)
 }
 
-/// Garbage collects images.
 pub(crate) struct ImageGcManager {
     settings: ImageSettings,
     runtime: Arc<dyn Runtime>,
@@ -119,7 +117,6 @@ impl ImageGcManager {
         }
     }
 
-    /// Runs until it is dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
             if let Err(error) = self.look().await {
@@ -223,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_unused_go_until_there_is_room() {
+    fn least_recently_used_images_are_removed_first() {
         let names = ["imported", "pinned", "pause", "sandbox"];
         let mut kept = names.map(|name| image(name, 100));
         kept[0].repo_digests.clear();
@@ -254,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn room_is_made_from_the_high_mark_down_to_the_low_one() {
+    fn collection_runs_from_the_high_threshold_to_the_low_one() {
         let disk = |available| Disk { total: 1200, reserved: 200, available, ..Disk::default() };
         let settings = ImageSettings::default();
         let cases = [(1000, 0), (151, 0), (150, 50), (0, 200)];

@@ -33,7 +33,6 @@ const FIRST_PROGRESS_DELAY: Duration = Duration::from_secs(10);
 /// A failure is forgotten after this time without an attempt: twice the longest delay.
 const BACKOFF_EXPIRY: SignedDuration = SignedDuration::from_mins(10);
 
-/// The backoff after a failed pull.
 #[derive(Debug, Clone, Default)]
 struct PullBackoff {
     backoff: Backoff,
@@ -54,7 +53,6 @@ fn key(pod: &Pod, image: &str) -> Key {
     (uid(pod).to_owned(), with_tag(image))
 }
 
-/// Pulls images for pods.
 pub(crate) struct ImageManager {
     context: Context,
     runtime: Arc<dyn Runtime>,
@@ -62,7 +60,6 @@ pub(crate) struct ImageManager {
     objects: Arc<ObjectCache>,
     tokens: Arc<TokenManager>,
     providers: CredentialProviders,
-    /// Limits parallel pulls.
     pull_slots: Semaphore,
     pulled: PullRecords,
     failed: Mutex<BTreeMap<Key, PullBackoff>>,
@@ -70,7 +67,6 @@ pub(crate) struct ImageManager {
     locks: KeyedLock<String>,
 }
 
-/// An image that a pod needs.
 pub(crate) struct ImageRequest<'a> {
     pub name: &'a str,
     pub policy: Option<&'a str>,
@@ -167,7 +163,6 @@ impl ImageManager {
         (failed.until()? > now).then(|| failed.error.clone())
     }
 
-    /// When the pod's pull backoff for an image ends.
     pub fn backoff_until(&self, pod: &Pod, image: &str) -> Option<Timestamp> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&key(pod, image))?.until()
     }
@@ -252,7 +247,6 @@ impl ImageManager {
         }
     }
 
-    /// Whether the pod may use an image that is already present.
     async fn may_use(&self, pod: &Pod, name: &str, image: &Image) -> bool {
         match self.pulled.access(name, &image.id) {
             Access::Everybody => true,
@@ -371,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_an_image_is_not_asked_for() {
+    fn invalid_image_names_are_not_pulled() {
         let digest = format!("nginx@sha256:{}", "0".repeat(64));
         for good in
             ["nginx", "nginx:1.22", "a/b/c:v1_2-x", "host.example:5000/a__b/c-d.e:T", "localhost/x", &digest]

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_for_those_who_could_pull_them() {
+    fn cached_images_require_pull_credentials() {
         let directory = tempfile::tempdir().expect("a directory");
         let open = || PullRecords::open(directory.path().join("pulled")).expect("sound");
         let pulled = open();

@@ -21,12 +21,9 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// The status reason of a pod with a forbidden sysctl.
 pub(crate) const SYSCTL_FORBIDDEN: &str = "SysctlForbidden";
-/// The prefix of a rejected pod's status message.
 pub(crate) const REJECTED: &str = "Pod was rejected: ";
 
-/// Why the pod is rejected, if it is.
 pub(super) fn refusal(pod: &Pod, node: &NodeFacts) -> Option<String> {
     let context = spec(pod).security_context.as_ref()?;
     let found = context.sysctls.iter().flatten().find_map(|sysctl| forbidden(pod, node, sysctl))?;

@@ -19,7 +19,6 @@ use crate::podspec::container_hash;
 /// The minimum grace period, even when hooks have used up the rest.
 const MIN_GRACE: Duration = Duration::from_secs(2);
 
-/// Computes the actions to start now, and when to decide again.
 pub fn decide(inputs: &Inputs<'_>) -> Decision {
     let mut decision = Decision::default();
     let removing = inputs.gone || is_deleted(inputs.pod);

@@ -57,7 +57,6 @@ pub fn as_granted(pod: &Pod, grants: &Grants) -> Pod {
     pod
 }
 
-/// Whether two sets of grants are equal by value.
 pub fn is_same(one: &Grants, other: &Grants) -> bool {
     one.len() == other.len()
         && one
@@ -73,7 +72,6 @@ pub(super) fn has<'a>(memory: &'a WorkerState, found: &'a Container) -> Option<&
     since.or(found.resources.as_ref())
 }
 
-/// Requests and limits of one resource.
 type Amounts = [Option<Quantity>; 2];
 
 /// CPU and memory, the only resizable resources. A missing request is the limit: earlier releases ran static pods
@@ -94,7 +92,6 @@ pub(super) enum Change {
     Replace,
 }
 
-/// The change that a running container needs, if any.
 pub(super) fn change(memory: &WorkerState, container: &ContainerSpec, found: &Container) -> Option<Change> {
     let now = compute(has(memory, found)?);
     let then = compute(container.resources.as_ref().unwrap_or(&ResourceRequirements::default()));
@@ -113,7 +110,6 @@ pub(super) fn change(memory: &WorkerState, container: &ContainerSpec, found: &Co
     }
 }
 
-/// The changes that running regular containers and sidecars need.
 fn changes<'a>(inputs: &Inputs<'a>) -> impl Iterator<Item = (&'a Container, Change)> {
     let (runtime, memory) = (inputs.runtime, inputs.memory);
     let sidecars = init_containers(inputs.pod).iter().filter(|container| is_sidecar(container));

@@ -4,7 +4,6 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::pod::{is_sidecar, spec};
 
-/// Whether containers are restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Restart {
     Always,
@@ -27,7 +26,6 @@ impl Restart {
     }
 }
 
-/// Whether a container that exited with `exit_code` is restarted.
 pub(super) fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     for rule in container.restart_policy_rules.iter().flatten() {
         let Some(codes) = &rule.exit_codes else { continue };

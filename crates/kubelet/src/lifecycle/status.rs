@@ -23,7 +23,6 @@ use crate::pod::{
 /// Bytes for the termination messages of all of a pod's containers.
 const MAX_MESSAGES_BYTES: usize = 12 << 10;
 
-/// When `activeDeadlineSeconds` expires.
 pub(super) fn deadline(inputs: &Inputs<'_>) -> Option<Timestamp> {
     Some(start_time(inputs) + clamped_seconds(spec(inputs.pod).active_deadline_seconds?))
 }
@@ -33,7 +32,6 @@ fn start_time(inputs: &Inputs<'_>) -> Timestamp {
     known.or(inputs.memory.started_at).unwrap_or(inputs.now)
 }
 
-/// The status to report.
 pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let old = inputs.pod.status.clone().unwrap_or_default();
     if is_terminal(inputs.pod)

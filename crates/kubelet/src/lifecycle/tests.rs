@@ -1,5 +1,4 @@
-//! Decisions and statuses as data: a pod, what the runtime has, what is remembered, and what follows. The small
-//! languages of the columns are explained at their parsers.
+//! Table tests of decisions and statuses. The notation of each column is explained at its parser.
 
 use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus};
 use serde_json::{Value, json};
@@ -12,7 +11,7 @@ fn at(seconds: i64) -> Timestamp {
     Timestamp::from_second(NOW + seconds).expect("a time")
 }
 
-/// `key=value` words of a line.
+/// The value of `key=value` in a line.
 fn word<'a>(detail: &[&'a str], key: &str) -> Option<&'a str> {
     detail.iter().find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
 }
@@ -22,7 +21,7 @@ fn number(detail: &[&str], key: &str) -> Option<i64> {
 }
 
 /// Lines of `sandbox ID ready|dead [ip=] [n=]` and `NAME running|created|exited|unknown [code=] [ago=] [n=] [in=] [id=]
-/// [cpu=]`, the last being what it asked for when it was made.
+/// [cpu=]`; `cpu` is the request that it was created with.
 fn runtime(text: &str) -> RuntimePod {
     let mut pod = RuntimePod::default();
     for line in text.split(';').map(str::trim).filter(|line| !line.is_empty()) {
@@ -86,9 +85,9 @@ fn op(detail: &[&str]) -> Op {
     }
 }
 
-/// What is remembered, beside ready volumes: `unprepared`, `bare` (of devices), `torn`, `deleted`, `ending ago=`, `stopped ID`,
-/// `flight OP [until=]`, `again OP in=`, `crash NAME after=SECONDS`, `waiting NAME REASON [in=]`,
-/// `probed NAME [started] [ready] [failed]`, `replaced NAME`, `narrow` (the pod's group is limited to nothing).
+/// The worker's state, with volumes ready by default: `unprepared`, `bare` (no devices), `torn`, `deleted`, `ending
+/// ago=`, `stopped ID`, `flight OP [until=]`, `again OP in=`, `crash NAME after=SECONDS`, `waiting NAME REASON [in=]`,
+/// `probed NAME [started] [ready] [failed]`, `replaced NAME`, `narrow` (the pod's cgroup limits are zero).
 fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
     let mut memory =
         WorkerState { volumes_ready: true, started_at: Some(at(-100)), ..WorkerState::default() };
@@ -110,7 +109,7 @@ fn memory(text: &str, seen: &RuntimePod) -> WorkerState {
             "flight" => drop(memory.in_flight.insert(op(rest), number(rest, "until").map(at))),
             "again" => drop(memory.retry_at.insert(op(rest), at(number(rest, "in").expect("when")))),
             "crash" => {
-                // As if it had been started again that often, just before its present life.
+                // As if it had been restarted that often just before its current instance.
                 let mut crash = Backoff::default();
                 let times = number(rest, "times").expect("how often");
                 for _ in 0..times {
@@ -248,7 +247,7 @@ fn check(cases: Vec<Case>) {
                 case.name, case.actions, case.status
             ));
         }
-        // The same inputs give the same answer.
+        // Decisions are deterministic.
         assert_eq!(decide(&inputs), decision);
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -283,7 +282,7 @@ fn a_pod_comes_up_step_by_step() {
 }
 
 #[test]
-fn what_ends_is_started_again_as_its_policy_says() {
+fn containers_restart_according_to_their_policy() {
     check(cases! {
         "always, first time": {} "", "sandbox s0 ready ip=1; main exited code=0 ago=0", "" => "start main 1 then 10s", "Running; main Completed:0";
         "held back": {} "", "sandbox s0 ready ip=1; main exited code=1 ago=4 n=1", "crash main times=1" => "wake +6s", "Running; main CrashLoopBackOff";
@@ -342,7 +341,7 @@ fn ephemeral_containers_are_started_once() {
 }
 
 #[test]
-fn what_runs_is_brought_to_what_was_granted() {
+fn running_containers_are_resized_to_their_allocation() {
     let asks =
         |cpu: &str| json!([{"name": "main", "image": "image", "resources": {"requests": {"cpu": cpu}}}]);
     let mut by_restart = asks("2");
@@ -390,7 +389,7 @@ fn what_runs_is_brought_to_what_was_granted() {
 }
 
 #[test]
-fn an_ending_is_orderly() {
+fn termination_is_ordered() {
     check(cases! {
         "deleted": {} "deleted grace=7", "sandbox s0 ready ip=1; main running", "ending ago=2" => "kill main0 5s", "Running Ready; main running+";
         "with all the time that a number has room for": {} "deleted grace=9223372036854775807", "sandbox s0 ready ip=1; main running", "ending ago=2" => "kill main0 2147483645s", "Running Ready; main running+";
@@ -442,7 +441,7 @@ fn restart_counts_survive_a_runtime_that_forgot() {
 }
 
 #[test]
-fn a_status_keeps_what_is_others_and_what_did_not_change() {
+fn a_status_keeps_foreign_and_unchanged_fields() {
     let node = NodeFacts {
         addresses: vec!["192.0.2.1".to_owned()],
         runtime_name: "fake".to_owned(),
@@ -474,7 +473,7 @@ fn a_status_keeps_what_is_others_and_what_did_not_change() {
 }
 
 #[test]
-fn back_off_doubles_and_is_forgotten() {
+fn backoff_doubles_and_resets() {
     let mut crash = Backoff::default();
     let mut now = at(0);
     let mut delays = Vec::new();

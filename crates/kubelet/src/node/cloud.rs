@@ -12,7 +12,6 @@ const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialize
 /// Passes `--node-ip` to the cloud controller manager.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 
-/// The taints that the node registers with.
 pub(super) fn taints(config: &Config) -> Vec<Taint> {
     let mut taints = config.taints.clone();
     if config.external_cloud && !taints.iter().any(|taint| taint.key == UNINITIALIZED_TAINT) {
@@ -26,7 +25,6 @@ pub(super) fn taints(config: &Config) -> Vec<Taint> {
     taints
 }
 
-/// The annotations that the node registers with.
 pub(super) fn annotations(config: &Config) -> Option<BTreeMap<String, String>> {
     let address = config.node_ips.first().filter(|_| config.external_cloud)?;
     Some([(PROVIDED_IP_ANNOTATION.to_owned(), address.to_string())].into())
@@ -58,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_a_cloud_waits_for_it() {
+    fn an_external_cloud_provider_taints_the_node() {
         assert!(taints(&Config::new("n", "/d")).is_empty());
         let wanted = taints(&external());
         assert_eq!(
@@ -70,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_the_clouds_once_it_said_them() {
+    fn addresses_from_the_cloud_provider_are_kept() {
         let own: Vec<IpAddr> = vec![[192, 0, 2, 1].into()];
         let none = NodeStatus::default();
         let usual = Config::new("n", "/d");

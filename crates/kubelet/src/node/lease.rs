@@ -14,11 +14,8 @@ use tokio::time::Instant;
 use crate::api::request;
 
 const NAMESPACE: &str = "kube-node-lease";
-/// `leaseDurationSeconds`
 const LEASE_SECONDS: i32 = 40;
-/// How often the Lease is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
-/// Backoff after a failed renewal.
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
 /// Renews until it is dropped.

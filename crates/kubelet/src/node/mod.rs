@@ -34,28 +34,23 @@ use crate::runtime::Runtime;
 pub(crate) use allocatable::enforce;
 pub(crate) use status::resources;
 
-/// How often the status is recomputed.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// The shorter interval while the runtime is up but its network is not ready yet.
 const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 /// An unchanged status is written again after this time.
 const REPORT_INTERVAL: Duration = Duration::from_secs(300);
-/// Backoff for registration.
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The inputs of the node status, collected for each update.
 pub(crate) struct Facts {
     pub machine: Machine,
     pub disk: Disk,
-    /// The pressure conditions.
     pub pressure: Conditions,
     /// The machine is shutting down.
     pub ending: bool,
     /// The runtime's version and status, or why they are unavailable.
     pub runtime: Result<(VersionResponse, StatusResponse), String>,
-    /// The resources of device plugins.
     pub devices: Amounts,
     /// Images; the last known ones while the runtime is down.
     pub images: Vec<Image>,
@@ -63,7 +58,6 @@ pub(crate) struct Facts {
     pub volumes: Option<Vec<String>>,
 }
 
-/// Registers the Node and updates its status.
 pub(crate) struct NodeStatusManager {
     pub context: Context,
     pub config: Config,
@@ -74,7 +68,6 @@ pub(crate) struct NodeStatusManager {
     pub pressure: watch::Receiver<Conditions>,
     pub ending: watch::Receiver<bool>,
     pub devices: watch::Receiver<Amounts>,
-    /// Notified when the CSI volumes in use change.
     pub volumes: watch::Receiver<()>,
     /// The node's pod CIDR, once it has one.
     pub pod_cidr: watch::Sender<Option<String>>,
@@ -86,7 +79,6 @@ pub(crate) struct NodeStatusManager {
     pub written: Freshness<()>,
 }
 
-/// Watches this Node.
 pub(crate) fn informer(context: &Context, name: &str) -> Informer<Node> {
     let selection = Selection { fields: Some(format!("metadata.name={name}")), labels: None };
     let api = Api::all(context.client.clone());
@@ -94,7 +86,6 @@ pub(crate) fn informer(context: &Context, name: &str) -> Informer<Node> {
 }
 
 impl NodeStatusManager {
-    /// Registers, then reports until shutdown.
     pub async fn run(mut self) {
         let mut images = Vec::new();
         let mut range = self.pod_cidr.subscribe();
@@ -283,7 +274,6 @@ impl NodeStatusManager {
         }
     }
 
-    /// Records an event for each condition that changed.
     fn record_transitions(&self, before: &Node, now: &Node) {
         let name = &self.config.node_name;
         let status = |node: &Node| node.status.clone().unwrap_or_default();

@@ -23,7 +23,6 @@ use crate::podspec::NodeResources;
 
 /// The number of images in the status; the largest are listed.
 const MAX_IMAGES: usize = 50;
-/// The number of names listed per image.
 const MAX_IMAGE_NAMES: usize = 5;
 
 /// Allocatable resources: capacity less reservations and hard eviction thresholds.
@@ -45,7 +44,6 @@ pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> 
     }
 }
 
-/// The labels that every node has, and the configured ones.
 pub(super) fn labels(config: &Config, machine: &Machine) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
     let usual = [
@@ -59,7 +57,6 @@ pub(super) fn labels(config: &Config, machine: &Machine) -> BTreeMap<String, Str
     labels
 }
 
-/// The whole status.
 pub(super) fn node_status(
     config: &Config,
     addresses: &[IpAddr],
@@ -274,7 +271,6 @@ fn condition(verdict: Verdict, old: &[NodeCondition], now: Timestamp) -> NodeCon
     }
 }
 
-/// Whether the status calls the node ready.
 pub(super) fn is_ready(status: &NodeStatus) -> bool {
     let mut conditions = status.conditions.iter().flatten();
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
@@ -446,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn each_trouble_is_told_in_its_condition() {
+    fn each_problem_is_reported_in_its_condition() {
         type Break = fn(&mut Facts);
         let cases: [(&str, &str, &str, Break); 6] = [
             ("Ready", "False", "node is shutting down", |facts| facts.ending = true),
@@ -526,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn plugins_say_what_a_node_has_and_so_may_others() {
+    fn extended_resources_come_from_plugins_and_from_patches() {
         let (name, mut facts) = ("example.com/gpu".to_owned(), facts());
         facts.devices.insert(name.clone(), Amount { capacity: 3, allocatable: 2, is_served: true });
         let with = status(&facts, &NodeStatus::default(), 1);

@@ -95,7 +95,6 @@ struct PodWorker {
 }
 
 impl PodWorker {
-    /// A worker for a pod, and its handle.
     fn new(deps: Arc<WorkerDeps>, view: PodUpdate) -> (Self, WorkerHandle) {
         let signals = Arc::<Signals>::default();
         let (view_sender, view_receiver) = watch::channel(view.clone());

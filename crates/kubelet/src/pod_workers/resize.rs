@@ -85,7 +85,6 @@ impl PodWorker {
         }
     }
 
-    /// Completes a resize.
     pub(super) fn resized(&mut self) {
         if std::mem::take(&mut self.memory.resizing.begun) {
             self.memory.resizing.error = None;

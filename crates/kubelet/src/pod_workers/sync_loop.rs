@@ -28,7 +28,6 @@ use crate::worker_registry::{Eviction, PodUpdate, WorkerRegistry};
 
 const GRACE_PERIOD_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
 const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
-/// Backoff for cleaning up orphans.
 const CLEANUP_RETRY: Backoff = Backoff::from_millis(1000, 10_000);
 
 /// The pod updates that the loop has not handled yet, by UID.
@@ -59,7 +58,6 @@ impl Inbox {
     }
 }
 
-/// Watches the pods that are bound to a node.
 pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
     let selection = Selection { fields: Some(format!("spec.nodeName={node}")), labels: None };
     Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
@@ -68,7 +66,6 @@ pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
 pub(crate) struct SyncLoop {
     deps: Arc<WorkerDeps>,
     shutdown: CancellationToken,
-    /// The node's pressure conditions.
     pressure: watch::Receiver<Conditions>,
     /// Whether the machine is shutting down.
     ending: watch::Receiver<bool>,

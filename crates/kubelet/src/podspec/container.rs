@@ -14,7 +14,6 @@ use crate::podspec::stop_signal;
 /// Records the resources that a container was created with, for a later kubelet.
 pub const RESOURCES: &str = "skiff.dev/resources";
 
-/// The resolved inputs of a container's configuration.
 #[derive(Debug, Clone)]
 pub struct ContainerParts<'a> {
     pub env: &'a [(String, String)],

@@ -6,7 +6,6 @@ use k8s_openapi::api::core::v1::Pod;
 use super::ClusterFacts;
 use crate::pod::{namespace, spec};
 
-/// The contents of the node's resolv.conf.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolver {
     pub servers: Vec<String>,
@@ -15,7 +14,6 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// Reads resolv.conf's format.
     pub fn parse(text: &str) -> Self {
         let mut resolver = Self::default();
         for line in text.lines() {

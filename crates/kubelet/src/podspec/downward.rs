@@ -8,7 +8,6 @@ use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector};
 use super::{ConfigError, NodeResources, quantity};
 use crate::pod::{all_containers, name, namespace, spec, uid};
 
-/// The inputs of the downward API.
 #[derive(Debug, Clone, Copy)]
 pub struct Downward<'a> {
     pub pod: &'a Pod,

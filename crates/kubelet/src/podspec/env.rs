@@ -11,21 +11,15 @@ use super::downward::{Downward, field, resource_field};
 use super::{ConfigError, expand};
 use crate::pod::{namespace, spec};
 
-/// The contents of env files, by volume name and path.
 pub type EnvFiles = BTreeMap<(String, String), String>;
 
-/// The sources of environment variables.
 #[derive(Debug, Clone, Copy)]
 pub struct EnvSources<'a> {
-    /// The inputs of the downward API.
     pub downward: Downward<'a>,
-    /// The referenced ConfigMaps that exist.
     pub config_maps: &'a BTreeMap<String, Arc<ConfigMap>>,
-    /// The referenced Secrets that exist.
     pub secrets: &'a BTreeMap<String, Arc<Secret>>,
     /// Services of its namespace, and `default/kubernetes`.
     pub services: &'a [Arc<Service>],
-    /// The referenced env files that exist.
     pub files: &'a EnvFiles,
 }
 
@@ -169,7 +163,6 @@ fn from_source(
     Ok(found)
 }
 
-/// The Service variables, such as `NAME_SERVICE_HOST`.
 pub fn service_variables(sources: &EnvSources<'_>) -> BTreeMap<String, String> {
     let pod = sources.downward.pod;
     let links = spec(pod).enable_service_links.unwrap_or(true);

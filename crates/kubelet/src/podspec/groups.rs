@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_runtime_has_the_last_word() {
+    fn the_cgroup_driver_of_the_runtime_wins() {
         let groups = PodGroups::new("/", Driver::Cgroupfs);
         let other = groups.clone();
         assert_eq!(groups.all(), "/kubepods");

@@ -46,13 +46,11 @@ impl ConfigError {
     }
 }
 
-/// The kubelet settings that apply to all pods.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClusterFacts {
     pub domain: String,
     pub dns_servers: Vec<String>,
     pub groups: PodGroups,
-    /// The directory of Localhost seccomp profiles.
     pub seccomp_root: String,
     /// Whether containers get cgroup version 2 settings.
     pub cgroup_v2: bool,

@@ -38,12 +38,10 @@ pub enum OomScope {
     Container,
 }
 
-/// The quantity under `name`, if there is one and it is well-formed.
 pub fn quantity(list: Option<&BTreeMap<String, ApiQuantity>>, name: &str) -> Option<Quantity> {
     Quantity::parse(&list?.get(name)?.0).ok()
 }
 
-/// A container's limit, if it has one.
 pub fn limit(container: &Container, name: &str) -> Option<Quantity> {
     let limits = container.resources.as_ref()?.limits.as_ref();
     quantity(limits, name).filter(|quantity| !quantity.is_zero())

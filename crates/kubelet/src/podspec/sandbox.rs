@@ -10,7 +10,6 @@ use super::security::{namespaces, selinux_options, supplemental_groups};
 use super::{ClusterFacts, Resolver, sandbox_dns};
 use crate::pod::{all_containers, ephemeral_containers, name, namespace, spec, uid};
 
-/// Host names are cut to this length.
 const MAX_HOSTNAME: usize = 63;
 
 pub fn hostname(pod: &Pod) -> String {

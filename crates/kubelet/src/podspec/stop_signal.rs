@@ -17,7 +17,6 @@ const STANDARD: [(&str, u32); 34] = [
     ("TTOU", 22), ("URG", 23), ("USR1", 10), ("USR2", 12), ("VTALRM", 26), ("WINCH", 28), ("XCPU", 24), ("XFSZ", 25),
 ];
 
-/// A signal, as the kernel and the CRI number it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StopSignal {
     pub number: u32,
@@ -36,12 +35,10 @@ fn parse(name: &str) -> Option<StopSignal> {
     all.zip(1..).find_map(|((known, number), cri)| (known == name).then_some(StopSignal { number, cri }))
 }
 
-/// The name of the container's stop signal, if its spec has one.
 pub(crate) fn name(container: &Container) -> Option<&str> {
     container.lifecycle.as_ref()?.stop_signal.as_deref()
 }
 
-/// The container's stop signal, if its spec has a valid one.
 pub(crate) fn of(container: &Container) -> Option<StopSignal> {
     parse(name(container)?)
 }

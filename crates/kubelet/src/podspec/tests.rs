@@ -1,4 +1,4 @@
-//! From specs to what the runtime is asked for, as data.
+//! Translation of pod specs into CRI requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -305,7 +305,7 @@ fn name_resolution_follows_the_policy() {
 }
 
 #[test]
-fn a_sandbox_is_asked_for_with_names_ports_and_namespaces() {
+fn sandbox_config_has_names_ports_and_namespaces() {
     let ports = json!([{"containerPort": 80, "hostPort": 8080}, {"containerPort": 53, "hostPort": 53, "protocol": "UDP", "hostIP": "192.0.2.1"}, {"containerPort": 1}]);
     let config = |spec: &Value| sandbox_config(&pod(spec), 3, &cluster(), &Resolver::default(), "/logs");
     let found = config(&json!({"hostname": "web", "containers": [{"name": "main", "ports": ports}]}));
@@ -359,7 +359,7 @@ fn a_containers_own_settings_win_over_its_pods() {
 }
 
 #[test]
-fn who_must_not_be_root_is_not() {
+fn run_as_non_root_is_enforced() {
     let strict = |more: Value| {
         let mut context = json!({"runAsNonRoot": true});
         for (field, value) in more.as_object().expect("an object") {
@@ -405,7 +405,7 @@ fn who_must_not_be_root_is_not() {
 }
 
 #[test]
-fn a_container_is_asked_for_with_all_that_it_takes_to_find_it_again() {
+fn container_config_has_what_recovery_needs() {
     let pod = pod(&json!({"terminationGracePeriodSeconds": 12, "containers": [{
         "name": "main", "image": "image:1", "command": ["run", "$(A)"], "args": ["$(B)"], "workingDir": "/w",
         "terminationMessagePath": "/dev/log", "lifecycle": {"preStop": {"exec": {"command": ["bye"]}}},
@@ -432,7 +432,7 @@ fn a_container_is_asked_for_with_all_that_it_takes_to_find_it_again() {
 }
 
 #[test]
-fn a_container_may_look_into_another_and_have_profiles_of_the_node() {
+fn target_containers_and_localhost_profiles_are_applied() {
     let config = |more: Value, target: Option<&str>| {
         let mut spec = json!({"securityContext": {"appArmorProfile": {"type": "Unconfined"},
             "seccompProfile": {"type": "Localhost", "localhostProfile": "a/p.json"}}});
@@ -479,7 +479,7 @@ fn hosts_files_name_the_pod() {
 }
 
 #[test]
-fn a_folder_for_logs_has_room_for_any_name() {
+fn log_directory_names_fit_the_length_limit() {
     let mut pod = pod(&json!({}));
     assert_eq!(log_directory_name(&pod), "d_p_u");
     pod.metadata.namespace = Some("n".repeat(63));

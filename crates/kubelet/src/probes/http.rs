@@ -21,7 +21,6 @@ const MAX_BODY_BYTES: usize = 10 << 10;
 /// Requests for one probe, including those for redirects.
 const MAX_REQUESTS: usize = 10;
 
-/// An HTTP request to a container.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpTarget {
     tls: bool,

@@ -29,7 +29,6 @@ struct ProbeUpdate {
 
 type PendingUpdates = Arc<Mutex<BTreeMap<Key, ProbeUpdate>>>;
 
-/// Runs probes, and counts their results.
 pub(crate) struct ProbeManager {
     pub runtime: Arc<dyn Runtime>,
     pub events: EventRecorder,
@@ -37,7 +36,6 @@ pub(crate) struct ProbeManager {
     pub counts: ProbeCounts,
 }
 
-/// The probers of one pod.
 pub(crate) struct PodProbers {
     manager: Arc<ProbeManager>,
     signals: Arc<Signals>,
@@ -132,7 +130,6 @@ impl PodProbers {
         self.running.insert(key, handle);
     }
 
-    /// Drops the metrics of a pod that is gone.
     pub fn forget(&self, uid: &str) {
         self.manager.counts.forget(uid);
     }

@@ -9,7 +9,6 @@ use super::Outcome;
 use crate::metrics::{Kind, Page};
 use crate::pod::{name, namespace, uid};
 
-/// The labels of a probe's counters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProbeLabels {
     uid: String,
@@ -48,7 +47,6 @@ impl ProbeCounts {
         counts.entry(subject.clone()).or_default()[at] += 1;
     }
 
-    /// Drops the pod's counters.
     pub fn forget(&self, uid: &str) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|subject, _| subject.uid != uid);
     }

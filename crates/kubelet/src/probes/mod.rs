@@ -22,7 +22,6 @@ pub(crate) use prober::{Prober, Verdict};
 
 use crate::runtime::Runtime;
 
-/// The result of one probe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Success,
@@ -34,14 +33,12 @@ pub(crate) enum Outcome {
     Unknown(String),
 }
 
-/// The container to probe.
 #[derive(Debug, Clone)]
 pub(crate) struct Target {
     pub container_id: String,
     pub pod_ip: String,
 }
 
-/// Runs a probe once.
 pub(crate) async fn probe(
     runtime: &dyn Runtime,
     container: &Container,
@@ -108,7 +105,6 @@ async fn tcp(host: &str, port: u16, limit: Duration) -> Outcome {
     }
 }
 
-/// Host and port in one, IPv6 in brackets.
 pub(crate) fn join(host: &str, port: u16) -> String {
     match host.parse::<IpAddr>() {
         Ok(IpAddr::V6(_)) => format!("[{host}]:{port}"),

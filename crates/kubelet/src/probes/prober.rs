@@ -9,7 +9,6 @@ use super::{Outcome, ProbeCounts, ProbeLabels, Target, probe};
 use crate::lifecycle::Probe;
 use crate::runtime::Runtime;
 
-/// The result after applying the thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// Enough successes in a row.
@@ -18,7 +17,6 @@ pub(crate) enum Verdict {
     Bad,
 }
 
-/// Counts consecutive results against the success and failure thresholds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ThresholdCounter {
     needed: (u32, u32),
@@ -27,7 +25,6 @@ pub(crate) struct ThresholdCounter {
 }
 
 impl ThresholdCounter {
-    /// With a probe's thresholds.
     pub fn new(spec: &ProbeSpec) -> Self {
         let least_one = |value: Option<i32>, usual| u32::try_from(value.unwrap_or(usual)).unwrap_or(1).max(1);
         let needed = (least_one(spec.success_threshold, 1), least_one(spec.failure_threshold, 3));
@@ -48,7 +45,6 @@ impl ThresholdCounter {
     }
 }
 
-/// Runs one probe of one container periodically.
 pub(crate) struct Prober {
     pub kind: Probe,
     pub container: Container,

@@ -15,7 +15,6 @@ use retry::Backoff;
 
 /// The delay before the first check. Nothing signals that a pipe was closed, so it doubles after each check.
 const CHECK_INITIAL: Duration = Duration::from_secs(1);
-/// The longest delay between checks.
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
 /// Watches the exec processes of a container, until it is dropped or the event stream closes.

@@ -1,5 +1,4 @@
-//! A runtime in memory for tests on virtual time: containers live as long as their script says, and everything that
-//! is asked of it is written down with the time.
+//! A fake runtime for tests on virtual time. Containers follow a script, and calls are recorded with their time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -20,9 +19,9 @@ use crate::runtime::{Changed, POD_UID, Runtime, StreamRequest};
 /// How a container behaves.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Script {
-    /// It ends by itself after this time, with this code.
+    /// It exits by itself after this time, with this code.
     pub life: Option<(Duration, i32)>,
-    /// How long it takes to end when asked to.
+    /// How long it takes to stop.
     pub stop: Duration,
 }
 
@@ -45,7 +44,7 @@ struct State {
     /// Event streams end as soon as they are opened.
     ends_streams: bool,
     relists: usize,
-    /// Whether it says what images consist of.
+    /// Whether it reports image layers.
     layers: bool,
     made: u32,
     last_created: Option<CreateContainerRequest>,
@@ -75,32 +74,30 @@ impl FakeRuntime {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How containers that are started from now on behave.
+    /// Applies to containers that are started from now on.
     pub fn set_script(&self, script: Script) {
         *self.script.lock().unwrap_or_else(PoisonError::into_inner) = script;
     }
 
-    /// What commands in containers exit with.
     pub fn set_exec_code(&self, code: i32) {
         self.lock().exec_code = code;
     }
 
-    /// How long StartContainer takes.
     pub fn set_start_delay(&self, delay: Duration) {
         self.lock().start_delay = delay;
     }
 
-    /// What each container uses of memory.
+    /// Sets the memory usage of every container.
     pub fn set_memory(&self, bytes: u64) {
         self.lock().memory = bytes;
     }
 
-    /// It says what images consist of, as containerd does.
+    /// Reports image layers from now on, as containerd does.
     pub fn tell_layers(&self) {
         self.lock().layers = true;
     }
 
-    /// Nothing is answered any more, and the stream of changes ends; or all is well again.
+    /// While away, calls fail and the event stream ends.
     pub fn set_away(&self, away: bool) {
         self.lock().away = away;
         if away && self.changes.send(Changed::Ended(String::new())).is_err() {
@@ -118,12 +115,11 @@ impl FakeRuntime {
         self.lock().relists
     }
 
-    /// The request that created the newest container.
     pub fn last_created(&self) -> CreateContainerRequest {
         self.lock().last_created.clone().expect("a container was created")
     }
 
-    /// Calls whose text begins so, as `SECONDS TEXT`, seconds since the test began.
+    /// Calls with this prefix, as `SECONDS TEXT`, in seconds since the test began.
     pub fn calls(&self, prefix: &str) -> Vec<String> {
         let state = self.lock();
         let fitting = state.calls.iter().filter(|(_, text)| text.starts_with(prefix));
@@ -140,7 +136,7 @@ impl FakeRuntime {
         Ok(state)
     }
 
-    /// A look that is not written down.
+    /// Reads the state without recording a call.
     fn look(&self) -> Result<MutexGuard<'_, State>, Error> {
         let state = self.lock();
         if state.away { Err(Error::Unavailable("the fake is away".to_owned())) } else { Ok(state) }

@@ -26,7 +26,6 @@ use crate::podspec::RESOURCES;
 
 pub use self::pull_progress::Progress;
 
-/// The label with the pod's UID on its containers and sandboxes.
 pub const POD_UID: &str = "io.kubernetes.pod.uid";
 pub(crate) const POD_NAME: &str = "io.kubernetes.pod.name";
 pub(crate) const POD_NAMESPACE: &str = "io.kubernetes.pod.namespace";
@@ -38,7 +37,6 @@ const UNIMPLEMENTED_TIMEOUT: Duration = Duration::from_millis(200);
 /// The number of buffered events; beyond that the stream is not read.
 const EVENT_BUFFER: usize = 64;
 
-/// A runtime event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Changed {
     /// This container or sandbox exited, which the runtime's lists may show a little later.
@@ -47,7 +45,6 @@ pub enum Changed {
     Other,
 }
 
-/// A request for a streaming URL.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StreamRequest {
     Exec(ExecRequest),
@@ -61,11 +58,9 @@ pub trait Runtime: Send + Sync {
     async fn version(&self) -> Result<VersionResponse, Error>;
     /// Its conditions and features; with `verbose`, also its own details.
     async fn status(&self, verbose: bool) -> Result<StatusResponse, Error>;
-    /// The runtime's cgroup driver; `None` if it does not report one.
     async fn cgroup_driver(&self) -> Result<Option<Driver>, Error> {
         Ok(None)
     }
-    /// Creates and starts a sandbox.
     async fn run_sandbox(&self, request: RunPodSandboxRequest) -> Result<String, Error>;
     /// Stops a sandbox and what runs in it.
     async fn stop_sandbox(&self, id: &str) -> Result<(), Error>;
@@ -76,7 +71,6 @@ pub trait Runtime: Send + Sync {
     async fn sandbox_info(&self, _id: &str) -> Result<StringMap, Error> {
         Ok(StringMap::new())
     }
-    /// Sandboxes of one pod, or all.
     async fn sandboxes(&self, uid: Option<&str>) -> Result<Vec<PodSandbox>, Error>;
     async fn create_container(&self, request: CreateContainerRequest) -> Result<String, Error>;
     async fn start_container(&self, id: &str) -> Result<(), Error>;
@@ -90,13 +84,10 @@ pub trait Runtime: Send + Sync {
     async fn update_container(&self, id: &str, resources: LinuxContainerResources) -> Result<(), Error>;
     /// A container's memory working set in bytes.
     async fn memory_in_use(&self, id: &str) -> Result<u64, Error>;
-    /// Containers of one pod, or all.
     async fn containers(&self, uid: Option<&str>) -> Result<Vec<cri::messages::Container>, Error>;
     /// One container; with `verbose`, also the runtime's own details.
     async fn container(&self, id: &str, verbose: bool) -> Result<ContainerStatusResponse, Error>;
-    /// Reopens the log file after rotation.
     async fn reopen_log(&self, id: &str) -> Result<(), Error>;
-    /// Runs a command in a container.
     async fn exec(&self, request: ExecSyncRequest) -> Result<ExecSyncResponse, Error>;
     /// A single-use streaming URL.
     async fn open_stream(&self, wanted: StreamRequest) -> Result<String, Error>;
@@ -104,7 +95,6 @@ pub trait Runtime: Send + Sync {
     async fn release_commands(&self, _container: &str) -> Result<(), Error> {
         Ok(())
     }
-    /// An image, if it is present.
     async fn image(&self, name: &str) -> Result<Option<Image>, Error>;
     async fn pull(&self, request: PullImageRequest) -> Result<String, Error>;
     /// The progress of a pull from a repository; `None` if the runtime does not report it.
@@ -115,9 +105,7 @@ pub trait Runtime: Send + Sync {
     /// image volumes itself.
     async fn view_image(&self, image: &str, key: &str) -> Result<Option<Vec<PathBuf>>, Error>;
     async fn remove_view(&self, key: &str) -> Result<(), Error>;
-    /// Statistics of one pod's containers, or of all.
     async fn container_stats(&self, uid: Option<&str>) -> Result<Vec<ContainerStats>, Error>;
-    /// The image and container file systems.
     async fn filesystems(&self) -> Result<ImageFsInfoResponse, Error>;
     /// Subscribes to runtime events, until the connection closes. Fails if the runtime has no event stream or is down.
     async fn changes(

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_count_as_far_as_they_are_here() {
+    fn partly_downloaded_layers_are_counted() {
         let text =
             br#"{"config": {"digest": "sha256:0", "size": 9}, "layers": [{"digest": "sha256:1", "size": 100},
             {"digest": "sha256:2", "size": 200}, {"digest": "sha256:3", "size": 100}]}"#;

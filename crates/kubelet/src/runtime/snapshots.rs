@@ -35,7 +35,6 @@ pub(crate) async fn view(
     layers(&response.mounts).map(Some)
 }
 
-/// Removes a view, if there is one.
 pub(crate) async fn remove(client: &cri::Client, key: &str) -> Result<(), Error> {
     let Some(snapshotter) = snapshotter(client).await? else { return Ok(()) };
     client.remove_snapshot(RemoveSnapshotRequest { snapshotter, key: key.to_owned() }).await.map(drop)

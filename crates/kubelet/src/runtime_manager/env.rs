@@ -15,7 +15,6 @@ use crate::podspec::{ConfigError, EnvSources, environment};
 use crate::runtime::Runtime;
 use crate::volumes;
 
-/// Reads the sources of environment variables.
 pub(crate) struct EnvResolver {
     pub objects: Arc<ObjectCache>,
     pub services: Informer<Service>,
@@ -105,7 +104,6 @@ impl EnvResolver {
     }
 }
 
-/// The objects that one container's environment references.
 fn of_environment(pod: &Pod, container: &Container) -> std::collections::BTreeSet<ObjectRef> {
     let alone =
         k8s_openapi::api::core::v1::PodSpec { containers: vec![container.clone()], ..Default::default() };

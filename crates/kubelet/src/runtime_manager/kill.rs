@@ -13,7 +13,6 @@ use crate::runtime::Runtime;
 
 /// The minimum grace period after the preStop hook, in seconds.
 const MIN_STOP_SECONDS: i64 = 2;
-/// A request to stop a container.
 pub(crate) struct Kill {
     pub name: String,
     pub id: String,

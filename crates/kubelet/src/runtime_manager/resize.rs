@@ -9,7 +9,6 @@ use crate::lifecycle::resize::meanwhile;
 use crate::pod::find_container;
 use crate::podspec::{container_resources, pod_limits};
 
-/// A request to resize containers.
 pub(crate) struct Resize {
     /// The containers whose resources differ from the granted ones.
     pub containers: Vec<Found>,

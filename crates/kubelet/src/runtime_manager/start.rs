@@ -15,7 +15,6 @@ use crate::pod::find_container;
 use crate::podspec::{ConfigError, ContainerParts, container_config, runs_as_root, stop_signal};
 use crate::volumes::MountParts;
 
-/// A request to start a container.
 pub(crate) struct Start {
     pub name: String,
     pub sandbox: String,
@@ -29,7 +28,6 @@ pub(crate) struct Start {
 }
 
 impl RuntimeManager {
-    /// Starts a container, and records an event if that fails.
     pub async fn start(&self, pod: &Pod, start: &Start) -> Result<(), Waiting> {
         let Some(container) = find_container(pod, &start.name) else { return Ok(()) };
         let result = self.try_start(pod, &container, start).await;
@@ -128,7 +126,6 @@ impl RuntimeManager {
         self.run_post_start_hook(pod, container, &id, start).await
     }
 
-    /// Adds the CDI devices of the container's ResourceClaims.
     async fn add_claimed_devices(
         &self,
         pod: &Pod,

@@ -19,14 +19,11 @@ use tokio::time::Instant;
 const AUTHENTICATED_TTL: Duration = Duration::from_secs(120);
 const ALLOWED_TTL: Duration = Duration::from_secs(300);
 const DENIED_TTL: Duration = Duration::from_secs(30);
-/// The size limit of each cache.
 const MAX_CACHE_ENTRIES: usize = 1024;
-/// The timeout of a review.
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
 type ErrorResponse = (StatusCode, String);
 
-/// Authenticates and authorizes requests.
 pub(crate) struct Authorizer {
     client: kube::Client,
     node: String,
@@ -36,7 +33,6 @@ pub(crate) struct Authorizer {
     verdicts: TtlCache<bool>,
 }
 
-/// A cache whose entries expire.
 struct TtlCache<T>(Mutex<BTreeMap<String, (Instant, T)>>);
 
 impl<T: Clone> TtlCache<T> {
@@ -173,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_path_has_its_own_right() {
+    fn each_path_has_its_own_subresource() {
         let cases: [(&str, &[&str]); 9] = [
             ("stats/summary", &["stats"]),
             ("metrics/cadvisor", &["metrics"]),
@@ -191,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn answers_hold_for_a_while_and_are_not_many() {
+    async fn the_review_cache_expires_and_is_bounded() {
         let known = TtlCache(Mutex::default());
         known.put("a".to_owned(), true, Duration::from_secs(1));
         assert_eq!(known.get("a"), Some(true));

@@ -20,14 +20,11 @@ use crate::stats::StatsError;
 use crate::stats::prometheus::{cadvisor, resource};
 use crate::stats::summary::summary;
 
-/// The directory that `/logs` serves.
 const NODE_LOGS: &str = "/var/log";
 /// The `syncloop` check fails if the node status was not computed for this long.
 const SYNC_LOOP_TIMEOUT: Duration = Duration::from_secs(300);
-/// The checks of `/healthz`.
 const HEALTH_CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
-/// An endpoint.
 pub(super) enum Page<'a> {
     /// Namespace, pod and container.
     Log([&'a str; 3]),
@@ -44,7 +41,6 @@ pub(super) enum Page<'a> {
 }
 
 impl<'a> Page<'a> {
-    /// From the parts of a path.
     pub fn of(path: &[&'a str]) -> Option<Page<'a>> {
         if let ["containerLogs", namespace, pod, container] = *path {
             return Some(Page::Log([namespace, pod, container]));
@@ -70,7 +66,6 @@ impl<'a> Page<'a> {
     }
 }
 
-/// Serves an endpoint.
 pub(super) async fn answer(
     source: &ServerState,
     page: &Page<'_>,
@@ -234,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn node_logs_stay_in_their_folder() {
+    async fn node_logs_stay_in_their_directory() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let root = dir.path().join("log");
         std::fs::create_dir_all(root.join("pods")).expect("made");

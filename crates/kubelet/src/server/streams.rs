@@ -31,19 +31,16 @@ use crate::runtime::{Runtime, StreamRequest};
 
 /// The limit on open streams; further ones are rejected.
 const MAX_STREAMS: usize = 1024;
-/// The timeout for connecting to the runtime's streaming server.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit on the runtime's error body that is passed on.
 const MAX_ERROR_BYTES: usize = 10 << 10;
 
 type ErrorResponse = (StatusCode, String);
 
-/// Limits open streams.
 pub(crate) fn limiter() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(MAX_STREAMS))
 }
 
-/// The kind of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StreamKind {
     Exec,
@@ -51,7 +48,6 @@ enum StreamKind {
     PortForward,
 }
 
-/// The kind and target of a stream request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamTarget<'a> {
     what: StreamKind,
@@ -62,7 +58,6 @@ pub(super) struct StreamTarget<'a> {
 }
 
 impl<'a> StreamTarget<'a> {
-    /// From the parts of a path.
     pub fn of(path: &[&'a str]) -> Option<StreamTarget<'a>> {
         let (kind, rest) = path.split_first()?;
         let (what, of_container) = match *kind {
@@ -84,7 +79,6 @@ impl<'a> StreamTarget<'a> {
     }
 }
 
-/// The query options of a stream request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Options {
     stdin: bool,
@@ -131,7 +125,6 @@ impl Options {
     }
 }
 
-/// Handles a stream request.
 pub(super) async fn serve(
     source: &ServerState,
     wanted: StreamTarget<'_>,
@@ -191,7 +184,6 @@ async fn begin(
     Ok(response)
 }
 
-/// What the runtime is to serve.
 fn stream_request(
     source: &ServerState,
     wanted: StreamTarget<'_>,

@@ -20,10 +20,8 @@ use crate::pod::{MIRROR_ANNOTATION, spec, uid};
 const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
 const SEEN_ANNOTATION: &str = "kubernetes.io/config.seen";
 const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
-/// The largest manifest that is read.
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
-/// Pods by name.
 pub(crate) type DesiredPods = BTreeMap<ObjectKey, Pod>;
 
 /// Reads the directory. An invalid file keeps the pod that it defined before, so a partial write or a typo stops

@@ -28,11 +28,9 @@ use crate::pod::{is_mirror, namespace, uid};
 
 pub(crate) use manifest::DesiredPods;
 
-/// Backoff after a failed write of a mirror pod.
 const WRITE_BACKOFF: Backoff = Backoff::from_millis(1_000, 60_000);
 /// The informer may lag behind a write, so the same mirror pod is not written again for this long.
 const REWRITE_DELAY: Duration = Duration::from_millis(300);
-/// Backoff for watching the directory.
 const WATCH_BACKOFF: Backoff = Backoff::from_millis(500, 10_000);
 
 /// Reads the directory now and whenever it changes, until the receiver is dropped.
@@ -110,14 +108,11 @@ pub(crate) fn with_mirror(own: &Pod, mirror: &Pod) -> Pod {
     Pod { metadata, spec: own.spec.clone(), status: mirror.status.clone() }
 }
 
-/// An action on a static pod or its mirror pod.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Step {
     Start(Arc<Pod>),
     End(Arc<Pod>),
-    /// Create the mirror pod of this pod.
     Create(Arc<Pod>),
-    /// Delete this mirror pod.
     Delete(Arc<Pod>),
 }
 

@@ -1,4 +1,4 @@
-//! The plan as a table: manifests, pods that run and what the API shows, each as `NAME=HASH` words.
+//! Table tests of the plan: manifests, running pods and mirror pods, each as `NAME=HASH` words.
 
 use serde_json::json;
 

@@ -15,7 +15,6 @@ use crate::pod::{spec, uid};
 use crate::podspec::log_directory_name;
 use crate::volumes::volume_path;
 
-/// The disk usage of the node and its pods.
 #[derive(Debug, Clone)]
 pub(crate) struct Disks {
     pub at: Timestamp,
@@ -29,14 +28,12 @@ pub(crate) struct Disks {
     pub pods: BTreeMap<String, PodDisks>,
 }
 
-/// A file system, and the runtime's usage of it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Filesystem {
     pub disk: Disk,
     pub used: DiskUsage,
 }
 
-/// A pod's disk usage.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct PodDisks {
     pub volumes: Vec<VolumeUse>,
@@ -49,7 +46,6 @@ pub(crate) struct PodDisks {
 }
 
 impl PodDisks {
-    /// The pod's local ephemeral storage usage.
     pub fn ephemeral(&self) -> DiskUsage {
         let volumes = self.volumes.iter().filter(|volume| volume.is_local).map(|volume| volume.used);
         volumes.chain(self.logs.values().copied()).chain(self.layers.values().copied()).sum::<DiskUsage>()
@@ -57,7 +53,6 @@ impl PodDisks {
     }
 }
 
-/// A volume's disk usage.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VolumeUse {
     pub name: String,
@@ -70,7 +65,6 @@ pub(crate) struct VolumeUse {
 }
 
 impl Stats {
-    /// Measures the node and all pods.
     pub(super) async fn count(&self) -> Result<Disks, StatsError> {
         let mut layers = layers(self.runtime.as_ref(), None).await;
         let (images, containers) = self.of_runtime().await;
@@ -98,7 +92,6 @@ impl Stats {
         Ok(tokio::task::spawn_blocking(work).await??)
     }
 
-    /// imagefs and containerfs, if the runtime reports them.
     async fn of_runtime(&self) -> (Option<Filesystem>, Option<Filesystem>) {
         match self.runtime.filesystems().await {
             Ok(found) => (
@@ -184,7 +177,6 @@ fn of_volume(directory: &Path, volume: &Volume) -> Option<VolumeUse> {
     })
 }
 
-/// Whether a volume comes from a PVC or a CSI driver.
 pub(crate) fn is_external(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some() || volume.csi.is_some()
 }

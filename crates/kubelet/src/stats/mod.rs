@@ -44,7 +44,6 @@ const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
 /// How long disk usage is cached. Measuring it costs more than everything else together.
 const DISK_USAGE_TTL: Duration = Duration::from_secs(15);
 
-/// A failure to collect statistics.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StatsError {
     #[error("failed to read node statistics: {0}")]
@@ -60,11 +59,9 @@ pub(crate) struct SamplePair {
     pub now: Arc<Sample>,
 }
 
-/// Collects statistics on demand.
 pub(crate) struct Stats {
     context: Context,
     hierarchy: Hierarchy,
-    /// The pods' cgroups.
     groups: PodGroups,
     node: String,
     data_dir: PathBuf,
@@ -104,7 +101,6 @@ impl Stats {
         }
     }
 
-    /// The node's name.
     pub fn node(&self) -> &str {
         &self.node
     }
@@ -114,7 +110,6 @@ impl Stats {
         Ok(self.hierarchy.usage(&self.groups.all())?.unwrap_or_default())
     }
 
-    /// The current disk usage of one pod.
     pub async fn pod_disks(&self, pod: &Arc<Pod>) -> Result<PodDisks, StatsError> {
         let layers = layers(self.runtime.as_ref(), Some(uid(pod))).await.remove(uid(pod)).unwrap_or_default();
         let (pods_dir, logs_dir, pod) = (self.pods_dir.clone(), self.logs_dir.clone(), pod.clone());
@@ -122,7 +117,6 @@ impl Stats {
         Ok(tokio::task::spawn_blocking(work).await?)
     }
 
-    /// The current sample and an earlier one.
     pub async fn samples(&self) -> Result<SamplePair, StatsError> {
         let mut samples = self.samples.lock().await;
         let last = samples.as_ref().map(|samples| (samples.now.taken.elapsed(), samples.clone()));
@@ -140,7 +134,6 @@ impl Stats {
         Ok(found)
     }
 
-    /// The disk usage of the node and its pods.
     pub async fn disks(&self) -> Result<Arc<Disks>, StatsError> {
         let mut disks = self.disks.lock().await;
         if let Some((at, known)) = disks.as_ref()

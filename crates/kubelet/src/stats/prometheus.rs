@@ -6,7 +6,6 @@ use host::network::LinkCounters;
 use super::{ContainerSample, PodSample, Sample};
 use crate::metrics::{Kind, Page, seconds};
 
-/// `/metrics/resource`: CPU and memory of the node, pods and containers.
 pub(crate) fn resource(sample: &Sample) -> String {
     let (mut page, at) = (Page::default(), Some(sample.at));
     let containers =
@@ -62,7 +61,6 @@ fn of_pod(pod: &PodSample) -> [(&str, &str); 2] {
     [("namespace", &pod.namespace), ("pod", &pod.name)]
 }
 
-/// `/metrics/cadvisor`
 pub(crate) fn cadvisor(sample: &Sample, cpus: usize) -> String {
     let mut page = Page::default();
     let at = Some(sample.at);
@@ -168,7 +166,6 @@ const COUNTERS: [Counter; 4] = [
     ),
 ];
 
-/// The network traffic of pods, by interface.
 fn network(page: &mut Page, sample: &Sample) {
     for (receive, transmit, help, value) in COUNTERS {
         for (name, received) in [(receive, true), (transmit, false)] {

@@ -14,7 +14,6 @@ use crate::lifecycle::{RuntimePod, State};
 use crate::pod::{full_name, name, namespace, uid};
 use crate::podspec::PodGroups;
 
-/// The usage at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct Sample {
     pub at: Timestamp,
@@ -32,13 +31,11 @@ pub(crate) struct Sample {
     pub pods: Vec<PodSample>,
 }
 
-/// A pod's usage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PodSample {
     pub name: String,
     pub namespace: String,
     pub uid: String,
-    /// Its cgroup.
     pub group: String,
     pub started: Option<Timestamp>,
     pub usage: Usage,
@@ -47,19 +44,16 @@ pub(crate) struct PodSample {
     pub containers: Vec<ContainerSample>,
 }
 
-/// A container's usage.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ContainerSample {
     pub name: String,
     pub id: String,
-    /// Its cgroup.
     pub group: String,
     pub image: String,
     pub started: Option<Timestamp>,
     pub usage: Usage,
 }
 
-/// A pod to sample, and its cgroup.
 struct Subject {
     pod: Arc<Pod>,
     seen: Arc<RuntimePod>,

@@ -187,7 +187,6 @@ pub(crate) fn summary(node: &str, samples: &SamplePair, disks: Option<&Disks>) -
     Summary { node: node_stats(node, &Span { before, now, elapsed }, disks), pods: pods.collect() }
 }
 
-/// The interval between two samples.
 struct Span<'a> {
     before: &'a Sample,
     now: &'a Sample,
@@ -352,7 +351,6 @@ fn network(links: &[LinkStats], time: Time) -> Option<NetworkStats> {
     Some(NetworkStats { time, first: usual, interfaces })
 }
 
-/// The statistics of a whole file system.
 fn of_disk(at: Timestamp, disk: &Disk) -> FsStats {
     let free = disk.available + disk.reserved;
     let inodes = disk.inodes.saturating_sub(disk.inodes_free);
@@ -363,7 +361,6 @@ fn used(at: Timestamp, found: &Filesystem) -> FsStats {
     part(at, &found.disk, found.used)
 }
 
-/// The statistics of a part of a file system.
 fn part(at: Timestamp, disk: &Disk, used: DiskUsage) -> FsStats {
     FsStats {
         time: Time(at),

@@ -1,4 +1,4 @@
-//! What becomes of looks.
+//! Summaries and metrics computed from samples.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn traffic(link: &str, bytes: u64) -> LinkStats {
     LinkStats { link: link.to_owned(), received: passed, sent: passed }
 }
 
-/// A node with one pod, at this second, with containers by id, start and CPU time.
+/// A sample of a node with one pod, whose containers are given by ID, start and CPU time.
 fn sample(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u64)]) -> Sample {
     let container = |&(id, started, cpu): &(&str, i64, u64)| ContainerSample {
         name: format!("name-{id}"),
@@ -74,7 +74,7 @@ fn sample(start: tokio::time::Instant, second: i64, containers: &[(&str, i64, u6
 fn samples() -> SamplePair {
     let start = tokio::time::Instant::now();
     let before = sample(start, 100, &[("a", 20, 5_000_000_000)]);
-    // "a" had half a processor; "b" began two seconds ago and has had a quarter; nothing is known of "c".
+    // "a" used half a CPU; "b" started two seconds ago and used a quarter; nothing is known of "c".
     let now = sample(start, 110, &[("a", 20, 10_000_000_000), ("b", 108, 500_000_000), ("c", 30, 7)]);
     SamplePair { before: Arc::new(before), now: Arc::new(now) }
 }
@@ -110,7 +110,7 @@ fn at<'a>(value: &'a Value, path: &str) -> &'a Value {
 }
 
 #[test]
-fn rates_lie_between_two_looks_or_since_the_start() {
+fn rates_span_two_samples_or_begin_at_the_start() {
     let found = serde_json::to_value(summary("n", &samples(), None)).expect("JSON");
     let rates: Vec<_> = at(&found, "/pods/0/containers")
         .as_array()

@@ -81,7 +81,6 @@ fn failed(error: impl std::fmt::Display) -> Waiting {
     Waiting::new("CreateContainerError", format!("ImageVolumeMountFailed: {error}"))
 }
 
-/// The snapshot key of an image volume's view.
 fn key(uid: &str, volume: &str) -> String {
     format!("volume-{uid}-{volume}")
 }

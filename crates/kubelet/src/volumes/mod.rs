@@ -36,7 +36,6 @@ pub(crate) use mounts::{MountParts, termination_file};
 pub(crate) use projected::Projector;
 pub(crate) use pvc::claim_name;
 
-/// A failure to set up a volume.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error("MountVolume.SetUp failed for volume {volume:?} : {reason}")]
@@ -49,7 +48,6 @@ pub(crate) enum VolumeError {
     Unprocessed { volume: String, reason: String },
 }
 
-/// Sets up, refreshes and tears down the volumes of pods.
 pub(crate) struct VolumeManager {
     pub context: Context,
     pub paths: Paths,
@@ -64,7 +62,6 @@ pub(crate) struct VolumeManager {
     pub projector: Arc<Projector>,
 }
 
-/// Where a volume of the pod is on the node.
 pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if let Some(path) = &volume.host_path {
         return resolve_host_path(pod_dir, Path::new(&path.path));
@@ -76,7 +73,6 @@ pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if pvc::is_claimed(volume) { std::fs::read_link(&place).unwrap_or(place) } else { place }
 }
 
-/// A volume's directory within the pod's.
 fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
     let kind = if volume.config_map.is_some() {
         "configmap"
@@ -175,7 +171,6 @@ impl VolumeManager {
     }
 }
 
-/// The error for a volume type that this kubelet cannot mount.
 fn unsupported(volume: &Volume) -> String {
     let fields = serde_json::json!(volume);
     let kind = fields.as_object().and_then(|fields| fields.keys().find(|field| *field != "name"));

@@ -24,7 +24,6 @@ pub(crate) struct MountParts<'a> {
 }
 
 impl VolumeManager {
-    /// All mounts of a container that is about to be created.
     pub fn container_mounts(
         &self,
         pod: &Pod,
@@ -153,7 +152,6 @@ impl VolumeManager {
     }
 }
 
-/// The host path of a container's termination message file.
 pub(crate) fn termination_file(pod_dir: &Path, container: &str, attempt: u32) -> PathBuf {
     pod_dir.join("containers").join(container).join(format!("{attempt}"))
 }

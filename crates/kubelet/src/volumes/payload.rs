@@ -8,10 +8,8 @@ use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Po
 use crate::podspec::{ConfigError, Downward, field, resource_field};
 use crate::volume_ownership::{fs_group, fs_user};
 
-/// Files by path.
 pub(crate) type Files = BTreeMap<String, Projected>;
 
-/// How the files of one source are written.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SourceOptions<'a> {
     pub items: Option<&'a [KeyToPath]>,

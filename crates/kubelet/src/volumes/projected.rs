@@ -17,7 +17,6 @@ use crate::pod_certificates::PodCertificateManager;
 use crate::podspec::{ConfigError, Downward};
 use crate::tokens::{TokenManager, TokenSpec};
 
-/// Reads the sources of projected files.
 pub(crate) struct Projector {
     pub context: Context,
     pub node_name: String,
@@ -30,7 +29,6 @@ pub(crate) struct Projector {
 type ProjectedFiles = Option<(Files, Option<Timestamp>)>;
 
 impl Projector {
-    /// Drops the tokens and certificates of a pod that is gone.
     pub fn forget(&self, uid: &str) {
         self.tokens.forget(uid);
         self.certificates.forget(uid);
@@ -75,7 +73,6 @@ impl Projector {
     }
 }
 
-/// The sources of one pod's files.
 struct Source<'a> {
     projector: &'a Projector,
     pod: &'a Pod,

@@ -17,7 +17,6 @@ use crate::csi;
 use crate::pod::{name, namespace};
 use crate::volume_ownership::apply_fs_group;
 
-/// The name of the volume's PVC, if it has one.
 pub(crate) fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     match &volume.persistent_volume_claim {
         Some(source) => Some(source.claim_name.clone()),
@@ -30,7 +29,6 @@ pub(super) fn is_claimed(volume: &Volume) -> bool {
     volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some()
 }
 
-/// Whether the pod uses the PVC read-only.
 pub(super) fn is_read_only(volume: &Volume) -> bool {
     volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true))
 }
@@ -74,7 +72,6 @@ impl VolumeManager {
             .map_err(|reason| VolumeError::SetUp { volume: found.metadata.name.unwrap_or(about), reason })
     }
 
-    /// The PersistentVolume that a PVC is bound to.
     async fn bound_volume(
         &self,
         pod: &Pod,

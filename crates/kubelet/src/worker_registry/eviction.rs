@@ -8,7 +8,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use crate::lifecycle::REJECTED;
 
-/// The status reason of evicted pods.
 pub(crate) const EVICTED: &str = "Evicted";
 
 /// Why the kubelet terminates a pod, and its grace period.

@@ -18,15 +18,12 @@ use crate::pod::{is_terminal, uid};
 pub(crate) use self::eviction::{EVICTED, Eviction};
 pub(crate) use self::signals::{Signal, Signals};
 
-/// The latest version of a pod from the informer or a manifest.
 #[derive(Debug, Clone)]
 pub(crate) struct PodUpdate {
     pub pod: Arc<Pod>,
-    /// The object is gone.
     pub gone: bool,
 }
 
-/// The channels to and from one worker.
 pub(crate) struct WorkerHandle {
     pub view: watch::Sender<PodUpdate>,
     pub signals: Arc<Signals>,
@@ -36,7 +33,6 @@ pub(crate) struct WorkerHandle {
     pub eviction: watch::Sender<Option<Eviction>>,
 }
 
-/// The handles of all workers, by pod UID.
 #[derive(Clone, Default)]
 pub(crate) struct WorkerRegistry(Arc<Mutex<BTreeMap<String, WorkerHandle>>>);
 
@@ -45,14 +41,12 @@ impl WorkerRegistry {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes one pod's worker.
     pub fn raise(&self, uid: &str, signal: Signal) {
         if let Some(handle) = self.lock().get(uid) {
             handle.signals.raise(signal);
         }
     }
 
-    /// Wakes all workers.
     pub fn raise_all(&self, signal: Signal) {
         for handle in self.lock().values() {
             handle.signals.raise(signal);
@@ -86,7 +80,6 @@ impl WorkerRegistry {
         views.filter(|view| !view.gone && !is_terminal(&view.pod)).map(|view| view.pod).collect()
     }
 
-    /// The last observed runtime state of all pods.
     pub fn all_observed(&self) -> Vec<Arc<RuntimePod>> {
         self.lock().values().map(|handle| handle.observed.borrow().clone()).collect()
     }

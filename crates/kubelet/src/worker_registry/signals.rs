@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicU8, Ordering};
 
 use tokio::sync::Notify;
 
-/// Why a worker is woken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Signal {
     /// The pod's containers or sandboxes changed.
@@ -13,11 +12,9 @@ pub(crate) enum Signal {
     RuntimeRecovered = 2,
     /// A referenced ConfigMap, Secret or ClusterTrustBundle changed.
     ObjectChanged = 4,
-    /// A probe has a new result.
     Probes = 8,
     /// Resizes may now be requested, or a deferred one was granted.
     Allocation = 16,
-    /// The pod is being evicted.
     Evicted = 32,
 }
 
@@ -42,7 +39,6 @@ impl Signals {
         self.notify.notify_one();
     }
 
-    /// Waits for a signal.
     pub async fn raised(&self) {
         self.notify.notified().await;
     }

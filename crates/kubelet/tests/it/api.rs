@@ -1,11 +1,14 @@
-//! An API server in memory, as much of one as a kubelet talks to: lists, watches, patches, tokens. It can go away and come
-//! back. No validation, no admission, no rights: those are others' to test.
+//! A fake API server with what a kubelet uses: lists, watches, patches and tokens. It can be made unreachable. It has
+//! no validation, admission or authorization.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
 use bytes::Bytes;
+use component::Context;
 use futures::stream;
 use http::{Method, Request, Response};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -14,6 +17,8 @@ use hyper::body::Frame;
 use kube::client::Body;
 use serde_json::{Map, Value, json};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 type Answer = Response<UnsyncBoxBody<Bytes, std::io::Error>>;
 
@@ -23,11 +28,11 @@ struct State {
     /// Every change: path, kind of event, object.
     log: Vec<(String, &'static str, Value)>,
     away: bool,
-    /// Requests while it was away.
+    /// Requests while it was unreachable.
     refused: usize,
 }
 
-/// The server; clones are the same one.
+/// Clones share their state.
 #[derive(Clone)]
 pub struct FakeApi {
     state: Arc<Mutex<State>>,
@@ -60,7 +65,12 @@ impl FakeApi {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A client of this server.
+    /// A component context that talks to this server.
+    pub fn context(&self, clock: Clock) -> Context {
+        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
+        Context { client: self.client(), clock, entropy: Entropy::seeded(1), tasks, shutdown }
+    }
+
     pub fn client(&self) -> kube::Client {
         let api = self.clone();
         let service = tower::service_fn(move |request: Request<Body>| {
@@ -70,18 +80,18 @@ impl FakeApi {
         kube::Client::new(service, "default")
     }
 
-    /// Nothing is answered any more, and watches break; or all is well again.
+    /// While away, requests fail and watches break.
     pub fn set_away(&self, away: bool) {
         self.lock().away = away;
         self.changes.send_modify(|_| {});
     }
 
-    /// How many requests got no answer.
+    /// How many requests failed while it was away.
     pub fn refused(&self) -> usize {
         self.lock().refused
     }
 
-    /// Puts an object there, new or instead of an old one. Path as in URLs, without the version's prefix.
+    /// Creates or replaces an object. The path is as in URLs, without the version prefix.
     pub fn put(&self, path: &str, mut object: Value) -> Value {
         let mut state = self.lock();
         let known = state.objects.get(path).cloned();
@@ -117,7 +127,7 @@ impl FakeApi {
         self.lock().objects.get(path).cloned()
     }
 
-    /// Objects whose path begins so.
+    /// Objects whose path has this prefix.
     pub fn under(&self, prefix: &str) -> Vec<Value> {
         let state = self.lock();
         state
@@ -138,7 +148,7 @@ impl FakeApi {
             .collect()
     }
 
-    /// Asks for a pod's end, as a DELETE does; without grace the object is gone at once.
+    /// Deletes a pod gracefully; with no grace period the object is removed at once.
     pub fn delete_pod(&self, path: &str, grace: i64) {
         let mut state = self.lock();
         let Some(mut pod) = state.objects.get(path).cloned() else { return };
@@ -290,16 +300,16 @@ fn token(request: &Value) -> Answer {
     let seconds = request.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(3600);
     let mut answered = request.clone();
     let text = |path: &str| request.pointer(path).and_then(Value::as_str).unwrap_or_default();
-    // Those for others than the API say for whom, of which account and for which pod.
+    // Tokens for other audiences contain the audience, the service account and the pod.
     let more = ["/spec/audiences/0", "/metadata/uid", "/spec/boundObjectRef/uid"].map(text).join("-");
     let more = if text("/spec/audiences/0").is_empty() { String::new() } else { format!("-{more}") };
-    // Far away on every clock that tests use.
+    // Far in the future on every clock that tests use.
     answered["status"] =
         json!({"token": format!("token-of-{seconds}{more}"), "expirationTimestamp": "2126-01-01T00:00:00Z"});
     answer(201, &answered)
 }
 
-/// The token `of-NAME` is NAME's; every other is nobody's.
+/// The token `of-NAME` authenticates as NAME; all others are invalid.
 fn owner(review: &Value) -> Answer {
     let name =
         review.pointer("/spec/token").and_then(Value::as_str).and_then(|token| token.strip_prefix("of-"));
@@ -308,7 +318,7 @@ fn owner(review: &Value) -> Answer {
     answer(201, &answered)
 }
 
-/// Who is called `may-VERB-SUBRESOURCE` may do that with node-1, and nothing else.
+/// The user `may-VERB-SUBRESOURCE` is allowed exactly that on node-1.
 fn right(review: &Value) -> Answer {
     let text = |path: &str| review.pointer(path).and_then(Value::as_str).unwrap_or_default().to_owned();
     let attributes = |field: &str| text(&format!("/spec/resourceAttributes/{field}"));
@@ -344,7 +354,7 @@ fn query(text: &str) -> BTreeMap<String, String> {
     pairs.map(|(key, value)| (key.to_owned(), plain(value))).collect()
 }
 
-/// Merge patch, with the lists that a kubelet has merged by a key.
+/// A merge patch that merges the kubelet's keyed lists by their key.
 fn merge(object: &mut Value, patch: &Value) {
     let Value::Object(fields) = patch else {
         *object = patch.clone();

@@ -1,4 +1,4 @@
-//! Our containerd: started, adopted, restarted; and the sandbox image works.
+//! The managed containerd: start, adoption, restart and the sandbox image.
 
 use std::path::Path;
 use std::time::Duration;
@@ -59,10 +59,10 @@ fn a_sandbox_runs_in_our_own_containerd_and_outlives_it() {
     });
 }
 
-/// As when containerd dies while it makes a sandbox.
+/// As when containerd dies while it creates a sandbox.
 #[test]
-fn a_network_that_containerd_has_lost_is_given_back_and_no_other() {
-    isolated("containerd::a_network_that_containerd_has_lost_is_given_back_and_no_other", || {
+fn only_leaked_networks_are_released() {
+    isolated("containerd::only_leaked_networks_are_released", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
@@ -90,8 +90,8 @@ fn a_network_that_containerd_has_lost_is_given_back_and_no_other() {
 }
 
 #[test]
-fn a_shim_that_containerd_has_lost_is_ended_and_no_other() {
-    isolated("containerd::a_shim_that_containerd_has_lost_is_ended_and_no_other", || {
+fn only_leaked_shims_are_killed() {
+    isolated("containerd::only_leaked_shims_are_killed", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
@@ -102,11 +102,11 @@ fn a_shim_that_containerd_has_lost_is_ended_and_no_other() {
             let id = run_sandbox(&client).await;
             assert_eq!(ours.end_lost_shims().await.expect("looked"), Vec::<String>::new());
 
-            // It looks like one that containerd started and did not live to note, and runs something.
+            // It looks like a shim that containerd started but died before recording, and it has a child.
             let line = "exec -a containerd-shim-runc-v2 sh -c 'sleep 1000; :' -namespace k8s.io -id lost -address \"$0\"";
             let address = ours.layout().socket.to_string_lossy().into_owned();
             let mut shim = command("bash").args(["-c", line, &address]).spawn().expect("it starts");
-            // Until it has become another program it looks like the one that started it.
+            // Until its exec, it looks like its parent.
             let found = async {
                 loop {
                     match ours.end_lost_shims().await.expect("looked") {

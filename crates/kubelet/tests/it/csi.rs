@@ -1,5 +1,5 @@
-//! Volumes of a CSI driver that speaks gRPC over real sockets and mounts for real. It sees the kubelet's files where drivers
-//! expect them, as one in a container does.
+//! Volumes of a CSI driver that uses real sockets and mounts. Like a driver in a container, it sees the kubelet's files
+//! at upstream's paths.
 
 use std::future::ready;
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ use crate::sandbox::{block_on, data_dir, isolated};
 
 const DRIVER: &str = "folders.example.com";
 
-/// The driver; dropped, its process ended.
+/// Dropping the driver stands for its process exiting.
 #[derive(Clone)]
 struct Driver {
-    /// The kubelet's own folder, which the driver sees at upstream's place.
+    /// The kubelet's directory, which the driver sees at upstream's path.
     agent: PathBuf,
     /// Where volumes are kept.
     store: PathBuf,
@@ -77,7 +77,7 @@ impl Driver {
         Ok(done)
     }
 
-    /// Starts to answer, and appears where the kubelet looks for drivers.
+    /// Starts serving, and creates the registration socket.
     fn start(&self) -> JoinSet<()> {
         let can = NodeGetCapabilitiesResponse {
             capabilities: vec![NodeServiceCapability { rpc: Some(Rpc { r#type: STAGE_UNSTAGE_VOLUME }) }],
@@ -137,7 +137,7 @@ impl Driver {
     }
 }
 
-/// A node with the driver, a volume of its and a claim for that.
+/// A node with the driver, one of its volumes and a PVC.
 async fn begin(data: &Path) -> (Machine, Driver, JoinSet<()>) {
     let mut machine = Machine::new(data);
     machine.start();
@@ -173,8 +173,8 @@ fn reader(volume: &Value) -> Value {
 }
 
 #[test]
-fn a_driver_mounts_for_pods_and_takes_away_what_nobody_has() {
-    isolated("csi::a_driver_mounts_for_pods_and_takes_away_what_nobody_has", || {
+fn a_driver_publishes_volumes_and_unpublishes_unused_ones() {
+    isolated("csi::a_driver_publishes_volumes_and_unpublishes_unused_ones", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let (mut machine, driver, mut serving) = begin(&data).await;
@@ -184,7 +184,7 @@ fn a_driver_mounts_for_pods_and_takes_away_what_nobody_has() {
             let node = machine.api.get("nodes/node-1").expect("there");
             assert_eq!(node["metadata"]["labels"]["topology.example.com/rack"], "r1", "{node:#}");
 
-            // Unless the driver says otherwise, somebody has to attach the volume first.
+            // Unless the driver opts out, the volume must be attached first.
             let claimed = json!({"name": "v", "persistentVolumeClaim": {"claimName": "claim"}});
             let first = machine.pod("first", reader(&claimed));
             let waits = "waiting for external-attacher of folders.example.com CSI driver to attach volume v1";
@@ -208,7 +208,7 @@ fn a_driver_mounts_for_pods_and_takes_away_what_nobody_has() {
             };
             within(machine.api.until("nodes/node-1", "the volume in use", in_use), "the volume in use").await;
 
-            // What it has is known to a later kubelet, which asks the driver once that is back.
+            // A restarted kubelet knows the volumes, and calls the driver once it is back.
             machine.stop().await;
             serving.shutdown().await;
             machine.start();

@@ -1,4 +1,4 @@
-//! Containers that see the devices of a plugin, across the kubelet's restarts and the devices' illnesses.
+//! Device plugin devices in containers, across kubelet restarts and health changes.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::plugin::{FakePlugin, RESOURCE};
 use crate::pods::{FOREVER, container_id, kill_container, pid_of, shell};
 use crate::sandbox::{block_on, data_dir, isolated};
 
-/// A container that writes down which device it has, if it can read it.
+/// A container that records which device it has, if it can read it.
 fn with_device(name: &str, then: &str) -> Value {
     let look = format!(
         "busybox head -c 1 /dev/thing | busybox od -An -tx1 > /thing/{name}; echo $THING >> /thing/{name}"
@@ -23,7 +23,7 @@ fn with_device(name: &str, then: &str) -> Value {
     container
 }
 
-/// Waits until the node says that it has so many devices, and so many that can be used.
+/// Waits until the node reports this device capacity and allocatable.
 async fn node_has(machine: &Machine, capacity: &str, allocatable: &str) {
     let check = |node: Option<&Value>| {
         let status = &node?["status"];
@@ -33,7 +33,7 @@ async fn node_has(machine: &Machine, capacity: &str, allocatable: &str) {
     within(machine.api.until("nodes/node-1", "the devices", check), "the node's devices").await;
 }
 
-/// Containers with their devices, as the kubelet tells whoever asks.
+/// Containers and their devices, from the PodResources API.
 async fn told(data: &Path) -> Vec<String> {
     let kubelet = Connection::new(&data.join("pod-resources/kubelet.sock"));
     let limit = Duration::from_secs(20);
@@ -52,7 +52,7 @@ async fn told(data: &Path) -> Vec<String> {
     told
 }
 
-/// A node with a plugin whose containers can write to the folder that is returned.
+/// A node with a plugin whose containers can write to the returned directory.
 async fn begin(data: &Path) -> (Machine, FakePlugin, PathBuf) {
     let seen = data.join("seen");
     std::fs::create_dir(&seen).expect("a directory");
@@ -79,12 +79,12 @@ fn read(folder: &Path, name: &str) -> String {
 }
 
 #[test]
-fn containers_see_their_devices_and_nobody_gets_one_that_is_ill() {
-    isolated("devices::containers_see_their_devices_and_nobody_gets_one_that_is_ill", || {
+fn containers_get_only_healthy_devices() {
+    isolated("devices::containers_get_only_healthy_devices", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let (machine, plugin, seen) = begin(&data).await;
-            // As manifests of plugins have it, wherever the kubelet's files are.
+            // The path that plugin manifests use, regardless of the data directory.
             let volume = json!({"name": "sockets", "hostPath": {"path": "/var/lib/kubelet/device-plugins"}});
             let mut first = with_device("first", "busybox ls /sockets > /thing/sockets");
             first["volumeMounts"] = json!([{"name": "sockets", "mountPath": "/sockets"}]);
@@ -131,8 +131,8 @@ fn containers_see_their_devices_and_nobody_gets_one_that_is_ill() {
 }
 
 #[test]
-fn a_later_kubelet_knows_who_has_what_before_the_plugin_is_back() {
-    isolated("devices::a_later_kubelet_knows_who_has_what_before_the_plugin_is_back", || {
+fn allocations_are_restored_before_the_plugin_registers() {
+    isolated("devices::allocations_are_restored_before_the_plugin_registers", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let (mut machine, plugin, seen) = begin(&data).await;
@@ -153,7 +153,7 @@ fn a_later_kubelet_knows_who_has_what_before_the_plugin_is_back() {
             machine.status(&has, "healed", |status| is_ready(status) && restarts(status) == 1).await;
             until("it has its device again", || read(&seen, "main") == " 00\nb\n").await;
 
-            // Who comes now waits for the plugin.
+            // A new pod waits for the plugin.
             let spec = json!({"containers": [with_device("late", "exit 0")], "restartPolicy": "Never"});
             let late = machine.pod("late", spec);
             let plugin = FakePlugin::start(&data.join("device-plugins"), &seen, "a b");

@@ -1,5 +1,5 @@
-//! What pods are promised, in real containers: the order of init containers, volumes, hooks, probes, images, host ports,
-//! limits, and back-off.
+//! Pod features in real containers: init container order, volumes, hooks, probes, images, host ports, limits and
+//! backoff.
 
 use serde_json::{Value, json};
 
@@ -90,8 +90,8 @@ fn volumes_init_containers_and_hooks_work_together() {
 }
 
 #[test]
-fn endings_are_told_as_they_were() {
-    isolated("features::endings_are_told_as_they_were", || {
+fn terminations_are_reported() {
+    isolated("features::terminations_are_reported", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let mut machine = Machine::new(&data);
@@ -145,8 +145,8 @@ fn endings_are_told_as_they_were() {
 }
 
 #[test]
-fn images_that_cannot_be_had_are_told_apart() {
-    isolated("features::images_that_cannot_be_had_are_told_apart", || {
+fn image_failures_have_distinct_reasons() {
+    isolated("features::image_failures_have_distinct_reasons", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let mut machine = Machine::new(&data);
@@ -157,7 +157,7 @@ fn images_that_cannot_be_had_are_told_apart() {
                 container["imagePullPolicy"] = json!(policy);
                 machine.pod(name, json!({"containers": [container], "terminationGracePeriodSeconds": 1}))
             };
-            // Nobody listens there, and there is no way out of this test.
+            // Nothing listens there, and the test's network namespace has no route out.
             let missing = pod("missing", "127.0.0.1:9/nothing:1", "IfNotPresent");
             let never = pod("never", "test.local/nothing:1", "Never");
             let nonsense = pod("nonsense", "not an image", "IfNotPresent");

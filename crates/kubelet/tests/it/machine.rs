@@ -1,4 +1,4 @@
-//! A node for a test: a kubelet with a real containerd, an API in memory, and an image with a few programs.
+//! A test node: a kubelet with a real containerd, a fake API server and an image with a few programs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::api::FakeApi;
 /// The image that the tests' pods run.
 pub const IMAGE: &str = "test.local/busybox:1";
 
-/// What takes longer has failed.
+/// The timeout of every wait.
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// A running kubelet.
@@ -50,7 +50,7 @@ impl Machine {
     /// Starts the kubelet.
     #[expect(clippy::disallowed_methods, reason = "the test owns what it starts and waits for its end")]
     pub fn start(&mut self) {
-        // The log of a test that failed; of the others nobody sees it.
+        // The log is shown only if the test fails.
         let filter =
             tracing_subscriber::EnvFilter::try_from_env("SKIFF_LOG").unwrap_or_else(|_| "info".into());
         let logging =
@@ -58,19 +58,13 @@ impl Machine {
         if logging.is_err() {
             tracing::debug!("an earlier kubelet of this process logs already");
         }
-        let context = Context {
-            client: self.api.client(),
-            clock: Clock::system(),
-            entropy: Entropy::from_os(),
-            tasks: TaskTracker::new(),
-            shutdown: CancellationToken::new(),
-        };
+        let context = Context { entropy: Entropy::from_os(), ..self.api.context(Clock::system()) };
         let (tasks, shutdown) = (context.tasks.clone(), context.shutdown.clone());
         let main = tokio::spawn(kubelet::run(context, self.config.clone()));
         self.running = Some(Running { shutdown, tasks, main });
     }
 
-    /// Ends the kubelet; containers must not notice.
+    /// Stops the kubelet; containers must not notice.
     pub async fn stop(&mut self) {
         let Some(running) = self.running.take() else { return };
         running.shutdown.cancel();
@@ -79,14 +73,14 @@ impl Machine {
         within(running.tasks.wait(), "the end of all tasks").await;
     }
 
-    /// Ends the kubelet of a machine whose pods are all gone, and the machine.
+    /// Stops the kubelet and the machine, whose pods must all be gone.
     pub async fn end(mut self) {
         self.stop().await;
         let hierarchy = host::cgroup::Hierarchy::detect().expect("cgroups");
         hierarchy.remove(&self.config.cgroup_root).expect("nothing is left in it");
     }
 
-    /// Makes a pod on this node.
+    /// Creates a pod on this node.
     pub fn pod(&self, name: &str, spec: Value) -> String {
         let path = format!("namespaces/default/pods/{name}");
         let mut spec = spec;
@@ -115,7 +109,7 @@ impl Machine {
         within(self.api.until(path, "gone", |found| found.is_none().then_some(())), "an object's end").await;
     }
 
-    /// Waits until the node says that it is ready, or not; its words.
+    /// Waits until the node's Ready condition has this value, and returns its message.
     pub async fn node_ready(&self, ready: bool) -> String {
         let value = if ready { "True" } else { "False" };
         let check = |node: Option<&Value>| {
@@ -139,7 +133,7 @@ fn event(event: &Value) -> String {
     format!("{} {}: {}", text("type"), text("reason"), text("message"))
 }
 
-/// Waits for something, though not for ever.
+/// Awaits a future with a timeout.
 pub async fn within<T>(future: impl Future<Output = T>, what: &str) -> T {
     match tokio::time::timeout(LIMIT, future).await {
         Ok(value) => value,
@@ -147,7 +141,7 @@ pub async fn within<T>(future: impl Future<Output = T>, what: &str) -> T {
     }
 }
 
-/// Waits for something that tells nobody when it happens.
+/// Polls until `check` holds.
 pub async fn until(what: &str, check: impl Fn() -> bool) {
     let look = async {
         while !check() {

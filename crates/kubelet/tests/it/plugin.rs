@@ -16,7 +16,7 @@ pub const RESOURCE: &str = "example.com/thing";
 
 type Calls = Arc<Mutex<Vec<String>>>;
 
-/// The plugin; dropped, its process ended.
+/// Dropping the plugin stands for its process exiting.
 pub struct FakePlugin {
     devices: watch::Sender<&'static str>,
     calls: Calls,
@@ -28,7 +28,7 @@ fn note(calls: &Calls, call: &str, ids: &[String]) {
     calls.lock().unwrap_or_else(PoisonError::into_inner).push(format!("{call} {}", ids.join(" ")));
 }
 
-/// Devices by their ids; those with a `!` are ill.
+/// Devices by ID; `!` marks an unhealthy one.
 fn list(text: &str) -> ListAndWatchResponse {
     let device = |word: &str| Device {
         id: word.trim_end_matches('!').to_owned(),
@@ -69,7 +69,7 @@ fn allocate(calls: &Calls, folder: &Path, request: AllocateRequest) -> AllocateR
     AllocateResponse { container_responses: request.container_requests.into_iter().map(answer).collect() }
 }
 
-/// The last of what is offered.
+/// Prefers the last available devices.
 fn prefer(request: PreferredAllocationRequest) -> PreferredAllocationResponse {
     let answer = |asked: ContainerPreferredAllocationRequest| ContainerPreferredAllocationResponse {
         devices_ids: asked.available.last().cloned().into_iter().collect(),
@@ -80,7 +80,7 @@ fn prefer(request: PreferredAllocationRequest) -> PreferredAllocationResponse {
 }
 
 impl FakePlugin {
-    /// Starts in the kubelet's directory for plugins; containers with its devices see `folder`.
+    /// Starts in the kubelet's plugin directory; containers with its devices see `folder`.
     pub fn start(directory: &Path, folder: &Path, devices: &'static str) -> Self {
         let socket = directory.join("thing.sock");
         if socket.exists() {
@@ -131,7 +131,7 @@ impl FakePlugin {
         self.devices.send_replace(devices);
     }
 
-    /// What it was asked to do since the last call.
+    /// The calls received since the last use of this method.
     pub fn calls(&self) -> Vec<String> {
         std::mem::take(&mut *self.calls.lock().unwrap_or_else(PoisonError::into_inner))
     }

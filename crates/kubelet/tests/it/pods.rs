@@ -79,8 +79,8 @@ fn a_pod_is_run_configured_probed_healed_and_removed() {
     });
 }
 
-/// Starts a process in the cgroup of a guaranteed pod that the runtime does not know, as it leaves one that it was making when it
-/// was killed.
+/// Starts a process that the runtime does not know in a Guaranteed pod's cgroup, as a runtime killed during creation
+/// leaves one.
 fn forget_a_process(machine: &Machine, path: &str) {
     let pod = machine.api.get(path).expect("a pod");
     let uid = pod["metadata"]["uid"].as_str().expect("a uid");
@@ -95,12 +95,12 @@ fn forget_a_process(machine: &Machine, path: &str) {
     crate::sandbox::run("sh", &["-c", &line]);
 }
 
-/// A script that only its death ends, and quickly.
+/// A script that runs until SIGTERM, and then exits quickly.
 pub const FOREVER: &str = "trap 'exit 0' TERM; while :; do sleep 1000 & wait $!; done";
 
 #[test]
-fn a_restarted_kubelet_finds_everything_again_and_ends_what_the_api_forgot() {
-    isolated("pods::a_restarted_kubelet_finds_everything_again_and_ends_what_the_api_forgot", || {
+fn a_restarted_kubelet_adopts_pods_and_removes_orphans() {
+    isolated("pods::a_restarted_kubelet_adopts_pods_and_removes_orphans", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let mut machine = Machine::new(&data);
@@ -144,8 +144,8 @@ fn a_restarted_kubelet_finds_everything_again_and_ends_what_the_api_forgot() {
 }
 
 #[test]
-fn with_the_control_plane_away_what_crashes_is_started_again() {
-    isolated("pods::with_the_control_plane_away_what_crashes_is_started_again", || {
+fn containers_restart_without_the_control_plane() {
+    isolated("pods::containers_restart_without_the_control_plane", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let mut machine = Machine::new(&data);
@@ -173,7 +173,7 @@ fn with_the_control_plane_away_what_crashes_is_started_again() {
                 "nobody could be told"
             );
 
-            // Whoever did not hear the node takes it for lost. It learns so and says that it is not, at once.
+            // The node controller marks a silent node as lost. The kubelet corrects that at once.
             let node = "nodes/node-1";
             let ready = |node: Option<&Value>| {
                 let conditions = node?["status"]["conditions"].as_array()?;
@@ -210,7 +210,7 @@ fn a_runtime_that_goes_away_and_comes_back_costs_no_pod() {
             let pid = pid_of(container_id(&before));
             machine.stop().await;
 
-            // The same containerd, run by somebody else: nobody of us starts it again.
+            // The same containerd as an external runtime, which the kubelet does not restart.
             let layout = kubelet::containerd::Layout::under(&data);
             machine.config.runtime_endpoint = Some(layout.socket.clone());
             machine.start();
@@ -254,12 +254,12 @@ pub fn container_id(status: &Value) -> &str {
     status.pointer("/containerStatuses/0/containerID").and_then(Value::as_str).expect("an id")
 }
 
-/// Ends a container's process as the kernel would for want of memory.
+/// Kills a container's process as the OOM killer would.
 pub fn kill_container(status: &Value) {
     kill_process_of(container_id(status));
 }
 
-/// Ends the first process of a container or sandbox.
+/// Kills the first process of a container or sandbox.
 pub fn kill_process_of(id: &str) {
     signal_process_of(id, "KILL");
 }

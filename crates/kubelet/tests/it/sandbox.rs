@@ -45,7 +45,7 @@ fn found(program: &str) -> bool {
     std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
-/// Loopback up, and nothing of ours in the machine's `/run`.
+/// Brings loopback up, and keeps the test's files out of the machine's `/run`.
 fn prepare() {
     run("mount", &["--make-rprivate", "/"]);
     run("mount", &["-t", "tmpfs", "tmpfs", "/run"]);

@@ -1,4 +1,4 @@
-//! The kubelet's server over TLS: who is let in, and logs as they are asked for.
+//! The kubelet's server over TLS: authentication, authorization and log options.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ impl Authority {
         Self { pem: certificate.pem(), issuer: Issuer::new(parameters, key) }
     }
 
-    /// What a kubelet of this authority's serves with.
+    /// A kubelet's TLS configuration, signed by this authority.
     pub fn server(&self) -> ServerTls {
         let (certificate, key) = self.issue("system:node:node-1");
         ServerTls {
@@ -76,7 +76,7 @@ async fn connect(port: u16, authority: &Authority, client: Option<(String, Strin
     TlsConnector::from(Arc::new(config)).connect(name, tcp).await.expect("TLS")
 }
 
-/// The whole answer to one request.
+/// The whole response to one request.
 async fn ask(stream: TlsStream<TcpStream>, method: &str, path: &str) -> (u16, String) {
     ask_with(stream, method, path, "").await
 }
@@ -98,7 +98,7 @@ async fn ask_with(
     (head.split(' ').nth(1).expect("a code").parse().expect("a number"), body.to_owned())
 }
 
-/// What the API server is told when it asks.
+/// A request with the API server's client certificate.
 pub async fn get(authority: &Authority, path: &str) -> (u16, String) {
     let client = authority.issue("kube-apiserver");
     ask(connect(10250, authority, Some(client)).await, "GET", path).await
@@ -154,7 +154,7 @@ fn logs_are_served_to_the_api_server_only() {
     });
 }
 
-/// Every kind of question, by those who may ask and those who may not.
+/// Every kind of request, from authorized and unauthorized clients.
 async fn check_answers(authority: &Authority) {
     let good = || Some(authority.issue("kube-apiserver"));
     let log = LOG;
@@ -198,8 +198,8 @@ async fn check_answers(authority: &Authority) {
     }
 }
 
-/// Who shows no certificate is who his token says, and may what the API server says. Without either nothing is answered,
-/// whatever is asked for.
+/// A client without a certificate is authenticated by its token and authorized by the API server. Anonymous requests
+/// are always rejected.
 async fn check_rights(authority: &Authority) {
     let ask = async |method: &str, path: &str, token: &str| {
         let header =
@@ -252,7 +252,7 @@ async fn check_rights(authority: &Authority) {
     }
 }
 
-/// A certificate of an authority that nobody knows does not get as far as HTTP.
+/// A certificate from an unknown authority fails the handshake.
 async fn refused_by_another_authority(authority: &Authority, other: &Authority) {
     let mut stream = connect(10250, authority, Some(other.issue("kube-apiserver"))).await;
     let sent = stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await;

@@ -1,4 +1,4 @@
-//! What real containers use, as the kubelet tells it, and what becomes of one that takes more than it may.
+//! Usage statistics of real containers, and eviction of a pod that exceeds a limit.
 
 use serde_json::{Value, json};
 
@@ -25,8 +25,8 @@ fn pod<'a>(summary: &'a Value, name: &str) -> &'a Value {
 }
 
 #[test]
-fn what_pods_use_is_known_at_the_first_question() {
-    isolated("stats::what_pods_use_is_known_at_the_first_question", || {
+fn statistics_are_complete_at_the_first_request() {
+    isolated("stats::statistics_are_complete_at_the_first_request", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let authority = Authority::new();
@@ -46,7 +46,7 @@ fn what_pods_use_is_known_at_the_first_question() {
             machine.status(&path, "ready", is_ready).await;
             let found = summary(&authority, "?only_cpu_and_memory=true").await;
             let busy = pod(&found, "busy");
-            // Less than its limit, when the machine has much to do.
+            // It may be below its limit on a busy machine.
             let cores = number(busy, "/containers/0/cpu/usageNanoCores");
             assert!((20_000_000..400_000_000).contains(&cores), "{cores}");
             assert!(number(&found, "/node/cpu/usageNanoCores") >= cores / 2);

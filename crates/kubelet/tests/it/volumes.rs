@@ -1,4 +1,4 @@
-//! Volumes on real mounts: images on the disk of a real containerd, and parts of volumes whose owner is up to something.
+//! Volumes on real mounts: image volumes from containerd, and subPaths under symlink races.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -13,8 +13,8 @@ use crate::pods::{FOREVER, shell};
 use crate::sandbox::{block_on, command, data_dir, isolated};
 
 #[test]
-fn an_image_is_a_volume_that_nobody_can_change() {
-    isolated("volumes::an_image_is_a_volume_that_nobody_can_change", || {
+fn image_volumes_are_read_only() {
+    isolated("volumes::image_volumes_are_read_only", || {
         block_on(async {
             let (_guard, data) = data_dir();
             let mut machine = Machine::new(&data);
@@ -47,7 +47,7 @@ fn an_image_is_a_volume_that_nobody_can_change() {
     });
 }
 
-/// What containerd has on disk, as its own tool tells.
+/// containerd's snapshots, as `ctr` lists them.
 fn snapshots(data: &Path) -> String {
     let layout = Layout::under(data);
     let root = std::fs::read_dir(layout.directory.join("root")).expect("containerd's files");
@@ -69,7 +69,7 @@ fn snapshots(data: &Path) -> String {
 fn a_hundred_layers_are_shown_as_one() {
     isolated("volumes::a_hundred_layers_are_shown_as_one", || {
         let (_guard, data) = data_dir();
-        // As long as containerd's own paths in an unlucky place.
+        // As long as containerd's own paths can get.
         let root = data.join("a".repeat(100)).join("snapshots");
         let layers: Vec<_> = (0..100).map(|number| root.join(number.to_string()).join("fs")).collect();
         for (number, layer) in layers.iter().enumerate() {
@@ -94,12 +94,12 @@ fn a_hundred_layers_are_shown_as_one() {
     });
 }
 
-/// How often links take the place of a part of a volume at least, how often it is mounted meanwhile, and how many pods want it.
+/// The minimum number of symlink swaps, the number of mounts meanwhile, and the number of pods.
 const SWAPS: u32 = 10_000;
 const MOUNTS: u32 = 500;
 const PODS: u32 = 4;
 
-/// A volume with the folder `part` in it, and beside the volume what nobody may see; all files have the same names.
+/// A volume with the directory `part`, and secret files beside the volume; all files have the same names.
 fn guarded_volume(data: &Path) -> std::path::PathBuf {
     for (folder, word) in [("volume/part", "inside"), ("outside", "secret")] {
         let folder = data.join(folder);
@@ -109,7 +109,7 @@ fn guarded_volume(data: &Path) -> std::path::PathBuf {
     data.join("volume")
 }
 
-/// Swaps `part` with links that lead out, in one step each, until told to end; counts.
+/// Atomically swaps `part` with symlinks that lead out of the volume until `ended`, and counts the swaps.
 #[expect(clippy::disallowed_methods, reason = "pods need a processor, too")]
 fn swap(volume: &Path, pause: Duration, ended: &AtomicBool, swaps: &AtomicU32) {
     let outside = volume.with_file_name("outside");
@@ -150,8 +150,8 @@ fn while_swapping(volume: &Path, pause: Duration, body: impl FnOnce(&AtomicU32))
 }
 
 #[test]
-fn links_swapped_in_while_a_part_is_mounted_lead_nowhere() {
-    isolated("volumes::links_swapped_in_while_a_part_is_mounted_lead_nowhere", || {
+fn sub_path_mounts_resist_symlink_races() {
+    isolated("volumes::sub_path_mounts_resist_symlink_races", || {
         let (_guard, data) = data_dir();
         let (volume, place) = (guarded_volume(&data), data.join("place"));
         let (mut mounted, mut refused) = (0, 0);
@@ -160,7 +160,7 @@ fn links_swapped_in_while_a_part_is_mounted_lead_nowhere() {
                 if mounted + refused >= MOUNTS && swaps.load(Ordering::Relaxed) >= SWAPS {
                     break;
                 }
-                // A link that is there already is refused at once: it is to come in the middle.
+                // An existing link is rejected at once; the race needs one that appears midway.
                 if volume.join("part").is_symlink() {
                     continue;
                 }
@@ -183,11 +183,11 @@ fn links_swapped_in_while_a_part_is_mounted_lead_nowhere() {
 }
 
 #[test]
-fn links_swapped_in_while_pods_begin_show_them_nothing() {
-    isolated("volumes::links_swapped_in_while_pods_begin_show_them_nothing", || {
+fn starting_pods_resist_symlink_races() {
+    isolated("volumes::starting_pods_resist_symlink_races", || {
         let (_guard, data) = data_dir();
         let volume = guarded_volume(&data);
-        // How many swaps there are while a few pods begin depends on the machine.
+        // The number of swaps while a few pods start depends on the machine.
         while_swapping(&volume, Duration::from_micros(20), |swaps| {
             while swaps.load(Ordering::Relaxed) < SWAPS {
                 block_on(pods_read(&data, &volume));
@@ -196,7 +196,7 @@ fn links_swapped_in_while_pods_begin_show_them_nothing() {
     });
 }
 
-/// Each pod reads the file in its part of the volume, or is told that there is no such part.
+/// Each pod reads the file in its subPath, or fails because the subPath does not exist.
 async fn pods_read(data: &Path, volume: &Path) {
     let mut machine = Machine::new(data);
     machine.start();

@@ -1,4 +1,4 @@
-//! Pods that the node ends, and pods that it does not let begin.
+//! Eviction, and admission under node pressure.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn eviction(seconds: u64) -> Eviction {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_evicted_pod_fails_and_has_no_more_time_than_the_node() {
+async fn an_evicted_pod_fails_within_the_eviction_grace_period() {
     let node = Node::new();
     node.runtime.set_script(Script { stop: Duration::from_secs(1000), ..Script::default() });
     let path = node.pod(json!({}), json!({"terminationGracePeriodSeconds": 600}));
@@ -36,7 +36,7 @@ async fn an_evicted_pod_fails_and_has_no_more_time_than_the_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_new_begins_on_a_node_without_room() {
+async fn new_pods_are_rejected_under_node_pressure() {
     let node = Node::new();
     node.pressure.send_replace([Condition::DiskPressure].into());
     let path = node.pod(json!({}), json!({}));

@@ -1,4 +1,4 @@
-//! Pods on a machine that shuts down.
+//! Graceful node shutdown.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::config::shutdown::{Fields, Settings};
 use crate::node_shutdown::ShutdownManager;
 
-/// A machine that does what the test says, and writes down since when it need not wait.
+/// A fake logind that the test controls, and that records when the inhibitor lock is released.
 struct Machine {
     says: mpsc::UnboundedReceiver<bool>,
     held: watch::Sender<bool>,
@@ -32,7 +32,7 @@ impl Inhibitor for Machine {
     }
 }
 
-/// Begins to follow a machine: what it says, and whether it waits.
+/// Starts the shutdown manager. Returns the channels that announce a shutdown and observe the inhibitor lock.
 fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
     let (say, says) = mpsc::unbounded_channel();
     let (held, is_held) = watch::channel(false);
@@ -49,7 +49,7 @@ fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pods_end_in_order_before_the_machine_does() {
+async fn pods_terminate_in_order_before_shutdown() {
     let node = Node::new();
     let (say, mut held) = follow(&node);
     node.runtime.set_script(Script { stop: Duration::from_secs(1000), ..Script::default() });
@@ -82,7 +82,7 @@ async fn pods_end_in_order_before_the_machine_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_begins_while_the_machine_shuts_down() {
+async fn new_pods_are_rejected_during_shutdown() {
     let node = Node::new();
     let (say, mut held) = follow(&node);
     say.send(true).expect("it is heard");

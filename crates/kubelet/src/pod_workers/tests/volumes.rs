@@ -1,4 +1,4 @@
-//! Volumes whose content comes from elsewhere.
+//! Projected and image volumes.
 
 use super::*;
 
@@ -9,7 +9,6 @@ impl Node {
     }
 }
 
-/// Waits until a file has this text.
 async fn until_reads(path: &Path, text: &str) {
     for _ in 0..1000 {
         if std::fs::read_to_string(path).is_ok_and(|found| found == text) {
@@ -60,13 +59,13 @@ async fn a_pod_waits_for_trust_anchors_that_it_must_have() {
     node.status(&path, "ready", is_ready).await;
 }
 
-/// What the node asked of signers that did not answer yet.
+/// The PodCertificateRequest that is pending, if any.
 fn asked(node: &Node) -> Option<Value> {
     let all = node.api.under("namespaces/default/podcertificaterequests/");
     all.into_iter().find(|request| request.get("status").is_none())
 }
 
-/// Answers as a signer does, with a chain that is good for two hours from an hour of the day on.
+/// Issues a chain that is valid for two hours from `hour`.
 async fn sign(node: &Node, chain: &str, hour: u8) -> Value {
     let request = loop {
         if let Some(request) = asked(node) {
@@ -84,7 +83,7 @@ async fn sign(node: &Node, chain: &str, hour: u8) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_has_a_certificate_of_its_own_and_another_one_in_time() {
+async fn pod_certificates_are_issued_and_renewed() {
     let node = Node::new();
     node.api.put("namespaces/default/serviceaccounts/default", json!({"metadata": {"uid": "s"}}));
     let wanted = json!({"signerName": "example.com/mine", "keyType": "ED25519", "credentialBundlePath": "both.pem",
@@ -92,7 +91,7 @@ async fn a_pod_has_a_certificate_of_its_own_and_another_one_in_time() {
     let volume = json!({"name": "own", "projected": {"sources": [{"podCertificate": wanted}]}});
     let path = node.pod(json!({}), json!({"volumes": [volume]}));
     let block = |letter| format!("-----BEGIN CERTIFICATE-----\nA{letter}==\n-----END CERTIFICATE-----\n");
-    // For some time the signer says nothing: the same request goes on.
+    // While the signer is silent, the same request stays pending.
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(node.runtime.calls("start").is_empty());
     assert_eq!(node.api.under("namespaces/default/podcertificaterequests/").len(), 1);
@@ -121,7 +120,7 @@ async fn a_pod_has_a_certificate_of_its_own_and_another_one_in_time() {
     assert!(second.ends_with(&block('w')) && second[..60] != first[..60], "another key, too: {second}");
 }
 
-/// A pod with an image as a volume, of which its container has a part.
+/// A pod whose container mounts a subPath of an image volume.
 fn with_image(node: &Node, name: &str, policy: &str) -> String {
     let mounts = json!([{"name": "model", "mountPath": "/model", "subPath": "weights"}]);
     let image = json!({"reference": name, "pullPolicy": policy});
@@ -129,7 +128,7 @@ fn with_image(node: &Node, name: &str, policy: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_runtime_that_mounts_images_is_told_which() {
+async fn image_volumes_are_passed_to_a_runtime_that_mounts_them() {
     let node = Node::new();
     let path = with_image(&node, "image:1", "IfNotPresent");
     node.status(&path, "ready", is_ready).await;
@@ -155,7 +154,7 @@ async fn a_container_waits_for_the_image_that_is_its_volume() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_runtime_held_of_an_image_is_given_back() {
+async fn image_volume_snapshots_are_released() {
     let node = Node::new();
     node.runtime.tell_layers();
     let mounts = json!([{"name": "model", "mountPath": "/model"}]);

@@ -27,7 +27,7 @@ use crate::podspec::PodGroups;
 use crate::probes::{ProbeCounts, ProbeManager};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
-use crate::runtime_manager::{EnvResolver, RuntimeManager};
+use crate::runtime_manager::{EnvResolver, RuntimeManager, UserNamespaceCounts};
 use crate::status_manager::StatusManager;
 use crate::tokens::TokenManager;
 use crate::volumes::{Projector, VolumeManager};
@@ -43,6 +43,7 @@ pub(crate) struct Kubelet {
     pub(super) groups: PodGroups,
     pub(super) probed: ProbeCounts,
     pub(super) evictions: EvictionCounts,
+    pub(super) user_namespaced: UserNamespaceCounts,
     pub(super) devices: Arc<DeviceManager>,
     pub(super) dra: Arc<DraManager>,
     pub(super) csi: Arc<CsiManager>,
@@ -64,6 +65,7 @@ impl Kubelet {
             groups: config.groups(),
             probed: ProbeCounts::default(),
             evictions: EvictionCounts::default(),
+            user_namespaced: UserNamespaceCounts::default(),
             devices: DeviceManager::new(context.clone(), &config),
             dra: DraManager::new(context.clone(), &config),
             csi: CsiManager::new(context.clone(), &config, events.clone(), tokens.clone(), mounts.clone()),
@@ -183,6 +185,7 @@ impl Kubelet {
             volumes: volumes.clone(),
             devices: self.devices.clone(),
             dra: self.dra.clone(),
+            user_namespaced: self.user_namespaced.clone(),
             network_gate: config.network_gate.clone(),
             resolv_conf: config.resolv_conf.clone(),
             own_containerd,

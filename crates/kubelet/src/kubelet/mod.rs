@@ -39,7 +39,6 @@ use crate::{devices, local_path, log_rotation, network, node_shutdown, pod_resou
 
 pub(crate) use self::managers::Kubelet;
 
-/// Backoff for querying the runtime's name.
 const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 
 /// A fatal error. Transient failures are retried instead.
@@ -67,10 +66,7 @@ impl Error {
     }
 }
 
-/// Runs the kubelet until `context.shutdown`. Containers keep running.
-///
-/// # Errors
-/// See [`Error`]; all of them occur during startup.
+/// Runs the kubelet until `context.shutdown`. Containers keep running. Fails only during startup.
 pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
@@ -296,6 +292,7 @@ impl Kubelet {
             beats,
             probed: self.probed.clone(),
             evictions: self.evictions.clone(),
+            user_namespaced: self.user_namespaced.clone(),
             version: self.config.version.clone(),
             config: Arc::new(self.config.published()),
         };

@@ -24,7 +24,6 @@ pub use decide::decide;
 pub(crate) use status::go_duration;
 pub use status::pod_status;
 
-/// A pod sandbox in the runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
     pub id: String,
@@ -39,7 +38,6 @@ pub struct Sandbox {
     pub host_users: bool,
 }
 
-/// The CRI state of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Created,
@@ -49,7 +47,6 @@ pub enum State {
     Unknown,
 }
 
-/// A container in the runtime.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Container {
     pub id: String,
@@ -88,7 +85,6 @@ pub struct RuntimePod {
 }
 
 impl RuntimePod {
-    /// Sorts both lists, newest first.
     pub fn sort(&mut self) {
         self.sandboxes
             .sort_by(|a, b| (b.attempt, b.created_at, &b.id).cmp(&(a.attempt, a.created_at, &a.id)));
@@ -97,17 +93,14 @@ impl RuntimePod {
         self.containers.sort_by_key(|container| std::cmp::Reverse(age(container)));
     }
 
-    /// Whether a container runs.
     pub fn has_running_containers(&self) -> bool {
         self.containers.iter().any(|container| container.state == State::Running)
     }
 
-    /// The newest container with this name.
     pub fn newest(&self, name: &str) -> Option<&Container> {
         self.containers.iter().find(|container| container.name == name)
     }
 
-    /// All containers with this name, newest first.
     pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Container> + 'a {
         self.containers.iter().filter(move |container| container.name == name)
     }
@@ -118,7 +111,6 @@ impl RuntimePod {
     }
 }
 
-/// Why a container does not run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiting {
     /// CamelCase, one of upstream's.
@@ -132,7 +124,6 @@ impl Waiting {
     }
 }
 
-/// The probe results of one container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeResults {
     /// The container's ID. Results of earlier instances do not count.
@@ -155,14 +146,10 @@ pub enum Probe {
     Startup,
 }
 
-/// The worker's state for one container.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ContainerRecord {
-    /// Why the last attempt to start it failed.
     pub waiting: Option<Waiting>,
-    /// The earliest retry after such a failure.
     pub retry_at: Option<Timestamp>,
-    /// Its restart backoff.
     pub crash: Backoff,
     pub probed: Option<ProbeResults>,
     /// A container ID, and the resources that it was resized to.
@@ -171,60 +158,64 @@ pub struct ContainerRecord {
     pub replaced: Option<String>,
 }
 
-/// The state of an in-place resize.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResizeState {
     /// It was not granted: `Deferred` or `Infeasible`, and why.
     pub pending: Option<Waiting>,
     /// It was granted and is being applied.
     pub begun: bool,
-    /// Why the last attempt to apply it failed.
     pub error: Option<String>,
 }
 
 /// An asynchronous operation on a pod. At most one of each runs at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Op {
-    /// Allocating devices.
     Admit,
     Volumes,
-    /// Creating or stopping a sandbox.
     Sandbox,
     Start(String),
     Kill(String),
     Resize,
-    /// Removing dead containers and sandboxes.
     Collect,
-    /// Releasing volumes and the cgroup.
     Teardown,
     Delete,
 }
 
-/// The state that a pod's worker keeps between decisions.
+impl std::fmt::Display for Op {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Admit => f.write_str("allocate devices"),
+            Self::Volumes => f.write_str("set up volumes"),
+            Self::Sandbox => f.write_str("create or stop the sandbox"),
+            Self::Start(name) => write!(f, "start container {name}"),
+            Self::Kill(name) => write!(f, "stop container {name}"),
+            Self::Resize => f.write_str("resize containers"),
+            Self::Collect => f.write_str("remove dead containers and sandboxes"),
+            Self::Teardown => f.write_str("release volumes and the cgroup"),
+            Self::Delete => f.write_str("delete the pod"),
+        }
+    }
+}
+
 #[derive(Debug, Clone, Default)]
 pub struct WorkerState {
     /// By container name.
     pub containers: BTreeMap<String, ContainerRecord>,
     /// Operations in progress; for kills, with their deadline.
     pub in_flight: BTreeMap<Op, Option<Timestamp>>,
-    /// The earliest retry of each failed operation.
     pub retry_at: BTreeMap<Op, Timestamp>,
     /// Sandboxes that were stopped. One that died by itself holds its IP address and ports until then.
     pub stopped: BTreeSet<String>,
-    /// The pod requests devices that are not allocated yet.
     pub awaits_devices: bool,
     pub volumes_ready: bool,
     /// The limits of the pod's cgroup.
     pub limits: Option<Limits>,
-    /// The state of an in-place resize.
     pub resizing: ResizeState,
-    /// When the pod began terminating.
     pub ending_since: Option<Timestamp>,
     /// Volumes and the cgroup were released.
     pub torn_down: bool,
     /// The API object is gone, or never was.
     pub deleted: bool,
-    /// When the kubelet first saw the pod.
     pub started_at: Option<Timestamp>,
 }
 
@@ -233,7 +224,6 @@ impl WorkerState {
         self.containers.get(name).cloned().unwrap_or_default()
     }
 
-    /// Whether this container instance was stopped to be replaced.
     pub fn is_replaced(&self, container: &Container) -> bool {
         let memory = self.containers.get(&container.name);
         memory.and_then(|memory| memory.replaced.as_deref()) == Some(container.id.as_str())
@@ -249,7 +239,6 @@ impl WorkerState {
 /// Everything that a decision depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct Inputs<'a> {
-    /// The pod as last seen in the API.
     pub pod: &'a Pod,
     /// The API object vanished without a grace period.
     pub gone: bool,
@@ -259,7 +248,6 @@ pub struct Inputs<'a> {
     pub now: Timestamp,
 }
 
-/// The node's properties that a pod's admission and status depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeFacts {
     /// The node's IP addresses, the primary one first.
@@ -273,18 +261,14 @@ pub struct NodeFacts {
     pub selinux: bool,
 }
 
-/// An action for the worker to start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Allocate the devices that the pod requests.
     Admit,
-    /// Create the pod's volumes, directories and cgroup.
     PrepareVolumes,
     CreateSandbox {
         /// The number of earlier sandboxes.
         attempt: u32,
     },
-    /// Stop these sandboxes and what runs in them.
     StopSandboxes {
         ids: Vec<String>,
     },
@@ -313,14 +297,12 @@ pub enum Action {
         /// The current limits of the pod's cgroup.
         before: Limits,
     },
-    /// Cancel an operation in progress.
     Cancel(Op),
     /// Remove dead containers and sandboxes.
     Collect {
         containers: Vec<String>,
         sandboxes: Vec<String>,
     },
-    /// Unmount volumes, remove cgroups.
     Teardown,
     Delete,
     /// The worker is done.
@@ -360,7 +342,6 @@ impl Decision {
     }
 }
 
-/// The names of the running containers.
 fn living(runtime: &RuntimePod) -> BTreeSet<&str> {
     let living = runtime.containers.iter().filter(|container| container.state == State::Running);
     living.map(|container| container.name.as_str()).collect()

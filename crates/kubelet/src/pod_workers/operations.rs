@@ -27,9 +27,7 @@ const START_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a failed pull shows as `ErrImagePull` before `ImagePullBackOff`.
 const ERR_IMAGE_PULL_DURATION: Duration = Duration::from_secs(3);
 
-/// The result of an operation.
 pub(super) enum Outcome {
-    /// The result of device allocation.
     Admitted(Result<(), String>),
     /// The node does not admit the pod: a reason and a message.
     Rejected(&'static str, &'static str),
@@ -48,7 +46,6 @@ type ResizedContainers = Vec<(String, String, ResourceRequirements)>;
 
 pub(super) type Done = Result<(Id, Outcome), JoinError>;
 
-/// The operations in progress, and their failure counts.
 #[derive(Default)]
 pub(super) struct Operations {
     tasks: JoinSet<Outcome>,
@@ -86,7 +83,6 @@ impl Operations {
         Some(op)
     }
 
-    /// Resets the backoff of all operations.
     pub fn reset_failures(&mut self) {
         self.failures.clear();
     }
@@ -121,8 +117,8 @@ impl PodWorker {
     /// Starts one action. Returns false when the worker is done.
     pub(super) fn begin(&mut self, action: Action, runtime: &Arc<RuntimePod>, now: Timestamp) -> bool {
         let (deps, pod) = (self.deps.clone(), self.granted.clone());
-        tracing::debug!(pod = crate::pod::full_name(&pod), ?action, "starting pod operation");
         let Some(op) = action.op() else { return self.apply_immediately(&action) };
+        tracing::debug!(pod = crate::pod::full_name(&pod), %op, "starting pod operation");
 
         let ips = deps.node.pod_ips(&pod, runtime);
         let mut limit = None;
@@ -235,7 +231,6 @@ impl PodWorker {
         None
     }
 
-    /// Handles the result of an operation.
     pub(super) fn complete(&mut self, done: Done) {
         let (id, outcome) = match done {
             Ok((id, outcome)) => (id, outcome),
@@ -245,7 +240,7 @@ impl PodWorker {
             }
         };
         let Some(op) = self.ops.ended(id) else { return };
-        tracing::debug!(pod = crate::pod::full_name(&self.pod), ?op, "pod operation finished");
+        tracing::debug!(pod = crate::pod::full_name(&self.pod), %op, "pod operation finished");
         self.memory.in_flight.remove(&op);
         self.stale = true;
         let now = self.now();
@@ -325,7 +320,7 @@ impl PodWorker {
                 deps.events.pod_event(pod, EventType::Warning, "FailedKillPod", note);
             }
             _ => {
-                tracing::warn!(?op, %error, pod = crate::pod::full_name(pod), "pod operation failed; retrying")
+                tracing::warn!(%error, pod = crate::pod::full_name(pod), "failed to {op}; retrying")
             }
         }
         self.later(op, now);
@@ -352,6 +347,10 @@ impl PodWorker {
                 memory.retry_at = None;
             }
             Err(waiting) => {
+                // Retries are not counted again.
+                if memory.waiting.is_none() {
+                    self.deps.containers.user_namespaced.count_error(&self.pod);
+                }
                 let again = match waiting.reason.as_str() {
                     "ErrImagePull" => now + ERR_IMAGE_PULL_DURATION,
                     "ImagePullBackOff" => self
@@ -368,7 +367,6 @@ impl PodWorker {
     }
 }
 
-/// The status reason of a pod whose devices cannot be allocated.
 const UNEXPECTED_ADMISSION_ERROR: &str = "UnexpectedAdmissionError";
 impl PodWorker {
     /// Handles the result of device allocation. A failure rejects the pod.
@@ -381,7 +379,6 @@ impl PodWorker {
         );
     }
 
-    /// Fails a pod that this node cannot run.
     fn reject(&mut self, reason: &'static str, message: &str) {
         self.deps.events.pod_event(&self.pod, EventType::Warning, reason, message);
         self.refused = Some(Eviction::rejection(reason, message));

@@ -1,15 +1,11 @@
-//! Workers against a runtime in memory and an API in memory, on virtual time: hours take milliseconds, and every second
-//! counts.
+//! Pod workers against a fake runtime and a fake API server, on virtual time.
 
 use std::path::{Path, PathBuf};
 
 use api_machinery::clock::Clock;
-use api_machinery::entropy::Entropy;
 use component::Context;
 use host::cgroup::Driver;
 use serde_json::{Value, json};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::config::Config;
@@ -21,6 +17,7 @@ use crate::lifecycle::NodeFacts;
 use crate::pleg::{PlegOutput, RuntimeHealth};
 use crate::podspec::{ClusterFacts, NodeResources, PodGroups};
 use crate::runtime::fake::{FakeRuntime, Script};
+use crate::runtime_manager::UserNamespaceCounts;
 use crate::worker_registry::{EVICTED, WorkerRegistry};
 
 mod admission;
@@ -84,9 +81,7 @@ impl Node {
             "nodes/node-1",
             json!({"metadata": {"uid": "n"}, "status": {"allocatable": {"cpu": "2", "memory": "1Gi", "pods": "110"}}}),
         );
-        let clock = Clock::simulated("2026-01-01T00:00:00Z".parse().expect("a time"));
-        let (tasks, shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let context = Context { client: api.client(), clock, entropy: Entropy::seeded(1), tasks, shutdown };
+        let context = api.context(Clock::simulated("2026-01-01T00:00:00Z".parse().expect("a time")));
         let runtime = Arc::new(FakeRuntime::new(context.clock.clone(), context.tasks.clone()));
         let data = tempfile::tempdir().expect("a temporary directory");
         let (workers, pressure, ending) =
@@ -105,7 +100,7 @@ impl Node {
         }
     }
 
-    fn start(&self, config: &Config) {
+    fn start(&self, config: &Config) -> UserNamespaceCounts {
         let (context, workers) = (&self.context, self.workers.clone());
         for directory in [config.paths().pods_dir(), config.paths().logs_dir()] {
             std::fs::create_dir_all(directory).expect("a directory");
@@ -139,13 +134,15 @@ impl Node {
             resources: NodeResources { cpu_millis: 2000, memory: 1 << 30, ..NodeResources::default() },
         };
         let deps = kubelet.worker_deps(node, None).expect("there are no pull records yet");
+        let counts = deps.containers.user_namespaced.clone();
         let nodes = crate::node::informer(context, "node-1");
         let state = (self.pressure.subscribe(), self.ending.subscribe());
         let pods = SyncLoop::new(context, config, deps, informer(context, "node-1"), nodes, workers, state);
         context.tasks.spawn(pods.run());
+        counts
     }
 
-    /// Makes a pod with one container.
+    /// Creates a pod with one container.
     fn pod(&self, more: Value, pod: Value) -> String {
         let mut container = json!({"name": "main", "image": "image:1", "imagePullPolicy": "IfNotPresent"});
         add(&mut container, more);
@@ -167,7 +164,6 @@ impl Node {
         self.api.until(path, "gone", |found| found.is_none().then_some(())).await;
     }
 
-    /// Whole seconds since the test began.
     fn seconds(&self) -> u64 {
         self.begun.elapsed().as_secs()
     }
@@ -216,14 +212,14 @@ fn seconds(calls: &[String]) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_crashing_container_is_started_less_and_less_often() {
+async fn a_crashing_container_backs_off() {
     let node = Node::new();
     node.runtime.set_script(Script { life: Some((Duration::from_secs(1), 1)), ..Script::default() });
     let path = node.pod(json!({}), json!({}));
     node.status(&path, "restarted ten times", |status| restarts(status) == 10).await;
     let starts = seconds(&node.runtime.calls("start"));
     let gaps: Vec<_> = starts.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    // Each lives one second; the first time it is started again at once.
+    // Each instance runs for one second; the first restart is immediate.
     let expected = [1, 11, 21, 41, 81, 161, 301, 301, 301, 301];
     for (gap, expected) in gaps.iter().zip(expected) {
         assert!(*gap == expected || *gap == expected + 1, "{gaps:?}");
@@ -233,7 +229,7 @@ async fn a_crashing_container_is_started_less_and_less_often() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_that_ran_for_ten_minutes_is_forgiven() {
+async fn backoff_resets_after_ten_minutes_of_running() {
     let node = Node::new();
     node.runtime.set_script(Script { life: Some((Duration::from_secs(601), 1)), ..Script::default() });
     let path = node.pod(json!({}), json!({}));
@@ -262,7 +258,7 @@ async fn the_hook_and_the_stop_share_the_grace_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_has_its_time_and_no_more() {
+async fn the_active_deadline_is_enforced() {
     let node = Node::new();
     let path = node.pod(json!({}), json!({"activeDeadlineSeconds": 60, "terminationGracePeriodSeconds": 1}));
     let begun = node.seconds();
@@ -332,7 +328,7 @@ async fn a_startup_probe_holds_the_others_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_image_that_does_not_exist_is_asked_for_less_and_less_often() {
+async fn pulls_of_a_missing_image_back_off() {
     let node = Node::new();
     let path = node.pod(json!({"image": "nothing:1"}), json!({}));
     tokio::time::sleep(Duration::from_secs(1500)).await;
@@ -350,7 +346,7 @@ async fn an_image_that_does_not_exist_is_asked_for_less_and_less_often() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_runtime_that_is_away_is_waited_for() {
+async fn an_unreachable_runtime_is_waited_for() {
     let node = Node::new();
     let path = node.pod(
         json!({"livenessProbe": {"exec": {"command": ["check"]}, "failureThreshold": 1, "periodSeconds": 1}}),
@@ -372,7 +368,7 @@ async fn a_runtime_that_is_away_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_the_api_away_a_crash_is_healed_and_told_later() {
+async fn containers_restart_without_the_api_and_are_reported_later() {
     let node = Node::new();
     node.runtime.set_script(Script { life: Some((Duration::from_secs(100), 1)), ..Script::default() });
     let path = node.pod(json!({}), json!({}));

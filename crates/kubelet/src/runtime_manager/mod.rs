@@ -6,6 +6,7 @@ mod bandwidth;
 mod env;
 mod hooks;
 mod kill;
+mod metrics;
 mod resize;
 mod start;
 mod start_guard;
@@ -36,6 +37,7 @@ use crate::{files, log_rotation};
 
 pub(crate) use self::env::EnvResolver;
 pub(crate) use self::kill::Kill;
+pub(crate) use self::metrics::UserNamespaceCounts;
 pub(crate) use self::resize::Resize;
 pub(crate) use self::start::Start;
 pub(crate) use self::start_guard::StartGuard;
@@ -54,6 +56,7 @@ pub(crate) struct RuntimeManager {
     pub volumes: Arc<VolumeManager>,
     pub devices: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
+    pub user_namespaced: UserNamespaceCounts,
     pub network_gate: Option<Arc<dyn NetworkGate>>,
     /// The resolver configuration that pods inherit.
     pub resolv_conf: PathBuf,
@@ -68,8 +71,12 @@ fn text(error: cri::Error) -> String {
 impl RuntimeManager {
     /// Checks that the node can isolate the pod as its spec requires, and creates a sandbox.
     pub async fn create_sandbox(&self, pod: &Pod, attempt: u32) -> Result<(), IsolationError> {
-        let isolation = self.isolation.resolve(pod, None).await?;
-        self.run_sandbox(pod, attempt, &isolation).await.map_err(IsolationError::Failed)
+        self.user_namespaced.count_start(pod);
+        let result = match self.isolation.resolve(pod, None).await {
+            Ok(isolation) => self.run_sandbox(pod, attempt, &isolation).await.map_err(IsolationError::Failed),
+            Err(error) => Err(error),
+        };
+        result.inspect_err(|_| self.user_namespaced.count_error(pod))
     }
 
     /// Reads the node's resolver configuration anew each time.
@@ -93,7 +100,6 @@ impl RuntimeManager {
         self.runtime.run_sandbox(request).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Stops sandboxes and what runs in them.
     pub async fn stop_sandboxes(&self, ids: &[String]) -> Result<(), String> {
         for id in ids {
             self.runtime.stop_sandbox(id).await.map_err(|error| error.to_string())?;

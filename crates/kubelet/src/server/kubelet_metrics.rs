@@ -8,7 +8,6 @@ use crate::metrics::{Kind, Page, seconds};
 use crate::pod::spec;
 use crate::stats::{Disks, StatsError, is_external};
 
-/// The page.
 pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
     let mut page = Page::default();
     let help = "[BETA] A metric with a constant '1' value labeled by version.";
@@ -21,6 +20,7 @@ pub(super) async fn page(source: &ServerState) -> Result<String, StatsError> {
     page.family("kubelet_node_name", Kind::Gauge, help).add(&[("node", source.stats.node())], 1.0, None);
     running(source, &mut page);
     source.evictions.write(&mut page);
+    source.user_namespaced.write(&mut page);
     let process = host::system::own_process()?;
     let help = "Total user and system CPU time spent in seconds.";
     page.family("process_cpu_seconds_total", Kind::Counter, help).add(&[], seconds(process.cpu), None);
@@ -72,7 +72,6 @@ const VOLUMES: [Series; 5] = [
     ("kubelet_volume_stats_used_bytes", "[ALPHA] Number of used bytes in the volume", |_, used| used),
 ];
 
-/// The usage of PVC volumes.
 fn volumes(source: &ServerState, disks: &Disks, page: &mut Page) {
     let pods = source.pods.list();
     for (name, help, value) in VOLUMES {

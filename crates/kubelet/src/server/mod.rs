@@ -42,6 +42,7 @@ use crate::log_reader::{self, LogOptions, LogSource};
 use crate::pod::find_container;
 use crate::probes::ProbeCounts;
 use crate::runtime::Runtime;
+use crate::runtime_manager::UserNamespaceCounts;
 use crate::stats::Stats;
 use crate::worker_registry::WorkerRegistry;
 
@@ -68,7 +69,6 @@ pub enum ServerError {
     Tls(String),
 }
 
-/// The state that request handlers read.
 #[derive(Clone)]
 pub(crate) struct ServerState {
     pub context: Context,
@@ -83,6 +83,7 @@ pub(crate) struct ServerState {
     pub beats: watch::Receiver<tokio::time::Instant>,
     pub probed: ProbeCounts,
     pub evictions: EvictionCounts,
+    pub user_namespaced: UserNamespaceCounts,
     pub version: String,
     /// The configuration as `/configz` shows it.
     pub config: Arc<serde_json::Value>,
@@ -133,7 +134,6 @@ fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
-/// Serves until shutdown.
 pub(crate) async fn serve(listener: TcpListener, acceptor: Reloading<TlsAcceptor>, source: ServerState) {
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
@@ -246,7 +246,6 @@ fn log(
     Ok(response)
 }
 
-/// The log file to read, and its container.
 fn subject(
     source: &ServerState,
     pod: &Pod,

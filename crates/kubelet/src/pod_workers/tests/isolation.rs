@@ -42,6 +42,23 @@ async fn pods_that_cannot_be_isolated_get_no_sandbox() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_pods_with_user_namespaces_are_counted() {
+    for host_users in [true, false] {
+        let node = Node::idle();
+        let counts = node.start(&Config::new("node-1", node._data.path()));
+        node.pod(json!({}), json!({"hostUsers": host_users}));
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let mut page = crate::metrics::Page::default();
+        counts.write(&mut page);
+        let text = page.text();
+        for name in ["pods_total", "pods_errors_total"] {
+            let is_zero = text.contains(&format!("\nkubelet_started_user_namespaced_{name} 0\n"));
+            assert_eq!(is_zero, host_users, "{text}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn containers_with_unsupported_settings_do_not_start() {
     let mount = |field: &str, value: Value| json!({"volumeMounts": [{"name": "v", "mountPath": "/v", "readOnly": true, field: value}]});
     let file = |path: &str| json!({"env": [{"name": "A", "valueFrom": {"fileKeyRef": {"volumeName": "v", "path": path, "key": "A"}}}]});

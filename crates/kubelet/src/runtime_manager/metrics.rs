@@ -1,0 +1,43 @@
+//! Counters of started pods that have their own user namespace.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::metrics::{Kind, Page};
+use crate::pod::spec;
+
+/// Ignores pods without `hostUsers: false`. Clones share their counts.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UserNamespaceCounts {
+    started: Arc<AtomicU64>,
+    errors: Arc<AtomicU64>,
+}
+
+impl UserNamespaceCounts {
+    /// Counts an attempt to create the pod's sandbox.
+    pub fn count_start(&self, pod: &Pod) {
+        count(&self.started, pod);
+    }
+
+    /// Counts a failure to create the pod's sandbox or to start one of its containers.
+    pub fn count_error(&self, pod: &Pod) {
+        count(&self.errors, pod);
+    }
+
+    pub fn write(&self, page: &mut Page) {
+        let help = "[ALPHA] Cumulative number of pods with user namespaces started.";
+        let family = page.family("kubelet_started_user_namespaced_pods_total", Kind::Counter, help);
+        family.add(&[], self.started.load(Ordering::Relaxed) as f64, None);
+        let help = "[ALPHA] Cumulative number of errors when starting pods with user namespaces.";
+        let family = page.family("kubelet_started_user_namespaced_pods_errors_total", Kind::Counter, help);
+        family.add(&[], self.errors.load(Ordering::Relaxed) as f64, None);
+    }
+}
+
+fn count(counter: &AtomicU64, pod: &Pod) {
+    if spec(pod).host_users == Some(false) {
+        counter.fetch_add(1, Ordering::Relaxed);
+    }
+}

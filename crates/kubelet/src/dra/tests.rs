@@ -220,7 +220,9 @@ async fn a_damaged_checkpoint_is_reported_and_kept() {
     std::fs::create_dir_all(file.parent().unwrap()).unwrap();
     std::fs::write(&file, "{").unwrap();
     node.claim("c", "u1", &["one"]);
-    let error = node.manager().prepare(&pod("one", "c")).await.unwrap_err();
+    let manager = node.manager();
+    let _plugin = node.register(&manager, V1);
+    let error = manager.prepare(&pod("one", "c")).await.unwrap_err();
     assert!(error.contains("u0.json") && file.exists(), "{error}");
 }
 

@@ -1,6 +1,7 @@
 //! Explains Services and Ingresses: their backends and external addresses.
 
 use k8s_openapi::api::core::v1::Service;
+use network_policy::pod::{DNS_NAME, DNS_NAMESPACE};
 use pod_rules::status;
 use serde_json::Value;
 
@@ -8,12 +9,16 @@ use crate::explanation::{Cause, Diagnosis};
 use crate::pods;
 use crate::snapshot::ClusterSnapshot;
 
-/// The state and problems of a Service.
 pub fn diagnose(snapshot: &ClusterSnapshot, service: &Service) -> Diagnosis {
     let name = service.metadata.name.as_deref().unwrap_or_default();
     let spec = service.spec.clone().unwrap_or_default();
     if spec.type_.as_deref() == Some("ExternalName") {
         return ("is an alias for an external name".to_owned(), Vec::new());
+    }
+    // Skiff's DNS Service has neither pods nor endpoints. That of CoreDNS has a selector.
+    let is_dns = name == DNS_NAME && service.metadata.namespace.as_deref() == Some(DNS_NAMESPACE);
+    if is_dns && spec.selector.is_none() {
+        return ("is served by the DNS server of each node".to_owned(), Vec::new());
     }
     let slices = snapshot.slices.iter().filter(|slice| {
         let labels = slice.metadata.labels.as_ref();
@@ -77,7 +82,6 @@ fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> Str
     }
 }
 
-/// The state and problems of an Ingress.
 pub fn ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     let mut causes = Vec::new();
     let class = ingress.pointer("/spec/ingressClassName").and_then(Value::as_str);

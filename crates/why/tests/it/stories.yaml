@@ -459,3 +459,17 @@ says: |
   Pod shop/web is running and ready.
     Service kube-system/kube-dns: egress to target port 53/UDP is blocked by NetworkPolicy shop/dns
     -> If that is not intended, add an egress rule for the Service's endpoints and that port.
+---
+# The built-in DNS needs no endpoints.
+objects:
+- {apiVersion: v1, kind: Service, metadata: {name: kube-dns, namespace: kube-system}, spec: {clusterIP: 10.43.0.10}}
+says: |
+  Service kube-system/kube-dns is served by the DNS server of each node.
+---
+# CoreDNS does.
+objects:
+- {apiVersion: v1, kind: Service, metadata: {name: kube-dns, namespace: kube-system}, spec: {selector: {k8s-app: kube-dns}}}
+says: |
+  Service kube-system/kube-dns has 0 ready endpoints.
+    no pod of the namespace has the labels k8s-app=kube-dns
+    -> Make its selector match the labels of the pod template.

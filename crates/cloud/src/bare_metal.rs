@@ -177,7 +177,6 @@ impl Pools {
 #[derive(Debug)]
 pub struct BareMetal {
     pools: Mutex<Pools>,
-    /// Whether the instances service is disabled.
     addresses_only: bool,
 }
 
@@ -299,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_kept_given_back_and_never_given_twice() {
+    fn an_address_is_kept_released_and_never_allocated_twice() {
         let mut pools = pools(&["192.0.2.1-192.0.2.2", "192.0.2.9"]).expect("pools");
         let mut allocate = |name: &str, wanted: Option<&str>| {
             pools
@@ -332,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn pools_that_meet_what_is_somebody_elses_are_found() {
+    fn overlapping_pools_are_found() {
         let texts = ["192.0.2.10-192.0.2.20", "198.51.100.0/24"];
         let config = BareMetalConfig { pools: texts.map(str::to_owned).into() };
         for (other, pool) in [

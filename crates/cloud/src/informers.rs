@@ -19,7 +19,6 @@ impl Informers {
     }
 }
 
-/// Starts an informer for all objects of a kind.
 pub(crate) fn follow<K>(context: &Context) -> Informer<K>
 where
     K: Object + kube::Resource<DynamicType = ()>,

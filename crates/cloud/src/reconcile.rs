@@ -10,7 +10,6 @@ use component::controller::Next;
 
 use crate::provider::ProviderError;
 
-/// The object is gone.
 pub(crate) fn is_not_found(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
 }
@@ -84,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cloud_is_asked_ever_later_and_as_it_says() {
+    fn provider_errors_back_off_and_honour_throttling() {
         let retries = ProviderBackoff::default();
         let wait = |error: ProviderError| match retries.settle("k", Err(error.into())) {
             Ok(Next::After(delay)) => delay.as_secs(),

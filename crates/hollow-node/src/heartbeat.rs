@@ -102,7 +102,6 @@ impl NodeHeartbeat {
     }
 }
 
-/// Whether the node is known to be ready.
 fn is_reported_ready(node: &Node) -> bool {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")

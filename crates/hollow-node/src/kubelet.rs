@@ -36,11 +36,9 @@ pub struct HollowNode {
 /// The pod state that a scenario can change.
 #[derive(Debug, Default)]
 struct PodFaults {
-    /// Pods that are not ready, by key.
     unready: BTreeMap<ObjectKey, ()>,
     /// How often a pod's container was made to crash.
     crashes: BTreeMap<ObjectKey, i32>,
-    /// The number of addresses allocated.
     addresses: u16,
 }
 
@@ -209,7 +207,6 @@ impl Kubelet {
         }
     }
 
-    /// Writes the pod's status if it changed.
     async fn report(&self, key: &ObjectKey, pod: &Pod) -> Outcome {
         let (ready, restarts) = {
             let faults = lock(&self.faults);

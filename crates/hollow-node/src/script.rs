@@ -27,7 +27,6 @@ pub struct NodeScript {
 }
 
 impl NodeScript {
-    /// The node's own address.
     pub(crate) fn address(&self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(Ipv4Addr::new(172, 31, 0, 0)) + u32::from(self.number))
     }

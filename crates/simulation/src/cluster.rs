@@ -90,7 +90,6 @@ pub struct Cluster {
     tasks: TaskTracker,
     /// Running components: `scheduler/1`.
     parts: BTreeMap<String, Process>,
-    /// How many of each component there are.
     instances: BTreeMap<&'static str, usize>,
     /// The number of instances ever started, which gives each a unique identity.
     started_instances: u64,

@@ -67,9 +67,7 @@ pub struct Network {
 struct State {
     server: Option<Arc<ApiServer>>,
     faults: Faults,
-    /// An injected bug.
     sabotage: Option<Sabotage>,
-    /// Partitioned nodes.
     cut: BTreeSet<String>,
     /// Ends the streams of a machine that is cut off.
     streams: std::collections::BTreeMap<String, CancellationToken>,

@@ -34,7 +34,6 @@ pub(crate) struct Invariants {
 }
 
 impl Invariants {
-    /// Observes one change.
     pub(crate) fn see(&mut self, key: &str, object: Option<&Value>) {
         if let Some(name) = key.strip_prefix("/registry/nodes/") {
             let room = object.map(|node| &node["status"]["allocatable"]).filter(|room| room.is_object());
@@ -48,7 +47,6 @@ impl Invariants {
         }
     }
 
-    /// The first violated invariant.
     pub(crate) fn broken(&self) -> Option<&str> {
         self.broken.as_deref()
     }

@@ -51,11 +51,9 @@ pub struct Observer {
     /// A running fingerprint of everything that happened, and when.
     trace: u64,
     changes: u64,
-    /// The invariants of every scenario.
     invariants: Invariants,
     /// Uids of the objects that existed at the last `mark`.
     marked: BTreeSet<String>,
-    /// The key of the last change.
     last: String,
 }
 
@@ -269,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_are_judged_on_what_is_stored() {
+    fn conditions_are_evaluated_on_stored_objects() {
         let mut observer = Observer::default();
         let pod = |node: &str, ready: &str| {
             format!(
@@ -294,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_followed_is_what_would_be_counted_anew() {
+    fn incremental_counts_match_full_counts() {
         let condition = "always count pods app=web where .spec.nodeName = n1 is = 1";
         let scenario: crate::scenario::Scenario = condition.parse().unwrap();
         let crate::scenario::Step::Always(condition) = &scenario.steps[0].1 else { panic!() };

@@ -38,7 +38,6 @@ impl Shared {
         self.index.write().expect("a panic during a change leaves the index unusable")
     }
 
-    /// Wakes the watchers.
     pub(crate) fn changed(&self) {
         self.changed.notify_waiters();
     }

@@ -107,7 +107,6 @@ impl StoreError {
     }
 }
 
-/// Whether the error means a full disk or an exceeded quota.
 pub(crate) fn is_full(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }

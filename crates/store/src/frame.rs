@@ -36,7 +36,6 @@ impl FrameBuffer {
         }
     }
 
-    /// Where the payload is appended.
     pub(crate) fn payload(&mut self) -> &mut Vec<u8> {
         if let Some(end) = self.end.take() {
             self.bytes.truncate(end);
@@ -81,11 +80,8 @@ fn checksum(salt: u32, bytes: &[u8]) -> u32 {
 pub(crate) struct Frame<'a> {
     /// The number of its first entry: a revision in the WAL, a block number in a snapshot.
     pub(crate) first: Revision,
-    /// How many entries it holds.
     pub(crate) count: u32,
-    /// The entries.
     pub(crate) payload: &'a [u8],
-    /// Where the next frame begins.
     pub(crate) next: usize,
 }
 
@@ -95,7 +91,6 @@ pub(crate) enum Read<'a> {
     Frame(Frame<'a>),
     /// Nothing but zeros, or nothing, to the end of the file.
     End,
-    /// Something that is not a valid frame.
     Bad(&'static str),
 }
 

@@ -30,7 +30,6 @@ pub(crate) fn check(txn: &Txn) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Keys and values together.
 pub(crate) fn size(txn: &Txn) -> usize {
     let of = |op: &Op| match op {
         Op::Put(key, value) => key.len() + value.len(),
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_could_never_be_carried_out() {
+    fn invalid_transactions_are_rejected() {
         assert!(check(&Txn::new().put("/a", "1").put("/b", "2")).is_ok());
         assert!(matches!(check(&Txn::new().put("/a", "1").delete("/a")), Err(StoreError::BadTransaction(_))));
         let large = Txn::new().put("/a", vec![0; MAX_TXN_BYTES]);

@@ -47,7 +47,6 @@ pub(crate) struct Page {
 }
 
 impl Index {
-    /// An empty index that is compacted at `revision`.
     pub(crate) fn new(revision: Revision) -> Index {
         Index {
             keys: BTreeMap::new(),
@@ -318,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_is_what_must_go_to_keep_the_limits() {
+    fn history_beyond_the_limits_is_compacted() {
         let index = sample();
         assert_eq!(index.excess(6, u64::MAX), None);
         assert_eq!(index.excess(5, u64::MAX), Some(2));

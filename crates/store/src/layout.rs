@@ -7,17 +7,14 @@ use crate::disk::{Disk, DiskFile};
 use crate::error::{StoreError, is_full};
 use crate::revision::Revision;
 
-/// The name of the WAL segment that begins with this revision.
 pub(crate) fn segment(first: Revision) -> String {
     format!("{first:020}.log")
 }
 
-/// The name of the snapshot of the state at this revision.
 pub(crate) fn snapshot(revision: Revision) -> String {
     format!("{revision:020}.snap")
 }
 
-/// The name of a file that is not complete yet.
 pub(crate) fn temporary(name: &str) -> String {
     format!("{name}.tmp")
 }
@@ -33,7 +30,6 @@ pub(crate) struct Listing {
     pub(crate) temporary: Vec<String>,
 }
 
-/// Classifies file names, and ignores those that are not the store's.
 pub(crate) fn sort(names: Vec<String>) -> Listing {
     let mut listing = Listing::default();
     for name in names {
@@ -103,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_sorted_into_what_they_are() {
+    fn file_names_are_classified() {
         let names =
             [snapshot(30), segment(7), segment(31), temporary(&snapshot(40)), "LOCK".into(), "7.log".into()];
         let listing = sort(names.to_vec());

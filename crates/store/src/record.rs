@@ -58,7 +58,6 @@ fn encode_put(key: &str, value: &[u8], cipher: &Cipher, out: &mut Vec<u8>) -> io
     Ok(())
 }
 
-/// Appends an entry of a snapshot.
 pub(crate) fn encode_item(item: &Item, cipher: &Cipher, out: &mut Vec<u8>) -> io::Result<()> {
     out.extend_from_slice(&item.mod_revision.to_le_bytes());
     encode_put(&item.key, &item.value, cipher, out)
@@ -88,7 +87,6 @@ impl<'a> Reader<'a> {
         Reader { rest: payload, cipher }
     }
 
-    /// Everything must have been read.
     pub(crate) fn finish(self) -> Result<(), DecodeError> {
         if self.rest.is_empty() { Ok(()) } else { Err(DecodeError::Malformed("a record has trailing bytes")) }
     }

@@ -205,7 +205,6 @@ struct Replay<'a> {
     disk: &'a dyn Disk,
     cipher: &'a Cipher,
     index: &'a mut Index,
-    /// The next revision in the WAL.
     next: Revision,
     replayed: u64,
     torn: Option<TornTail>,

@@ -181,7 +181,6 @@ pub(crate) fn load(disk: &dyn Disk, cipher: &Cipher, revision: Revision) -> Resu
     unreachable!("the loop only ends by returning")
 }
 
-/// Adds the file and offset to a decoding error.
 pub(crate) fn decode_failed(error: DecodeError, path: &str, offset: u64) -> StoreError {
     match error {
         DecodeError::Malformed(what) => StoreError::corrupt(path, offset, what),

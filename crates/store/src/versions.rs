@@ -17,7 +17,6 @@ const LZ4_WINDOW: usize = 64 << 10;
 
 #[derive(Debug)]
 enum StoredValue {
-    /// The key was removed.
     Nothing,
     Whole(Bytes),
     /// A delta against the next version, which has a value.
@@ -46,12 +45,10 @@ impl Versions {
         self.0.push_back((revision, value.map_or(StoredValue::Nothing, StoredValue::Whole)));
     }
 
-    /// Which version was the newest at a revision.
     fn position(&self, at: Revision) -> Option<usize> {
         self.0.partition_point(|(revision, _)| *revision <= at).checked_sub(1)
     }
 
-    /// Whether the key existed at a revision.
     pub(crate) fn exists(&self, at: Revision) -> bool {
         self.position(at).is_some_and(|position| !matches!(self.0[position].1, StoredValue::Nothing))
     }
@@ -83,7 +80,6 @@ impl Versions {
         }
     }
 
-    /// How many versions are kept.
     pub(crate) fn count(&self) -> usize {
         self.0.len()
     }
@@ -96,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_changes_take_little_room() {
+    fn small_changes_take_little_memory() {
         let text: String = (0..300_u32).map(|number| number.wrapping_mul(0x9e37_79b9).to_string()).collect();
         let mut versions = Versions::default();
         for revision in 1..=80 {

@@ -26,14 +26,12 @@ pub(crate) struct ActiveSegment {
     pub(crate) first: Revision,
     pub(crate) salt: u32,
     pub(crate) file: Box<dyn DiskFile>,
-    /// Where the next frame goes.
     pub(crate) end: u64,
     /// The file is zeros from `end` to here.
     pub(crate) allocated: u64,
 }
 
 impl ActiveSegment {
-    /// Creates the segment that begins with this revision.
     pub(crate) fn create(
         disk: &dyn Disk,
         random: &Random,
@@ -52,7 +50,6 @@ impl ActiveSegment {
     }
 }
 
-/// A salt for the checksums of a new file.
 pub(crate) fn random_salt(random: &Random) -> Result<u32, StoreError> {
     let mut salt = [0; 4];
     random(&mut salt).map_err(|error| StoreError::io("generating a salt", error))?;

@@ -41,7 +41,6 @@ pub(crate) struct Writer {
     frame: FrameBuffer,
     options: Options,
     marks: RevisionSamples,
-    /// The error that stopped all writes.
     stopped: Option<StoreError>,
     last_snapshot: Option<Revision>,
     last_snapshot_bytes: u64,
@@ -152,7 +151,6 @@ impl Writer {
         self.stopped.get_or_insert(stopped).clone()
     }
 
-    /// Compacts history before a revision.
     pub(crate) fn compact(&mut self, revision: Revision) -> Result<(), StoreError> {
         let mut index = self.shared.write();
         if revision > index.revision() {

@@ -107,7 +107,6 @@ fn crash(snapshot: &ClusterSnapshot, pod: &Pod, container: &Container, status: &
     Cause::new(format!("it is in CrashLoopBackOff (restarts: {times})")).because(because)
 }
 
-/// Why a container terminated.
 fn ending(pod: &Pod, container: &Container, ended: &ContainerStateTerminated) -> Cause {
     let limit = container.resources.as_ref().and_then(|resources| resources.limits.as_ref()?.get("memory"));
     let name = pod.metadata.name.as_deref().unwrap_or_default();

@@ -14,7 +14,6 @@ pub fn name(pod: &Pod) -> String {
     format!("Pod {}", pod.metadata.name.as_deref().unwrap_or_default())
 }
 
-/// The state and problems of a pod.
 pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
     let phase = status::phase(pod);
     let causes = match phase {
@@ -52,7 +51,6 @@ fn failed(pod: &Pod) -> Vec<Cause> {
     of_containers(&ClusterSnapshot::default(), pod)
 }
 
-/// The problems of a scheduled pod.
 fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let at = status::node_name(pod);
     if status::is_ready(pod) {
@@ -103,7 +101,6 @@ fn of_containers(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     others.collect()
 }
 
-/// The state and problems of a node.
 pub fn node(node: &Node) -> Diagnosis {
     let causes = node_problems(node);
     let closed = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
@@ -138,7 +135,6 @@ fn node_problems(node: &Node) -> Vec<Cause> {
     told.collect()
 }
 
-/// The problems of several pods.
 pub fn problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
     let causes = pods.iter().filter(|pod| !status::is_deleting(pod)).filter_map(|pod| {
         let (state, because) = diagnose(snapshot, pod);

@@ -7,7 +7,6 @@ use crate::explanation::{Cause, Diagnosis};
 use crate::pods;
 use crate::snapshot::{ClusterSnapshot, event_text};
 
-/// The state and problems of a PVC.
 pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Diagnosis {
     let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("Pending");
     match phase {

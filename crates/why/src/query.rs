@@ -211,7 +211,6 @@ fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
     all.into_iter().map(Arc::new).collect()
 }
 
-/// Reads the objects of one namespace, or of all.
 async fn read_snapshot(client: &Client, namespace: Option<&str>) -> ClusterSnapshot {
     fn inside<K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
         client: &Client,

@@ -54,7 +54,6 @@ pub(crate) fn missing(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     causes.collect()
 }
 
-/// Why a node cannot provide a pod's devices.
 pub(crate) fn shortfall(shortfall: &Shortfall) -> Cause {
     match shortfall {
         Shortfall::Insufficient(detail) => Cause::new(detail.clone())

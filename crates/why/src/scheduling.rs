@@ -18,7 +18,6 @@ use crate::explanation::Cause;
 use crate::resource_claims;
 use crate::snapshot::ClusterSnapshot;
 
-/// Why a pod is not scheduled.
 pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let spec = pod.spec.as_ref();
     let gates = spec.iter().flat_map(|spec| spec.scheduling_gates.iter().flatten());
@@ -130,7 +129,6 @@ fn cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
     Ok(cache)
 }
 
-/// The taint that a pod does not tolerate.
 fn taint(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> String {
     let hard = [taints::NO_SCHEDULE, taints::NO_EXECUTE];
     let found = taints::untolerated(&pending.pod, cache.taints(slot), &hard);

@@ -114,7 +114,6 @@ pub fn owned_by(metadata: &ObjectMeta, uid: &str) -> bool {
 }
 
 impl ClusterSnapshot {
-    /// Whether any pod is unscheduled.
     pub(crate) fn has_waiting_pods(&self) -> bool {
         self.pods.iter().any(|pod| status::node_name(pod).is_empty() && !status::is_terminal(pod))
     }
@@ -129,7 +128,6 @@ impl ClusterSnapshot {
         }
     }
 
-    /// Splits the snapshot into one per namespace.
     pub(crate) fn split_by_namespace(&mut self) -> BTreeMap<String, ClusterSnapshot> {
         let everywhere = self.pods.clone();
         let mut snapshots = BTreeMap::new();

@@ -44,7 +44,6 @@ impl Workload<'_> {
     }
 }
 
-/// The state and problems of a workload.
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Diagnosis {
     let workload = Workload(object);
     let kind = workload.text("/kind");

@@ -354,7 +354,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_refusals_mean() {
+    fn error_responses_are_classified() {
         let ec2 = |code: &str| {
             format!(
                 "<Response><Errors><Error><Code>{code}</Code><Message>m</Message></Error></Errors></Response>"

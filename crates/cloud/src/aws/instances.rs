@@ -20,7 +20,6 @@ pub(super) struct Instance {
     addresses: Vec<(String, String)>,
 }
 
-/// The instance in a provider ID.
 pub(super) fn instance_id(provider_id: &str) -> ProviderResult<&str> {
     let id = provider_id.strip_prefix("aws://").and_then(|path| path.rsplit('/').next());
     id.filter(|id| id.starts_with("i-")).ok_or_else(|| {

@@ -161,7 +161,6 @@ impl Aws {
         }
     }
 
-    /// Adds the tags of a new ELB resource.
     pub(super) fn elb_tags(&self, parameters: Parameters, service: &ServiceId) -> Parameters {
         let (owned, name) = (self.cluster_tag(), service.key.to_string());
         let tags = [
@@ -301,7 +300,6 @@ impl Aws {
         }
     }
 
-    /// Ensures the target groups and their targets.
     async fn ensure_groups(
         &self,
         name: &str,
@@ -395,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_network_load_balancer_cannot_do_is_said() {
+    fn unsupported_ports_are_rejected() {
         assert_eq!(check_ports(&[port("TCP", 53), port("UDP", 54)]), Ok(()));
         for (ports, words) in
             [(vec![port("TCP", 53), port("UDP", 53)], "port 53"), (vec![port("SCTP", 1)], "SCTP")]

@@ -31,7 +31,6 @@ use sign::Credentials;
 /// The provisioner name for EBS volumes. It is also their CSI driver name, so it has no slash.
 pub const PROVISIONER: &str = "ebs.aws.skiff.dev";
 
-/// The system's CA bundle.
 fn system_authorities() -> PathBuf {
     PathBuf::from("/etc/ssl/certs/ca-certificates.crt")
 }
@@ -132,7 +131,6 @@ impl Aws {
         format!("kubernetes.io/cluster/{}", self.cluster)
     }
 
-    /// Adds the tags of a new EC2 resource.
     fn ec2_tags(&self, parameters: Parameters, kind: &str, tags: &[(&str, &str)]) -> Parameters {
         let owned = self.cluster_tag();
         let parameters = parameters.with("TagSpecification.1.ResourceType", kind);

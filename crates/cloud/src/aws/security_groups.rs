@@ -77,7 +77,6 @@ impl Aws {
         Ok(group)
     }
 
-    /// Adds the rules that the group lacks.
     pub(super) async fn admit_clients(
         &self,
         group: &SecurityGroup,

@@ -20,7 +20,6 @@ pub(super) struct TargetGroup {
     health: (String, String),
 }
 
-/// The name of a port's target group.
 pub(super) fn target_group_name(base: &str, port: &LoadBalancerPort) -> String {
     let letter = if port.protocol == "UDP" { 'u' } else { 't' };
     format!("{base}-{letter}{}", port.port)

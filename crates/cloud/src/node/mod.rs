@@ -36,7 +36,6 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller.
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();

@@ -10,17 +10,14 @@ pub(crate) const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/u
 /// The annotation with the kubelet's `--node-ip`.
 const PROVIDED_IP_ANNOTATION: &str = "alpha.kubernetes.io/provided-node-ip";
 
-/// Whether the node waits for the cloud.
 pub(crate) fn is_uninitialized(node: &Node) -> bool {
     has_taint(node, UNINITIALIZED_TAINT)
 }
 
-/// Whether it has a taint with this key.
 pub(crate) fn has_taint(node: &Node, key: &str) -> bool {
     node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == key)
 }
 
-/// Its provider ID.
 pub(crate) fn provider_id(node: &Node) -> Option<&str> {
     node.spec.as_ref()?.provider_id.as_deref().filter(|id| !id.is_empty())
 }
@@ -29,7 +26,6 @@ fn addresses(node: &Node) -> &[NodeAddress] {
     node.status.as_ref().and_then(|status| status.addresses.as_deref()).unwrap_or_default()
 }
 
-/// The node as a cloud needs to know it.
 pub(crate) fn node_ref(node: &Node) -> NodeRef {
     let pair = |address: &NodeAddress| (address.type_.clone(), address.address.clone());
     NodeRef {
@@ -42,13 +38,11 @@ pub(crate) fn node_ref(node: &Node) -> NodeRef {
 /// Two merge patches, each only if there is something to change.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan {
-    /// For the status.
     pub(super) status: Option<Value>,
     /// The patch for everything else. It replaces the taints, so it is conditional on the resourceVersion.
     pub(super) node: Option<Value>,
 }
 
-/// What to write.
 pub(super) fn plan(node: &Node, metadata: &InstanceMetadata) -> Result<Plan, ProviderError> {
     let wanted = wanted_addresses(node, &metadata.addresses)?;
     let seen: Vec<(String, String)> = node_ref(node).addresses;

@@ -79,7 +79,7 @@ fn a_node_as_it_should_be_is_not_written() {
 }
 
 #[test]
-fn the_address_that_the_kubelet_was_told_to_use_comes_first_or_is_missed() {
+fn the_provided_node_ip_comes_first_or_is_an_error() {
     let told = |address: &str| {
         node(
             json!({"metadata": {"name": "n1", "annotations": {"alpha.kubernetes.io/provided-node-ip": address}}}),

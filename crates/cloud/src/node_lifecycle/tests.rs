@@ -15,7 +15,7 @@ fn node(ready: &str, taints: &[&str]) -> Node {
 }
 
 #[test]
-fn the_cloud_is_asked_about_nodes_that_are_not_ready_and_known_to_it() {
+fn only_initialized_unready_nodes_are_checked() {
     let cases = [
         ("True", None, false),
         ("False", None, true),
@@ -28,7 +28,7 @@ fn the_cloud_is_asked_about_nodes_that_are_not_ready_and_known_to_it() {
 }
 
 #[test]
-fn a_machine_is_gone_when_it_is_said_twice() {
+fn an_instance_must_be_missing_twice() {
     let silent = node("Unknown", &[]);
     assert_eq!(plan(&silent, InstanceState::Gone, false), Action::LookAgain);
     assert_eq!(plan(&silent, InstanceState::Gone, true), Action::Delete);

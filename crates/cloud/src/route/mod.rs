@@ -39,7 +39,6 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller.
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     // All routes are one key: they are listed at once.
     let queue: WorkQueue<&'static str> = WorkQueue::new();

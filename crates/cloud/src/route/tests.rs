@@ -18,7 +18,7 @@ fn route(machine: &str, cidr: &str, blackhole: bool) -> Route {
 }
 
 #[test]
-fn missing_routes_are_made_and_those_of_nobody_go() {
+fn missing_routes_are_created_and_orphans_deleted() {
     let nodes = [
         node("a", "i-a", "10.42.0.0/24"),
         node("b", "i-b", "10.42.1.0/24"),

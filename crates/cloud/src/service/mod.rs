@@ -44,7 +44,6 @@ struct Controller {
     events: Recorder,
 }
 
-/// Starts the controller.
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
     wake(&queue, informers);

@@ -46,7 +46,6 @@ pub(super) fn concerns(service: &Service) -> bool {
     spec.is_some_and(|spec| spec.load_balancer_class.is_none()) && (wants(service) || has_finalizer(service))
 }
 
-/// Which Service it is.
 pub(super) fn id(service: &Service) -> ServiceId {
     ServiceId { key: ObjectKey::of(service), uid: service.metadata.uid.clone().unwrap_or_default() }
 }
@@ -150,7 +149,6 @@ pub(super) fn status_change(service: &Service, wanted: &[Ingress]) -> Option<Val
     Some(json!({"metadata": {"uid": service.metadata.uid}, "status": {"loadBalancer": {"ingress": list}}}))
 }
 
-/// The merge patch that adds the finalizer, if it is not there.
 pub(super) fn with_finalizer(service: &Service) -> Option<Value> {
     let mut all = service.metadata.finalizers.clone().unwrap_or_default();
     (!has_finalizer(service)).then(|| {
@@ -159,7 +157,6 @@ pub(super) fn with_finalizer(service: &Service) -> Option<Value> {
     })
 }
 
-/// The merge patch that removes the finalizer, if it is there.
 pub(super) fn without_finalizer(service: &Service) -> Option<Value> {
     let mut all = service.metadata.finalizers.clone().unwrap_or_default();
     all.retain(|finalizer| finalizer != FINALIZER);

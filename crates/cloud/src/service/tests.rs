@@ -30,7 +30,7 @@ fn applied(service: &Service, nodes: &[Arc<Node>]) -> LoadBalancerSpec {
 }
 
 #[test]
-fn who_wants_a_load_balancer_from_us() {
+fn which_services_get_a_load_balancer() {
     let cases = [
         (json!({}), true, true),
         (json!({"spec": {"loadBalancerClass": "example.com/other"}}), false, false),
@@ -53,7 +53,7 @@ fn who_wants_a_load_balancer_from_us() {
 }
 
 #[test]
-fn the_cloud_is_told_what_it_was_not_told_before() {
+fn only_changed_specs_are_applied() {
     let (plain, one) = (service(&json!({})), [node(&json!({}))]);
     let before = applied(&plain, &one);
     assert_eq!(before.nodes.len(), 1);
@@ -90,7 +90,7 @@ fn health_checks_are_for_the_local_policy() {
 }
 
 #[test]
-fn what_cannot_be_served_is_said() {
+fn unsupported_services_are_rejected() {
     let refused = |changes: Value| plan(&service(&changes), &[], None).expect_err("refused").to_string();
     assert_eq!(refused(json!({"spec": {"ports": []}})), "no ports provided to load balancer");
     let without = json!({"spec": {"ports": [{"port": 80}]}});

@@ -65,7 +65,6 @@ struct Queues {
     attachments: WorkQueue<ObjectKey>,
 }
 
-/// Starts the controllers.
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let Some(volumes) = config.provider.volumes() else { return };
     let controller = Arc::new(Controller {

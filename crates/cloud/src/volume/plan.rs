@@ -30,18 +30,15 @@ pub(super) enum ClaimStep {
     Bound,
 }
 
-/// The PersistentVolume that a claim names.
 pub(super) fn volume_of(claim: &PersistentVolumeClaim) -> Option<ObjectKey> {
     let name = claim.spec.as_ref()?.volume_name.as_deref().filter(|name| !name.is_empty())?;
     Some(ObjectKey::new("", name))
 }
 
-/// The name of the PersistentVolume that is made for a claim.
 pub(super) fn volume_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
 
-/// The claim that a PersistentVolume is for.
 pub(super) fn claim_of(volume: &PersistentVolume) -> ObjectKey {
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
     ObjectKey::new(claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default())
@@ -54,7 +51,6 @@ pub(super) fn handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Opt
     (made_by == provisioner && source.driver == provisioner).then_some(source.volume_handle.as_str())
 }
 
-/// The PersistentVolume that is attached.
 pub(super) fn attached(attachment: &VolumeAttachment) -> ObjectKey {
     ObjectKey::new("", attachment.spec.source.persistent_volume_name.clone().unwrap_or_default())
 }
@@ -84,7 +80,6 @@ fn is_own(one: &str, provisioner: &str) -> bool {
     one == provisioner || one == finalizer(provisioner)
 }
 
-/// Whether the object has the provisioner's finalizer.
 pub(super) fn has_finalizer(metadata: &ObjectMeta, provisioner: &str) -> bool {
     metadata.finalizers.iter().flatten().any(|one| is_own(one, provisioner))
 }
@@ -162,7 +157,6 @@ pub(super) fn claim(
     }))
 }
 
-/// The PersistentVolume for what the cloud has made.
 pub(super) fn persistent_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,

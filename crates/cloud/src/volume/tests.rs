@@ -25,7 +25,7 @@ fn class(changes: &Value) -> StorageClass {
 }
 
 #[test]
-fn what_a_claim_needs() {
+fn the_next_step_of_a_pvc() {
     let zone_of = |node: &str| (node == "n1").then(|| "z1".to_owned());
     let step = |changes: Value, of: &Value, node: Option<&str>| match plan::claim(
         &claim(&changes),
@@ -64,7 +64,7 @@ fn what_a_claim_needs() {
 }
 
 #[test]
-fn the_volume_says_where_it_can_be_used_and_is_known_again() {
+fn a_persistent_volume_has_its_zone_and_handle() {
     let made = Volume { handle: "vol-1".to_owned(), gibibytes: 2, zone: "z1".to_owned() };
     let volume = plan::persistent_volume(&claim(&json!({})), &class(&json!({})), OURS, &made);
     let volume: PersistentVolume = serde_json::from_value(volume).expect("a volume");
@@ -75,7 +75,7 @@ fn the_volume_says_where_it_can_be_used_and_is_known_again() {
 }
 
 #[test]
-fn what_was_held_by_an_older_name_is_let_go() {
+fn a_legacy_finalizer_is_removed() {
     let metadata = |held: &str| k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta {
         finalizers: Some(vec![held.to_owned(), "others/too".to_owned()]),
         ..Default::default()

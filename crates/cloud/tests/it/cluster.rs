@@ -76,7 +76,7 @@ impl Cluster {
         self.tasks.wait().await;
     }
 
-    /// Another cloud controller manager, which remembers nothing.
+    /// Starts a new cloud controller manager, without the previous one's state.
     pub async fn replace(&mut self, provider: Arc<dyn Provider>) {
         self.end_manager().await;
         self.manage(provider);
@@ -95,7 +95,7 @@ impl Cluster {
         Api::all(self.client.clone())
     }
 
-    /// Waits for an event with this reason about an object of this name, whose note has these words.
+    /// Waits for an event about this object with this reason and message.
     pub async fn told(&self, name: &str, reason: &str, words: &str) {
         let events: Api<Event> = Api::namespaced(self.client.clone(), "default");
         let is = |event: &Event| {
@@ -107,18 +107,16 @@ impl Cluster {
     }
 }
 
-/// Makes an object.
 pub async fn make<K: Clone + Debug + serde::Serialize + DeserializeOwned>(api: &Api<K>, object: Value) {
     let object: K = serde_json::from_value(object).expect("an object");
     api.create(&PostParams::default(), &object).await.expect("it is made");
 }
 
-/// Changes an object.
 pub async fn change<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, name: &str, patch: Value) {
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await.expect("it is changed");
 }
 
-/// Lets go of a claim or a volume as the controllers do that hold those in use, which are not here.
+/// Removes the protection finalizer of a PVC or volume, since those controllers do not run here.
 pub async fn unprotect<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, name: &str) {
     let finalizers = ["kubernetes.io/pvc-protection", "kubernetes.io/pv-protection"];
     let patch = json!({"metadata": {"$deleteFromPrimitiveList/finalizers": finalizers}});
@@ -130,7 +128,7 @@ pub async fn delete<K: Clone + Debug + DeserializeOwned>(api: &Api<K>, name: &st
     api.delete(name, &DeleteParams::default().grace_period(0)).await.expect("it is deleted");
 }
 
-/// Waits until the objects of a kind are as they should be.
+/// Waits until the objects of a kind satisfy a condition.
 pub async fn until<K>(api: &Api<K>, what: &str, holds: impl Fn(&[K]) -> bool)
 where
     K: Clone + Debug + DeserializeOwned + Send + 'static,

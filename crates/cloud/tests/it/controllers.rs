@@ -1,4 +1,4 @@
-//! The controllers from end to end: what users ask for becomes what the cloud has, and nothing is left of it.
+//! End-to-end tests of the cloud controllers: API objects become cloud resources, and none is leaked.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ fn bare_metal() -> Arc<dyn Provider> {
 }
 
 #[tokio::test]
-async fn on_bare_metal_addresses_are_given_kept_and_given_back() {
+async fn on_bare_metal_addresses_are_allocated_kept_and_released() {
     let mut cluster = Cluster::start(bare_metal()).await;
     let services = cluster.services();
     for (name, address) in [("a", "192.0.2.1"), ("b", "192.0.2.2")] {
@@ -69,7 +69,7 @@ async fn on_bare_metal_addresses_are_given_kept_and_given_back() {
             "failed to ensure load balancer: no address is left in 192.0.2.1-192.0.2.2: all 2 are in use",
         )
         .await;
-    // What was given is known to the next manager by the statuses.
+    // The next manager recovers the allocations from the statuses.
     cluster.replace(bare_metal()).await;
     let mut other = service("d");
     other["spec"]["loadBalancerClass"] = "example.com/other".into();
@@ -95,7 +95,7 @@ async fn on_bare_metal_addresses_are_given_kept_and_given_back() {
     cluster.stop().await;
 }
 
-/// A machine, its node, and the name of both.
+/// An instance, its Node, and their name.
 async fn machine(moto: &Moto, cluster: &Cluster) -> (String, String) {
     let id = moto.run_instance().await;
     let of = Parameters::default().with("InstanceId.1", &id);
@@ -138,7 +138,7 @@ async fn on_aws_services_get_load_balancers_and_leave_nothing() {
         "{targets:?}"
     );
     assert_eq!(targets.len(), 2);
-    // A Service that goes while it is half made.
+    // A Service that is deleted halfway through creation.
     moto.fail("CreateListener", (0..50).map(|_| Fault::Refuse(500, None, String::new())));
     make(&services, service("half")).await;
     cluster.told("half", "SyncLoadBalancerFailed", "failed to ensure load balancer: CreateListener").await;
@@ -174,7 +174,7 @@ async fn on_aws_nodes_follow_their_machines() {
         nodes.iter().any(|node| node.metadata.name.as_ref() == Some(&off_name) && has_taint(node, taint))
     })
     .await;
-    // A cloud that is away, or says so once, or says nothing, costs no node.
+    // An unreachable cloud, a single "not found" or an empty response deletes no Node.
     let lies = [
         Fault::Refuse(503, None, String::new()),
         Fault::Lie("<DescribeInstancesResponse><reservationSet/></DescribeInstancesResponse>".to_owned()),
@@ -239,7 +239,7 @@ async fn on_aws_claims_get_volumes_and_leave_nothing() {
         all.iter().filter_map(capacity).any(|capacity| capacity.0 == "5Gi")
     })
     .await;
-    // Half-way out the cloud is away, and loses an answer.
+    // During deletion the cloud is unreachable, and a response is lost.
     let away = || Fault::Refuse(503, None, String::new());
     moto.fail("DetachVolume", [away(), away(), away(), away(), Fault::LoseAnswer]);
     moto.fail("DeleteVolume", [away(), away(), away(), away(), Fault::LoseAnswer]);
@@ -248,7 +248,7 @@ async fn on_aws_claims_get_volumes_and_leave_nothing() {
     delete(&claims, "data").await;
     until(&volumes, "gone", <[_]>::is_empty).await;
     assert!(moto.volumes().await.is_empty() && moto.is_calm());
-    // A claim that goes before anybody knows of its volume.
+    // A PVC that is deleted before its volume is recorded.
     moto.fail(
         "CreateVolume",
         [Fault::LoseAnswer, Fault::Refuse(503, Some(300), error("RequestLimitExceeded"))],

@@ -1,4 +1,4 @@
-//! The AWS provider when the cloud throttles, breaks, loses answers, lies, or sends pages.
+//! The AWS provider under throttling, errors, lost or false responses, and pagination.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -88,7 +88,7 @@ async fn a_load_balancer_is_made_changed_and_removed() {
 }
 
 #[tokio::test]
-async fn whichever_request_breaks_nothing_is_made_twice_and_nothing_is_left() {
+async fn no_failed_request_duplicates_or_leaks_a_load_balancer() {
     let Some(moto) = Moto::start().await else { return };
     moto.tag_subnets().await;
     let node = moto.run_instance().await;
@@ -97,14 +97,14 @@ async fn whichever_request_breaks_nothing_is_made_twice_and_nothing_is_left() {
     let wanted = spec("u1", &[("TCP", 80, 30080), ("TCP", 443, 30443)], &[&node]);
     let steps = ["CreateLoadBalancer", "CreateTargetGroup", "RegisterTargets", "CreateListener"];
     for broken in steps {
-        // Half-way: whatever is retried. Then the Service is deleted.
+        // Fail halfway, despite retries. Then delete the Service.
         moto.fail(broken, (0..4).map(|_| Fault::Refuse(503, None, error("ServiceUnavailable"))));
         let failed = aws.ensure(&wanted).await.expect_err("half-way");
         assert!(matches!(failed, ProviderError::Transient(_)), "{failed}");
         moto.calm();
         aws.delete(&wanted.service).await.expect("removed");
         assert_eq!(moto.balancers().await, (0, 0, 0), "after {broken}");
-        // Done, but nobody heard: the repeated request finds what there is.
+        // The response is lost, and the retry finds the existing resource.
         moto.fail(broken, [Fault::LoseAnswer]);
         if aws.ensure(&wanted).await.is_err() {
             aws.ensure(&wanted).await.expect("the second time");
@@ -117,7 +117,7 @@ async fn whichever_request_breaks_nothing_is_made_twice_and_nothing_is_left() {
         aws.delete(&wanted.service).await.expect("removed");
         assert_eq!(moto.balancers().await, (0, 0, 0));
     }
-    // A deletion that is only said to be done is not believed.
+    // A deletion that only reports success is detected.
     aws.ensure(&wanted).await.expect("made");
     moto.fail("DeleteLoadBalancer", [Fault::Lie("<DeleteLoadBalancerResponse/>".to_owned())]);
     aws.delete(&wanted.service).await.expect_err("it is still there");
@@ -127,7 +127,7 @@ async fn whichever_request_breaks_nothing_is_made_twice_and_nothing_is_left() {
 }
 
 #[tokio::test]
-async fn throttling_is_retried_for_a_moment_and_then_told() {
+async fn throttling_is_retried_briefly_and_then_reported() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider();
     let aws: &dyn Volumes = &provider;
@@ -149,7 +149,7 @@ async fn throttling_is_retried_for_a_moment_and_then_told() {
 }
 
 #[tokio::test]
-async fn answers_that_cannot_be_believed_change_nothing() {
+async fn invalid_responses_change_nothing() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider();
     let aws: &dyn Volumes = &provider;
@@ -248,7 +248,7 @@ async fn a_volume_is_made_once_attached_grown_and_removed() {
     moto.stop().await;
 }
 
-/// Tries until something is done, as controllers do, whatever goes wrong meanwhile for a moment.
+/// Retries through transient errors, as controllers do.
 async fn insist<T, F>(mut ask: impl FnMut() -> F) -> T
 where
     F: Future<Output = ProviderResult<Progress<T>>>,
@@ -263,7 +263,7 @@ where
     panic!("never done");
 }
 
-/// The whole life of a volume; afterwards nothing is there.
+/// The whole lifecycle of a volume, which leaves nothing behind.
 async fn live(moto: &Moto, aws: &dyn Volumes, node: &NodeRef, name: &str) {
     let wanted = volume(name);
     let made = insist(|| aws.create(&wanted)).await;
@@ -277,7 +277,7 @@ async fn live(moto: &Moto, aws: &dyn Volumes, node: &NodeRef, name: &str) {
 }
 
 #[tokio::test]
-async fn whichever_request_of_a_volume_breaks_there_is_one_and_none_in_the_end() {
+async fn no_failed_request_duplicates_or_leaks_a_volume() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider();
     let aws: &dyn Volumes = &provider;
@@ -285,7 +285,7 @@ async fn whichever_request_of_a_volume_breaks_there_is_one_and_none_in_the_end()
     let provider_id = Some(format!("aws:///us-east-1a/{id}"));
     let node = NodeRef { name: "n".to_owned(), provider_id, addresses: Vec::new() };
     for broken in ["CreateVolume", "AttachVolume", "ModifyVolume", "DetachVolume", "DeleteVolume"] {
-        // Done, but nobody heard: a creation is asked for again by the same token.
+        // The response is lost, and the creation is retried with the same token.
         moto.fail(broken, [Fault::LoseAnswer]);
         live(&moto, aws, &node, &format!("pvc-lost-{broken}")).await;
         let refusals = [
@@ -299,7 +299,7 @@ async fn whichever_request_of_a_volume_breaks_there_is_one_and_none_in_the_end()
     moto.stop().await;
 }
 
-/// That there is no such volume is said of one that is there.
+/// An existing volume is falsely reported as missing.
 #[tokio::test]
 async fn a_volume_that_is_denied_once_is_made_once_and_removed() {
     let Some(moto) = Moto::start().await else { return };
@@ -327,7 +327,7 @@ async fn a_volume_that_is_denied_once_is_made_once_and_removed() {
 }
 
 #[tokio::test]
-async fn what_is_not_the_clusters_is_not_deleted() {
+async fn untagged_resources_are_not_deleted() {
     let Some(moto) = Moto::start().await else { return };
     let provider = moto.provider();
     let aws: &dyn Volumes = &provider;

@@ -1,6 +1,6 @@
-//! The cloud controller manager against moto (a simulated AWS, from PyPI), behind a proxy that loses, delays and falsifies
-//! answers; and against the real API server in this process. Skipped, loudly, where moto is not installed
-//! (scripts/setup), unless SKIFF_REQUIRE_CONTAINERD demands the real parts.
+//! The cloud controller manager against moto (a simulated AWS), behind a proxy that loses, delays and falsifies
+//! responses, and against the real API server in this process. Without moto (see scripts/setup) the tests print a
+//! notice and are skipped, or fail under SKIFF_REQUIRE_CONTAINERD.
 
 mod cluster;
 mod controllers;

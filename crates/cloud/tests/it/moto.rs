@@ -1,4 +1,4 @@
-//! A moto server of the test's own, and a proxy before it that misbehaves as told.
+//! A moto server for one test, behind a proxy that injects faults.
 #![expect(clippy::disallowed_methods, reason = "the test starts the simulated cloud")]
 
 use std::collections::BTreeMap;
@@ -25,14 +25,14 @@ use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 
-/// What becomes of a request.
+/// A fault for one request.
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// It is not done, and answered so: status, `Retry-After`, body.
+    /// It is not executed, and gets this status, `Retry-After` and body.
     Refuse(u16, Option<u64>, String),
-    /// It is done, and the answer is a server's error.
+    /// It is executed, and gets a server error.
     LoseAnswer,
-    /// It is not done, and answered as if it were.
+    /// It is not executed, and gets a successful response.
     Lie(String),
 }
 
@@ -45,11 +45,11 @@ pub fn error(code: &str) -> String {
 
 #[derive(Default)]
 struct Orders {
-    /// By action, what becomes of its next requests.
+    /// The pending faults of each action.
     faults: BTreeMap<String, Vec<Fault>>,
     /// Every request, in order.
     seen: Vec<String>,
-    /// What was answered to a creation with a token: EC2 answers so again, instead of making one more. moto does not.
+    /// Responses by idempotency token. EC2 replays them, and moto does not.
     made: BTreeMap<String, Bytes>,
 }
 
@@ -69,7 +69,7 @@ fn credentials() -> Credentials {
 }
 
 impl Moto {
-    /// A cloud with nothing in it but a default network; `None`, loudly, where there is no moto.
+    /// A cloud with only a default VPC; `None`, with a notice, if moto is not installed.
     pub async fn start() -> Option<Self> {
         let program = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../out/moto/bin/moto_server");
         if !program.exists() {
@@ -93,7 +93,7 @@ impl Moto {
                 break address.trim().to_owned();
             }
         };
-        // What it says of each request is read, or it would block.
+        // Drain its request log, or it would block.
         tasks.spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
         let orders = Arc::new(Mutex::new(Orders::default()));
         let address = proxy(&mut tasks, server, orders.clone()).await;
@@ -138,22 +138,22 @@ impl Moto {
         self.orders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next requests of this action go wrong, one after the other.
+    /// Queues faults for the next requests of this action.
     pub fn fail(&self, action: &str, faults: impl IntoIterator<Item = Fault>) {
         self.orders().faults.entry(action.to_owned()).or_default().extend(faults);
     }
 
-    /// From now on nothing goes wrong.
+    /// Clears all faults.
     pub fn calm(&self) {
         self.orders().faults.clear();
     }
 
-    /// Whether all went wrong that was told to.
+    /// Whether all queued faults were used.
     pub fn is_calm(&self) -> bool {
         self.orders().faults.values().all(Vec::is_empty)
     }
 
-    /// How often an action was asked for so far.
+    /// The number of requests for an action so far.
     pub fn count(&self, action: &str) -> usize {
         self.orders().seen.iter().filter(|seen| *seen == action).count()
     }
@@ -164,7 +164,7 @@ impl Moto {
         Endpoint { uri: self.address.parse().expect("an address"), service, version }
     }
 
-    /// Asks EC2 directly.
+    /// Calls EC2, bypassing the proxy.
     pub async fn ec2(&self, action: &str, parameters: Parameters) -> String {
         self.client
             .call(&self.endpoint(false), action, &parameters)
@@ -172,7 +172,7 @@ impl Moto {
             .unwrap_or_else(|e| panic!("{action}: {e:?}"))
     }
 
-    /// Asks ELB directly.
+    /// Calls ELB, bypassing the proxy.
     pub async fn elb(&self, action: &str, parameters: Parameters) -> String {
         self.client
             .call(&self.endpoint(true), action, &parameters)
@@ -180,7 +180,7 @@ impl Moto {
             .unwrap_or_else(|e| panic!("{action}: {e:?}"))
     }
 
-    /// The first element of this name in an answer of EC2's.
+    /// The first element of this name in an EC2 response.
     pub async fn value(&self, action: &str, parameters: Parameters, element: &str) -> String {
         values(&self.ec2(action, parameters).await, element).into_iter().next().unwrap_or_default()
     }
@@ -196,7 +196,7 @@ impl Moto {
         self.value("RunInstances", parameters, "instanceId").await
     }
 
-    /// Marks two subnets, in two zones, as places for load balancers.
+    /// Tags two subnets, in two zones, for load balancers.
     pub async fn tag_subnets(&self) {
         let subnets = values(&self.ec2("DescribeSubnets", Parameters::default()).await, "subnetId");
         let parameters = Parameters::default()
@@ -207,7 +207,7 @@ impl Moto {
         self.ec2("CreateTags", parameters).await;
     }
 
-    /// What there is for load balancers: their number, those of listeners, and of target groups.
+    /// The numbers of load balancers, listeners and target groups.
     pub async fn balancers(&self) -> (usize, usize, usize) {
         let balancers = self.elb("DescribeLoadBalancers", Parameters::default()).await;
         let arns = values(&balancers, "LoadBalancerArn");
@@ -249,7 +249,7 @@ impl Moto {
         volumes
     }
 
-    /// Ends it in good order.
+    /// Shuts down cleanly.
     pub async fn stop(mut self) {
         self.child.kill().await.expect("moto ends");
     }
@@ -322,7 +322,7 @@ async fn pass(
             forwarded = forwarded.header(name, value);
         }
     }
-    // moto tells the APIs apart by the name that was asked for, or by the signature.
+    // moto selects the API by host name or by signature.
     let forwarded = forwarded.body(Full::new(body)).expect("a request");
     let response = http.request(forwarded).await.expect("moto answers");
     let (status, body) =
@@ -338,7 +338,7 @@ async fn pass(
     Ok(response)
 }
 
-/// What was answered to a creation with this token before.
+/// The earlier response for this idempotency token.
 fn made(orders: &Mutex<Orders>, token: &str) -> Option<Bytes> {
     orders.lock().unwrap_or_else(PoisonError::into_inner).made.get(token).cloned()
 }
@@ -351,7 +351,7 @@ fn answer(status: u16, retry: Option<u64>, body: String) -> Response<Full<Bytes>
     response.body(Full::new(Bytes::from(body))).expect("an answer")
 }
 
-/// Tries until something is done; it is asked again without delay, as it is in progress only because it is asked for.
+/// Polls an operation until it is done, without delay: moto advances only when it is polled.
 pub async fn settle<T, F>(mut ask: impl FnMut() -> F) -> T
 where
     F: Future<Output = cloud::provider::ProviderResult<cloud::provider::Progress<T>>>,

@@ -1,5 +1,5 @@
-//! The checkers can fail: a bug that is planted is found, by the law or the condition that is about it, and the same story
-//! without it goes well.
+//! The checkers can fail: each injected bug is found by its invariant or condition, and the same scenario passes
+//! without it.
 
 use simulation::run::run;
 use simulation::scenario::Scenario;
@@ -49,7 +49,7 @@ fn planted_bugs_are_found() {
     }
 }
 
-/// What must always hold is judged in the middle of other steps too, not only when they end.
+/// `always` conditions are also evaluated during other steps, not only after them.
 #[test]
 fn what_holds_in_the_end_must_have_held_before() {
     let faulty = STORY.replace("SABOTAGE", "always count pods app=web is <= 1");

@@ -1,4 +1,4 @@
-//! Owners and namespaces in stories that need uids or other namespaces, which the language of scenarios does not have.
+//! Garbage collection and namespace tests that need UIDs or other namespaces, which scenarios cannot express.
 
 use std::future::Future;
 use std::time::Duration;
@@ -64,7 +64,7 @@ fn map(name: &str, owners: &[Value]) -> Value {
 }
 
 #[test]
-fn a_circle_that_is_deleted_in_the_foreground_ends() {
+fn foreground_deletion_of_an_ownership_cycle_finishes() {
     simulated(async {
         let mut cluster = Cluster::start(1).await.expect("a cluster");
         create(&cluster, MAPS, map("a", &[])).await;
@@ -84,7 +84,7 @@ fn a_circle_that_is_deleted_in_the_foreground_ends() {
 }
 
 #[test]
-fn an_owner_in_another_namespace_is_none_and_one_of_two_keeps() {
+fn cross_namespace_owners_do_not_count_and_one_live_owner_suffices() {
     simulated(async {
         let mut cluster = Cluster::start(2).await.expect("a cluster");
         create(&cluster, MAPS, map("a", &[])).await;
@@ -166,7 +166,7 @@ fn conditions(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn what_every_namespace_has_comes_back() {
+fn default_objects_of_a_namespace_are_recreated() {
     simulated(async {
         let mut cluster = Cluster::start(4).await.expect("a cluster");
         pass(&mut cluster, 2).await;
@@ -188,7 +188,7 @@ fn what_every_namespace_has_comes_back() {
 }
 
 #[test]
-fn a_migration_goes_over_every_object_and_says_so() {
+fn a_migration_rewrites_every_object_and_reports_it() {
     const MIGRATIONS: &str = "/apis/storagemigration.k8s.io/v1/storageversionmigrations";
     simulated(async {
         let mut cluster = Cluster::start(5).await.expect("a cluster");
@@ -248,10 +248,10 @@ fn widget(name: &str) -> Value {
 }
 
 #[test]
-fn custom_objects_own_and_are_emptied_out_as_others_are() {
+fn custom_resources_are_owners_and_are_deleted_with_their_namespace() {
     simulated(async {
         let mut cluster = Cluster::start(6).await.expect("a cluster");
-        // A second time, since what is followed has to end with the first definition.
+        // Twice, because the informer must stop when the first CRD is deleted.
         for _ in 0..2 {
             define(&mut cluster).await;
             let widgets = |namespace: &str| format!("/apis/example.com/v1/namespaces/{namespace}/widgets");

@@ -76,7 +76,7 @@ fn read(test: &str) -> Scenario {
     text.parse().unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// How many times as many seeds as a scenario names: `make soak` says 20 and so runs 40 times as many.
+/// The seed multiplier: `make soak` sets 20, which runs 40 times as many seeds.
 fn factor() -> u64 {
     std::env::var("SKIFF_SOAK")
         .map_or(1, |factor| factor.parse::<u64>().expect("SKIFF_SOAK is a number") * SOAK)
@@ -88,7 +88,7 @@ fn all_seeds(test: &str) {
     let scenario = read(test);
     let (first, last) = (*scenario.seeds.start(), *scenario.seeds.end());
     for seed in first..first + (last - first + 1) * factor() {
-        // What stands last before a run that does not end.
+        // Identifies a run that hangs.
         println!("{test}: seed {seed}");
         if let Err(failed) = run(&scenario, seed) {
             panic!("{test}: {failed}");

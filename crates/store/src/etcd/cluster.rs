@@ -81,7 +81,6 @@ impl Cluster {
         &self.members
     }
 
-    /// The newest revision in any response.
     pub(crate) fn revision(&self) -> Revision {
         self.revision.load(Ordering::Acquire)
     }
@@ -127,7 +126,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends one request to one member.
     pub(crate) async fn ask<Q, A>(
         &self,
         member: &Member,
@@ -179,9 +177,7 @@ pub(crate) struct Attempts<'a> {
     limits: &'static [Duration],
     made: usize,
     backoff: Backoff,
-    /// The number of attempts without a response.
     unheard: usize,
-    /// The last error of each member.
     said: BTreeMap<Arc<str>, String>,
 }
 
@@ -199,7 +195,6 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Allows time for a large response.
     fn large(self, large: bool) -> Attempts<'a> {
         if large { Attempts { limits: LARGE_ATTEMPT_TIMEOUTS, ..self } } else { self }
     }
@@ -220,7 +215,6 @@ impl<'a> Attempts<'a> {
         Some((self.cluster.preferred().clone(), limit.min(left)))
     }
 
-    /// How much time is left.
     pub(crate) fn left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
@@ -233,7 +227,6 @@ impl<'a> Attempts<'a> {
         self.said.insert(member.address.clone(), failure.message());
     }
 
-    /// The errors of all members.
     pub(crate) fn message(&self) -> String {
         let said: Vec<String> =
             self.said.iter().map(|(member, words)| format!("{member}: {words}")).collect();
@@ -246,7 +239,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn whoever_is_silent_is_asked_last_but_not_left_out() {
+    async fn an_unresponsive_member_is_tried_last() {
         let endpoints = ["http://a", "http://b", "http://c"].map(str::to_owned);
         let cluster = Cluster::new(&EtcdOptions::new(endpoints.into(), "test")).expect("members");
         let next = |heard: bool| {

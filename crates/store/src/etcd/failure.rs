@@ -11,16 +11,13 @@ pub(crate) enum Failure {
     Refused(String),
     /// It may have taken effect.
     Unknown(String),
-    /// The requested revision has been compacted.
     Compacted,
-    /// The requested revision does not exist yet.
     Future,
     /// A retry would not help.
     Final(StoreError),
 }
 
 impl Failure {
-    /// The error message.
     pub(crate) fn message(&self) -> String {
         match self {
             Failure::Refused(words) | Failure::Unknown(words) => words.clone(),
@@ -94,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_cannot_have_happened_is_called_refused() {
+    fn only_calls_without_effect_are_classified_as_refused() {
         let of = |code, message: &str| classify(&Status::new(code, message));
         assert!(matches!(of(Code::Unavailable, "etcdserver: no leader"), Failure::Refused(_)));
         assert!(matches!(of(Code::ResourceExhausted, "etcdserver: too many requests"), Failure::Refused(_)));

@@ -248,12 +248,10 @@ macro_rules! answers {
 
 answers!(RangeResponse, TxnResponse, CompactionResponse, WatchResponse, StatusResponse);
 
-/// Converts from etcd's signed revision.
 pub(crate) fn revision(of: i64) -> Revision {
     u64::try_from(of).unwrap_or(0)
 }
 
-/// Converts to etcd's signed revision.
 pub(crate) fn signed(of: Revision) -> i64 {
     i64::try_from(of).unwrap_or(i64::MAX)
 }

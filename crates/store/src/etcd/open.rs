@@ -36,7 +36,6 @@ pub(crate) async fn check(inner: &Inner, options: &EtcdOptions) -> Result<(), St
     when_available(options, || once(inner, options)).await
 }
 
-/// The identity of the cluster that uses this etcd.
 pub(crate) async fn owner(inner: &Inner, options: &EtcdOptions) -> Result<Option<String>, StoreError> {
     when_available(options, || async {
         members(inner).await?;
@@ -101,7 +100,6 @@ async fn members(inner: &Inner) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Checks a member's version and alarms.
 fn suitable(address: &str, status: &StatusResponse) -> Result<(), StoreError> {
     let mut numbers = status.version.split(['.', '-', '+']).map_while(|part| part.parse::<u32>().ok());
     let version = numbers.next().zip(numbers.next()).unwrap_or_default();
@@ -248,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_cannot_be_worked_with_are_told_by_what_they_say() {
+    fn old_or_damaged_members_are_rejected() {
         let said = |version: &str, errors: &[&str]| {
             suitable("https://a:2379", &status(version, errors)).map_err(|error| error.to_string())
         };

@@ -33,7 +33,6 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// One etcd member.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
-    /// The endpoint as configured.
     pub(crate) address: Arc<str>,
     channel: Channel,
 }

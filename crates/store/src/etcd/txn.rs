@@ -16,16 +16,13 @@ use crate::unreadable;
 
 /// Decrypts and translates stored values.
 pub(crate) struct ValueCodec {
-    /// What is encrypted, and how.
     pub(crate) cipher: Cipher,
-    /// Converts values that a stock API server wrote.
     pub(crate) translate: Option<Translate>,
 }
 
 /// The key to which each transaction writes its ID.
 pub(crate) const TXN_ID_KEY: &str = "/skiff/outcome";
 
-/// A read of one key.
 pub(crate) fn get(key: &str) -> messages::RangeRequest {
     messages::RangeRequest { key: key.into(), ..Default::default() }
 }
@@ -81,7 +78,6 @@ pub(crate) fn read(answer: messages::TxnResponse) -> Vec<Option<KeyValue>> {
     ranges.map(|range| range.kvs.into_iter().next()).collect()
 }
 
-/// Which comparison did not hold.
 pub(crate) fn conflict(
     txn: &Txn,
     read: Vec<Option<KeyValue>>,
@@ -149,7 +145,7 @@ mod tests {
     use crate::cipher::{Encryption, EncryptionKey, system_random};
 
     #[test]
-    fn a_transaction_that_changes_what_it_asks_for_may_be_sent_again() {
+    fn a_transaction_that_invalidates_its_preconditions_is_idempotent() {
         let base = || Txn::new().when("/a", Compare::ModRevision(3));
         assert!(is_idempotent(&base().put("/a", "1")));
         assert!(is_idempotent(&base().delete("/a")));
@@ -160,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_leave_sealed_and_nothing_else_does() {
+    fn only_secrets_are_encrypted() {
         let encryption = Encryption {
             prefixes: vec!["/s/".to_owned()],
             keys: vec![EncryptionKey { id: 1, secret: [1; 32] }],
@@ -187,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_condition_that_does_not_hold_is_told() {
+    fn the_first_failed_comparison_is_reported() {
         let cipher = Cipher::new(&Encryption::default(), system_random()).expect("valid");
         let form = ValueCodec { cipher, translate: None };
         let found = |key: &str, mod_revision| {

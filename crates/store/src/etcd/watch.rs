@@ -90,7 +90,6 @@ impl ResumingWatch {
         }
     }
 
-    /// Retries until a member accepts the watch.
     async fn connect(&mut self) {
         // The new watch delivers the held events again.
         self.held.clear();

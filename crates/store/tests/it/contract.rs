@@ -1,4 +1,4 @@
-//! Revisions, comparisons, pages, history and watches, as the trait describes them.
+//! The `Store` contract: revisions, comparisons, pages, history and watches.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ fn embedded() -> EmbeddedStore {
     open(&SimDisk::new(1), Options { retention: Retention::manual(), ..small(1) }).expect("opened")
 }
 
-/// Runs a part of the contract over each implementation. Revisions are relative to where the store begins: etcd's has
-/// marks of its own, and a transaction without effect costs it a revision.
+/// Runs a check on each implementation. Revisions are relative to the first one: etcd holds our marker keys, and spends
+/// a revision on a transaction without effect.
 macro_rules! contract {
     ($($name:ident),*) => {$(
         mod $name {
@@ -143,9 +143,9 @@ mod check {
     }
 }
 
-/// What only a store with its own history in memory can promise.
+/// Guarantees of the embedded store only.
 #[test]
-fn a_watch_that_is_overtaken_by_compaction_or_the_end_says_so() {
+fn a_watch_reports_compaction_and_shutdown() {
     run(async {
         let store = embedded();
         for value in ["1", "2", "3", "4"] {
@@ -164,7 +164,7 @@ fn a_watch_that_is_overtaken_by_compaction_or_the_end_says_so() {
     });
 }
 
-/// Reads until a revision and checks that nothing is missing, doubled or out of order.
+/// Reads up to a revision, and checks that no event is missing, duplicated or out of order.
 async fn follow(mut watch: Watch, from: u64, until: u64) {
     let mut seen = from;
     while seen < until {
@@ -194,7 +194,7 @@ fn watches_are_gapless_while_many_write() {
                 for number in 0..EACH {
                     let key = format!("/w/{writer}/{}", number % 10);
                     let revision = put(&*store, &key, format!("{number}")).await.expect("put");
-                    // Also from the middle of what is going on.
+                    // Also start a watch while writes are in progress.
                     if number % 50 == 10 {
                         let watch = store.watch("/w/", revision - 9).await.expect("watched");
                         follow(watch, revision - 9, revision).await;

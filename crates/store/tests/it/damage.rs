@@ -1,4 +1,4 @@
-//! Damage by others: a store either names the file and the place, or serves exactly what was stored.
+//! Corrupted files: the store either names the file and offset, or serves exactly what was stored.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ fn options() -> Options {
     Options { encryption, ..small(5) }
 }
 
-/// The files of a store with a snapshot, a few segments and encrypted values, and what it serves.
+/// The files of a store with a snapshot, a few segments and encrypted values, and its contents.
 fn stored() -> (BTreeMap<String, Vec<u8>>, Served) {
     let disk = SimDisk::new(5);
     let store = open(&disk, options()).expect("opened");

@@ -1,4 +1,4 @@
-//! Disks that are full or fail: what is refused, what goes on, and that a failed sync is final.
+//! Full and failing disks: which operations are refused, which continue, and that a failed fsync is final.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::held_disk::HeldDisk;
 use crate::support::{all, open, put, run, small};
 
 #[test]
-fn a_full_disk_refuses_writes_and_takes_them_again_when_there_is_room() {
+fn a_full_disk_refuses_writes_until_there_is_space() {
     for mode in [Writer::Inline, Writer::Thread] {
         run(async {
             let disk = SimDisk::new(1);
@@ -65,7 +65,7 @@ fn a_write_that_found_no_space_after_all_did_not_happen() {
         let disk = SimDisk::new(1);
         let store = open(&disk, small(1)).expect("opened");
         put(&store, "/a", "1").await.expect("put");
-        // The zeros are there already: this is the record itself, as on a file system that copies on write.
+        // The space is preallocated, so this fails the record's own write, as on a copy-on-write file system.
         disk.fail_next(Operation::Write, ErrorKind::StorageFull);
         let refused = put(&store, "/a", "2").await;
         assert!(matches!(refused, Err(StoreError::DiskFull(_))), "{refused:?}");
@@ -106,7 +106,7 @@ fn what_a_failed_sync_left_in_memory_is_shown_only_once_it_is_durable() {
             put(&store, "/a", "1").await.expect("put");
             disk.fail_next(Operation::Sync, ErrorKind::Other);
             put(&store, "/a", "2").await.expect_err("not durable");
-            // The next process finds the record in the system's memory, where it looks as if it were on the disk.
+            // The next process finds the record in the page cache, where it looks durable.
             let disk = disk.kill();
             let store = open(&disk, small(1)).expect("opened");
             let before = all(&store).await;
@@ -137,7 +137,7 @@ fn a_mark_whose_sync_failed_is_not_built_upon() {
 }
 
 #[test]
-fn no_snapshot_for_want_of_room_loses_nothing_and_is_made_up_for() {
+fn a_snapshot_without_space_loses_nothing_and_is_retried() {
     let newest =
         |disk: &SimDisk| disk.files().into_keys().rfind(|name| name.ends_with(".snap")).expect("one");
     for mode in [Writer::Inline, Writer::Thread] {
@@ -151,7 +151,7 @@ fn no_snapshot_for_want_of_room_loses_nothing_and_is_made_up_for() {
             store.close().await.expect("closed");
             let store = open(&disk, options()).expect("opened");
             let before = newest(&disk);
-            // A snapshot needs 100 KiB and there are 60: the log fills up first.
+            // A snapshot needs 100 KiB and 60 are free, so the WAL fills up first.
             disk.set_capacity(Some(disk.used() + (60 << 10)));
             let mut last = 0;
             while let Ok(revision) = put(&store, "/small", vec![b'y'; 100]).await {
@@ -172,13 +172,13 @@ fn no_snapshot_for_want_of_room_loses_nothing_and_is_made_up_for() {
 }
 
 #[test]
-fn a_snapshot_that_is_being_written_gives_its_room_to_a_write() {
+fn a_running_snapshot_yields_its_space_to_a_write() {
     run(async {
         let disk = SimDisk::new(1);
         let held = HeldDisk::new(disk.clone());
         let options = || Options { mode: Writer::Thread, ..small(1) };
         let store = EmbeddedStore::open(Arc::new(held.clone()), options()).expect("opened");
-        // A snapshot of these has more than one block. Written in a thread, it waits for the log to be refused.
+        // This snapshot has several blocks. Its thread waits until a WAL write runs out of space.
         let mut last = 0;
         for number in 0..400 {
             last = put(&store, &format!("/large/{number:03}"), vec![b'x'; 1000]).await.expect("put");
@@ -198,7 +198,7 @@ fn a_snapshot_that_is_being_written_gives_its_room_to_a_write() {
 }
 
 #[test]
-fn the_log_stays_small_while_history_is_forgotten() {
+fn the_wal_stays_small_under_compaction() {
     for mode in [Writer::Inline, Writer::Thread] {
         run(async {
             let disk = SimDisk::new(1);
@@ -213,7 +213,7 @@ fn the_log_stays_small_while_history_is_forgotten() {
                 }
             }
             store.close().await.expect("closed");
-            // 2,000 records of a sector and more are a megabyte and more.
+            // 2,000 records of at least a sector are at least a megabyte.
             assert!(largest < 200 << 10, "{largest} bytes");
             assert!(disk.files().keys().any(|name| name.ends_with(".snap")));
             let store = open(&disk, small(1)).expect("opened");

@@ -1,5 +1,4 @@
-//! A disk on which the writing of a snapshot stands still half-way until the log finds no room, so that the two meet in
-//! every run of a test and not only when threads happen to be slow.
+//! A disk that pauses a snapshot halfway until the WAL runs out of space, so that the two collide deterministically.
 
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -7,12 +6,12 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use store::simdisk::SimDisk;
 use store::{Disk, DiskFile, DiskLock, LockError};
 
-/// What has happened so far.
+/// The progress of the test.
 #[derive(Default, Clone, Copy)]
 pub struct Met {
-    /// A snapshot has taken room and waits.
+    /// A snapshot has used space and is paused.
     pub snapshot_waits: bool,
-    /// The log was refused room, twice in a row in one file: it asks for ample room first, and then for what it needs.
+    /// Two consecutive WAL writes to one file ran out of space: first the preallocation, then the frame itself.
     pub log_refused: bool,
 }
 
@@ -31,7 +30,7 @@ impl HeldDisk {
         *self.met.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Until this is so.
+    /// Waits for a condition.
     pub fn wait_for(&self, so: impl Fn(&Met) -> bool) {
         let met = self.met.0.lock().unwrap_or_else(PoisonError::into_inner);
         drop(self.met.1.wait_while(met, |met| !so(met)).unwrap_or_else(PoisonError::into_inner));
@@ -92,11 +91,11 @@ struct HeldFile {
     disk: HeldDisk,
     snapshot: bool,
     writes: u32,
-    /// The last write found no room.
+    /// The last write ran out of space.
     refused: bool,
 }
 
-/// A snapshot's header and its first block: what takes room before it waits.
+/// The writes before a snapshot pauses: its header and first block.
 const BEFORE_THE_WAIT: u32 = 2;
 
 impl DiskFile for HeldFile {

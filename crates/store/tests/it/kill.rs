@@ -1,7 +1,7 @@
-//! Real processes on a real disk, killed while eight writers write: nothing acknowledged is lost.
+//! Kills real processes on a real disk under eight writers, and checks that no acknowledged write is lost.
 //!
-//! The process is this test binary itself, running the one test below that is otherwise ignored. It says on its
-//! standard output what it tries (`T writer chance`) and what it was answered (`A writer revision`).
+//! The process is this test binary, running the ignored test below. It prints each attempt (`T writer chance`) and each
+//! acknowledgement (`A writer revision`).
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -78,7 +78,7 @@ fn start(folder: &Path, seed: u64) -> Child {
         .expect("started")
 }
 
-/// Notes what the process says, kills it after so many answers, and notes what it had still said.
+/// Records the process's output, kills it after this many acknowledgements, and records the rest.
 fn listen_and_kill(mut child: Child, answers: u64, ledger: &mut Ledger) -> u64 {
     let output = BufReader::new(child.stdout.take().expect("piped"));
     let mut answered = 0;

@@ -1,7 +1,7 @@
-//! What writers were told, and what must therefore be found after a crash. Knows nothing of how a store works.
+//! Tracks acknowledged writes, which must be found after a crash. It knows nothing of the store's internals.
 //!
-//! Each writer has keys of its own and one transaction at a time, whose value names it; so after a crash the state of
-//! its keys is that of its last acknowledged transaction, or of the one after that, wholly.
+//! Each writer has its own keys and one transaction at a time, identified by its values. After a crash, its keys must
+//! match either its last acknowledged transaction or the whole next one.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,13 +10,13 @@ use store::{Item, Revision};
 
 /// Number of writers.
 pub const WRITERS: usize = 8;
-/// Keys of each.
+/// Keys per writer.
 const KEYS: u64 = 3;
 
 /// The keys of one writer and their values.
 type State = BTreeMap<String, String>;
 
-/// One transaction that a writer wants: `None` removes a key.
+/// A writer's transaction. `None` deletes a key.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     pub writer: usize,
@@ -24,14 +24,14 @@ pub struct Attempt {
     id: String,
 }
 
-/// What one writer knows.
+/// The expected state of one writer.
 #[derive(Clone, Debug, Default)]
 struct Writer {
     state: State,
     outstanding: Option<Attempt>,
 }
 
-/// What all know.
+/// The expected state of all writers.
 #[derive(Debug, Default)]
 pub struct Ledger {
     writers: [Writer; WRITERS],
@@ -62,13 +62,13 @@ impl Ledger {
         attempt
     }
 
-    /// The store answered to what this writer tried last.
+    /// Records the result of this writer's last attempt.
     pub fn acknowledged_last(&mut self, writer: usize, revision: Revision) {
         let attempt = self.writers[writer].outstanding.clone().expect("an answer follows an attempt");
         self.acknowledged(&attempt, revision);
     }
 
-    /// The store answered that the transaction is durable.
+    /// Records that the transaction was acknowledged.
     pub fn acknowledged(&mut self, attempt: &Attempt, revision: Revision) {
         self.note(revision, &attempt.id);
         let writer = &mut self.writers[attempt.writer];
@@ -76,7 +76,7 @@ impl Ledger {
         writer.outstanding = None;
     }
 
-    /// A watcher was shown a change, which is therefore durable too.
+    /// Records a change that a watcher saw, which must be durable too.
     pub fn shown(&mut self, revision: Revision, value: Option<&str>) {
         self.newest = self.newest.max(revision);
         if let Some(value) = value {
@@ -84,7 +84,7 @@ impl Ledger {
         }
     }
 
-    /// Compares with what is stored after a crash. What was not acknowledged may have happened; from then on it has.
+    /// Compares with the store after a crash. An unacknowledged transaction may have committed, and must then stay.
     pub fn check(&mut self, current: Revision, items: &[Item]) {
         assert!(current >= self.newest, "revision {} was given out, the store is at {current}", self.newest);
         let mut found: [State; WRITERS] = Default::default();

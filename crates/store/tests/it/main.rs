@@ -1,4 +1,4 @@
-//! The stores from outside: what they promise, on a simulated disk that fails, on a real one, and on real etcd members.
+//! Black-box tests of the stores: on a failing simulated disk, on a real disk, and on real etcd members.
 
 mod contract;
 mod damage;

@@ -1,4 +1,4 @@
-//! Any series of steps against a model that keeps every state of every revision and knows nothing of logs.
+//! Property test of random operations against a model that keeps the state of every revision.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::support::{open, run, small};
 enum Step {
     /// Conditions and changes, by number of the key.
     Commit { conditions: Vec<(u8, Condition)>, changes: BTreeMap<u8, Option<u16>> },
-    /// Forget what is older than so many revisions.
+    /// Compact all but this many revisions.
     Compact(u64),
     /// Close and open.
     Reopen,
     /// Open after the process was killed.
     Kill,
-    /// Open after the power went.
+    /// Reopen after a power loss.
     PowerLoss,
     /// Compare everything that can be read.
     Look { back: u64, limit: usize, prefix: u8 },
@@ -58,7 +58,7 @@ fn key(number: u8) -> String {
 
 type State = BTreeMap<String, Item>;
 
-/// What a store should be.
+/// The reference model.
 struct Model {
     /// The state at revision 1 and at each one after.
     states: Vec<State>,

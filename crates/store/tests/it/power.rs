@@ -1,4 +1,4 @@
-//! Power losses: what was acknowledged or shown is there afterwards, and no revision is used twice.
+//! Power losses: acknowledged and watched changes survive, and no revision is reused.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -28,7 +28,7 @@ pub fn txn(attempt: &Attempt) -> Txn {
     })
 }
 
-/// One writer, until the power goes.
+/// Writes until the power is cut.
 async fn write(store: Arc<EmbeddedStore>, ledger: Rc<RefCell<Ledger>>, writer: usize, mut chance: Chance) {
     loop {
         let attempt = ledger.borrow_mut().attempt(writer, chance.next());
@@ -42,7 +42,7 @@ async fn write(store: Arc<EmbeddedStore>, ledger: Rc<RefCell<Ledger>>, writer: u
     }
 }
 
-/// One that watches until the store is gone.
+/// Watches until the store fails.
 async fn watch(store: Arc<EmbeddedStore>, ledger: Rc<RefCell<Ledger>>) {
     let mut watch = store.watch("", store.current_revision()).await.expect("watched");
     drop(store);
@@ -78,7 +78,7 @@ async fn check(ledger: &RefCell<Ledger>, store: &EmbeddedStore) {
     ledger.borrow_mut().check(store.current_revision(), &items);
 }
 
-/// Loses power again and again on one disk, while starting and while writing. Returns what is left on it.
+/// Cuts the power repeatedly, during recovery and during writes. Returns the final files.
 fn chain(seed: u64, mode: Writer) -> std::collections::BTreeMap<String, Vec<u8>> {
     let mut chance = Chance::new(seed);
     let mut disk = SimDisk::new(seed);
@@ -94,11 +94,11 @@ fn chain(seed: u64, mode: Writer) -> std::collections::BTreeMap<String, Vec<u8>>
                 write_until_the_power_goes(store, &ledger, &mut chance).await;
             }),
             Err(StoreError::Corrupt { file, offset, what }) => panic!("{file} at {offset}: {what}"),
-            // The power went while it was opened.
+            // The power was cut during recovery.
             Err(_) => {}
         }
         if chance.below(3) == 0 {
-            // Killed before: what is shown after the restart may so far only be in the system's memory.
+            // After a kill, the recovered data may be only in the page cache.
             disk = disk.kill();
             let store = open(&disk, options(seed, mode)).expect("opened");
             run(async { check(&ledger, &store).await });

@@ -1,4 +1,4 @@
-//! Nothing that must be secret reaches the disk readable, from the first write on, and keys can be rotated.
+//! Encrypted values never reach the disk as plaintext, and keys can be rotated.
 
 use store::simdisk::SimDisk;
 use store::{Encryption, EncryptionKey, Options, StoreError};

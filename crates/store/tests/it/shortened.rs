@@ -1,4 +1,4 @@
-//! A store that has lost files or the end of its log is refused, and the refusal changes nothing.
+//! A store that has lost files or the end of its WAL is refused, and the refusal changes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! What the tests share: small stores, short words for common steps.
+//! Shared test helpers.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use store::{
     EmbeddedStore, Item, ListOptions, Options, Outcome, Retention, Revision, Store, StoreError, Txn,
 };
 
-/// A store without threads whose log is cut into small segments, so that few writes pass through every path.
+/// A store without threads and with small WAL segments, so that a few writes exercise every path.
 pub fn small(seed: u64) -> Options {
     Options {
         segment_bytes: 4 << 10,
@@ -41,12 +41,12 @@ pub fn run<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
 }
 
-/// How many times as much to do: `SKIFF_SOAK`, as everywhere.
+/// The multiplier from `SKIFF_SOAK`.
 pub fn soak() -> u64 {
     std::env::var("SKIFF_SOAK").map_or(1, |factor| factor.parse().expect("SKIFF_SOAK is a number"))
 }
 
-/// Numbers that a seed decides.
+/// A seeded random number generator.
 #[derive(Clone)]
 pub struct Chance(store::Random);
 
@@ -65,7 +65,7 @@ impl Chance {
         self.next() % bound
     }
 
-    /// Another one, for somebody else.
+    /// An independent generator.
     pub fn fork(&mut self) -> Chance {
         Chance::new(self.next())
     }

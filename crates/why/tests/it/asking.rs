@@ -1,4 +1,4 @@
-//! How much is read of the API for an answer.
+//! The number of API requests that an explanation takes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +8,7 @@ use kube::client::Body;
 use serde_json::{Value, json};
 use why::troubled;
 
-/// An API with a pod that waits for a node in each of so many namespaces, and the number of requests to it.
+/// An API with one unscheduled pod in each of this many namespaces, and its request counter.
 fn api(namespaces: usize) -> (Client, Arc<AtomicUsize>) {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();

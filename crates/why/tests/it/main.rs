@@ -1,4 +1,4 @@
-//! Stories: what there is in a cluster, and what is said about one object of it.
+//! Each story in `stories.yaml` has a cluster's objects and the expected explanation of one of them.
 
 mod asking;
 mod terminal;
@@ -13,7 +13,7 @@ use why::{ClusterSnapshot, DraView, NetworkView, explain};
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Story {
-    /// The first object is the one that is asked about.
+    /// The first object is the one to explain.
     objects: Vec<Value>,
     says: String,
 }

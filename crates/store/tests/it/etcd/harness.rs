@@ -1,5 +1,4 @@
-//! Real etcd members on loopback ports with TLS both ways, in a folder that goes with the test. Also used by the API
-//! server's tests.
+//! Real etcd members on loopback with mutual TLS, in a temporary directory. The API server's tests use it too.
 
 #![expect(
     clippy::disallowed_methods,
@@ -19,7 +18,7 @@ use tokio::time::Instant;
 /// How long a cluster may take to have a leader.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// One member's place.
+/// One member's ports and process.
 struct Member {
     client: u16,
     peer: u16,
@@ -27,7 +26,7 @@ struct Member {
     process: Option<Child>,
 }
 
-/// An etcd cluster that ends with this value.
+/// An etcd cluster that is killed on drop.
 pub struct Etcd {
     folder: tempfile::TempDir,
     members: Vec<Member>,
@@ -53,7 +52,7 @@ impl Etcd {
         etcd
     }
 
-    /// How a store that calls itself `identity` gets there.
+    /// The options of a store with this cluster identity.
     pub fn options(&self, identity: &str) -> EtcdOptions {
         let endpoints = self.members.iter().map(|member| format!("https://127.0.0.1:{}", member.client));
         let (certificate, key) = &self.client;
@@ -62,7 +61,7 @@ impl Etcd {
         EtcdOptions { tls: Some(tls), ..EtcdOptions::new(endpoints.collect(), identity) }
     }
 
-    /// The folder of a member's data.
+    /// A member's data directory.
     pub fn data(&self, number: usize) -> PathBuf {
         self.folder.path().join(format!("m{number}"))
     }
@@ -84,8 +83,8 @@ impl Etcd {
             "--logger=zap",
             "--log-outputs=stderr",
             "--snapshot-count=2000",
-            // A split vote costs a second round; with etcd's defaults of a second and more each, two rounds alone
-            // would be over what is promised of a member's loss.
+            // A split vote needs a second round, and two rounds at etcd's default timeouts would exceed the promised
+            // failover time.
             "--heartbeat-interval=100",
             "--election-timeout=500",
         ]);
@@ -115,7 +114,7 @@ impl Etcd {
         }
     }
 
-    /// Stops a member from doing anything, while its connections stay open; or lets it go on.
+    /// Freezes a member, leaving its connections open, or thaws it.
     #[allow(dead_code, reason = "not all who include this file freeze members")]
     pub fn freeze(&self, number: usize, frozen: bool) {
         let process = self.members[number].process.as_ref().expect("it runs");
@@ -129,7 +128,7 @@ impl Etcd {
         self.leader_without(None).await
     }
 
-    /// As [`Etcd::leader`], of the members but this one: a frozen one would still say that it leads, if it spoke.
+    /// Like [`Etcd::leader`], but skips one member: a frozen one would still claim to lead.
     pub async fn leader_without(&self, except: Option<usize>) -> usize {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -152,7 +151,7 @@ impl Drop for Etcd {
     }
 }
 
-/// What the member's metrics say; one that does not answer does not lead.
+/// Reads the member's metrics. One that does not respond is not the leader.
 fn leads(port: u16) -> bool {
     let ask = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
@@ -165,7 +164,7 @@ fn leads(port: u16) -> bool {
     ask().is_ok_and(|text| text.contains("\netcd_server_is_leader 1\n"))
 }
 
-/// Ports that nobody listens on.
+/// Unused ports.
 fn free_ports(count: usize) -> Vec<u16> {
     let sockets: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a port")).collect();

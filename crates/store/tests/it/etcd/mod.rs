@@ -1,4 +1,4 @@
-//! The store on real etcd members: what they may do to it, and what it refuses.
+//! The store on real etcd members: failures and refusals.
 
 pub mod harness;
 mod quorum;

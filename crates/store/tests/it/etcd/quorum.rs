@@ -1,4 +1,4 @@
-//! Members that die, freeze and come back: writes go on, or fail soon and clearly; nothing acknowledged is lost.
+//! Members that die, freeze and return: writes continue or fail quickly and clearly, and no acknowledged write is lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ const CYCLES: u64 = 5;
 /// A write that is not acknowledged by then never will be.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What writers were told, by key: the number that was last acknowledged, and its revision.
+/// The last acknowledged counter value and revision of each key.
 type Ledger = Arc<watch::Sender<BTreeMap<String, (u64, u64)>>>;
 
 /// How many writes are acknowledged after each cycle before the next begins.
@@ -28,8 +28,7 @@ fn acknowledged(ledger: &BTreeMap<String, (u64, u64)>) -> u64 {
     ledger.values().map(|(number, _)| number).sum()
 }
 
-/// Counts a key up, each time only if it holds what it should, until told to stop. Nothing may go backwards or be done
-/// twice, whatever happens to the answers.
+/// Increments a key conditionally until stopped. It must never decrease or skip, even if responses are lost.
 async fn count(store: Arc<EtcdStore>, key: String, ledger: Ledger, stop: CancellationToken) {
     let mut at: Option<(u64, u64)> = None;
     while !stop.is_cancelled() {
@@ -46,7 +45,7 @@ async fn count(store: Arc<EtcdStore>, key: String, ledger: Ledger, stop: Cancell
             Ok(Outcome::Conflict { current, .. }) => panic!("{key}: nobody else writes it, but {current:?}"),
             Err(StoreError::Unavailable(_)) => {}
             Err(StoreError::OutcomeUnknown(_)) => {
-                // A reader decides, once there is one: either it happened or it did not.
+                // A read settles whether the write committed.
                 let Some(found) = read(&store, &key, &stop).await else { return };
                 let known = at.map_or(0, |(number, _)| number);
                 let now = found.map(|(value, revision)| (value.parse().expect("a number"), revision));
@@ -58,7 +57,7 @@ async fn count(store: Arc<EtcdStore>, key: String, ledger: Ledger, stop: Cancell
     }
 }
 
-/// What a key holds, asked until there is an answer.
+/// Reads a key, retrying until it succeeds.
 async fn read(store: &EtcdStore, key: &str, stop: &CancellationToken) -> Option<Option<(String, u64)>> {
     loop {
         match store.get(key).await {
@@ -74,7 +73,7 @@ async fn read(store: &EtcdStore, key: &str, stop: &CancellationToken) -> Option<
     }
 }
 
-/// A write that may be sent again, as those of API servers may: of a key that is new.
+/// A write of a new key, which is safe to retry, like those of API servers.
 async fn probe(store: &EtcdStore) -> Result<Outcome, StoreError> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let key = format!("/probe/{}", NEXT.fetch_add(1, Ordering::Relaxed));
@@ -94,7 +93,7 @@ async fn until_written(store: &EtcdStore) -> Duration {
 /// The key that ends the test.
 const LAST: &str = "/count/last";
 
-/// Follows everything, and checks that each key counts up by one, until the last one is written.
+/// Watches everything, and checks that each key increases by one, until the last key is written.
 async fn witness(mut watch: Watch) -> BTreeMap<String, u64> {
     let mut seen: BTreeMap<String, u64> = BTreeMap::new();
     let mut last = 0;
@@ -198,9 +197,9 @@ async fn finish(
     }
 }
 
-/// A member whose files are damaged does not come back; the others do without.
+/// A member with damaged files does not return, and the others continue.
 #[tokio::test]
-async fn a_damaged_member_is_done_without() {
+async fn the_cluster_continues_without_a_damaged_member() {
     let mut etcd = Etcd::start(3).await;
     let store = EtcdStore::open(etcd.options("ours")).await.expect("opened");
     put(&store, "/registry/a", "1").await.expect("put");

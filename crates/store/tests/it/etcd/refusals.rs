@@ -1,4 +1,4 @@
-//! What an etcd must not be, and what it never gets to see.
+//! Unsuitable etcd clusters are refused, and Secrets never reach etcd as plaintext.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ async fn secrets_are_sealed_and_strangers_are_refused() {
     let event = watch.next().await.expect("open").expect("not compacted");
     assert_eq!(event.value.as_deref(), Some(&b"hunter2"[..]), "watches decrypt");
 
-    // What is stored, as somebody sees it who has etcd's credentials alone.
+    // The raw value, as a client with only etcd's credentials sees it.
     let as_it_is = Encryption { prefixes: Vec::new(), ..encryption(1) };
     let bare = EtcdOptions { encryption: as_it_is, ..etcd.options("ours") };
     let bare = EtcdStore::open(bare).await.expect("opened");
@@ -44,13 +44,13 @@ async fn secrets_are_sealed_and_strangers_are_refused() {
     let words = refused(options("theirs", 1)).await;
     assert!(words.contains("belongs to cluster ours") && words.contains("cluster theirs"), "{words}");
 
-    // A new key in front, then without the old one: what is stored at the start is sealed anew.
+    // Add a new key, then remove the old one: the canary is encrypted again at start.
     let mut rotated = encryption(2);
     rotated.keys.extend(encryption(1).keys);
     EtcdStore::open(EtcdOptions { encryption: rotated, ..etcd.options("ours") }).await.expect("opened");
     EtcdStore::open(options("ours", 2)).await.expect("the old key is not needed for what the start reads");
 
-    // Without our certificate, or trusting another CA, nothing is said and nothing is waited for too long.
+    // Without a client certificate, or with another CA, the connection fails in bounded time.
     let stranger = EtcdOptions { tls: None, patience: Duration::from_millis(100), ..etcd.options("ours") };
     assert!(refused(stranger).await.contains("https needs a CA file"));
     let other = Etcd::start(1).await;
@@ -67,7 +67,7 @@ async fn secrets_are_sealed_and_strangers_are_refused() {
 }
 
 #[tokio::test]
-async fn where_nothing_is_encrypted_nobody_begins_to() {
+async fn an_unencrypted_cluster_refuses_an_encrypting_server() {
     let etcd = Etcd::start(1).await;
     for _ in 0..2 {
         EtcdStore::open(etcd.options("ours")).await.expect("opened");
@@ -77,14 +77,14 @@ async fn where_nothing_is_encrypted_nobody_begins_to() {
 }
 
 #[tokio::test]
-async fn a_registry_without_a_mark_is_somebody_elses() {
+async fn an_unmarked_registry_belongs_to_another_cluster() {
     let etcd = Etcd::start(1).await;
     let store = EtcdStore::open(etcd.options("stock")).await.expect("opened");
     put(&store, "/registry/pods/a/b", "k8s").await.expect("put");
     store.commit(Txn::new().delete("/skiff/cluster")).await.expect("deleted");
     let words = refused(etcd.options("ours")).await;
     assert!(words.contains("holds 1 keys under /registry/ of a cluster that is not ours"), "{words}");
-    // Unless we shall have it, and can read what is there.
+    // Unless it is adopted and its values are readable.
     let translate: store::Translate = Arc::new(|key, value| match &*value {
         b"k8s" => Ok(key.to_uppercase().into()),
         other => Err(format!("{other:?} is strange")),

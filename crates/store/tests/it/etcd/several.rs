@@ -1,4 +1,4 @@
-//! Several servers on one etcd: each sees what the others did, and one of them compacts.
+//! Several servers on one etcd: each sees the others' writes, and one compacts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ async fn what_one_writes_another_reads_and_watches() {
         let seen = b.get("/w/key").await.expect("read").expect("there");
         assert_eq!((seen.value, seen.mod_revision), (format!("{number}").into(), revision));
         assert_eq!(watch.next().await.expect("open").expect("not compacted").revision, revision);
-        // What others write elsewhere is progress, without events: whoever waits for a revision need not wait for a write.
+        // Writes to other prefixes are progress without events, so waiting for a revision needs no write.
         let elsewhere = put(&a, "/elsewhere", "x").await.expect("put");
         let batch = watch.next_batch().await.expect("open").expect("not compacted");
         assert_eq!((batch.events.len(), batch.revision), (0, elsewhere));
@@ -28,7 +28,7 @@ async fn what_one_writes_another_reads_and_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_who_want_the_same_key_one_gets_it() {
+async fn one_of_many_concurrent_creates_wins() {
     let etcd = Etcd::start(1).await;
     let mut stores = Vec::new();
     for _ in 0..3 {

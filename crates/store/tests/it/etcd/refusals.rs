@@ -83,7 +83,7 @@ async fn an_unmarked_registry_belongs_to_another_cluster() {
     put(&store, "/registry/pods/a/b", "k8s").await.expect("put");
     store.commit(Txn::new().delete("/skiff/cluster")).await.expect("deleted");
     let words = refused(etcd.options("ours")).await;
-    assert!(words.contains("holds 1 keys under /registry/ of a cluster that is not ours"), "{words}");
+    assert!(words.contains("holds 1 keys under /registry/ that belong to another cluster"), "{words}");
     // Unless it is adopted and its values are readable.
     let translate: store::Translate = Arc::new(|key, value| match &*value {
         b"k8s" => Ok(key.to_uppercase().into()),

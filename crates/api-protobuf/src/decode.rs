@@ -113,7 +113,6 @@ impl From<DecodeError> for Malformed {
     }
 }
 
-/// Reads the fields of a message into `out`.
 fn message(
     schema: View<'_>,
     name: &str,
@@ -293,7 +292,6 @@ fn int_or_string(bytes: &[u8]) -> Result<Value, Malformed> {
     Ok(if is_text { text.into() } else { number.into() })
 }
 
-/// Decodes the message of a union.
 fn read_union(union: Union, bytes: &[u8], at: DecodeState<'_>) -> Result<Value, Malformed> {
     let (mut schema, mut allows, mut list) = (None, false, Vec::new());
     let mut reader = Reader::new(bytes);

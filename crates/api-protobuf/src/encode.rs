@@ -109,7 +109,6 @@ fn unwritable(why: String) -> ApiError {
     ApiError::new(Reason::NotAcceptable, format!("the response cannot be encoded as protobuf: {why}"))
 }
 
-/// All fields of an object.
 fn message(schema: View<'_>, name: &str, object: &Value) -> Result<Writer, ApiError> {
     let none = Map::new();
     let object = object.as_object().unwrap_or(&none);
@@ -229,7 +228,6 @@ fn one(schema: View<'_>, number: u32, value: &Value, out: &mut Writer) -> Result
     Ok(())
 }
 
-/// The message of a definition by its name.
 fn named(name: &str, value: &Value) -> Result<Vec<u8>, ApiError> {
     Ok(message(view(name)?, name, value)?.0)
 }

@@ -81,7 +81,6 @@ pub fn fields(name: &str) -> std::collections::BTreeSet<&'static str> {
     each.collect()
 }
 
-/// The name of the definition of a kind.
 pub fn kind_definition(api_version: &str, kind: &str) -> String {
     let (group, version) = api_version.split_once('/').unwrap_or(("core", api_version));
     let package = match (group, kind) {

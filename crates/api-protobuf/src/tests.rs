@@ -247,7 +247,7 @@ fn lists_events_and_errors() {
 }
 
 #[test]
-fn what_has_no_number_is_not_left_out() {
+fn a_field_without_a_number_is_an_error() {
     let mut job =
         json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j"}, "spec": {"future": {}}});
     let error = answer(&job).expect_err("newer than the numbers");

@@ -21,7 +21,6 @@ pub enum Union {
 }
 
 impl Union {
-    /// The union that a definition is, if it is one.
     pub fn of(schema: View<'_>) -> Option<Union> {
         match tags::definition(schema)?.strip_prefix(PACKAGE)? {
             "JSONSchemaPropsOrArray" => Some(Union::Schemas),

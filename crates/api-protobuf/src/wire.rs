@@ -21,7 +21,6 @@ pub enum Wire<'a> {
 }
 
 impl<'a> Wire<'a> {
-    /// The bytes of a string or message.
     pub fn bytes(self) -> Result<&'a [u8], Malformed> {
         match self {
             Wire::Bytes(bytes) => Ok(bytes),
@@ -55,7 +54,6 @@ impl<'a> Wire<'a> {
     }
 }
 
-/// The text in some bytes.
 pub fn text(bytes: &[u8]) -> Result<&str, Malformed> {
     std::str::from_utf8(bytes).map_err(|error| Malformed(error.to_string()))
 }
@@ -69,7 +67,6 @@ impl<'a> Reader<'a> {
         Reader(bytes)
     }
 
-    /// The next field and its number.
     pub fn next(&mut self) -> Result<Option<(u32, Wire<'a>)>, Malformed> {
         if self.0.is_empty() {
             return Ok(None);
@@ -129,7 +126,6 @@ impl Writer {
         self.0.extend_from_slice(&value.to_bits().to_le_bytes());
     }
 
-    /// A string, bytes or a finished message.
     pub fn bytes(&mut self, field: u32, value: &[u8]) {
         self.key(field, 2);
         self.varint(value.len() as u64);

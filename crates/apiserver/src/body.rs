@@ -18,7 +18,6 @@ pub fn held(body: Body, kept: impl Send + 'static) -> Body {
     body.map_frame(hold).boxed_unsync()
 }
 
-/// A body that streams these chunks.
 pub fn streamed(pieces: impl Iterator<Item = Bytes> + Send + 'static) -> Body {
     let frames = pieces.map(|piece| Ok::<_, BoxError>(http_body::Frame::data(piece)));
     StreamBody::new(futures::stream::iter(frames)).boxed_unsync()

@@ -63,7 +63,6 @@ pub(crate) async fn run(bootstrap: &Bootstrap, config: &Config, range: Value) ->
     Ok(())
 }
 
-/// The resource of an object, and its cache.
 pub(crate) fn resolve_kind(
     cache: &Cache,
     wanted: &Value,

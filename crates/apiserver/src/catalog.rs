@@ -85,7 +85,6 @@ impl Group {
         versions
     }
 
-    /// The group's discovery documents.
     pub(crate) fn described(&self) -> &GroupDiscovery {
         self.described.get_or_init(|| {
             let crds = self.customs.iter();

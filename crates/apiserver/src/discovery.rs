@@ -27,14 +27,12 @@ pub struct GroupDiscovery {
     pub group: Value,
     /// `/api/v1` and `/apis/GROUP/VERSION` by version.
     resources: Arc<BTreeMap<String, Value>>,
-    /// Its item in aggregated discovery.
     pub aggregated: Arc<str>,
     /// The hashes of its OpenAPI documents by version.
     pub hashes: OnceLock<BTreeMap<String, String>>,
 }
 
 impl GroupDiscovery {
-    /// Builds the documents of a group.
     pub fn of(group: &ApiGroup<'_>) -> GroupDiscovery {
         let versions = &group.versions;
         let resources = versions.iter().map(|version| ((*version).to_owned(), resource_list(group, version)));
@@ -80,7 +78,6 @@ pub struct RootDiscovery {
 }
 
 impl RootDiscovery {
-    /// Builds the documents that list the core group and the named groups.
     pub fn new(core: &[GroupDiscovery], named: &[GroupDiscovery]) -> RootDiscovery {
         let listed: Vec<&Value> = named.iter().map(|described| &described.group).collect();
         let versions = core.iter().flat_map(GroupDiscovery::versions);

@@ -12,10 +12,9 @@ use crate::references::text;
 /// The network location of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// A URL.
     Url {
         host: String,
-        /// 443 if the URL does not say.
+        /// 443 by default.
         port: u16,
     },
     Service {
@@ -29,7 +28,6 @@ pub enum Target {
 #[derive(Debug)]
 pub struct Endpoint {
     pub target: Target,
-    /// The path and the query of its requests.
     pub path_and_query: String,
     /// The same with scheme and host, as errors name it.
     pub url: String,

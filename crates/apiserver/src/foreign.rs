@@ -160,7 +160,6 @@ fn rename(fields: &mut Map<String, Value>, was: &str, is: &str) {
     }
 }
 
-/// Re-encodes a custom resource.
 fn custom(bytes: &[u8]) -> Option<Bytes> {
     let object: Value = serde_json::from_slice(bytes).ok()?;
     encode::stored(&object).ok()

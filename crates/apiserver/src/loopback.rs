@@ -35,7 +35,6 @@ pub(crate) fn send(method: &str, path: &str, object: &Value) -> Request<Vec<u8>>
         .expect("the path consists of validated names")
 }
 
-/// Builds a JSON merge patch request.
 pub(crate) fn merge_patch(path: &str, patch: &Value) -> Request<Vec<u8>> {
     let (mut request, media) = (send("PATCH", path, patch), "application/merge-patch+json");
     request.headers_mut().insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static(media));

@@ -21,7 +21,6 @@ pub fn spec(pod: &Value) -> &Value {
     pod.get("spec").unwrap_or(&Value::Null)
 }
 
-/// The containers of all three kinds.
 pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     CONTAINERS.into_iter().flat_map(|field| items(spec(pod), field))
 }
@@ -56,7 +55,6 @@ const SECRET_VOLUMES: [&str; 10] = [
     "/storageos/secretRef/name",
 ];
 
-/// The secrets that a pod refers to, those to pull images with included.
 pub fn secrets(pod: &Value) -> Vec<&str> {
     let environment = ["/valueFrom/secretKeyRef/name", "/secretRef/name"];
     let mut found = names(pod, environment, &SECRET_VOLUMES, "/secret/name");

@@ -234,7 +234,6 @@ fn registry(
     }
 }
 
-/// Builds the request pipeline on top of the registry.
 fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient>) -> RequestHandler {
     let Registry { backend, cache, converter, admission, gate, clock, .. } = &*registry;
     let (routes, lifecycle) = (kubelets.routes.clone(), Arc::new(Lifecycle::default()));

@@ -15,7 +15,6 @@ use store::{Compare, Outcome, Store, StoreError, Txn};
 /// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Committed {
-    /// At this revision.
     Done(u64),
     /// A precondition failed; nothing was written.
     Conflict,
@@ -56,7 +55,6 @@ impl StorageBackend {
     }
 }
 
-/// The bytes that are stored for an object.
 pub fn encode(object: &Value) -> Result<Bytes, ApiError> {
     encode::stored(object).map_err(ApiError::internal)
 }
@@ -71,17 +69,14 @@ pub fn creation(key: &str, bytes: Bytes) -> Txn {
     Txn::new().when(key, Compare::Absent).put(key, bytes)
 }
 
-/// A transaction that replaces an object that must still be at `revision`.
 pub fn replacement(key: &str, revision: u64, bytes: Bytes) -> Txn {
     Txn::new().when(key, Compare::ModRevision(revision)).put(key, bytes)
 }
 
-/// A transaction that removes an object that must still be at `revision`.
 pub fn removal(key: &str, revision: u64) -> Txn {
     Txn::new().when(key, Compare::ModRevision(revision)).delete(key)
 }
 
-/// Converts a store error to an API error.
 pub fn store_error(error: StoreError) -> ApiError {
     match error {
         StoreError::DiskFull(_) => {

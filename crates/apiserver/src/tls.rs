@@ -72,10 +72,7 @@ impl Tls {
         tls.with_front_proxies(RequestHeader::from_pki(pki).into())
     }
 
-    /// Also trusts the front proxies of `rules`.
-    ///
-    /// # Errors
-    /// [`TlsError::EveryClientAProxy`] if clients cannot be told from front proxies.
+    /// Also trusts the front proxies of `rules`. Fails if clients cannot be told from them.
     pub fn with_front_proxies(self, rules: Arc<RequestHeader>) -> Result<Tls, TlsError> {
         let authorities = CertificateDer::pem_slice_iter(rules.authorities.as_bytes());
         let authorities: Vec<CertificateDer<'static>> = authorities.collect::<Result<_, _>>()?;
@@ -109,7 +106,6 @@ impl Tls {
     }
 }
 
-/// Checks certificates of clients, where there are any.
 fn verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let mut roots = RootCertStore::empty();
     for authority in authorities {

@@ -136,7 +136,6 @@ impl Names {
         self.of_machine().into_iter().chain(own).filter(|name| !name.is_empty()).collect()
     }
 
-    /// Every leaf certificate with its file name.
     fn leaves(&self) -> Vec<(&'static str, CertificateSpec)> {
         let client = |name: &str| CertificateSpec {
             name: name.to_owned(),
@@ -166,7 +165,6 @@ pub struct Pki {
     authority: Authority,
     /// Signs front proxy certificates only, whose holders may act as any user.
     front_authority: Authority,
-    /// By file name.
     leaves: BTreeMap<&'static str, (CertificateSpec, Credential)>,
     signing: Vec<u8>,
     lifetime: Duration,

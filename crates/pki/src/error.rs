@@ -18,7 +18,7 @@ pub enum PkiError {
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The defect.
         why: String,
     },
     /// A CA is not valid at this time.

@@ -21,7 +21,6 @@ use crate::error::PkiError;
 use crate::files;
 
 const DAY: i64 = 24 * 3600;
-/// The lifetime of a CA.
 const CA_DAYS: i64 = 3650;
 /// The default lifetime of leaf certificates.
 pub const DEFAULT_LIFETIME: Duration = Duration::from_hours(365 * 24);
@@ -114,7 +113,6 @@ impl Credential {
     }
 }
 
-/// The key in a PEM file.
 pub fn key_of(text: &str) -> Result<KeyPair, String> {
     let key = PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| error.to_string())?;
     KeyPair::try_from(&key).map_err(|error| error.to_string())
@@ -157,7 +155,6 @@ impl UnsavedFiles {
         self.0.insert(path, text);
     }
 
-    /// Writes one file, if it is unsaved.
     pub fn save(&mut self, path: &Path) -> Result<(), PkiError> {
         if let Some(text) = self.0.get(path) {
             files::write(path, text.as_bytes())?;
@@ -251,7 +248,6 @@ impl CertificateIssuer<'_> {
         i64::try_from(self.lifetime.as_secs()).unwrap_or(i64::MAX).min(CA_DAYS * DAY)
     }
 
-    /// Issues a certificate with a new key.
     pub fn issue(
         &mut self,
         file: &str,
@@ -350,7 +346,6 @@ fn own_key(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     })
 }
 
-/// Names and addresses of a certificate.
 fn alternatives(certificate: &X509Certificate<'_>) -> BTreeSet<String> {
     let extension = certificate.subject_alternative_name().ok().flatten();
     let names = extension.map(|extension| extension.value.general_names.as_slice()).unwrap_or_default();

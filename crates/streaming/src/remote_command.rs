@@ -247,7 +247,7 @@ mod tests {
         bytes
     }
 
-    /// What a kubelet hears, as far as it is data.
+    /// The data frames that a kubelet receives.
     fn heard(bytes: &[u8]) -> String {
         let (mut frames, mut source, mut heard) = (Frames::default(), BytesMut::from(bytes), String::new());
         while let Some(frame) = tokio_util::codec::Decoder::decode(&mut frames, &mut source).expect("a frame")
@@ -263,7 +263,7 @@ mod tests {
         heard
     }
 
-    /// What a client hears: short messages, with the channel of each, and why it ends.
+    /// The short messages that a client receives, with their channels, and the close reason.
     fn told(mut bytes: &[u8]) -> String {
         let mut told = String::new();
         while let [code, length, rest @ ..] = bytes {
@@ -297,7 +297,6 @@ mod tests {
         told: String,
     }
 
-    /// One conversation.
     async fn converse(case: Case) {
         let ((mut client, of_client), (mut kubelet, of_kubelet)) =
             (tokio::io::duplex(1 << 16), tokio::io::duplex(1 << 16));

@@ -38,10 +38,7 @@ const MAX_CONTROL_BYTES: u64 = 125;
 const NORMAL: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
 
-/// The `Sec-WebSocket-Accept` value for a request.
-///
-/// # Errors
-/// The request is not a valid handshake.
+/// The `Sec-WebSocket-Accept` value for a request. Fails if it is not a valid handshake.
 pub fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiError> {
     if method != Method::GET {
         return Err(ApiError::bad_request("a WebSocket handshake must use GET"));
@@ -144,7 +141,6 @@ impl Frames {
         Some(Received::Part { first: std::mem::take(&mut self.first), bytes })
     }
 
-    /// A frame of a message begins.
     fn begin(&mut self, head: &Head) -> Result<(), FrameError> {
         match (head.code, self.unfinished) {
             (CONTINUATION, true) => {}
@@ -190,7 +186,6 @@ impl Decoder for Frames {
     }
 }
 
-/// Writes one frame, which is a whole message.
 fn put(code: u8, payload: &[&[u8]], into: &mut BytesMut) {
     let length = payload.iter().map(|piece| piece.len()).sum::<usize>();
     into.reserve(length + 10);

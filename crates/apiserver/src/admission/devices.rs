@@ -47,7 +47,6 @@ pub fn admit(clock: &Clock, request: &mut AdmissionRequest<'_>) {
     }
 }
 
-/// Refuses administrative access where the namespace does not allow it.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(object) = request.object.as_deref().filter(|_| request.resource.group == GROUP) else {
         return Ok(());

@@ -16,7 +16,6 @@ const CONTAINERS: [(&str, &str); 2] = [("containers", "container"), ("initContai
 /// Larger values overflow when expressed in thousandths.
 const MAX_MILLI: i64 = i64::MAX / 1000;
 
-/// Gives new pods the defaults of their namespace.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let namespace = request.info.namespace.clone();
     let Some(pod) = created(request, "pods") else { return Ok(()) };
@@ -76,7 +75,6 @@ fn limits_of<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Va
     items(spec(range), "limits").filter(move |limit| text(limit, "/type") == kind)
 }
 
-/// Refuses what is too much or too little.
 pub async fn check(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Result<(), ApiError> {
     let creates = request.operation == Operation::Create;
     let updates = request.operation == Operation::Update;

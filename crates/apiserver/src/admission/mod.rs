@@ -59,7 +59,6 @@ pub const PLUGINS: [&str; 23] = [
     "ValidatingAdmissionWebhook",
 ];
 
-/// All plugins.
 pub struct Admission {
     pub lookup: Arc<dyn Lookup>,
     /// For the explicit grants of nodes.
@@ -103,14 +102,12 @@ impl Admission {
     }
 }
 
-/// Whether a request is about a resource or subresource of the core group.
 fn is(request: &AdmissionRequest<'_>, plural: &str, subresource: &str) -> bool {
     request.resource.group.is_empty()
         && request.resource.plural == plural
         && request.info.subresource == subresource
 }
 
-/// The name of the object of a request.
 fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
     if !request.info.name.is_empty() {
         return &request.info.name;
@@ -126,7 +123,6 @@ fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
         .unwrap_or("Unknown")
 }
 
-/// Upstream's 403 of an admission plugin.
 fn forbidden(request: &AdmissionRequest<'_>, why: impl Display) -> ApiError {
     ApiError::forbidden(&request.resource.group, &request.resource.plural, name(request), why)
 }
@@ -316,7 +312,6 @@ pub(crate) mod testing {
         }
     }
 
-    /// One write.
     pub struct Write {
         pub resource: Resource,
         pub info: RequestInfo,

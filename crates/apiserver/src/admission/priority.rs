@@ -12,7 +12,6 @@ use crate::types::{AdmissionRequest, Lookup, Operation};
 const GROUP: &str = "scheduling.k8s.io";
 const CLASSES: &str = "priorityclasses";
 const PREEMPT: &str = "PreemptLowerPriority";
-/// The system PriorityClasses.
 const SYSTEM: [&str; 2] = ["system-node-critical", "system-cluster-critical"];
 
 /// Resolves the class of a new pod; an update that leaves priority out keeps it.

@@ -13,7 +13,6 @@ use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const DIFFERENT: &str = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
 
-/// The class that a new pod names.
 async fn class_of(
     lookup: &dyn Lookup,
     request: &AdmissionRequest<'_>,
@@ -36,7 +35,6 @@ fn same(a: &Value, b: &Value) -> bool {
     amounts::read(Some(a)) == amounts::read(Some(b))
 }
 
-/// Applies the pod's RuntimeClass.
 pub async fn admit(lookup: &dyn Lookup, request: &mut AdmissionRequest<'_>) -> Result<(), ApiError> {
     let Some(class) = class_of(lookup, request).await? else { return Ok(()) };
     let Some(spec) = created(request, "pods").and_then(|pod| pod.get_mut("spec")) else { return Ok(()) };

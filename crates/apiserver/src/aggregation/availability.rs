@@ -18,7 +18,6 @@ impl Availability {
         Availability { available: false, reason, message }
     }
 
-    /// The result of a probe.
     pub fn asked(answer: Result<(), String>) -> Availability {
         match answer {
             Ok(()) => {

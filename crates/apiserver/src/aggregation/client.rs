@@ -29,10 +29,7 @@ impl ProxyClient {
         ProxyClient(resolver)
     }
 
-    /// From a certificate of the front proxy CA.
-    ///
-    /// # Errors
-    /// The key is invalid or does not match the certificate.
+    /// From a certificate of the front proxy CA. Fails if the key is invalid or does not match it.
     pub fn new(
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,

@@ -63,7 +63,6 @@ struct Controller {
 /// The relevant state of an APIService.
 struct ObservedApiService {
     revision: u64,
-    /// Whether this controller manages it.
     managed: bool,
     /// Whether a managed APIService has the desired spec.
     fits: bool,

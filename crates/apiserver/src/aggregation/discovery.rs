@@ -65,7 +65,6 @@ fn merge_group(name: &str, own: Option<&GroupDiscovery>, others: &[&RemoteApiSer
     GroupDiscovery::listing(name, &names.iter().map(String::as_str).collect::<Vec<_>>(), versions)
 }
 
-/// A remote version in aggregated discovery.
 fn of_other(remote: &RemoteApiService) -> Value {
     let discovery_state = remote.discovery_state();
     let fresh =

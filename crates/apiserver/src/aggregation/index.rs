@@ -47,7 +47,6 @@ struct MergedDiscovery {
 }
 
 impl ApiServiceIndex {
-    /// An index over the APIServices in `cache`.
     pub fn new(cache: &Cache) -> ApiServiceIndex {
         ApiServiceIndex { cache: cache.by_name(GROUP, PLURAL), ..ApiServiceIndex::default() }
     }
@@ -106,7 +105,6 @@ impl ApiServiceIndex {
         }
     }
 
-    /// All remote APIServices.
     pub fn all(&self) -> Vec<Arc<RemoteApiService>> {
         self.current().remotes.values().cloned().collect()
     }

@@ -48,7 +48,6 @@ const PRIORITIES: [(&str, i64); 24] = [
 /// servers.
 pub const CRD_PRIORITY: (i64, i64) = (1000, 100);
 
-/// The discovery priority of a local group.
 pub fn priority(group: &str) -> i64 {
     let known = PRIORITIES.iter().find(|(known, _)| *known == group);
     match known {
@@ -93,7 +92,6 @@ pub fn custom(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
     all
 }
 
-/// The APIService of a CRD's group version.
 pub fn of_definition(group: &str, version: &str) -> Value {
     registration(group, version, CRD_PRIORITY.1, ALWAYS)
 }
@@ -116,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_group_of_its_own_has_its_place() {
+    fn every_built_in_group_has_a_priority() {
         let catalog = Catalog::built_in();
         let unknown = |group: &&str| priority(group) == CRD_PRIORITY.0;
         let groups: Vec<&str> = catalog.groups().iter().map(|group| group.name()).filter(unknown).collect();

@@ -25,7 +25,6 @@ pub struct AggregatedRequest {
     pub permit: Permit,
 }
 
-/// Forwards a request and returns the backend's response.
 pub async fn pass(
     backends: &BackendClient,
     remote: &RemoteApiService,

@@ -28,7 +28,6 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 pub struct RemoteApiService {
     pub name: Arc<str>,
     pub uid: Box<str>,
-    /// Empty for core.
     pub group: Arc<str>,
     pub version: Arc<str>,
     /// Groups with a higher priority are listed first in discovery.
@@ -84,7 +83,6 @@ impl RemoteApiService {
         })
     }
 
-    /// What the backend last published.
     pub fn discovery_state(&self) -> BackendDiscovery {
         let discovery_state = |backend: &Arc<Backend>| {
             backend.discovery_state.lock().unwrap_or_else(PoisonError::into_inner).clone()
@@ -101,7 +99,6 @@ impl RemoteApiService {
         is_new
     }
 
-    /// The path below which its resources are.
     pub fn path(&self) -> String {
         match &*self.group {
             "" => format!("/api/{}", self.version),

@@ -32,7 +32,6 @@ pub(super) fn key(address: IpAddr) -> String {
     format!("{}{address}", storage_keys::prefix_of(GROUP, "ipaddresses"))
 }
 
-/// The IPAddress object for a Service's address.
 pub(super) fn object(
     allocator: &ServiceAllocator,
     address: IpAddr,
@@ -81,7 +80,6 @@ fn offsets(range: &Range) -> std::ops::Range<u128> {
     1..range.size() - u128::from(range.is_v4())
 }
 
-/// Whether an address can be allocated from a range.
 pub(super) fn offers(range: &Range, address: IpAddr) -> bool {
     let offsets = offsets(range);
     range.contains(address)
@@ -226,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_range_offers() {
+    fn allocatable_addresses_of_a_range() {
         // The range, how many addresses, how many of them for those who choose, one that it offers, one that it does not.
         let table = [
             ("10.43.0.0/16", 65_534, 256, "10.43.255.254", "10.43.255.255"),

@@ -13,7 +13,6 @@ use crate::references::{items, text};
 const NAME: &str = "kubernetes";
 const PATH: &str = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";
 
-/// The default ServiceCIDR object.
 pub fn range(allocator: &ServiceAllocator) -> Value {
     let texts: Vec<String> = allocator.ranges().map(|range| range.to_string()).collect();
     json!({

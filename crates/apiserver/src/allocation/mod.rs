@@ -79,7 +79,6 @@ impl Assigned {
     }
 }
 
-/// Whether objects of a resource have allocations.
 pub fn holds(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "services"
 }

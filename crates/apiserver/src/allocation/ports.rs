@@ -16,17 +16,14 @@ const PREFIX: &str = "/skiff/allocations/node-ports/";
 /// Allocations that are read from the store at a time.
 const PAGE_SIZE: usize = 1000;
 
-/// The store key of a port's allocation.
 pub(super) fn key(port: u16) -> String {
     format!("{PREFIX}{port}")
 }
 
-/// The port of an allocation.
 pub(super) fn number(claim: &Item) -> Option<u16> {
     claim.key.strip_prefix(PREFIX)?.parse().ok()
 }
 
-/// All node port allocations.
 pub(super) async fn claims(allocator: &ServiceAllocator) -> Result<Vec<Item>, ApiError> {
     let mut claims: Vec<Item> = Vec::new();
     loop {

@@ -184,7 +184,6 @@ impl Repair {
         }
     }
 
-    /// Repairs leaked and missing node port allocations.
     async fn compare_ports(&self, services: &ResourceCache) -> Result<(), ApiError> {
         let allocator = &*self.allocator;
         let claims = ports::claims(allocator).await?;
@@ -215,7 +214,6 @@ impl Repair {
         Ok(())
     }
 
-    /// Deletes a key if it is still at `revision`.
     async fn remove(&self, key: &str, revision: u64) -> Result<(), ApiError> {
         self.allocator.backend.commit(storage::removal(key, revision)).await.map(drop)
     }
@@ -266,7 +264,6 @@ fn holders<T: Ord>(services: &[Arc<Cached>], of: fn(Assigned) -> BTreeSet<T>) ->
     holders
 }
 
-/// A transaction that requires a Service to be unchanged.
 fn unchanged(service: &Cached) -> Txn {
     let prefix = prefix_of("", "services");
     Txn::new().when(format!("{prefix}{}", service.key), Compare::ModRevision(service.revision))

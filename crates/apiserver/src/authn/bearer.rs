@@ -13,7 +13,6 @@ use super::{AUTHENTICATED, Authenticator, CREDENTIAL, legacy_token};
 use crate::tokens::{Claims, LEEWAY, Reference};
 use crate::types::UserInfo;
 
-/// The token in an `Authorization` header, if it has one.
 pub fn token(header: Option<&HeaderValue>) -> Option<&str> {
     // A header that is not text still counts as credentials: it becomes an empty token, which fails.
     let text = header?.to_str().unwrap_or("Bearer ?");
@@ -22,7 +21,6 @@ pub fn token(header: Option<&HeaderValue>) -> Option<&str> {
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
 }
 
-/// The user that a service account is.
 pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
     let own = format!("system:serviceaccounts:{namespace}");
     UserInfo {
@@ -45,7 +43,6 @@ pub async fn user(authenticator: &Authenticator, token: &str) -> Result<UserInfo
     }
 }
 
-/// Fills in the status of a `TokenReview`.
 pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result<(), ApiError> {
     let token = review.pointer("/spec/token").and_then(Value::as_str).unwrap_or_default();
     let asked = review.pointer("/spec/audiences").and_then(Value::as_array);
@@ -65,7 +62,6 @@ pub async fn review(authenticator: &Authenticator, review: &mut Value) -> Result
     Ok(())
 }
 
-/// `UserInfo` as the API shows it.
 pub fn user_value(user: &UserInfo) -> Value {
     let mut value = json!({"username": user.name});
     if !user.uid.is_empty() {

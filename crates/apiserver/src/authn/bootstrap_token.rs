@@ -11,7 +11,6 @@ use serde_json::Value;
 use super::{AUTHENTICATED, Authenticator, same};
 use crate::types::UserInfo;
 
-/// The group of all bootstrap token users.
 const BOOTSTRAPPERS: &str = "system:bootstrappers";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 

@@ -48,10 +48,7 @@ impl ClientCertificate {
         })
     }
 
-    /// The user, whose name may be empty.
-    ///
-    /// # Errors
-    /// 401 outside the validity period.
+    /// The user, whose name may be empty. Fails with 401 outside the validity period.
     pub fn user(&self, now: Timestamp) -> Result<&UserInfo, ApiError> {
         // Validity has a resolution of seconds, and includes the last one.
         let good = self.begins <= now && now.as_second() <= self.ends.as_second();
@@ -116,7 +113,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_no_good() {
+    fn invalid_credentials_are_rejected() {
         let now = at("2026-06-01T00:00:00Z");
         let read = |usage| ClientCertificate::read(&certificate("a", &[], usage));
         let good = read(ExtendedKeyUsagePurpose::ClientAuth).expect("for clients");

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_vouched_for_is_understood() {
+    fn user_headers_round_trip() {
         let mut ann = UserInfo::new("ann", &["dev", "ops", AUTHENTICATED]);
         ann.uid = "7".to_owned();
         ann.extra.insert("acme.com/project%".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_not_vouch_is_refused() {
+    fn unlisted_front_proxies_are_rejected() {
         let mut headers = HeaderMap::new();
         set_user_headers(&UserInfo::new("ann", &[]), &mut headers).expect("headers");
         let code = |proxy: &FrontProxy, headers: &HeaderMap, now| {
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_stays_nobody() {
+    fn anonymous_stays_anonymous() {
         let mut headers = HeaderMap::new();
         set_user_headers(&UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]), &mut headers).expect("headers");
         let understood = user(&proxy("front", &[]), &headers, now()).expect("allowed").expect("somebody");

@@ -14,7 +14,6 @@ use tokio::sync::Notify;
 
 use super::{Authenticator, same};
 
-/// The day on which the token was last used.
 pub const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 /// Set by upstream's cleaner on a token that was unused for too long; the token is then rejected.
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
@@ -79,7 +78,6 @@ impl UsedSecrets {
         }
     }
 
-    /// Waits for one; namespace and name.
     pub async fn next(&self) -> (String, String) {
         loop {
             let first = self.lock().pop_first();

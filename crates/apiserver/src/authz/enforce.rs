@@ -4,7 +4,6 @@ use api_machinery::status::ApiError;
 
 use crate::types::{Decision, Gate, RequestInfo, UserInfo};
 
-/// Passes or refuses with upstream's 403.
 pub async fn require(gate: &dyn Gate, user: &UserInfo, info: &RequestInfo) -> Result<(), ApiError> {
     match gate.authorize(user, info).await? {
         Decision::Allow => Ok(()),

@@ -49,7 +49,6 @@ impl Authorizer {
         &self.rbac
     }
 
-    /// Whether the user may do this, with the reason either way.
     pub async fn explain(&self, user: &UserInfo, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if user.in_group(MASTERS) {
             return Ok(Verdict::Allow(String::new()));
@@ -67,7 +66,6 @@ impl Authorizer {
         Ok(Verdict::NoOpinion(reasons.join("\n")))
     }
 
-    /// Whether the user may do this.
     pub async fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError> {
         Ok(match self.explain(user, info).await? {
             Verdict::Allow(_) => Decision::Allow,
@@ -75,7 +73,6 @@ impl Authorizer {
         })
     }
 
-    /// Whether the user may do this, as yes or no.
     pub async fn allows(&self, user: &UserInfo, info: &RequestInfo) -> Result<bool, ApiError> {
         Ok(self.decide(user, info).await? == Decision::Allow)
     }

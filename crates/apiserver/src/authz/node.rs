@@ -15,10 +15,8 @@ use super::{Verdict, bootstrap_policy};
 use crate::references;
 use crate::types::{Lookup, RequestInfo, UserInfo};
 
-/// The group of all nodes.
 pub const NODES: &str = "system:nodes";
 const PREFIX: &str = "system:node:";
-/// The namespace of node Leases.
 pub const LEASES: &str = "kube-node-lease";
 
 /// The node name of a user: `None` if it is not a node, empty if the name is missing.
@@ -46,7 +44,6 @@ impl NodeAuthorizer {
         NodeAuthorizer { lookup, rules: bootstrap_policy::node_rules() }
     }
 
-    /// Whether the user is a node that may do this.
     pub async fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Result<Verdict, ApiError> {
         let Some(node) = identity(user) else { return no("") };
         if node.is_empty() {

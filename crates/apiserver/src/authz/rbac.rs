@@ -180,7 +180,6 @@ impl Rbac {
         Ok(compiled)
     }
 
-    /// Whether the roles that are bound to the user allow this.
     pub async fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Result<Verdict, ApiError> {
         let first = self.compiled().await?;
         let verdict = first.table.decide(user, info);
@@ -340,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_is_refused_what_was_granted_just_now() {
+    async fn a_new_grant_takes_effect_at_once() {
         let rbac = Rbac::new(Arc::new(Behind(false.into())));
         let info = RequestInfo {
             verb: "get".into(),

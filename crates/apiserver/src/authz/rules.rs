@@ -10,7 +10,6 @@ use crate::types::RequestInfo;
 /// The wildcard in any list of a rule.
 const ALL: &str = "*";
 
-/// A `PolicyRule`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rule {
     pub verbs: Vec<String>,
@@ -65,7 +64,6 @@ impl Rule {
         ]
     }
 
-    /// Whether the rule allows a request.
     pub fn allows(&self, info: &RequestInfo) -> bool {
         if !info.is_resource {
             return has(&self.verbs, &info.verb) && self.urls.iter().any(|url| url_covers(url, &info.path));

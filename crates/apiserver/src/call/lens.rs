@@ -40,12 +40,11 @@ impl Lens {
         }
     }
 
-    /// Whether the view is the whole object.
     pub fn is_whole(&self) -> bool {
         !matches!(self, Lens::Scale(_))
     }
 
-    /// What the client sees of an object.
+    /// The object as this subresource shows it.
     pub fn view<'a>(&self, object: &'a Value) -> Cow<'a, Value> {
         match self {
             Lens::Scale(paths) => Cow::Owned(scale_of(object, paths)),
@@ -78,7 +77,6 @@ impl Lens {
     }
 }
 
-/// The `autoscaling/v1 Scale` of an object.
 fn scale_of(object: &Value, paths: &ScalePaths) -> Value {
     let number = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
     let mut metadata = Map::new();

@@ -5,7 +5,6 @@ use api_machinery::status::ApiError;
 use http::HeaderMap;
 use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderValue};
 
-/// The outcome of negotiation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accept {
     pub format: Media,
@@ -51,7 +50,7 @@ fn gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Whether the client prefers aggregated discovery: it asks for it before anything plain.
+/// Whether the client lists aggregated discovery before any plain media type.
 pub fn aggregated(headers: &HeaderMap) -> bool {
     let header = joined(headers, &ACCEPT);
     for clause in header.split(',') {

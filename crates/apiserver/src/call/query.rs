@@ -15,7 +15,6 @@ const MAX_QUERY_BYTES: usize = 32 * 1024;
 pub const MAX_MANAGER_BYTES: usize = 128;
 const MAX_PARAMETERS: usize = 256;
 
-/// 414 URI Too Long.
 pub fn uri_too_long() -> ApiError {
     ApiError::new(Reason::Unknown, "the request URI is too long").with_code(414)
 }
@@ -41,7 +40,6 @@ impl Query {
         Ok(Query(pairs))
     }
 
-    /// The first value of a parameter, also when it is empty.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.0.iter().find(|(name, _)| name == key).map(|(_, value)| value.as_str())
     }
@@ -68,7 +66,6 @@ impl Query {
         }
     }
 
-    /// All values of an integer parameter.
     pub fn integers(&self, key: &str) -> Result<Vec<i64>, ApiError> {
         self.all(key).map(|text| number(key, text)).collect()
     }
@@ -116,9 +113,7 @@ pub struct ListOptions {
     pub continue_token: Option<String>,
     /// How long a watch may last.
     pub timeout_seconds: Option<u64>,
-    /// `allowWatchBookmarks`.
     pub bookmarks: bool,
-    /// `sendInitialEvents`, when set.
     pub send_initial_events: Option<bool>,
 }
 
@@ -219,12 +214,10 @@ pub struct WriteOptions {
 }
 
 impl WriteOptions {
-    /// Reads the options of a create or update; `kind` names them in errors.
     pub fn parse(query: &Query, kind: &str) -> Result<WriteOptions, ApiError> {
         WriteOptions::read(query, kind, None, Errors::new())
     }
 
-    /// Reads the options of a patch, which may be an apply.
     pub fn parse_patch(query: &Query, apply: bool) -> Result<WriteOptions, ApiError> {
         let mut errors = Errors::new();
         let force = query.optional_flag("force");
@@ -259,7 +252,6 @@ impl WriteOptions {
         }
     }
 
-    /// The options as admission sees them.
     pub fn to_value(&self, kind: &str) -> Value {
         let mut value = json!({"kind": kind, "apiVersion": "meta.k8s.io/v1"});
         if self.dry_run {
@@ -274,7 +266,6 @@ impl WriteOptions {
         value
     }
 
-    /// Whether an apply takes over what others own.
     pub fn forced(&self) -> bool {
         self.force == Some(true)
     }

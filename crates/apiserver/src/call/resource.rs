@@ -74,17 +74,14 @@ impl ResourceCall {
         storage_keys::key(&self.namespace, &self.info.name)
     }
 
-    /// The key prefix of the resource.
     pub fn prefix(&self) -> String {
         storage_keys::prefix(&self.stored)
     }
 
-    /// The store key of the object.
     pub fn store_key(&self) -> String {
         format!("{}{}", self.prefix(), self.key())
     }
 
-    /// The same call about another object of the resource.
     pub fn about(&self, namespace: &str, name: &str) -> ResourceCall {
         let mut other = self.clone();
         other.namespace = namespace.to_owned();
@@ -98,7 +95,6 @@ impl ResourceCall {
         self.resource.view_of.is_some()
     }
 
-    /// A decoded object in the form in which it is stored.
     pub fn to_stored(&self, mut object: Value) -> Value {
         if let Some(view) = &self.resource.view_of {
             (view.to_stored)(&mut object);
@@ -140,7 +136,6 @@ impl ResourceCall {
         })
     }
 
-    /// Whether the client of a list or watch accepts placeholders.
     pub fn accepts_placeholders(&self) -> bool {
         self.headers.contains_key(HEADER) && self.accept.format == Media::Json
     }

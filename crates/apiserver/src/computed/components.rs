@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_leads_lives() {
+    fn a_component_with_a_leader_is_healthy() {
         let now = "2026-03-01T12:00:00Z".parse().expect("a literal");
         let lease = |holder: &str, renewed: &str| {
             let renewed = format!("2026-03-01T{renewed}.000000Z");

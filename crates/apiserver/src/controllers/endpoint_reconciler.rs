@@ -29,7 +29,6 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases
 /// The label of API server Leases, as upstream.
 const LABEL: (&str, &str) = ("apiserver.kubernetes.io/identity", "kube-apiserver");
 
-/// A server's Lease as last observed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ObservedLease {
     address: IpAddr,
@@ -83,14 +82,12 @@ pub(crate) struct EndpointReconciler {
     bootstrap: Bootstrap,
     port: u16,
     leases: Arc<ResourceCache>,
-    /// The caches of Endpoints and EndpointSlices.
     endpoint_caches: [Arc<ResourceCache>; 2],
     name: String,
     address: IpAddr,
     servers: Servers,
     /// When this server's Lease is due for renewal.
     renew: Instant,
-    /// Whether the last renewal failed.
     failing: bool,
 }
 
@@ -230,7 +227,6 @@ impl EndpointReconciler {
     }
 }
 
-/// The Lease name of the server at an address.
 fn name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("apiserver-{address}"),
@@ -260,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_renew_is_gone_by_the_time_that_was_seen_to_pass() {
+    fn leases_expire_by_the_observers_clock() {
         let begin = Instant::now();
         let at = |seconds| begin + Duration::from_secs(seconds);
         let own = lease(1, 1).0;

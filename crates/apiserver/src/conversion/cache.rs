@@ -203,7 +203,7 @@ mod tests {
         Arc::new(Cached::new(name, Bytes::from(name.to_owned()), revision))
     }
 
-    /// Asks a webhook that takes a second and writes in capitals; it fails for what is `bad`.
+    /// A webhook that takes a second and uppercases its input; it fails for `bad`.
     async fn ask(
         answers: &ConversionCache,
         asked: &Mutex<Vec<String>>,
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nobody_asks_for_what_another_one_asks() {
+    async fn concurrent_conversions_are_shared() {
         let (answers, asked) = (ConversionCache::default(), Mutex::default());
         let seen = || std::mem::take(&mut *asked.lock().expect("no panic"));
         let ask = |definition, names| ask(&answers, &asked, definition, names);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn old_answers_make_room() {
+    async fn old_conversions_are_evicted() {
         let (answers, asked) = (ConversionCache { room: 4, ..ConversionCache::default() }, Mutex::default());
         for names in [["a"], ["b"], ["b"], ["c"], ["a"], ["c"]] {
             ask(&answers, &asked, 1, &names).await;

@@ -157,7 +157,6 @@ impl Converter {
         Ok(Cow::Owned(converted.pop().unwrap_or_default()))
     }
 
-    /// The objects in another version, in the same order.
     async fn convert(
         &self,
         call: &ResourceCall,
@@ -253,7 +252,6 @@ fn prune(value: &mut Value, resource: &Resource) {
     drop(structural::prune(value, resource.schema.view()));
 }
 
-/// The converted objects in a ConversionReview response.
 fn read(bytes: &[u8], review: &str, uid: &str) -> Result<Vec<Value>, String> {
     let mut answer = decode::json(bytes, None).map_err(|error| error.to_string())?.value;
     if review.ends_with("/v1") {

@@ -36,7 +36,6 @@ pub struct Body {
     pub media: String,
 }
 
-/// Reads a body up to a limit.
 pub async fn read(headers: &HeaderMap, mut body: RequestBody, limit: usize) -> Result<Body, ApiError> {
     let announced = header(headers, &CONTENT_LENGTH).parse::<usize>().unwrap_or(0);
     if announced > limit {
@@ -157,7 +156,6 @@ pub fn patch_object(body: &Body) -> Result<(Value, Vec<String>), ApiError> {
     Ok((decoded.value, decoded.findings))
 }
 
-/// Refuses anything but an object.
 pub fn must_be_object(value: &Value) -> Result<(), ApiError> {
     if value.is_object() {
         return Ok(());

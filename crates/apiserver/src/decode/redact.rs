@@ -7,7 +7,6 @@ use api_machinery::status::ApiError;
 /// Upstream's replacement for the contents of a Secret.
 pub const REDACTED: &str = "<secret contents redacted>";
 
-/// Whether errors must not quote objects of this resource.
 pub fn is_secret(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.plural == "secrets"
 }

@@ -37,7 +37,6 @@ pub struct TunnelAcceptor {
     pub lifecycle: Arc<Lifecycle>,
 }
 
-/// Accepts the upgrade request of a tunnel.
 pub async fn accept(
     acceptor: &TunnelAcceptor,
     user: &UserInfo,

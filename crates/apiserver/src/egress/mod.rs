@@ -266,7 +266,6 @@ impl Tunnels {
         self.lock().get(node).map(|own| own.iter().rev().cloned().collect()).unwrap_or_default()
     }
 
-    /// The newest ones of a few nodes.
     fn any(&self) -> Vec<Arc<Tunnel>> {
         self.lock().values().filter_map(|own| own.last()).take(MAX_TUNNELS_PER_NODE).cloned().collect()
     }

@@ -28,7 +28,6 @@ const MAX_ERROR_BYTES: usize = 1 << 10;
 /// A failure to open a stream.
 #[derive(Debug)]
 pub enum DialError {
-    /// The tunnel has closed.
     Gone(String),
     /// The node failed or refused to connect.
     Refused(String),
@@ -71,7 +70,6 @@ impl Tunnel {
         drop(self.places.acquire_many(STREAMS).await);
     }
 
-    /// A stream to an address that the node can reach.
     pub async fn dial(&self, address: SocketAddr) -> Result<Stream, DialError> {
         let gone = |error: hyper::Error| DialError::Gone(format!("the node's tunnel: {error}"));
         let place = self.places.clone().try_acquire_owned().map_err(|_| {

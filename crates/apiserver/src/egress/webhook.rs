@@ -36,10 +36,8 @@ pub enum CallError {
     /// A connection or protocol failure.
     #[error("Post {}: {why}", go_quote(.url))]
     Transport { url: String, why: String },
-    /// An error status.
     #[error("{0}")]
     Status(String),
-    /// An empty response.
     #[error("0-length response with status code: {0} and content type: {1}")]
     Empty(u16, String),
     /// The response exceeds the limit.
@@ -178,12 +176,10 @@ pub enum ReadError {
     Error(#[from] CallError),
 }
 
-/// Reads a body of at most `limit` bytes.
 pub async fn whole(body: Body, limit: usize) -> Result<Bytes, ReadError> {
     collect(body, limit, false).await
 }
 
-/// The body of a successful response.
 async fn read(response: Response<Body>) -> Result<Bytes, ReadError> {
     let (parts, body) = response.into_parts();
     let media = parts.headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();

@@ -40,7 +40,6 @@ pub struct NonResourceHandler {
     pub advertised: SocketAddr,
 }
 
-/// Serves a non-resource URL.
 pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response<Body>, ApiError> {
     if !matches!(call.method, Method::GET | Method::HEAD) {
         return Err(ApiError::method_not_allowed());
@@ -114,7 +113,6 @@ fn version(text: &str) -> Value {
     })
 }
 
-/// Upstream's name of the architecture.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

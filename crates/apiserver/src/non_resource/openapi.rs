@@ -58,7 +58,6 @@ impl CachedSpec {
     }
 }
 
-/// One document.
 #[derive(Clone, Debug)]
 enum Spec {
     V2,
@@ -66,7 +65,6 @@ enum Spec {
     V3(String, String),
 }
 
-/// Serves the paths below `/openapi`.
 pub async fn serve(openapi: &OpenApi, call: &Call, rest: &[&str]) -> Result<Response<Body>, ApiError> {
     match rest {
         ["v2"] => {

@@ -36,7 +36,6 @@ const IDENTITY: [&str; 2] = ["impersonate-", "x-remote-"];
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
 
-/// Takes out what is for this server only.
 fn drop_hop_by_hop(headers: &mut HeaderMap) {
     if headers.contains_key(TRANSFER_ENCODING) {
         // Transfer-Encoding overrides Content-Length.
@@ -49,7 +48,6 @@ fn drop_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Restores the upgrade headers.
 fn put_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
     if let Some(protocol) = protocol {
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
@@ -57,7 +55,6 @@ fn put_upgrade(headers: &mut HeaderMap, protocol: Option<HeaderValue>) {
     }
 }
 
-/// The headers of a request for `path`, as they are passed on.
 pub fn of_request(mut headers: HeaderMap, client: Option<IpAddr>, path: &str) -> HeaderMap {
     let protocol = upgrade::requested(&headers).cloned();
     drop_hop_by_hop(&mut headers);
@@ -190,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_is_not_told() {
+    fn identity_headers_are_not_forwarded() {
         let sent = headers(&[
             ("accept", "text/html"),
             ("authorization", "Bearer secret"),

@@ -26,7 +26,6 @@ const MAX_REWRITTEN_BYTES: usize = 2 * MAX_PAGE_BYTES;
 const RAW_TEXT: [&str; 9] =
     ["iframe", "noembed", "noframes", "noscript", "plaintext", "script", "style", "textarea", "title"];
 
-/// The attributes of an element that hold a URL.
 fn url_attributes(element: &str) -> &'static [&'static str] {
     match element {
         "a" | "area" | "base" | "link" => &["href"],
@@ -48,7 +47,6 @@ fn url_attributes(element: &str) -> &'static [&'static str] {
     }
 }
 
-/// Rewrites the body of a response if it is an HTML page.
 pub async fn rewrite_links(
     response: Response<Body>,
     links: &Redirects<'_>,
@@ -133,7 +131,7 @@ impl Scanner<'_> {
         start..self.position
     }
 
-    /// Moves behind the next `text`, in any case, or to the end. Says whether there was one.
+    /// Moves past the next `text` (ignoring case) or to the end. Returns whether it was found.
     fn skip_past(&mut self, text: &[u8]) -> bool {
         let found =
             self.page[self.position..].windows(text.len()).position(|part| part.eq_ignore_ascii_case(text));
@@ -161,7 +159,7 @@ impl Scanner<'_> {
         self.skip_past(&[quote]).then_some(value)
     }
 
-    /// Where the page has URLs, in order.
+    /// The positions of the URLs in the page, in order.
     fn urls(mut self) -> Vec<Range<usize>> {
         let mut urls = Vec::new();
         while self.skip_past(b"<") {

@@ -17,7 +17,6 @@ use crate::exchange::Exchanged;
 use crate::types::{Lookup, RequestBody};
 use crate::watch::Cache;
 
-/// The default port of a kubelet.
 const KUBELET_PORT: u64 = 10250;
 
 /// The address of a kubelet.

@@ -109,7 +109,6 @@ async fn explanation(mut body: Body) -> String {
     String::from_utf8_lossy(&text).trim().to_owned()
 }
 
-/// The query for the kubelet, from `PodLogOptions`.
 fn log_options(call: &ResourceCall) -> Result<String, ApiError> {
     let query = &call.query;
     let mut errors = Errors::new();

@@ -55,7 +55,6 @@ pub(crate) struct Proxy {
     pub lifecycle: Arc<Lifecycle>,
 }
 
-/// A request to proxy.
 pub(crate) struct ProxyRequest {
     pub call: ResourceCall,
     /// The path behind the subresource, as it was sent.
@@ -65,7 +64,6 @@ pub(crate) struct ProxyRequest {
     pub permit: Permit,
 }
 
-/// Proxies a request and returns the backend's response.
 pub(crate) async fn pass(proxy: &Proxy, passing: ProxyRequest) -> Result<Response<Body>, ApiError> {
     let ProxyRequest { call, tail, mut parts, body, permit } = passing;
     let upgrading = upgrade::requested(&parts.headers).is_some();
@@ -158,7 +156,6 @@ fn host(parts: &Parts) -> Option<HeaderValue> {
     parts.headers.get(HOST).cloned().or_else(authority)
 }
 
-/// The request as it is passed on.
 fn request(
     parts: &Parts,
     host: Option<&HeaderValue>,
@@ -284,7 +281,6 @@ pub(crate) async fn carry(
     drop(permit);
 }
 
-/// Takes the client's connection from an upgrade request.
 pub(crate) fn take_upgrade(parts: &mut Parts, body: &RequestBody) -> Result<OnUpgrade, ApiError> {
     match parts.extensions.remove::<OnUpgrade>() {
         None => Err(ApiError::bad_request("Upgrade request required")),

@@ -12,7 +12,6 @@ use crate::call::ResourceCall;
 use crate::types::{Gate, Lookup, RequestInfo};
 use crate::watch::Cache;
 
-/// Whether a subresource is a stream to a pod.
 pub fn is_stream(subresource: &str) -> bool {
     matches!(subresource, "exec" | "attach" | "portforward")
 }

@@ -18,10 +18,12 @@ use crate::watch::Cache;
 
 /// The backend of a proxied request.
 pub enum Target {
-    /// A kubelet, as the server.
     Kubelet(KubeletAddress),
     /// A pod or another port of a node, without credentials.
-    Pod { to: Destination, tls: bool },
+    Pod {
+        to: Destination,
+        tls: bool,
+    },
     /// An endpoint of a Service, without credentials.
     Service {
         namespace: String,

@@ -15,7 +15,6 @@ pub struct Answer {
     pub what: Content,
 }
 
-/// The content of an [`Answer`].
 pub enum Content {
     Object(Arc<Cached>),
     Value(Value),
@@ -52,7 +51,6 @@ impl Answer {
         Answer::new(Content::Watch(Box::new(plan)))
     }
 
-    /// A response that is finished already, such as a stream from elsewhere.
     pub fn whole(response: Response<Body>) -> Answer {
         Answer::new(Content::Whole(response))
     }
@@ -62,7 +60,6 @@ impl Answer {
         self
     }
 
-    /// Adds `Warning` headers.
     pub fn with_warnings(mut self, warnings: Vec<String>) -> Answer {
         self.warnings.extend(warnings);
         self
@@ -80,7 +77,6 @@ pub struct Page {
 }
 
 impl Page {
-    /// A list with nothing left.
     pub fn whole(objects: Vec<Arc<Cached>>, revision: u64) -> Page {
         Page { objects, revision, continue_token: None, remaining: None }
     }

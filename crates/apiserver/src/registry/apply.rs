@@ -23,7 +23,6 @@ use crate::decode::{self, Body, redact};
 /// The media type of an applied object. JSON is YAML.
 pub const MEDIA: &str = "application/apply-patch+yaml";
 
-/// Applies the body to the object that the path names.
 pub async fn apply(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse_patch(&call.query, true)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;

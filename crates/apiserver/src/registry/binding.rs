@@ -32,7 +32,6 @@ const BINDING_FIELDS: [&str; 8] = [
     "/status/conditions",
 ];
 
-/// Binds a pod to the node that the body names.
 pub async fn bind(registry: &Registry, call: &ResourceCall, body: &Body) -> Result<Answer, ApiError> {
     let options = WriteOptions::parse(&call.query, "CreateOptions")?;
     let mut binding = decode::untyped(body)?;
@@ -117,7 +116,6 @@ fn validate(binding: &Value, name: &str) -> Result<(), ApiError> {
     if errors.is_empty() { Ok(()) } else { Err(ApiError::invalid("", "Binding", name, errors)) }
 }
 
-/// The pod on its node, or why not.
 fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiError> {
     let name = meta::name(&pod).to_owned();
     let conflict = |why: String| Err(ApiError::conflict("", "pods/binding", &name, why));
@@ -153,7 +151,6 @@ fn assign(mut pod: Value, binding: &Value, now: Timestamp) -> Result<Value, ApiE
     Ok(pod)
 }
 
-/// The condition `PodScheduled` becomes true.
 fn set_scheduled(pod: &mut Value, now: Timestamp) {
     if !pod["status"].is_object() {
         pod["status"] = json!({});

@@ -113,13 +113,11 @@ pub async fn delete_object(
 enum Step {
     /// It is already terminating.
     Nothing,
-    /// It is marked for deletion.
     Mark(Value),
     /// It is removed, with this as its last state.
     Remove(Value),
 }
 
-/// Decides on a deletion.
 fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestamp) -> Step {
     let rules = &call.stored.rules;
     let mut new = old.clone();
@@ -169,7 +167,7 @@ fn plan(call: &ResourceCall, old: &Value, options: &DeleteOptions, now: Timestam
             if meta::generation(old) > 0 {
                 meta::set_generation(&mut new, meta::generation(old) + 1);
             }
-            // The last state of a pod says when it was deleted, even if that takes no time.
+            // The last state of a pod records its deletion time, even with no grace period.
             if grace == 0 && !waits { Step::Remove(new) } else { Step::Mark(new) }
         }
     }

@@ -11,7 +11,6 @@ use crate::decode::{self, Body};
 /// `DeleteOptions`, from the body or the query.
 #[derive(Clone, Debug, Default)]
 pub struct DeleteOptions {
-    /// `gracePeriodSeconds`.
     pub grace: Option<i64>,
     /// `propagationPolicy`, or what `orphanDependents` means.
     pub policy: Option<Policy>,
@@ -22,7 +21,6 @@ pub struct DeleteOptions {
     pub admitted: bool,
     /// `orphanDependents: false`, for which a pending deletion returns 202 instead of 200.
     pub(super) cascades: bool,
-    /// The options as admission sees them.
     pub(super) value: Value,
 }
 
@@ -53,7 +51,6 @@ impl DeleteOptions {
         DeleteOptions::of(&value)
     }
 
-    /// Reads the options of a `DeleteOptions` object.
     pub fn of(value: &Value) -> Result<DeleteOptions, ApiError> {
         let mut errors = Errors::new();
         let text = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).map(str::to_owned);

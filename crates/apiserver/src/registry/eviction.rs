@@ -256,7 +256,6 @@ fn taken(mut budget: Value, pod: &str, now: Timestamp) -> Result<Value, ApiError
     Ok(budget)
 }
 
-/// The condition `DisruptionAllowed` becomes false.
 fn exhausted(budget: &mut Value, now: Timestamp) {
     let generation = budget["status"]["observedGeneration"].clone();
     let conditions = &mut budget["status"]["conditions"];
@@ -307,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn who_costs_the_budget_nothing_need_not_ask() {
+    fn some_evictions_do_not_consume_the_budget() {
         let pod = |phase: &str, ready: &str| json!({"metadata": {}, "status": {"phase": phase, "conditions": [{"type": "Ready", "status": ready}]}});
         let short = json!({"status": {"desiredHealthy": 3, "currentHealthy": 2}});
         let always =

@@ -66,7 +66,6 @@ impl<'a> FieldManager<'a> {
         apply::track(live, new, &self.write())
     }
 
-    /// The object and its owners after an apply.
     pub fn apply(&self, live: Option<&Value>, applied: &Value, force: bool) -> Result<Applied, ApplyError> {
         apply::apply(live, applied, &self.write(), force)
     }

@@ -161,7 +161,6 @@ impl List<'_> {
         })
     }
 
-    /// A page with more behind it.
     fn page(&self, objects: Vec<Arc<Cached>>, revision: u64, remaining: u64) -> Page {
         let token =
             objects.last().map(|last| ContinueToken::new(&self.prefix(), revision, &last.key).encode());

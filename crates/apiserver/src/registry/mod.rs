@@ -37,7 +37,6 @@ use crate::decode::Body;
 use crate::storage::store_error;
 use crate::watch::{Cached, Freshness};
 
-/// Serves a get, list or watch.
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Answer, ApiError> {
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
         ("", "list") => list::list(registry, call).await,
@@ -53,7 +52,7 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<An
     let asked = query::resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
     let mut freshness = Freshness::Newest;
     let object = match (asked, registry.cache.resource(&call.stored)) {
-        // Any state will do, or any that is not older than the one asked for: the cache has it.
+        // Any state that is not older than the requested one will do, so the cache can serve it.
         (Some(revision), Some(cache)) => {
             registry.cache.reach(revision).await?;
             cache.get(&call.key())

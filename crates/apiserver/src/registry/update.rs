@@ -30,17 +30,14 @@ pub struct Change<'a> {
     pub call: &'a ResourceCall,
     pub lens: &'a Lens,
     pub dry_run: bool,
-    /// The options as admission sees them.
     pub options: Value,
     /// Whether the user's admission applies. The server's own steps (eviction) have been admitted as what they are.
     pub admit: bool,
     pub owner: &'a FieldManager<'a>,
 }
 
-/// The outcome of an update.
 #[derive(Debug)]
 pub enum Changed {
-    /// The object as it is now.
     Stored(Cached),
     /// The update removed the last finalizer of a terminating object; this was its last state.
     Removed(Cached),
@@ -84,7 +81,6 @@ pub async fn replace(registry: &Registry, call: &ResourceCall, body: &Body) -> R
     answer(registry, call, &lens, object).await.map(|answer| answer.with_warnings(warnings))
 }
 
-/// The response to an update.
 pub async fn answer(
     registry: &Registry,
     call: &ResourceCall,
@@ -123,7 +119,6 @@ pub async fn create_instead(
     Ok(Answer::object(made.into()).with_code(StatusCode::CREATED))
 }
 
-/// The name in the body must be the one in the path.
 fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     let (sent, asked) = (meta::name(object), &call.info.name);
     if sent.is_empty() {
@@ -137,7 +132,6 @@ fn check_name(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// The refusal of an object that is not the one of the path.
 pub fn other_name(sent: &str, asked: &str) -> ApiError {
     ApiError::bad_request(format!(
         "the name of the object ({sent}) does not match the name on the URL ({asked})"

@@ -16,7 +16,6 @@ use crate::call::{Lens, ResourceCall};
 /// Fits the limit for request paths even if every byte is percent-encoded.
 const MAX_NAME_BYTES: usize = 2048;
 
-/// Checks an object that is about to be created.
 pub fn created(call: &ResourceCall, object: &Value) -> Result<(), ApiError> {
     let resource = &*call.stored;
     let mut errors = Errors::new();

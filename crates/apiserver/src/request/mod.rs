@@ -182,7 +182,6 @@ impl RequestHandler {
         kube::Client::new(service, "default")
     }
 
-    /// Serves one request of an in-process client that acts as `user`.
     pub async fn call(
         self: &Arc<Self>,
         user: UserInfo,

@@ -23,7 +23,6 @@ pub struct Parsed {
     pub tail: String,
 }
 
-/// Parses a request line.
 pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<Parsed, ApiError> {
     let (own, tail) = split_tail(raw_path)?;
     let mut segments = segments(own)?;

@@ -36,7 +36,6 @@ pub enum Route {
     Write(ResourceCall),
 }
 
-/// Routes an authorized request.
 pub async fn find(
     cache: &Cache,
     request_timeout: Duration,
@@ -133,7 +132,6 @@ fn namespace(resource: &Resource, info: &RequestInfo) -> Result<String, ApiError
     if info.namespace.is_empty() || itself { Ok(String::new()) } else { Err(ApiError::no_such_path()) }
 }
 
-/// Refuses what is longer than a name of the resource can be.
 fn nameable(resource: &Resource, info: &RequestInfo) -> Result<(), ApiError> {
     let whole = matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
     // The name before `proxy` may include a scheme and a port.

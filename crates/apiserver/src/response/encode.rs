@@ -17,7 +17,6 @@ use crate::types::Body;
 /// Bodies of at least this size are compressed for clients that accept gzip.
 pub const MIN_COMPRESSED_BYTES: usize = 128 << 10;
 
-/// Adds `Warning` headers.
 pub fn warn(response: &mut Response<Body>, warnings: &[String]) {
     for warning in warning_limits::select(warnings) {
         if let Some(value) = warning_header(warning) {
@@ -33,7 +32,6 @@ fn warning_header(text: &str) -> Option<HeaderValue> {
     HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()).ok()
 }
 
-/// A response with this value.
 pub fn value_response(value: &Value, accept: Accept) -> Result<Response<Body>, ApiError> {
     Ok(whole(written(value, accept.format)?, accept))
 }
@@ -69,7 +67,6 @@ pub fn head(format: Media, body: Body) -> Response<Body> {
     response
 }
 
-/// Plain text, for health checks and the like.
 pub fn text(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(full(text));
     *response.status_mut() = code;
@@ -77,7 +74,6 @@ pub fn text(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     response
 }
 
-/// A `Status` for what went wrong.
 pub fn error(error: &ApiError, format: Media) -> Response<Body> {
     let (format, bytes) = match written(&error.to_value(), format) {
         Ok(bytes) => (format, bytes),
@@ -91,7 +87,6 @@ pub fn error(error: &ApiError, format: Media) -> Response<Body> {
     response
 }
 
-/// The same response without its body, as HEAD wants it.
 pub fn without_body(response: Response<Body>) -> Response<Body> {
     let (parts, _) = response.into_parts();
     Response::from_parts(parts, full(Bytes::new()))

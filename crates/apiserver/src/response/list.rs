@@ -67,7 +67,6 @@ impl LongListLimiter {
     }
 }
 
-/// The response to a list.
 pub fn list(
     limiter: &LongListLimiter,
     clock: &Clock,
@@ -129,7 +128,6 @@ impl BufferPool {
     }
 }
 
-/// An iterator over the chunks of a list.
 struct ListChunks {
     format: Format,
     head: Option<Bytes>,

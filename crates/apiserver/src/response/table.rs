@@ -92,7 +92,6 @@ impl Items {
         }
     }
 
-    /// Appends the item for an object.
     pub fn write_json(&self, object: &Cached, out: &mut BytesMut) {
         match &self.shown {
             ItemForm::Stored => object.write_json(out),
@@ -102,7 +101,6 @@ impl Items {
     }
 }
 
-/// How the items of a list of this call are written.
 pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
     if is_plain(call) {
         return Items::stored();
@@ -127,12 +125,10 @@ pub fn items(clock: &Clock, call: &ResourceCall) -> Items {
     Items { field, shown: ItemForm::Made(Box::new(shown)) }
 }
 
-/// Whether objects are shown as they are stored.
 fn is_plain(call: &ResourceCall) -> bool {
     call.accept.transform == Transform::None && !call.is_view()
 }
 
-/// Whether objects are shown as the metadata that is stored of them.
 fn is_metadata(call: &ResourceCall) -> bool {
     let partial = [Transform::PartialObjectMetadata, Transform::PartialObjectMetadataList];
     partial.contains(&call.accept.transform) && call.accept.meta_version == "v1" && !call.is_view()
@@ -145,7 +141,6 @@ fn write_metadata(object: &Cached, out: &mut BytesMut) {
     out.extend_from_slice(b"}");
 }
 
-/// How a watch of this call is written.
 pub fn render(converter: &Arc<Converter>, clock: &Clock, call: &ResourceCall) -> Arc<dyn Render> {
     // Custom resources are stored in one version and shown in several.
     if is_plain(call) && call.custom.is_none() {

@@ -24,9 +24,7 @@ const BASE64_PROTOCOL: &str = "base64.binary.k8s.io";
 /// How a body is divided into messages.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Encoding {
-    /// A binary message for each chunk.
     Binary,
-    /// A text message with the base64 form of each chunk.
     Base64,
     /// A text message for each line. Chunks end at the ends of lines.
     Lines,

@@ -15,7 +15,6 @@ use crate::authz::{Authorizer, Verdict};
 use crate::references::text;
 use crate::types::{RequestInfo, UserInfo};
 
-/// Fills in the status of a review.
 pub async fn answer(
     authenticator: &Authenticator,
     authorizer: &Authorizer,
@@ -51,7 +50,6 @@ pub async fn answer(
     }
 }
 
-/// The user that a review asks about.
 fn subject(review: &Value) -> UserInfo {
     let spec = review.get("spec").unwrap_or(&Value::Null);
     let texts = |value: &Value| -> Vec<String> {
@@ -66,7 +64,6 @@ fn subject(review: &Value) -> UserInfo {
     }
 }
 
-/// The request that a review asks about.
 fn asked(review: &Value) -> RequestInfo {
     if let Some(other) = review.pointer("/spec/nonResourceAttributes").filter(|value| value.is_object()) {
         return RequestInfo {

@@ -18,7 +18,6 @@ const MIN_SECONDS: i64 = 600;
 const MAX_SECONDS: i64 = 1 << 32;
 const MAX_AUDIENCES: usize = 64;
 
-/// Fills in the status of a `TokenRequest`.
 pub async fn request(
     lookup: &dyn Lookup,
     tokens: &Tokens,

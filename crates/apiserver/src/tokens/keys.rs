@@ -21,10 +21,8 @@ use super::TokenError;
 
 const SUPPORTED: &str = "only RSA keys of 2048 bits or more and ECDSA keys on P-256 or P-384 are supported, as PUBLIC KEY or \
                          PRIVATE KEY (PKCS #8)";
-/// The minimum size of an RSA key.
 const MIN_RSA_BITS: usize = 2048;
 
-/// What tokens are signed with.
 pub(super) enum SigningKey {
     Ecdsa(Box<EcdsaKeyPair>),
     Rsa(Box<RsaKeyPair>),
@@ -64,7 +62,6 @@ pub(super) struct Verifier {
     pub kid: String,
     /// The `alg` of token headers.
     pub algorithm: &'static str,
-    /// The key as published in the JWKS.
     pub jwk: Value,
     key: UnparsedPublicKey<Vec<u8>>,
     /// The key and its kind (`SubjectPublicKeyInfo`, DER).
@@ -91,7 +88,6 @@ impl Verifier {
         Verifier::new(&pair.subject_public_key_info())
     }
 
-    /// From a `SubjectPublicKeyInfo` in DER.
     fn new(der: &[u8]) -> Result<Verifier, String> {
         let unsupported = || SUPPORTED.to_owned();
         let (rest, info) = SubjectPublicKeyInfo::from_der(der).map_err(|_| unsupported())?;
@@ -136,12 +132,10 @@ impl Verifier {
         Ok(Verifier { kid, algorithm, jwk, key, info: der.to_owned() })
     }
 
-    /// Whether this key has signed a text under a header that names `algorithm`.
     pub(super) fn has_signed(&self, algorithm: &str, text: &str, signature: &[u8]) -> bool {
         algorithm == self.algorithm && self.key.verify(text.as_bytes(), signature).is_ok()
     }
 
-    /// The key as `PUBLIC KEY`.
     pub(super) fn to_pem(&self) -> String {
         pem::encode(&pem::Pem::new("PUBLIC KEY", self.info.clone()))
     }

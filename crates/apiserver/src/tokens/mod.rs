@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_bounded_and_forgets_what_nobody_asks_for() {
+    fn the_signature_cache_is_bounded_and_evicts_unused_entries() {
         let digest = |number: usize| {
             let mut digest = [0; 32];
             digest[..8].copy_from_slice(&number.to_be_bytes());
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_were_used_before_are_trusted_as_long_as_somebody_says_so() {
+    fn previous_keys_are_trusted_while_configured() {
         let old = Tokens::ephemeral(ISSUER, Entropy::seeded(1)).expect("a key");
         let token = old.sign(claims()).expect("a token");
         let mut new = Tokens::ephemeral(ISSUER, Entropy::seeded(2)).expect("a key");
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn what_upstreams_controller_signs_is_for_this_server_and_has_no_end() {
+    fn legacy_tokens_are_for_this_server_and_do_not_expire() {
         let tokens = Tokens::from_pem(RSA, ISSUER, Entropy::seeded(1)).expect("a key");
         let account = "kubernetes.io/serviceaccount";
         let claims = |issuer: &str| {

@@ -375,7 +375,6 @@ impl Cache {
         }
     }
 
-    /// Publishes the difference between the cache and the store.
     async fn relist(&self) {
         let mut backoff = RETRY_BACKOFF;
         let (mut listed, revision) = loop {

@@ -71,7 +71,6 @@ impl FieldIndices {
         });
     }
 
-    /// Drops all indexes.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -102,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_goes_that_nobody_asks_for() {
+    fn an_unused_index_is_dropped() {
         let resource = crate::catalog::Catalog::built_in().find("", "v1", "pods").expect("pods").clone();
         let pod = |node: &str, revision| {
             let text =

@@ -14,7 +14,6 @@ use super::field_index::FieldIndices;
 use super::object::{Cached, Entry};
 use super::selection::{Interest, Selection};
 
-/// Events that a ring keeps at most.
 const RING_EVENTS: usize = 2048;
 /// Events that a ring keeps however large they are.
 const RING_EVENTS_MIN: usize = 64;

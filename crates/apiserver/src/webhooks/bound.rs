@@ -31,14 +31,10 @@ pub struct BoundPolicy {
     pub bindings: Vec<Binding>,
 }
 
-/// A policy binding.
 pub struct Binding {
     pub name: String,
-    /// Its `matchResources`.
     matching: Result<Option<MatchCriteria>, String>,
-    /// Its `paramRef`.
     params: Value,
-    /// Its `validationActions`.
     pub actions: Vec<Action>,
 }
 
@@ -51,7 +47,6 @@ pub enum Action {
     Audit,
 }
 
-/// Policies with their bindings, both in the order of their names.
 pub fn compile([policies, bindings]: [Vec<Arc<Value>>; 2]) -> Vec<BoundPolicy> {
     let of = |policy: &Value| {
         let name = meta::name(policy);

@@ -35,7 +35,6 @@ pub struct Input<'a> {
 }
 
 impl<'a> Input<'a> {
-    /// A request as `form` shows it.
     pub async fn new(
         converter: &Converter,
         subject: &Subject<'a>,

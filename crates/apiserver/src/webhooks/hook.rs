@@ -13,12 +13,10 @@ use super::review::Version;
 use crate::endpoint::Endpoint;
 use crate::references::{items, text};
 
-/// One webhook.
 #[derive(Debug)]
 pub struct Hook {
     pub name: String,
     pub matching: MatchCriteria,
-    /// Its `matchConditions`.
     pub conditions: Conditions,
     /// `failurePolicy: Ignore`.
     pub ignores_failure: bool,

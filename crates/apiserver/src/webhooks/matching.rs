@@ -16,7 +16,6 @@ use crate::references::items;
 use crate::types::{Lookup, Operation};
 use crate::watch::Cache;
 
-/// One rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rule {
     operations: Vec<String>,
@@ -101,12 +100,10 @@ pub struct MatchCriteria {
 }
 
 impl MatchCriteria {
-    /// Reads the fields of a webhook.
     pub fn of(webhook: &Value) -> Result<MatchCriteria, SelectorError> {
         MatchCriteria::with(Some(items(webhook, "rules").map(Rule::of).collect()), Vec::new(), webhook)
     }
 
-    /// Reads `MatchResources` of a policy or a binding.
     pub fn of_resources(resources: &Value) -> Result<MatchCriteria, SelectorError> {
         let rules: Vec<Rule> = items(resources, "resourceRules").map(Rule::of).collect();
         let exceptions = items(resources, "excludeResourceRules").map(Rule::of).collect();
@@ -181,7 +178,6 @@ impl MatchCriteria {
         self.objects.is_empty() || selected(object) || selected(subject.old())
     }
 
-    /// Whether the namespace's labels need not be known.
     fn is_for_all_namespaces(&self, subject: &Subject<'_>) -> bool {
         self.namespaces.is_empty() || (subject.namespace().is_empty() && !subject.is_about_namespaces())
     }

@@ -37,13 +37,11 @@ use self::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::egress::webhook;
 
-/// The outcome of a webhook call.
 enum CallOutcome {
     /// With a patch, which may be empty.
     Allowed(Vec<u8>),
     /// A denial, or another error that the failure policy does not cover.
     Denied(ApiError),
-    /// The call failed.
     Failed(String),
 }
 
@@ -55,9 +53,7 @@ pub struct Mutation<'a> {
     hooks: Arc<[Hook]>,
     /// Called webhooks that want reinvocation and have seen the current object.
     asked: BTreeSet<usize>,
-    /// The webhooks to reinvoke.
     again: BTreeSet<usize>,
-    /// The object as the last of them left it.
     output: Option<Value>,
 }
 
@@ -257,7 +253,6 @@ async fn matching_resource(
     }
 }
 
-/// Calls a webhook.
 async fn call_webhook(
     dynamic: &DynamicAdmission,
     hook: &Hook,

@@ -30,7 +30,6 @@ pub struct Mutations {
     policies: Arc<[BoundPolicy]>,
     /// The invocations that want reinvocation after a change.
     asked: BTreeSet<Key>,
-    /// The object as the last of them left it.
     output: Option<Value>,
     /// Whether one of them has changed it.
     changed: bool,

@@ -18,7 +18,6 @@ struct Denial {
     reason: String,
 }
 
-/// The evaluation of one policy for one request.
 struct PolicyEvaluation<'a, 'b> {
     dynamic: &'a DynamicAdmission,
     bound: &'a BoundPolicy,
@@ -140,7 +139,6 @@ impl PolicyEvaluation<'_, '_> {
         }
     }
 
-    /// The policy or its binding cannot be used.
     fn misconfigured(&mut self, binding: Option<&Binding>, why: &str) {
         if self.bound.ignores_failure {
             return;

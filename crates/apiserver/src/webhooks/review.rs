@@ -13,7 +13,6 @@ use std::collections::BTreeMap;
 
 const GROUP: &str = "admission.k8s.io";
 
-/// The supported `AdmissionReview` versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
     V1,
@@ -57,7 +56,6 @@ struct Request<'a> {
     old_object: Option<&'a Value>,
 }
 
-/// The body of a request to a webhook.
 pub fn body(
     version: Version,
     uid: &str,
@@ -102,7 +100,6 @@ struct Response {
     warnings: Option<Vec<String>>,
 }
 
-/// The `Status` in a webhook's response.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct ResponseStatus {
@@ -112,7 +109,6 @@ struct ResponseStatus {
     details: Option<Value>,
 }
 
-/// A webhook's response.
 #[derive(Debug)]
 pub struct Answer {
     pub audit_annotations: BTreeMap<String, String>,
@@ -121,7 +117,6 @@ pub struct Answer {
     pub verdict: Result<Vec<u8>, ApiError>,
 }
 
-/// Why a response is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidResponse {
     /// Not an AdmissionReview.
@@ -130,7 +125,6 @@ pub enum InvalidResponse {
     /// Not a valid response to the request.
     #[error("received invalid webhook response: {0}")]
     Invalid(String),
-    /// An unsupported patch type.
     #[error("unsupported patch type {}", go_quote(.0))]
     PatchType(String),
 }
@@ -139,7 +133,6 @@ fn invalid<T>(why: impl Into<String>) -> Result<T, InvalidResponse> {
     Err(InvalidResponse::Invalid(why.into()))
 }
 
-/// Parses the response of the webhook `name` to the review `uid`.
 pub fn read(
     bytes: &[u8],
     version: Version,
@@ -204,7 +197,6 @@ fn patch(response: &Response, version: Version, mutating: bool) -> Result<Vec<u8
     }
 }
 
-/// The error that the client gets for a denial.
 fn denial(name: &str, said: ResponseStatus) -> ApiError {
     let text = |text: Option<String>| text.filter(|text| !text.is_empty());
     let (message, reason) = (text(said.message), text(said.reason));
@@ -285,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_none() {
+    fn invalid_responses_are_rejected() {
         let patch = STANDARD.encode("[]");
         let invalid = |why: &str| format!("received invalid webhook response: {why}");
         for (response, mutating, want) in [

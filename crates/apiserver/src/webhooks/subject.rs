@@ -49,7 +49,6 @@ impl<'a> Subject<'a> {
         self.admission.operation
     }
 
-    /// The requested resource.
     pub fn resource(&self) -> &Arc<Resource> {
         &self.admission.call.resource
     }
@@ -111,7 +110,6 @@ impl<'a> Subject<'a> {
         stored.group.is_empty() && stored.plural == "namespaces"
     }
 
-    /// The object before, as it is stored.
     pub fn old(&self) -> Option<&'a Value> {
         self.admission.old
     }
@@ -143,7 +141,6 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// The object, and the one before, as `form` shows them.
     pub async fn both<'b>(
         &self,
         converter: &Converter,

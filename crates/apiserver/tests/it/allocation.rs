@@ -57,7 +57,7 @@ async fn nothing_is_given_twice_and_everything_is_given() {
             "Internal error occurred: failed to allocate a nodePort: range is full"
         );
     }
-    // What is released can be given again, and only once.
+    // A released address can be allocated again, once.
     let first = good[0].1["metadata"]["name"].as_str().expect("a name");
     fixture.must("DELETE", &format!("{SERVICES}/{first}"), None).await;
     let again = fixture.must("POST", SERVICES, Some(&service("again"))).await;
@@ -116,7 +116,7 @@ async fn addresses_run_out_with_a_name_and_a_further_range_helps() {
     assert_eq!(fixture.send("POST", SERVICES, Some(&plain("last".to_owned()))).await.0, 500);
 }
 
-/// A collection that is deleted gives everything back, and so does a service whose last finalizer goes.
+/// Deleting a collection releases everything, and so does removing a Service's last finalizer.
 #[tokio::test(start_paused = true)]
 async fn every_way_to_go_releases() {
     let fixture = small().await;
@@ -149,7 +149,7 @@ async fn addresses_are_objects_that_come_back_and_go_with_their_service() {
     let parent = json!({"group": "", "resource": "services", "namespace": "default", "name": "s"});
     assert_eq!(object["spec"]["parentRef"], parent);
 
-    // Whoever wants an address for something else makes its object.
+    // A user reserves an address by creating its IPAddress.
     let kept = json!({"metadata": {"name": "10.43.0.9"}, "spec": {"parentRef": {"resource": "gateways", "name": "g"}}});
     fixture.must("POST", ADDRESSES, Some(&kept)).await;
     let mut wanted = service("t");
@@ -158,7 +158,7 @@ async fn addresses_are_objects_that_come_back_and_go_with_their_service() {
     assert_eq!(code, 422);
     assert!(status["message"].as_str().is_some_and(|text| text.contains("provided IP is already allocated")));
 
-    // Who deletes the object of an address that is held does not set it free.
+    // Deleting the IPAddress of an allocated address does not release it.
     let mut events =
         fixture.watch(&format!("{ADDRESSES}?watch=true&fieldSelector=metadata.name%3D{address}")).await;
     assert_eq!(events.brief().await, format!("ADDED {address}"));
@@ -178,7 +178,7 @@ async fn addresses_are_objects_that_come_back_and_go_with_their_service() {
 const ADDRESSES: &str = "/apis/networking.k8s.io/v1/ipaddresses";
 const CLAIMS: &str = "/skiff/allocations/node-ports/";
 
-/// Users of several servers at once, as a seed decides: Services come, change and go.
+/// Seeded concurrent clients of several servers create, update and delete Services.
 async fn churn(servers: &[Arc<ApiServer>], seed: u64, steps: usize) {
     let chance = Entropy::seeded(seed);
     let one_of = |several: &[&str]| several[chance.below(several.len() as u64) as usize].to_owned();
@@ -203,13 +203,13 @@ async fn churn(servers: &[Arc<ApiServer>], seed: u64, steps: usize) {
             1..4 => call(server, "PUT", &path, Some(&wanted)).await,
             _ => call(server, "POST", SERVICES, Some(&wanted)).await,
         };
-        // 500 is what a full range and a broken disk come to.
+        // A full range and a failed disk both give 500.
         assert!(matches!(code, 200 | 201 | 404 | 409 | 422 | 500), "{code} {answer}");
         assert!(!answer["message"].as_str().is_some_and(|text| text.contains("unexpectedly")), "{answer}");
     }
 }
 
-/// What Services have, which nobody may have twice; and the claims: whose objects there are, and whose ports.
+/// The addresses and ports of Services, which must be unique, and their allocations.
 async fn accounts(
     server: &Arc<ApiServer>,
     store: &EmbeddedStore,
@@ -248,8 +248,7 @@ async fn list(server: &Arc<ApiServer>, path: &str) -> Vec<Value> {
     list["items"].as_array().cloned().expect("items")
 }
 
-/// What is left by other servers that claim in several steps and crash between them: Services without claims, and claims without
-/// their Service.
+/// Servers that allocate in several steps and crash leave Services without allocations, and the reverse.
 async fn break_claims(store: &EmbeddedStore) {
     let everything = ListOptions { limit: 1000, ..ListOptions::default() };
     let objects = store.list("/registry/ipaddresses/", everything).await.expect("a list");
@@ -265,7 +264,7 @@ async fn break_claims(store: &EmbeddedStore) {
     store.commit(txn).await.expect("committed");
 }
 
-/// Three servers on one store whose power goes in the middle of it all, again and again.
+/// Three servers on one store that repeatedly loses power.
 #[tokio::test(start_paused = true)]
 async fn nothing_is_doubled_or_leaked_whatever_breaks() {
     for seed in 1..=3 {
@@ -315,7 +314,7 @@ async fn nothing_is_doubled_or_leaked_whatever_breaks() {
     }
 }
 
-/// A server that was told of a second family later, and one that finds what only users can mend.
+/// A server that gets a second family later, and one that finds problems which only users can fix.
 #[tokio::test(start_paused = true)]
 async fn what_a_restart_finds() {
     let first = small().await;
@@ -357,7 +356,7 @@ async fn what_a_restart_finds() {
     }
     let expected = ["far ClusterIPNotAllocated", "far ClusterIPOutOfRange", "twin ClusterIPAlreadyAllocated"];
     assert_eq!(told, expected.map(str::to_owned).into());
-    // The one that goes does not take the other's address with it.
+    // Deleting one does not release the other's address.
     second.must("DELETE", &format!("{SERVICES}/twin"), None).await;
     assert_eq!(
         second.must("GET", &format!("{ADDRESSES}/{address}"), None).await["spec"]["parentRef"]["name"],

@@ -82,7 +82,7 @@ impl Victim {
         (done, held)
     }
 
-    /// What writes bodies of every kind: method, path and media type.
+    /// The method, path and media type of every kind of write.
     fn writes() -> Vec<(&'static str, String, &'static str)> {
         let map = format!("{MAPS}/a");
         vec![
@@ -147,9 +147,9 @@ async fn json_that_is_nested_one_and_a_half_million_deep() {
     victim.secured.stop().await;
 }
 
-/// 2, behind the decoder: what is as deep as it may be goes through everything that walks it, and no patch makes it deeper.
+/// 2, after decoding: a value at the depth limit passes every stage, and no patch can deepen it.
 #[tokio::test]
-async fn what_is_as_deep_as_it_may_be_goes_everywhere() {
+async fn values_at_the_depth_limit_pass_every_stage() {
     let victim = Victim::new(Version::Http2).await;
     let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
     let revision = |depth: usize| {
@@ -289,7 +289,7 @@ async fn bodies_that_are_much_larger_as_values() {
     victim.secured.stop().await;
 }
 
-/// The parts of a continue token that somebody has changed.
+/// Tampered parts of a continue token.
 fn forged(token: &str, changes: Value) -> String {
     let bytes = URL_SAFE_NO_PAD.decode(token).expect("a token is base64");
     let mut token: Value = serde_json::from_slice(&bytes).expect("of JSON");
@@ -353,7 +353,7 @@ async fn paths_and_tokens_that_lead_elsewhere() {
         assert_eq!(code, 400, "{changes} {answer}");
         assert!(!answer.to_string().contains("hidden"), "{answer}");
     }
-    // A place that no object has is one, but only in this list.
+    // A start key without an object is valid, but only within this list.
     for start in ["a", "zzz", "secrets", "kube-system/hidden", "default/a"] {
         let path = format!("{MAPS}?continue={}", forged(token, json!({"start": start})));
         let (_, answer) = victim.send("GET", &path, JSON, "").await;
@@ -445,16 +445,16 @@ async fn five_hundred_large_lists_at_once() {
         assert!(
             refused.iter().all(|answer| answer.status() == 429 && answer.headers()["retry-after"] == "1")
         );
-        // Everything else goes on, and so do lists that are not long.
+        // Other requests and short lists are unaffected.
         fixture.must("GET", &format!("{MAPS}/large-1"), None).await;
         fixture.must("GET", "/api/v1/namespaces", None).await;
-        // Each is whole, however late it is read, and its place is free for another one.
+        // Each list is complete however late it is read, and then releases its permit.
         let bytes = text(served.pop().expect("an answer")).await;
         assert!(bytes.len() > 40 * 200_000, "{} bytes", bytes.len());
         while lists(&fixture, accept, 1).await[0].status() == 429 {
             tokio::task::yield_now().await;
         }
-        // Whoever does not read keeps nobody out for ever.
+        // A client that does not read cannot block others forever.
         tokio::time::sleep(patience + Duration::from_secs(1)).await;
         let answers = lists(&fixture, accept, 400).await;
         assert!(answers.iter().all(|answer| answer.status() == 200), "{accept}");

@@ -13,7 +13,7 @@ async fn with_map(data: Value) -> Fixture {
     fixture
 }
 
-/// Each writer reads, adds one, and writes with the revision that it read, again if somebody else was faster.
+/// Each writer increments with the revision that it read, and retries on conflicts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_update_is_lost() {
     const WRITERS: usize = 8;
@@ -59,7 +59,7 @@ async fn patches_of_different_fields_all_land() {
     assert_eq!(landed, 12, "{answers:?}");
 }
 
-/// Of those who create the same name, one succeeds and the others hear who was first.
+/// Of concurrent creates of one name, one succeeds and the others get a conflict.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_name_is_given_once() {
     let fixture = Fixture::new().await;

@@ -73,9 +73,9 @@ fn map(name: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_server_writes_the_other_reads_and_watches() {
+async fn servers_read_and_watch_each_others_writes() {
     let etcd = Etcd::start(1).await;
-    // Both at once, as after a power cut: what must exist is made once.
+    // Both start at once, as after a power failure: each bootstrap object is created once.
     let (a, b) = tokio::join!(Face::new(&etcd, 1, Config::default()), Face::new(&etcd, 2, Config::default()));
     let at =
         a.must("GET", MAPS, None).await["metadata"]["resourceVersion"].as_str().expect("text").to_owned();
@@ -131,7 +131,7 @@ async fn addresses_and_ports_are_given_once_by_all_servers_together() {
     assert!(bad.iter().all(|(code, status)| *code == 500 && status["message"] == full), "{bad:?}");
 }
 
-/// What still works without a quorum, and what says that it does not.
+/// What works without a quorum, and what reports an error.
 async fn without_quorum(strict: &Face, stale: &Face) {
     let (code, status) = strict.send("POST", MAPS, Some(&map("late"))).await;
     let message = status["message"].as_str().unwrap_or_default();
@@ -187,7 +187,7 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
     let answer = stale.call("GET", MAPS, None).await;
     assert_eq!((answer.status().as_u16(), answer.headers().get("warning")), (200, None));
     for events in &mut watches {
-        // The write that was given up may have happened after all; whoever lists or watches learns which.
+        // The abandoned write may have happened; a list or watch shows whether it did.
         let next = events.brief().await;
         assert!(next == "ADDED after" || next == "ADDED late", "{next}");
     }

@@ -30,12 +30,12 @@ async fn a_full_disk_refuses_writes_and_nothing_else() {
         message.contains("no space left on device") && message.contains("nothing was stored"),
         "{message}"
     );
-    // Reads go on, the refused object is nowhere, and the server says that it is well.
+    // Reads continue, the rejected object is not stored, and the server stays healthy.
     fixture.must("GET", &format!("{MAPS}/before"), None).await;
     fixture.must("GET", MAPS, None).await;
     assert_eq!(fixture.send("GET", &format!("{MAPS}/big{number}"), None).await.0, 404);
     assert_eq!(fixture.send("GET", "/livez", None).await.0, 200);
-    // With room again, writes go on.
+    // Writes resume once there is space.
     fixture.disk.set_capacity(None);
     fixture.must("POST", MAPS, Some(&json!({"metadata": {"name": "after"}}))).await;
 }
@@ -56,7 +56,7 @@ async fn a_failed_sync_stops_writes_for_good_and_readiness_says_so() {
     assert_eq!(fixture.send("GET", "/livez", None).await.0, 200);
 }
 
-/// What a client asked for is done whole, also when it does not wait for the answer.
+/// A write completes even if its client disconnects.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_goes_away_leaves_nothing_half_done() {
     let fixture = Fixture::new().await;
@@ -77,7 +77,7 @@ async fn a_client_that_goes_away_leaves_nothing_half_done() {
         begun += usize::from(!done);
     }
     assert!(begun > 0, "some were dropped before their answer");
-    // All tasks that were begun end; each object is there as a whole or not at all.
+    // All tasks finish; each object is stored completely or not at all.
     fixture.must("POST", MAPS, Some(&json!({"metadata": {"name": "last"}}))).await;
     let mut seen = Vec::new();
     loop {

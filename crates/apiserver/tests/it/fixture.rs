@@ -24,7 +24,7 @@ use store::{EmbeddedStore, Options};
 /// How long a test waits for something that should happen.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What tests act as.
+/// The identity of the tests.
 pub fn tester() -> UserInfo {
     UserInfo::new("tester", &["system:masters", "system:authenticated"])
 }
@@ -138,7 +138,7 @@ impl Fixture {
         self.server.call(tester(), Request::from_parts(parts, body.into())).await
     }
 
-    /// Sends a JSON body, or none, and reads the answer as JSON.
+    /// Sends an optional JSON body and parses the response as JSON.
     pub async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> (u16, Value) {
         read(self.call(request(method, path, body)).await).await
     }
@@ -171,14 +171,14 @@ pub fn request(method: &str, path: &str, body: Option<&Value>) -> Request<Bytes>
     builder.header("content-type", "application/json").body(bytes).expect("a request")
 }
 
-/// An answer as JSON; text that is none becomes a string.
+/// A response as JSON; other text becomes a string.
 pub async fn read(response: Response<Body>) -> (u16, Value) {
     let code = response.status().as_u16();
     let bytes = text(response).await;
     (code, serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into()))
 }
 
-/// All bytes of an answer.
+/// The whole body of a response.
 pub async fn text(response: Response<Body>) -> Bytes {
     let body = tokio::time::timeout(WAIT_TIMEOUT, response.into_body().collect()).await;
     body.expect("the answer ends").expect("the answer is whole").to_bytes()

@@ -32,7 +32,7 @@ pub struct Kubelet {
     pub asked: Arc<Mutex<Vec<String>>>,
     /// What the container `stream` writes.
     pub lines: mpsc::Sender<&'static str>,
-    /// Closes when nobody reads `stream` any more.
+    /// Closes when `stream` has no reader any more.
     tasks: JoinSet<()>,
 }
 
@@ -83,7 +83,7 @@ impl Kubelet {
 
 type Receiver = Mutex<Option<mpsc::Receiver<&'static str>>>;
 
-/// Says what it was asked for, and then what it hears.
+/// Echoes the request, and then its input.
 fn echo(request: &mut Request<Incoming>) -> Answer {
     let Some(protocol) = request.headers().get("upgrade").cloned() else { return whole(400, "no upgrade") };
     let spoken = request.headers().get("x-stream-protocol-version").cloned();
@@ -240,9 +240,9 @@ async fn only_the_node_itself_is_asked() {
     assert!(kubelet.asked.lock().expect("notes").is_empty() && other.asked.lock().expect("notes").is_empty());
 }
 
-/// As kubeadm has it, whose kubelets have certificates that nobody signed, and whose nodes have names that nobody knows.
+/// As with kubeadm: self-signed kubelet certificates, and node names that do not resolve.
 #[tokio::test]
-async fn without_an_authority_whoever_answers_at_the_preferred_address_is_believed() {
+async fn without_a_ca_the_kubelet_is_not_verified() {
     let authority = Authority::new();
     let kubelet = Kubelet::start(&authority, "somebody").await;
     let (chain, key) = authority.sign("apiserver");

@@ -84,7 +84,7 @@ async fn large_lists_are_streamed_and_compressed() {
 
 /// Reads of one's own writes, whichever way: the cache is never behind what a list or get without a revision must show.
 #[tokio::test(start_paused = true)]
-async fn what_was_answered_is_seen() {
+async fn acknowledged_writes_are_visible() {
     let fixture = Fixture::new().await;
     for number in 0..50 {
         let name = format!("r{number}");
@@ -98,8 +98,7 @@ async fn what_was_answered_is_seen() {
     }
 }
 
-/// What a field selector finds is what looking at every object finds, however often fields have changed since it was first
-/// asked.
+/// A field selector finds the same objects as a full scan, however often fields change after its index is built.
 #[tokio::test(start_paused = true)]
 async fn a_selected_field_that_changes_is_found_by_its_new_value() {
     let fixture = Fixture::new().await;
@@ -142,7 +141,7 @@ async fn a_selected_field_that_changes_is_found_by_its_new_value() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_reads_only_protobuf_can_write_back_what_was_read() {
+async fn protobuf_clients_can_write_back_what_they_read() {
     const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
     let fixture = Fixture::new().await;
     fill(&fixture, 3, "x").await;

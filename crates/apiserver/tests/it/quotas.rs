@@ -88,7 +88,7 @@ async fn as_many_as_are_allowed_and_not_one_more() {
     }
 }
 
-/// What is not stored costs nothing: dry runs, names that are taken, and what another quota refuses.
+/// Writes that are not stored use no quota: dry runs, name conflicts, and rejections by another quota.
 #[tokio::test(start_paused = true)]
 async fn nothing_is_charged_for_nothing() {
     let store = store();

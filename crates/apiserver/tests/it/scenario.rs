@@ -232,7 +232,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// The fields of a manager, through a subresource if its name follows after a slash; null for whoever owns nothing.
+/// The fields of a manager, optionally followed by `/subresource`; null if it owns none.
 fn owned(object: &Value, owner: &str) -> Value {
     let (manager, subresource) = owner.split_once('/').unwrap_or((owner, ""));
     let entries = object["metadata"]["managedFields"].as_array().into_iter().flatten();
@@ -308,7 +308,7 @@ async fn scenarios_over_http2() {
 
 /// The store outlives the server that a scenario ran on.
 #[tokio::test(start_paused = true)]
-async fn what_was_made_is_there_after_a_restart() {
+async fn objects_survive_a_restart() {
     let first = Fixture::new().await;
     let made = first
         .must(

@@ -43,7 +43,7 @@ pub async fn call(server: &Arc<ApiServer>, method: &str, path: &str, body: Optio
     read(server.call(tester(), http::Request::from_parts(parts, body.into())).await).await
 }
 
-/// Where the Service leads by both objects, which must agree; nothing while they do not.
+/// The addresses in both the Endpoints and the EndpointSlice; `None` while they disagree.
 async fn places(server: &Arc<ApiServer>) -> Vec<String> {
     let (_, endpoints) = call(server, "GET", ENDPOINTS, None).await;
     let (_, slice) = call(server, "GET", SLICE, None).await;
@@ -56,7 +56,7 @@ async fn places(server: &Arc<ApiServer>) -> Vec<String> {
     if old == new { old } else { Vec::new() }
 }
 
-/// Waits until the Service leads to exactly these; says how long that took.
+/// Waits until the Service has exactly these addresses, and returns how long that took.
 async fn lead_to(server: &Arc<ApiServer>, wanted: &[&str]) -> Duration {
     let begin = Instant::now();
     let reached = timeout(Duration::from_secs(120), async {
@@ -79,7 +79,7 @@ async fn the_service_leads_to_the_servers_that_are_there() {
     let own = format!("{LEASES}/apiserver-192.0.2.1");
     let first = call(&a, "GET", &own, None).await.1;
 
-    // One that says once that it is there, and never again.
+    // A server that creates its Lease and never renews it.
     let lease = json!({
         "metadata": {"name": "apiserver-192.0.2.3", "labels": {"apiserver.kubernetes.io/identity": "kube-apiserver"}},
         "spec": {"holderIdentity": "192.0.2.3", "leaseDurationSeconds": 15},
@@ -88,7 +88,7 @@ async fn the_service_leads_to_the_servers_that_are_there() {
     let begin = Instant::now();
     lead_to(&a, &["192.0.2.1", "192.0.2.2", "192.0.2.3"]).await;
 
-    // What somebody breaks or deletes is mended.
+    // Modified or deleted endpoints are restored.
     let nowhere = json!({"metadata": {"name": "kubernetes"}});
     assert_eq!(call(&b, "PUT", ENDPOINTS, Some(&nowhere)).await.0, 200);
     assert_eq!(call(&b, "DELETE", SLICE, None).await.0, 200);
@@ -104,11 +104,11 @@ async fn the_service_leads_to_the_servers_that_are_there() {
     );
     assert_ne!(renewed["spec"]["renewTime"], first["spec"]["renewTime"]);
 
-    // One that ends in order is not waited for.
+    // A server that stops gracefully is removed at once.
     b.stop().await;
     let took = lead_to(&a, &["192.0.2.1"]).await;
     assert!(took < Duration::from_secs(2), "{took:?}");
-    // The last one leaves its address to those that come after it.
+    // The last server leaves its address in place.
     a.stop().await;
     let again = server(&store, 2).await;
     lead_to(&again, &["192.0.2.2"]).await;

@@ -2,9 +2,9 @@
 
 use crate::fixture::{Events, Fixture, request};
 
-/// Nothing works without the API's own Service: it is made again, at the same address, however often it is deleted.
+/// The `kubernetes` Service is recreated at the same address however often it is deleted.
 #[tokio::test]
-async fn what_the_cluster_needs_comes_back() {
+async fn deleted_bootstrap_objects_are_recreated() {
     let fixture = Fixture::new().await;
     assert!(fixture.server.is_ready());
     let service = "/api/v1/namespaces/default/services/kubernetes";

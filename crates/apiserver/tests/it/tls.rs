@@ -241,7 +241,7 @@ async fn a_shutdown_ends_watches_and_connections() {
 }
 
 #[tokio::test]
-async fn a_connection_waits_for_its_place() {
+async fn connections_beyond_the_limit_wait() {
     let config = Config { max_connections: 1, ..Config::default() };
     let fixture =
         Fixture::with(config, Arc::new(apiserver::proxy::NoKubelets), store::simdisk::SimDisk::new(1)).await;
@@ -303,7 +303,7 @@ async fn a_flood_of_resets_ends_its_connection_only() {
     secured.stop().await;
 }
 
-/// Who connects and says nothing, or never finishes saying it, is sent away within a minute.
+/// A client that sends nothing, or never finishes its headers, is disconnected within a minute.
 #[tokio::test]
 async fn the_slow_are_sent_away() {
     let secured = Secured::start(Fixture::new().await, Config::default()).await;
@@ -311,7 +311,7 @@ async fn the_slow_are_sent_away() {
     let mut half = client.connect().await.expect("a connection");
     half.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n").await.expect("half a request");
     let mut silent = TcpStream::connect(secured.address).await.expect("a connection");
-    // From here on time passes whenever everybody waits.
+    // From here on time advances whenever all tasks are idle.
     tokio::time::pause();
     let start = tokio::time::Instant::now();
     let mut rest = Vec::new();

@@ -110,7 +110,7 @@ async fn kubelets_say_what_is_used() {
 }
 
 #[tokio::test]
-async fn whoever_installs_a_server_for_metrics_has_the_word() {
+async fn an_aggregated_metrics_server_takes_precedence() {
     let (fixture, _) = cluster().await;
     let services = "/apis/apiregistration.k8s.io/v1/apiservices";
     let (code, _) = fixture.send("GET", &format!("{services}/v1beta1.metrics.k8s.io"), None).await;

@@ -19,13 +19,13 @@ fn map(name: &str) -> serde_json::Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_watch_is_told_how_far_it_is() {
+async fn an_idle_watch_gets_bookmarks() {
     let fixture = Fixture::new().await;
     let mut watch = fixture.watch(&format!("{MAPS}?watch=true&allowWatchBookmarks=true")).await;
     let mut silent = fixture.watch(&format!("{MAPS}?watch=true&timeoutSeconds=200")).await;
     let secret = json!({"metadata": {"name": "s"}});
     let made = fixture.must("POST", "/api/v1/namespaces/default/secrets", Some(&secret)).await;
-    // The answer to the list is what makes sure that the cache has seen the secret.
+    // The list ensures that the cache has seen the Secret.
     fixture.must("GET", MAPS, None).await;
     tokio::time::advance(std::time::Duration::from_secs(61)).await;
     let event = watch.next().await.expect("a bookmark");
@@ -36,7 +36,7 @@ async fn a_quiet_watch_is_told_how_far_it_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_from_lost_history_is_told_to_list_again() {
+async fn a_watch_from_lost_history_must_relist() {
     let fixture = Fixture::new().await;
     let first = fixture.must("POST", MAPS, Some(&map("m"))).await;
     let from = first["metadata"]["resourceVersion"].as_str().expect("a revision").to_owned();
@@ -59,7 +59,7 @@ async fn a_watch_from_lost_history_is_told_to_list_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reader_that_falls_behind_loses_its_place_and_nothing_else() {
+async fn a_slow_watcher_only_loses_its_own_watch() {
     let fixture = Fixture::new().await;
     let mut slow = fixture.watch(&format!("{MAPS}?watch=true")).await;
     fixture.must("POST", MAPS, Some(&map("m"))).await;
@@ -153,7 +153,7 @@ async fn a_stop_ends_watches() {
     assert!(!fixture.server.is_ready());
 }
 
-/// Events are the one kind that goes by itself.
+/// Events are the only kind that expires.
 #[tokio::test(start_paused = true)]
 async fn old_events_go_and_nothing_else_does() {
     const EVENTS: &str = "/api/v1/namespaces/default/events";

@@ -29,7 +29,7 @@ fn load(dir: &Path, names: &Names, day: i64) -> Result<Pki, PkiError> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_made_is_kept() {
+async fn certificates_persist_across_loads() {
     let dir = tempfile::tempdir().expect("a folder");
     let first = load(dir.path(), &names(), 0).expect("made");
     let again = load(dir.path(), &names(), 30).expect("read");

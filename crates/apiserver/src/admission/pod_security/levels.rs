@@ -6,10 +6,8 @@ use api_machinery::field::{Errors, Path};
 use api_machinery::meta;
 use serde_json::Value;
 
-/// A Pod Security Standard level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Level {
-    /// Unrestricted.
     Privileged,
     /// Prevents known privilege escalations.
     Baseline,
@@ -19,7 +17,6 @@ pub(super) enum Level {
 
 const LEVELS: [(&str, Level); 3] =
     [("privileged", Level::Privileged), ("baseline", Level::Baseline), ("restricted", Level::Restricted)];
-/// The version `latest`.
 const LATEST: u32 = u32::MAX;
 
 /// A level as one version of Kubernetes defines it.
@@ -40,7 +37,6 @@ impl fmt::Display for Standard {
     }
 }
 
-/// The Pod Security policy of a namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Policy {
     pub(super) enforce: Standard,

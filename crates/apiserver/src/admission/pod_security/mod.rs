@@ -97,7 +97,6 @@ fn told(policy: &Policy, request: &AdmissionRequest<'_>, pod: &Value) -> Vec<Str
     would(&policy.warn).into_iter().collect()
 }
 
-/// The checks of a standard that a pod or pod template violates.
 fn violations(standard: &Standard, pod: &Value) -> Vec<Violation> {
     let minor = standard.minor;
     if standard.level == Level::Privileged {

@@ -29,7 +29,6 @@ pub(super) const OVERRIDES: [(&str, u32, &str); 4] = [
     ("seccompProfile_restricted", 19, "seccompProfile_baseline"),
 ];
 
-/// The volume types that `restricted` allows.
 const VOLUMES: [&str; 9] = [
     "configMap",
     "csi",

@@ -20,7 +20,6 @@ fn context(context: Value) -> Value {
     json!({"containers": [{"name": "a"}, {"name": "b", "securityContext": context}]})
 }
 
-/// A pod with this security context.
 fn own(context: Value) -> Value {
     json!({"securityContext": context, "containers": [{"name": "a"}]})
 }

@@ -23,7 +23,6 @@ pub(super) fn reasons(violations: &[Violation]) -> String {
     violations.iter().map(|violation| violation.reason.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// The reasons with what is behind each.
 pub(super) fn details(violations: &[Violation]) -> String {
     let shown = violations.iter().map(|violation| match violation.detail.as_str() {
         "" => violation.reason.clone(),
@@ -47,7 +46,6 @@ pub(super) fn named(names: &[&str]) -> String {
     format!("{} {}", plural(names.len(), "container", "containers"), quoted(names.iter().copied()))
 }
 
-/// The names of the containers of which something holds.
 pub(super) fn which(pod: &Value, holds: impl Fn(&Value) -> bool) -> Vec<&str> {
     containers(pod).filter(|container| holds(container)).map(|container| text(container, "/name")).collect()
 }

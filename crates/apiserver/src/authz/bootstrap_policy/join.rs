@@ -26,7 +26,6 @@ fn bound(name: &str, role: &str, (kind, subject): (&str, &str)) -> Value {
     })
 }
 
-/// Roles and bindings for joining.
 pub fn objects() -> Vec<Value> {
     let rule = |resource: &str, names: &[&str]| {
         let mut rule = json!({"apiGroups": [""], "resources": [resource], "verbs": ["get"]});

@@ -16,7 +16,6 @@ use super::rules::Rule;
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 /// The union of all controller roles, for a process that runs them under one identity.
 const ALL_CONTROLLERS: &str = "skiff:controllers";
-/// The user of the controller manager.
 pub const CONTROLLER_MANAGER: &str = "system:kube-controller-manager";
 
 /// The rules of the role `system:node`, which the Node authorizer narrows.

@@ -12,7 +12,6 @@ const EVENTS: &str = "create,patch,update core,events.k8s.io events";
 /// A role and its binding.
 #[derive(Clone, Debug, Default)]
 pub struct Entry {
-    /// Set for roles of one namespace.
     pub namespace: Option<String>,
     pub name: String,
     /// The binding's name, where it differs.
@@ -26,7 +25,6 @@ pub struct Entry {
     pub rules: Vec<Rule>,
 }
 
-/// The subject of a binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     User(String),

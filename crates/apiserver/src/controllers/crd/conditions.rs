@@ -29,7 +29,6 @@ pub struct CrdSummary {
     pub valid_ca_bundle: bool,
 }
 
-/// The status to write.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CrdStatus {
     pub accepted: Value,
@@ -305,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_force_stays_in_force_under_the_names_that_it_has() {
+    fn an_established_crd_keeps_its_accepted_names() {
         let other = has(json!({"plural": "gadgets", "kind": "Gadget"}));
         let first = wants(json!({"plural": "widgets", "kind": "Widget"}));
         let CrdStatus { accepted, conditions } =

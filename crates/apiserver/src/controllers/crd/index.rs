@@ -21,7 +21,6 @@ struct ObservedCrd {
 pub struct CrdIndex(BTreeMap<String, ObservedCrd>);
 
 impl CrdIndex {
-    /// Updates the index from the current CRDs.
     pub fn read(&mut self, all: &[Arc<Cached>]) {
         let names: BTreeSet<&str> = all.iter().map(|one| one.name()).collect();
         let mut groups = BTreeSet::new();
@@ -90,7 +89,7 @@ mod tests {
         Arc::new(Cached::new(&name, object.to_string().into(), revision))
     }
 
-    /// Judges all that are open; says which those were.
+    /// Recomputes all unsettled CRDs and returns their names.
     fn judged(crds: &mut CrdIndex, all: &[Arc<Cached>]) -> Vec<String> {
         crds.read(all);
         let open = crds.open();
@@ -102,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_settled_is_not_judged_again_with_every_change() {
+    fn settled_crds_are_not_recomputed_on_every_change() {
         let mut crds = CrdIndex::default();
         let mut all: Vec<_> = (0..400).map(|at| definition(at, &format!("k{at}"), 1)).collect();
         assert_eq!(judged(&mut crds, &all).len(), 400);
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lacks_a_name_is_judged_when_others_of_the_group_change() {
+    fn a_name_conflict_is_rechecked_when_the_group_changes() {
         let mut crds = CrdIndex::default();
         let mut all: Vec<_> = (0..4).map(|at| definition(at, &format!("k{at}"), 1)).collect();
         all.push(definition(4, "k0", 1));

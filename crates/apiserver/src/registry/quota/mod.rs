@@ -101,7 +101,6 @@ impl Charge<'_> {
         Charge(None)
     }
 
-    /// Commits a transaction together with what it costs.
     pub async fn commit(self, backend: &StorageBackend, txn: Txn) -> Result<Committed, ApiError> {
         let Some(mut due) = self.0 else { return backend.commit(txn).await };
         for _ in 0..MAX_ATTEMPTS {

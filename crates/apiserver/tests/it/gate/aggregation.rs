@@ -51,12 +51,12 @@ type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 struct Toys {
     stored: Arc<Mutex<BTreeMap<String, Value>>>,
     events: broadcast::Sender<Value>,
-    /// Who asked for what.
+    /// The recorded users and requests.
     asked: Arc<Mutex<Vec<String>>>,
 }
 
 impl Toys {
-    /// Serves at an address, to whoever the cluster's front proxies vouch for.
+    /// Serves at an address, to the users that the cluster's front proxies assert.
     async fn start(machine: &Machine, authority: &Authority) -> (Toys, SocketAddr) {
         let told = machine.cluster.must(&admin(), "GET", AUTHENTICATION, None).await;
         let proxies = told["data"]["requestheader-client-ca-file"].as_str().expect("an authority");
@@ -83,7 +83,7 @@ impl Toys {
                 let (stream, _) = listener.accept().await.expect("a connection");
                 let (toys, tls) = (own.clone(), tls.clone());
                 let serving = async move {
-                    // Whoever is no front proxy is not served.
+                    // Only front proxies are served.
                     let Ok(stream) = tls.accept(stream).await else { return };
                     let service = service_fn(move |request| {
                         let toys = toys.clone();
@@ -173,7 +173,7 @@ impl Toys {
     }
 }
 
-/// What it tells of itself.
+/// Its discovery documents.
 fn document(path: &str) -> Option<Value> {
     let resources = json!([{"name": "toys", "singularName": "toy", "namespaced": true, "kind": "Toy",
         "verbs": ["create", "delete", "get", "list", "watch"], "shortNames": ["ty"]}]);
@@ -250,7 +250,7 @@ async fn grant(machine: &Machine) {
 }
 
 #[tokio::test]
-async fn whether_a_server_answers_is_said_step_by_step() {
+async fn availability_is_reported_step_by_step() {
     let (machine, toys, authority, _node) = served().await;
     machine.cluster.must(&admin(), "POST", SERVICES, Some(&registration(&authority))).await;
     let status = |reason: &str, message: &str| (reason.to_owned(), message.to_owned());
@@ -282,7 +282,7 @@ async fn whether_a_server_answers_is_said_step_by_step() {
     assert_eq!(reason(&machine, NAME, "FailedDiscoveryCheck").await, no(&failed));
     endpoints(&machine, 8080, json!([endpoint(POD, "default", "web", true)])).await;
     assert_eq!(reason(&machine, NAME, "Passed").await, status("True", "all checks passed"));
-    // Somebody else's authority.
+    // An unrelated CA.
     let path = format!("{SERVICES}/{NAME}");
     let mut changed = machine.cluster.must(&admin(), "GET", &path, None).await;
     changed["spec"]["caBundle"] = registration(&Authority::new())["spec"]["caBundle"].clone();
@@ -302,7 +302,7 @@ async fn whether_a_server_answers_is_said_step_by_step() {
 }
 
 #[tokio::test]
-async fn requests_are_answered_as_whoever_asks() {
+async fn aggregated_requests_carry_their_user() {
     let (machine, toys, authority, _node) = served().await;
     available(&machine, &authority).await;
     let mut ann = user("ann");
@@ -338,7 +338,7 @@ async fn requests_are_answered_as_whoever_asks() {
     machine.stop().await;
 }
 
-/// What aggregated discovery tells of toys.
+/// The entry of toys in aggregated discovery.
 async fn discovered(machine: &Machine) -> Value {
     let headers = [("accept", "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList")];
     let client = Some(pki::Client::Admin);
@@ -348,9 +348,9 @@ async fn discovered(machine: &Machine) -> Value {
         .clone()
 }
 
-/// Whoever first sees a new APIService, what its server tells is told to all.
+/// All requests share a new APIService's discovery state, whichever sees it first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_new_server_is_known_to_all_who_ask_at_once() {
+async fn concurrent_requests_share_a_new_apiservice() {
     let (machine, _toys, authority, _node) = served().await;
     service(&machine).await;
     endpoints(&machine, 8080, json!([endpoint(POD, "default", "web", true)])).await;
@@ -375,7 +375,7 @@ async fn a_new_server_is_known_to_all_who_ask_at_once() {
 }
 
 #[tokio::test]
-async fn what_others_answer_for_is_told_with_everything_else() {
+async fn discovery_includes_aggregated_groups() {
     let (machine, _toys, authority, _node) = served().await;
     available(&machine, &authority).await;
     let get = async |path: &str| machine.cluster.must(&admin(), "GET", path, None).await;
@@ -401,7 +401,7 @@ async fn what_others_answer_for_is_told_with_everything_else() {
         (&told["freshness"], &told["resources"][0]["shortNames"]),
         (&json!("Current"), &json!(["ty"]))
     );
-    // It stays known while nobody answers.
+    // It stays listed while its backend is down.
     endpoints(&machine, 8080, json!([endpoint(POD, "default", "web", false)])).await;
     reason(&machine, NAME, "MissingEndpoints").await;
     let told = discovered(&machine).await;
@@ -467,7 +467,7 @@ fn front_proxy(machine: &Machine, name: &str) -> Arc<Identity> {
 
 /// Bad input 12.
 #[tokio::test]
-async fn only_front_proxies_say_who_asks() {
+async fn only_front_proxies_assert_users() {
     let machine = Machine::start(local()).await;
     let path = "/apis/authentication.k8s.io/v1/selfsubjectreviews";
     let body = r#"{"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"}"#;
@@ -500,7 +500,7 @@ async fn only_front_proxies_say_who_asks() {
     machine.stop().await;
 }
 
-/// Bad input 12: whoever is a client would be anybody.
+/// Bad input 12: every client could act as any user.
 #[tokio::test]
 async fn a_front_proxys_authority_that_signs_clients_needs_names() {
     let machine = Machine::start(local()).await;
@@ -513,7 +513,7 @@ async fn a_front_proxys_authority_that_signs_clients_needs_names() {
 }
 
 #[tokio::test]
-async fn what_this_server_answers_for_is_listed() {
+async fn local_apiservices_are_listed() {
     let machine = Machine::start(local()).await;
     assert_eq!(
         reason(&machine, "v1.apps", "Local").await,
@@ -530,7 +530,7 @@ async fn what_this_server_answers_for_is_listed() {
     let path = format!("{SERVICES}/{NAME}");
     let found = machine.cluster.must(&admin(), "GET", &path, None).await;
     assert_eq!(found["metadata"]["labels"], json!({"kube-aggregator.kubernetes.io/automanaged": "true"}));
-    // It is made again, and what somebody else has made is left alone.
+    // It is recreated, and a user's APIService is left alone.
     machine.cluster.must(&admin(), "DELETE", &path, None).await;
     reason(&machine, NAME, "Local").await;
     let mut own = machine.cluster.must(&admin(), "GET", &path, None).await;

@@ -51,7 +51,7 @@ async fn a_grant_counts_at_once_and_only_where_it_is() {
 }
 
 #[tokio::test]
-async fn nobody_grants_more_than_he_holds() {
+async fn users_cannot_grant_more_than_they_hold() {
     let cluster = Cluster::new().await;
     let ann = user("ann");
     let roles = format!("{RBAC}/namespaces/default/roles");

@@ -26,7 +26,7 @@ fn whoami() -> Value {
 }
 
 #[tokio::test]
-async fn nobody_reads_health_and_version_only() {
+async fn anonymous_clients_read_health_and_version_only() {
     let cluster = Cluster::new().await;
     for path in ["/healthz", "/livez", "/readyz", "/version"] {
         assert_eq!(cluster.outside(None, &[], "GET", path, None).await.0, 200, "{path}");
@@ -47,7 +47,7 @@ async fn nobody_reads_health_and_version_only() {
     for path in ["/healthz", "/version"] {
         assert_ne!(cluster.outside(None, &[], "POST", path, None).await.0, 200, "POST {path}");
     }
-    // A proxy that nobody trusts vouches for nobody.
+    // The headers of an untrusted proxy are ignored.
     let vouched = [("x-remote-user", "admin"), ("x-remote-group", "system:masters")];
     assert_eq!(cluster.outside(None, &vouched, "GET", "/api/v1/pods", None).await.0, 401);
     let (code, review) = cluster.outside(Some(Client::Node), &vouched, "POST", WHOAMI, Some(&whoami())).await;
@@ -61,7 +61,7 @@ async fn nobody_reads_health_and_version_only() {
 }
 
 #[tokio::test]
-async fn a_closed_server_tells_nobody_anything() {
+async fn a_closed_server_rejects_anonymous_requests() {
     let methods = Methods { anonymous: false, ..Methods::default() };
     let cluster = Cluster::with(Config::default(), Arc::new(NoKubelets), methods).await;
     for path in ["/healthz", "/version", "/api/v1/namespaces/kube-public/configmaps/cluster-info"] {
@@ -114,7 +114,7 @@ async fn certificates_are_users() {
 }
 
 #[tokio::test]
-async fn being_somebody_else_needs_the_right() {
+async fn impersonation_needs_permission() {
     let cluster = Cluster::new().await;
     let as_ann = [("impersonate-user", "ann"), ("impersonate-group", "team")];
     let (_, review) = cluster.outside(Some(Client::Admin), &as_ann, "POST", WHOAMI, Some(&whoami())).await;
@@ -130,7 +130,7 @@ async fn being_somebody_else_needs_the_right() {
         error["message"],
         "users \"ann\" is forbidden: User \"system:kube-scheduler\" cannot impersonate resource \"users\" in API group \"\" at the cluster scope"
     );
-    // Who may be some users may not be in any group.
+    // Permission to impersonate users does not cover groups.
     let rules = json!([{"verbs": ["impersonate"], "apiGroups": [""], "resources": ["users"], "resourceNames": ["ann"]}]);
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "ann"}, "rules": rules});
     cluster.must(&admin(), "POST", &format!("{}/clusterroles", super::RBAC), Some(&role)).await;
@@ -295,7 +295,7 @@ async fn a_token_that_upstreams_controller_signed_is_good_while_its_secret_holds
     let user = &review["status"]["userInfo"];
     assert_eq!(user["username"], "system:serviceaccount:default:default");
     assert_eq!(user["uid"], account["metadata"]["uid"]);
-    // Whoever cleans up reads in the Secret when its token was last used.
+    // The Secret records when its token was last used.
     let noted = async {
         while cluster.must(&admin(), "GET", SECRET, None).await["metadata"]["labels"]
             ["kubernetes.io/legacy-token-last-used"]

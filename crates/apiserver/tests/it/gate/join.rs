@@ -68,7 +68,7 @@ async fn tokens_are_nothing_where_they_are_not_accepted() {
 }
 
 #[tokio::test]
-async fn anybody_learns_which_cluster_it_is_and_no_more() {
+async fn anonymous_clients_read_only_cluster_info() {
     let cluster = Cluster::new().await;
     let info = format!("{MAPS}/cluster-info");
     assert_eq!(cluster.outside(None, &[], "GET", &info, None).await.0, 404);
@@ -120,7 +120,7 @@ async fn a_request_is_made_approved_and_signed_by_those_who_may() {
     assert_eq!(made["spec"]["username"], "system:bootstrap:abcdef", "who asks is written down");
     assert_eq!(made["spec"]["groups"], json!(["system:bootstrappers", "system:authenticated"]));
 
-    // What was asked for stays what it was.
+    // The spec of a request is immutable.
     made["spec"]["username"] = "admin".into();
     made["status"] = json!({"conditions": [{"type": "Approved", "status": "True"}], "certificate": "eA=="});
     let same = cluster.must(&admin(), "PUT", &format!("{REQUESTS}/r"), Some(&made)).await;
@@ -190,7 +190,7 @@ async fn what_nobody_is_issued() {
         bad.pointer_mut(parent).expect("exists")[field] = value;
         let (code, answer) = cluster.send(&admin(), "POST", REQUESTS, Some(&bad)).await;
         let message = answer["message"].as_str().unwrap_or_default();
-        // A request that cannot be read is refused by whoever reads it first.
+        // An unparsable request is rejected by the first stage that reads it.
         assert!(code == 422 || (code == 403 && pointer == "/spec/request"), "{code} {answer}");
         assert!(message.contains(words), "{message}");
     }
@@ -215,7 +215,7 @@ async fn the_network_of_a_node_reads_what_a_kubelet_may_not() {
 }
 
 #[tokio::test]
-async fn who_speaks_for_a_signer_says_whom_to_trust() {
+async fn trust_bundles_need_the_attest_permission() {
     const BUNDLES: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";
     let cluster = Cluster::new().await;
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");

@@ -33,7 +33,7 @@ async fn a_namespace_with_limits() {
         json!({"metadata": {"name": name}, "spec": {"hostNetwork": host,
             "containers": [{"name": "c", "image": "i", "resources": resources}]}})
     };
-    // The newest state of all of these, before anything is judged by it.
+    // Wait until the cache has all of these.
     cluster.must(&admin, "GET", &pods, None).await;
     let why = cluster.refused(&admin, 403, "POST", &pods, Some(&pod("big", false, "2"))).await;
     assert_eq!(why, "pods \"big\" is forbidden: maximum cpu usage per Container is 1, but limit is 2");
@@ -54,7 +54,7 @@ async fn a_namespace_with_limits() {
     resizes(&cluster, made).await;
 }
 
-/// What a pod has may change within the limits of its namespace, and its quota is charged the difference.
+/// A pod may be resized within its namespace's limits, and the quota is charged the difference.
 async fn resizes(cluster: &Cluster, mut pod: Value) {
     let path = format!("{NAMESPACE}/pods/good/resize");
     pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] = json!("2");
@@ -82,7 +82,7 @@ async fn resizes(cluster: &Cluster, mut pod: Value) {
         quota["metadata"]["resourceVersion"] = Value::Null;
         cluster.must(&admin(), "PUT", &path, Some(&quota)).await;
     }
-    // The newest quota, before anything is judged by it.
+    // Wait until the cache has the quota.
     assert_eq!(used().await, "900m");
     let mut pod = made;
     pod["spec"]["containers"][0]["resources"]["limits"]["cpu"] = json!("1");

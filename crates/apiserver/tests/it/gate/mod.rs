@@ -50,7 +50,7 @@ fn admin() -> UserInfo {
     UserInfo::new("admin", &["system:masters", "system:authenticated"])
 }
 
-/// Somebody without any rights of his own.
+/// A user without permissions.
 fn user(name: &str) -> UserInfo {
     UserInfo::new(name, &["system:authenticated"])
 }
@@ -60,7 +60,7 @@ impl Cluster {
         Cluster::with(Config::default(), Arc::new(NoKubelets), Methods::default()).await
     }
 
-    /// Where one may be known by these.
+    /// A cluster with these authentication methods.
     async fn with(config: Config, kubelets: Arc<dyn Kubelets>, methods: Methods) -> Cluster {
         let folder = tempfile::tempdir().expect("a folder");
         let clock = Clock::system();
@@ -98,12 +98,12 @@ impl Cluster {
         Cluster { server, pki, tokens, folder }
     }
 
-    /// What is in a file of the server's data directory.
+    /// The content of a file in the server's data directory.
     fn file(&self, path: &str) -> String {
         std::fs::read_to_string(self.folder.path().join(path)).expect("a file")
     }
 
-    /// A request as somebody.
+    /// Sends a request as a user.
     async fn send(&self, user: &UserInfo, method: &str, path: &str, body: Option<&Value>) -> (u16, Value) {
         let (parts, body) = request(method, path, body).into_parts();
         read(self.server.call(user.clone(), http::Request::from_parts(parts, body.into())).await).await
@@ -163,7 +163,7 @@ impl Cluster {
         self.must(&admin(), "POST", &format!("{RBAC}/clusterrolebindings"), Some(&binding)).await;
     }
 
-    /// A service account, as its controller makes it.
+    /// Creates a service account, as its controller would.
     async fn account(&self, name: &str) {
         let account = json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name}});
         let path = "/api/v1/namespaces/default/serviceaccounts";

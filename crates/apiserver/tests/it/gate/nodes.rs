@@ -15,7 +15,7 @@ async fn register(cluster: &Cluster, name: &str) -> Value {
 }
 
 #[tokio::test]
-async fn a_node_writes_itself_and_nobody_else() {
+async fn a_node_writes_only_its_own_object() {
     let cluster = Cluster::new().await;
     let own = register(&cluster, "a").await;
     let other = register(&cluster, "b").await;
@@ -91,7 +91,7 @@ async fn pods_are_told_their_zone() {
     }
     let binding = json!({"target": {"kind": "Node", "name": "a"}});
     cluster.must(&admin(), "POST", &format!("{pods}/bound/binding"), Some(&binding)).await;
-    // What a binding says goes before what the pod says; what a new pod says stays.
+    // A binding's labels override the pod's; those of a new pod are kept.
     for (name, region) in [("placed", "own"), ("bound", "r")] {
         let pod = cluster.must(&admin(), "GET", &format!("{pods}/{name}"), None).await;
         let expected = json!({"topology.kubernetes.io/zone": "z", "topology.kubernetes.io/region": region});

@@ -47,7 +47,7 @@ fn resource(version: &str) -> ApiResource {
     }
 }
 
-/// Makes of a moon what its user wants.
+/// Reconciles a moon.
 async fn observe(
     moon: Arc<DynamicObject>,
     own: Arc<Astronomer>,
@@ -72,7 +72,7 @@ impl Astronomer {
             "data": {"size": size.to_string()}});
         let params = PatchParams::apply("astronomer").force();
         self.charts.patch(&format!("chart-{name}"), &params, &Patch::Apply(&chart)).await?;
-        // It is not owned, and goes with the finalizer.
+        // It has no owner, and is deleted by the finalizer.
         let record =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("record-{name}")}});
         self.charts.patch(&format!("record-{name}"), &params, &Patch::Apply(&record)).await?;
@@ -90,7 +90,7 @@ impl Astronomer {
     }
 }
 
-/// What the operator's installation stores: its resource, its webhook and its rights.
+/// The operator's installation: its CRD, its webhook and its RBAC objects.
 async fn install(machine: &Machine, receiver: &Receiver) {
     let version = |name: &str, field: &str, stored: bool| {
         let fields = json!({field: {"type": "integer", "maximum": 1000},
@@ -127,7 +127,7 @@ async fn install(machine: &Machine, receiver: &Receiver) {
     machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
 }
 
-/// A client of somebody, as the crate makes it: over TLS.
+/// A TLS client for a user, built as the crate builds it.
 fn client(machine: &Machine, name: &str, group: &str) -> kube::Client {
     let identity = machine.identity(name, group, SignedDuration::from_hours(1));
     let authority = machine.cluster.pki.ca_certificate().as_bytes();
@@ -160,7 +160,7 @@ async fn refused(api: &Api<DynamicObject>, name: &str, patch: Value) -> String {
     refused.expect_err("it breaks a rule").to_string()
 }
 
-/// The operator, until it is told to stop; gives back what went wrong.
+/// Runs the operator until it is stopped, and returns its errors.
 fn operate(machine: &Machine, stop: CancellationToken) -> impl Future<Output = Vec<String>> + use<> {
     let own = client(machine, "astronomer", "operators");
     let (moons, charts) = (Api::all_with(own.clone(), &resource("v2")), Api::namespaced(own, "default"));
@@ -197,7 +197,7 @@ async fn an_operator_on_kube_rs_converges() {
 
     let change = json!({"radius": 20});
     v1.patch("io", &PatchParams::default(), &Patch::Merge(&change)).await.expect("changed");
-    // Somebody takes away what the operator has made.
+    // A user deletes what the operator created.
     let maps: Api<ConfigMap> = Api::namespaced(user.clone(), "default");
     maps.delete("chart-luna", &DeleteParams::default()).await.expect("deleted");
     charts(
@@ -232,7 +232,7 @@ async fn an_operator_on_kube_rs_converges() {
         .expect("the finalizer is taken away, and the record before it");
     stop.cancel();
     let failures = tokio::time::timeout(WAIT_TIMEOUT, running).await.expect("it ends").expect("in peace");
-    // What was deleted while it was looked at is looked at once more.
+    // An object that was deleted during a reconcile is reconciled again.
     let others: Vec<&String> = failures
         .iter()
         .filter(|why| !why.contains("not found") && !why.contains("object has been modified"))

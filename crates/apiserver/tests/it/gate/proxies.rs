@@ -45,7 +45,7 @@ struct Backend {
 }
 
 impl Backend {
-    /// With TLS, and a certificate of somebody unknown, if `secured`.
+    /// With TLS and a certificate of an unknown CA, if `secured`.
     async fn start(machine: &Machine, secured: bool) -> Backend {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -226,12 +226,12 @@ async fn sender(machine: &Machine, identity: &Arc<Identity>) -> Sender {
     sender
 }
 
-/// Somebody who may do everything.
+/// A cluster administrator.
 pub(super) fn root(machine: &Machine) -> Arc<Identity> {
     machine.identity("root", "system:masters", SignedDuration::from_hours(1))
 }
 
-/// Asks as somebody, over a connection of its own.
+/// Sends a request as a user, over a new connection.
 pub(super) async fn ask(
     machine: &Machine,
     identity: &Arc<Identity>,
@@ -247,7 +247,7 @@ pub(super) async fn ask(
     }
     let request = request.body(Full::new(Bytes::from(body))).expect("a request");
     let answer = sender(machine, identity).await.send_request(request);
-    // Whoever lets go of the sender ends the connection once the answer has come.
+    // Dropping the sender closes the connection after the response.
     tokio::time::timeout(WAIT_TIMEOUT, answer).await.expect("in time").expect("an answer")
 }
 
@@ -289,8 +289,8 @@ pub(super) fn endpoint(address: &str, namespace: &str, pod: &str, ready: bool) -
     json!({"addresses": [address], "conditions": {"ready": ready}, "targetRef": of})
 }
 
-/// Makes the endpoints of the Service `web` these. They are names for the API, whose validation would refuse some of the
-/// addresses: whoever may write slices gets past it like this.
+/// Sets the endpoints of the Service `web`. They are written as FQDNs, which is how a user who may write slices gets
+/// forbidden addresses past validation.
 pub(super) async fn endpoints(machine: &Machine, port: u16, endpoints: Value) {
     let path = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
     let slice = json!({
@@ -303,7 +303,7 @@ pub(super) async fn endpoints(machine: &Machine, port: u16, endpoints: Value) {
     machine.cluster.server.lookup().fresh().await.expect("a view that is not older");
 }
 
-/// What the service account `default` shows, which may do this with `pods/proxy`.
+/// The token of the service account `default`, which has these verbs on `pods/proxy`.
 async fn account(machine: &Machine, verbs: &[&str]) -> String {
     let path = "/api/v1/namespaces/default/serviceaccounts/default/token";
     let wanted = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": {}});
@@ -319,7 +319,7 @@ async fn account(machine: &Machine, verbs: &[&str]) -> String {
     format!("Bearer {}", token["status"]["token"].as_str().expect("a token"))
 }
 
-/// Where node `a` says that it is, from now on.
+/// Sets the address of node `a`.
 async fn move_node(machine: &Machine, address: &str) {
     let path = "/api/v1/nodes/a";
     let mut node = machine.cluster.must(&admin(), "GET", path, None).await;
@@ -336,7 +336,7 @@ pub(super) async fn service(machine: &Machine) {
 }
 
 #[tokio::test]
-async fn a_pod_is_asked_what_was_asked_for() {
+async fn requests_reach_the_pod_unchanged() {
     let (machine, backend, node) = served().await;
     let root = root(&machine);
     let table = [
@@ -397,7 +397,7 @@ async fn a_pod_is_asked_what_was_asked_for() {
 }
 
 #[tokio::test]
-async fn a_method_is_a_verb_and_who_asks_is_not_told() {
+async fn methods_map_to_verbs_and_identity_is_not_forwarded() {
     let (machine, backend, _node) = served().await;
     let token = account(&machine, &["get", "update"]).await;
     let account = Arc::<Identity>::default();
@@ -452,7 +452,7 @@ async fn a_method_is_a_verb_and_who_asks_is_not_told() {
 }
 
 #[tokio::test]
-async fn what_is_answered_is_passed_on_and_nothing_is_followed() {
+async fn responses_are_forwarded_and_redirects_not_followed() {
     let (machine, backend, _node) = served().await;
     let root = root(&machine);
     let get = |path: &str| format!("GET {PODS}/web/proxy{path}");
@@ -491,7 +491,7 @@ async fn an_answer_arrives_as_it_is_written_and_ends_with_its_reader() {
 }
 
 #[tokio::test]
-async fn services_are_served_by_their_ready_pods_and_nobody_else() {
+async fn services_are_proxied_only_to_their_ready_pods() {
     let machine = Machine::start(local()).await;
     let (backend, secured) = (Backend::start(&machine, false).await, Backend::start(&machine, true).await);
     let ways = [("10.42.7.7:8080", backend.address), ("10.42.7.7:8443", secured.address)];
@@ -523,7 +523,7 @@ async fn services_are_served_by_their_ready_pods_and_nobody_else() {
     assert_eq!(get("web").await, none, "the port has a name, which upstream wants to hear");
     assert_eq!(get("web:81").await, (503, "no service port 81 found for service \"web\"".to_owned()));
     assert_eq!(get("ftp:web:80").await, (400, "invalid service request \"ftp:web:80\"".to_owned()));
-    // One that cannot be reached is passed over.
+    // An unreachable endpoint is skipped.
     let two = json!([endpoint(POD, "default", "web", true), endpoint("10.42.7.8", "default", "dead", true)]);
     endpoints(&machine, 8080, two).await;
     for _ in 0..4 {
@@ -537,7 +537,7 @@ async fn services_are_served_by_their_ready_pods_and_nobody_else() {
     );
     assert!(get("web:80").await.1.starts_with("error trying to reach service: "), "it speaks TLS only");
 
-    // Whoever writes slices leads the server nowhere else.
+    // A crafted EndpointSlice cannot redirect the server.
     drop((backend.asked(), secured.asked(), node.dialed()));
     let forged = [
         ("unready", endpoint(POD, "default", "web", false)),
@@ -563,7 +563,7 @@ async fn services_are_served_by_their_ready_pods_and_nobody_else() {
 }
 
 #[tokio::test]
-async fn whoever_names_a_service_in_a_configuration_answers_for_its_endpoints() {
+async fn configured_services_may_use_any_endpoint() {
     let machine = Machine::start(local()).await;
     let backend = Backend::start(&machine, false).await;
     let node = NodeEnd::open(&machine, &[("192.0.2.7:9443", backend.address)]).await;
@@ -585,7 +585,7 @@ async fn whoever_names_a_service_in_a_configuration_answers_for_its_endpoints() 
 }
 
 #[tokio::test]
-async fn nodes_are_asked_as_the_server_and_their_other_ports_as_nobody() {
+async fn only_the_kubelet_port_gets_the_servers_credentials() {
     let machine = Machine::start(local()).await;
     let backend = Backend::start(&machine, false).await;
     let kubelet = machine.kubelet.address;
@@ -609,7 +609,7 @@ async fn nodes_are_asked_as_the_server_and_their_other_ports_as_nobody() {
     assert_eq!(get("a", "broken").await, (500, "it broke".to_owned()));
     assert_eq!(get("none", "plain").await, (404, "nodes \"none\" not found".to_owned()));
     assert_eq!(get("a:x:y:z", "plain").await, (400, "invalid node request \"a:x:y:z\"".to_owned()));
-    // What listens where the server is is not for everybody who may ask nodes.
+    // Permission to proxy to nodes does not reach other ports on the server's loopback address.
     let own = format!("a:{}", backend.address.port());
     assert_eq!(get(&own, "x").await, (400, "address not allowed".to_owned()));
     assert_eq!(machine.kubelet.asked.lock().expect("notes").len(), 5);
@@ -621,13 +621,13 @@ async fn nodes_are_asked_as_the_server_and_their_other_ports_as_nobody() {
         (backend.asked(), node.dialed()),
         (vec!["GET /metrics ".to_owned()], vec!["192.0.2.7:9100".to_owned()])
     );
-    // A kubelet that wants to know who asks is not told.
+    // The kubelet does not learn who the caller is.
     assert_eq!(get("https:a:10255", "plain").await.0, 503);
     assert_eq!(machine.kubelet.asked.lock().expect("notes").len(), 5);
     machine.stop().await;
 }
 
-/// Bad input 11. A name is not looked up, so that it cannot lead somewhere else the second time.
+/// Bad input 11. Names are not resolved, which rules out DNS rebinding.
 #[tokio::test]
 async fn a_node_that_names_loopback_metadata_or_a_host_is_not_asked() {
     let outside = Config { advertise_address: [192, 0, 2, 1].into(), ..Config::default() };
@@ -666,7 +666,7 @@ async fn an_upgraded_connection_is_bytes_in_both_directions() {
         ended.expect("it ends when the pod does").expect("in peace");
         assert_eq!(answer, b"hello again");
     }
-    // Whoever does not upgrade is no way to do so.
+    // A backend that does not upgrade gets no relayed connection.
     let (code, _, text) =
         read(ask(&machine, &root, &format!("GET {PODS}/web/proxy/x"), &headers, "").await).await;
     assert_eq!((code, message(&text).as_str()), (500, "invalid upgrade response: status code 200"));
@@ -679,7 +679,7 @@ async fn an_upgraded_connection_is_bytes_in_both_directions() {
     machine.stop().await;
 }
 
-/// Bad input 9: what was sent behind a request to upgrade that failed is nobody's request.
+/// Bad input 9: bytes sent after a failed upgrade are not read as a request.
 #[tokio::test]
 async fn nothing_behind_a_failed_upgrade_is_forwarded() {
     let machine = Machine::start(local()).await;

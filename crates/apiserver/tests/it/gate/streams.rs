@@ -78,14 +78,14 @@ async fn what_is_no_stream_says_why() {
     let port = "ports: strconv.ParseInt: parsing \"0x50\": invalid syntax";
     assert_eq!(refused("portforward?ports=80&ports=0x50", &SPDY).await, no(400, port, true));
     assert!(machine.kubelet.asked.lock().expect("notes").is_empty(), "the kubelet was asked nothing");
-    // What the kubelet says against it is told, and nothing that is sent behind it is read.
+    // The kubelet's error is returned, and nothing sent after the request is read.
     let answer = refused("exec?container=broken&command=a&stdout=1", &SPDY).await;
     assert_eq!(answer, no(500, "it broke", true));
     machine.stop().await;
 }
 
 #[tokio::test]
-async fn whoever_may_only_look_opens_no_stream() {
+async fn read_permission_opens_no_stream() {
     let machine = Machine::start(local()).await;
     let role = |name: &str, verbs: &[&str]| {
         let rules = json!([{"apiGroups": [""], "resources": ["pods/exec", "pods/attach", "pods/portforward"], "verbs": verbs}]);
@@ -159,7 +159,7 @@ async fn websockets_that_no_runtime_understands_are_translated() {
     let machine = Machine::start(local()).await;
     let root = root(&machine);
     let exec = "exec?container=plain&command=a&stdout=1";
-    // The kubelet says what it hears. Only the tunnel makes sense of that.
+    // The kubelet echoes its input, which only the tunnel accepts.
     let table = [
         (
             exec,
@@ -212,7 +212,7 @@ async fn what_follows_a_refused_upgrade_is_never_read() {
         request.push_str("connection: Upgrade\r\nupgrade: SPDY/3.1\r\n\r\n");
         stream.write_all(request.as_bytes()).await.expect("written");
         let mut heard = Vec::new();
-        // It may be cut off: there is something that nobody has read.
+        // The connection may be reset, since unread data remains.
         drop(tokio::time::timeout(WAIT_TIMEOUT, stream.read_to_end(&mut heard)).await.expect("it ends"));
         let heard = String::from_utf8_lossy(&heard);
         assert!(heard.starts_with("HTTP/1.1 500") && heard.ends_with("it broke"), "{heard}");

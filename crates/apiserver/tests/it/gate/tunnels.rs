@@ -140,7 +140,7 @@ impl Machine {
         tokio::time::timeout(WAIT_TIMEOUT, self.cluster.server.stop()).await.expect("the server ends");
     }
 
-    /// What is answered to somebody who asks for a tunnel.
+    /// The response to a user's request for a tunnel.
     async fn ask(&self, identity: &Arc<Identity>, path: &str, headers: &[(&str, &str)]) -> (u16, Value) {
         let authority = self.cluster.pki.ca_certificate().as_bytes();
         let (stream, _) = connect::dedicated(&self.url, authority, identity).await.expect("a connection");
@@ -163,7 +163,7 @@ impl Machine {
         (code, serde_json::from_slice(&body).unwrap_or_default())
     }
 
-    /// The node's end of a tunnel that never says anything.
+    /// A node's end of a tunnel that never sends anything.
     async fn mute(&self, identity: &Arc<Identity>) -> impl AsyncReadExt + Unpin + use<> {
         let authority = self.cluster.pki.ca_certificate().as_bytes();
         let (mut stream, _) = connect::dedicated(&self.url, authority, identity).await.expect("a connection");
@@ -192,7 +192,7 @@ async fn logs_come_through_the_nodes_tunnel() {
     // There is a direct way in this test, and it is taken again.
     assert_eq!(machine.log("plain").await.0, 200);
 
-    // That it is the tunnel's end that decides shows a node that lets nothing through.
+    // A node that allows nothing shows that its end of the tunnel decides.
     let closed = machine.agent(machine.node(), Vec::new());
     machine.tunnels(1).await;
     let (code, status) = machine.log("plain").await;
@@ -239,7 +239,7 @@ async fn pods_are_reached_through_their_nodes_tunnel_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn a_node_opens_its_own_tunnel_and_nobody_else_does() {
+async fn only_a_node_opens_its_own_tunnel() {
     let machine = Machine::start(local()).await;
     let hour = SignedDuration::from_hours(1);
     let (node, other) = (machine.node(), machine.identity("system:node:b", "system:nodes", hour));
@@ -369,7 +369,7 @@ async fn a_dead_tunnel_is_noticed_within_30_seconds_and_old_ones_make_room() {
     let ended =
         tokio::time::timeout(WAIT_TIMEOUT, first.read_to_end(&mut rest)).await.expect("the oldest ends");
     assert!(ended.is_ok() || ended.is_err_and(|error| error.kind() == std::io::ErrorKind::UnexpectedEof));
-    // From here on time passes whenever everybody waits.
+    // From here on time advances whenever all tasks are idle.
     tokio::time::pause();
     let start = tokio::time::Instant::now();
     machine.tunnels(0).await;

@@ -11,7 +11,7 @@ use crate::webhooks::receiver::{Receiver, bundle};
 const GROUP: &str = "/apis/admissionregistration.k8s.io/v1";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-/// Stores a configuration with one webhook of the Service `web`, and waits until the server goes by it.
+/// Stores a configuration with one webhook of the Service `web`, and waits until it takes effect.
 async fn configure(machine: &Machine, receiver: &Receiver, kind: &str, path: &str, rule: Value) {
     let service = json!({"namespace": "default", "name": "web", "port": 80, "path": format!("/{path}")});
     let webhook = json!({
@@ -42,7 +42,7 @@ async fn a_webhook_in_a_pod_is_asked_through_the_tunnel_of_its_node() {
     let secrets = "/api/v1/namespaces/default/secrets";
     let text = machine.cluster.refused(&admin(), 403, "POST", secrets, Some(&map)).await;
     assert_eq!(text, "admission webhook \"deny.example.com\" denied the request: not like this");
-    // Whoever answers there must be the Service.
+    // The endpoint must present the Service's certificate.
     let other = Receiver::named("other.default.svc").await;
     let connect = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["services"]});
     configure(&machine, &other, "validating", "allow", connect).await;
@@ -57,7 +57,7 @@ async fn a_webhook_in_a_pod_is_asked_through_the_tunnel_of_its_node() {
 }
 
 #[tokio::test]
-async fn webhooks_have_a_say_in_connections() {
+async fn webhooks_admit_connect_operations() {
     let machine = Machine::start(local()).await;
     let receiver = Receiver::named("web.default.svc").await;
     let node = NodeEnd::open(&machine, &[("10.42.0.7:8443", receiver.address)]).await;

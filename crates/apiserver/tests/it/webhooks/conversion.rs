@@ -88,7 +88,7 @@ async fn what_is_written_in_one_version_is_read_in_the_other() {
 }
 
 #[tokio::test]
-async fn changes_are_judged_in_the_version_of_the_request() {
+async fn updates_are_validated_in_the_version_of_the_request() {
     let (fixture, _receiver) = place().await;
     let io = format!("{V2}/io");
     let (code, changed) = patch(&fixture, "merge-patch+json", &io, &json!({"diameter": 60})).await;
@@ -145,7 +145,7 @@ async fn watches_are_in_the_version_that_they_asked_for() {
     patch(&fixture, "merge-patch+json", &format!("{V1}/io"), &json!({"radius": 3})).await;
     event = watch.next().await.expect("an event");
     assert_eq!((&event["type"], &event["object"]["diameter"]), (&json!("MODIFIED"), &json!(6)));
-    // The definition says that somebody else converts, who does not.
+    // The CRD names a conversion webhook that fails.
     let (code, _) = patch(
         &fixture,
         "merge-patch+json",
@@ -185,7 +185,7 @@ async fn a_webhook_converts_a_state_once() {
     // To be stored, and to be shown as it was stored.
     patch(&fixture, "merge-patch+json", &format!("{V2}/io"), &json!({"diameter": 8})).await;
     assert_eq!(receiver.paths(), ["convert", "convert"]);
-    // What another webhook says is not what this one said.
+    // Cached results of the previous webhook are not reused.
     let definition = format!("{DEFINITIONS}/moons.example.org");
     let other = json!({"spec": moons(&receiver, "other")["spec"]});
     patch(&fixture, "merge-patch+json", &definition, &other).await;
@@ -194,7 +194,7 @@ async fn a_webhook_converts_a_state_once() {
 }
 
 #[tokio::test]
-async fn answers_that_are_none_change_nothing() {
+async fn invalid_responses_change_nothing() {
     let (fixture, receiver) = place().await;
     let url = format!("https://{}", receiver.address);
     for (path, why) in [
@@ -227,7 +227,7 @@ async fn answers_that_are_none_change_nothing() {
 }
 
 #[tokio::test]
-async fn those_who_have_a_say_are_shown_the_version_that_they_know() {
+async fn admission_sees_the_version_that_it_matches() {
     let (fixture, receiver) = place().await;
     let rule = |version: &str| json!([{"operations": ["*"], "apiGroups": ["example.org"], "apiVersions": [version], "resources": ["moons"]}]);
     configure(&fixture, "Validating", "old", &[receiver.hook("old", "allow", rule("v1"))]).await;

@@ -65,7 +65,7 @@ async fn rules_selectors_and_conditions() {
 }
 
 #[tokio::test]
-async fn what_a_condition_that_fails_means_the_policy_says() {
+async fn failure_policy_applies_to_match_conditions() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let failing = |policy: &str| {
         let mut hook = receiver.hook("failing", "failing", creation("configmaps"));
@@ -158,7 +158,7 @@ async fn other_forms_of_the_same_object() {
 }
 
 #[tokio::test]
-async fn nobody_is_asked_about_webhooks() {
+async fn webhook_configurations_are_exempt() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let hook = receiver.hook("deny", "deny", rule(&["*"], "*/*"));
     configure(&fixture, "Validating", "v", std::slice::from_ref(&hook)).await;

@@ -34,7 +34,7 @@ fn pod(name: &str) -> Value {
     json!({"metadata": {"name": name}, "spec": {"containers": [{"name": "c", "image": "i:1"}]}})
 }
 
-/// Stores a configuration, and waits until the server goes by it.
+/// Stores a configuration, and waits until it takes effect.
 async fn configure(fixture: &Fixture, kind: &str, name: &str, webhooks: &[Value]) {
     let kind = format!("{kind}WebhookConfiguration");
     let plural = format!("{}s", kind.to_lowercase());
@@ -44,7 +44,7 @@ async fn configure(fixture: &Fixture, kind: &str, name: &str, webhooks: &[Value]
     fixture.must("GET", &format!("{GROUP}/{plural}/{name}?resourceVersion={revision}"), None).await;
 }
 
-/// As `Fixture::send`, with the headers of the answer.
+/// Like `Fixture::send`, but also returns the response headers.
 async fn send(fixture: &Fixture, method: &str, path: &str, body: &Value) -> (u16, HeaderMap, Value) {
     let response = fixture.call(request(method, path, Some(body))).await;
     let headers = response.headers().clone();
@@ -103,13 +103,13 @@ async fn updates_patches_and_deletions_are_shown_with_what_was_before() {
         assert_eq!(seen["oldObject"]["data"], json!({"a": "b"}));
         assert_eq!(seen["options"]["kind"], "UpdateOptions");
     }
-    // Validating ones see what mutating ones made.
+    // Validating webhooks see the result of mutating ones.
     assert_eq!(asked[1].1["object"]["metadata"]["annotations"], json!({"count": "x"}));
     let response = fixture.call(patch(&path, r#"{"data": {"d": "e"}}"#)).await;
     let (code, value) = read(response).await;
     assert_eq!((code, &value["metadata"]["annotations"]["count"]), (200, &json!("xx")));
     assert_eq!(receiver.asked()[0].1["options"]["kind"], "PatchOptions");
-    // A patch of an object that is to go is not supported, and says so.
+    // Patching an object during its deletion is an error.
     let (code, status) =
         fixture.send("DELETE", &path, Some(&json!({"propagationPolicy": "Background"}))).await;
     assert_eq!(code, 500);
@@ -186,7 +186,7 @@ const FAILURES: [(&str, &str); 11] = [
     ),
 ];
 
-/// A webhook that goes wrong in this way, and where it is.
+/// A webhook that fails in this way, and its address.
 fn failing(receiver: &Receiver, way: &str, closed: u16) -> (Value, String) {
     let mut hook = receiver.hook(way, way, creation("configmaps"));
     let mut address = receiver.address.to_string();
@@ -201,7 +201,7 @@ fn failing(receiver: &Receiver, way: &str, closed: u16) -> (Value, String) {
     (hook, address)
 }
 
-/// A port at which nobody listens.
+/// A closed port.
 async fn closed_port() -> u16 {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
     listener.local_addr().expect("an address").port()
@@ -284,7 +284,7 @@ async fn patches_that_make_no_sense_fail_the_request_whatever_the_policy() {
 }
 
 #[tokio::test]
-async fn whoever_asked_for_it_is_asked_again_after_changes() {
+async fn webhooks_are_reinvoked_if_needed() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let again = |name: &str, path: &str| {
         let mut hook = receiver.hook(name, path, creation("configmaps"));
@@ -318,7 +318,7 @@ async fn a_dry_run_is_one_for_webhooks_too() {
 }
 
 #[tokio::test]
-async fn a_webhook_of_a_service_that_nobody_serves() {
+async fn a_webhook_of_a_service_without_endpoints() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let mut hook = receiver.hook("s", "", creation("configmaps"));
     hook["clientConfig"] = json!({"service": {"namespace": "default", "name": "hooks", "path": "/p"}});

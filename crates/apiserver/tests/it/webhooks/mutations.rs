@@ -49,7 +49,7 @@ async fn objects_get_what_policies_say() {
     .await;
     let made = fixture.must("POST", PODS, Some(&pod("p"))).await;
     let containers = made["spec"]["containers"].as_array().expect("containers");
-    // The second mutation has seen what the first one made, with its defaults.
+    // The second mutation sees the result of the first, with defaults applied.
     let names: Vec<_> = containers.iter().map(|one| (&one["name"], &one["imagePullPolicy"])).collect();
     let always = json!("IfNotPresent");
     assert_eq!(names, [(&json!("c"), &always), (&json!("sidecar"), &always)]);
@@ -86,7 +86,7 @@ async fn patches_are_steps_that_are_taken_together_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn what_goes_wrong_is_told_unless_it_is_excused() {
+async fn failures_are_reported_unless_ignored() {
     let words = |name: &str, why: &str| {
         json!(format!("policy '{name}' with binding '{name}-binding' denied request: {why}"))
     };
@@ -133,7 +133,7 @@ async fn what_goes_wrong_is_told_unless_it_is_excused() {
         let made = fixture.must("POST", PODS, Some(&pod("p"))).await;
         assert_eq!(made["metadata"]["labels"]["next"], "one", "what comes next is still done");
     }
-    // A patch that makes something unknown ends the request.
+    // A patch that adds an unknown field fails the request.
     let fixture = Fixture::new().await;
     policy(
         &fixture,
@@ -193,19 +193,19 @@ async fn policies_come_before_webhooks_and_again_when_they_want_to() {
     let needed = json!({"reinvocationPolicy": "IfNeeded"});
     policy(&fixture, "a", "configmaps", &[count("again")], needed.clone()).await;
     policy(&fixture, "b", "configmaps", &[count("once")], json!({})).await;
-    // It comes first, and is asked again because of what comes later.
+    // It runs first, and is reinvoked because of a later change.
     let late = merge("'once' in object.data ? Object{data: {'late': 'seen'}} : Object{}");
     policy(&fixture, "0", "configmaps", &[late], needed).await;
     let made = fixture.must("POST", MAPS, Some(&map("m"))).await;
     assert_eq!(made["data"], json!({"a": "b", "again": "xx", "once": "x", "late": "seen"}));
     assert_eq!(made["metadata"]["annotations"]["count"], "x");
-    // The webhook has seen what the policies had made by then.
+    // The webhook sees the result of the policies so far.
     let asked = receiver.asked();
     assert_eq!(asked[0].1["object"]["data"], json!({"a": "b", "again": "x", "once": "x"}));
 }
 
 #[tokio::test]
-async fn what_policies_made_is_judged_and_custom_resources_are_theirs_too() {
+async fn mutated_objects_are_validated_including_custom_resources() {
     let fixture = Fixture::new().await;
     let properties = json!({"spec": {"type": "object", "properties": {"size": {"type": "integer", "maximum": 5},
         "tags": {"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": "set"}}}});

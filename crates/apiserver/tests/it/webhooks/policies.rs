@@ -7,7 +7,7 @@ use super::receiver::Receiver;
 use super::{GROUP, MAPS, configure, map, patch, rule, send};
 use crate::fixture::{Fixture, read};
 
-/// Stores an object of the group, and waits until the server goes by it.
+/// Stores an object of the group, and waits until it takes effect.
 pub(super) async fn store(fixture: &Fixture, plural: &str, object: &Value) {
     let made = fixture.must("POST", &format!("{GROUP}/{plural}"), Some(object)).await;
     let (name, revision) = (&made["metadata"]["name"], &made["metadata"]["resourceVersion"]);
@@ -95,7 +95,7 @@ async fn refusals_have_upstreams_words_codes_and_reasons() {
 }
 
 #[tokio::test]
-async fn a_binding_says_what_findings_lead_to() {
+async fn bindings_choose_validation_actions() {
     let fixture = Fixture::new().await;
     let never = json!({"validations": [{"expression": "false", "message": "no"}]});
     policy(&fixture, "warned", never.clone(), json!({"validationActions": ["Warn", "Audit"]})).await;
@@ -138,7 +138,7 @@ async fn a_binding_says_what_findings_lead_to() {
             "{status}"
         );
     }
-    // Nobody is kept from mending them.
+    // Policies cannot prevent their own repair.
     let path = format!("{GROUP}/validatingadmissionpolicies/named");
     fixture.must("DELETE", &path, None).await;
 }
@@ -194,7 +194,7 @@ async fn parameters_come_from_where_the_binding_says() {
 }
 
 #[tokio::test]
-async fn policies_have_no_say_in_who_may_do_what() {
+async fn policies_do_not_apply_to_reviews() {
     let (fixture, receiver) = (Fixture::new().await, Receiver::start().await);
     let never = json!({"validations": [{"expression": "false"}], "matchConstraints": {"resourceRules": rule(&["*"], "*/*")}});
     policy(&fixture, "never", never, json!({})).await;

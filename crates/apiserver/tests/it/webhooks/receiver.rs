@@ -74,12 +74,12 @@ impl Receiver {
         })
     }
 
-    /// Takes what was asked since the last time: path and request.
+    /// Takes the paths and requests recorded since the last call.
     pub fn asked(&self) -> Vec<(String, Value)> {
         std::mem::take(&mut *self.asked.lock().expect("notes"))
     }
 
-    /// The paths of what was asked since the last time.
+    /// The paths requested since the last call.
     pub fn paths(&self) -> Vec<String> {
         self.asked().into_iter().map(|(path, _)| path).collect()
     }
@@ -161,7 +161,7 @@ fn review_of(path: &str, review: &Value) -> Value {
     json!({"kind": "AdmissionReview", "apiVersion": review["apiVersion"], "response": response})
 }
 
-/// Moons have a diameter in one version and a radius in the other, and say in a label who converted them.
+/// Moons have a diameter in one version and a radius in the other; a label records the converter.
 fn conversion_of(path: &str, review: &Value) -> Value {
     let request = &review["request"];
     let wanted = request["desiredAPIVersion"].as_str().unwrap_or_default();

@@ -153,9 +153,8 @@ async fn values_at_the_depth_limit_pass_every_stage() {
     let victim = Victim::new(Version::Http2).await;
     let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
     let revision = |depth: usize| {
-        let data =
-            format!("{{\"metadata\":{{\"name\":\"deep\"}},\"revision\":1,\"data\":{}}}", nested(depth));
-        format!("{{\"apiVersion\":\"apps/v1\",\"kind\":\"ControllerRevision\",{}", &data[1..])
+        let head = r#""apiVersion":"apps/v1","kind":"ControllerRevision","metadata":{"name":"deep"}"#;
+        format!(r#"{{{head},"revision":1,"data":{{"a":{}}}}}"#, nested(depth - 1))
     };
     assert_eq!(victim.send("POST", REVISIONS, JSON, revision(127)).await.0, 400);
     assert_eq!(victim.send("POST", REVISIONS, JSON, revision(126)).await.0, 201);

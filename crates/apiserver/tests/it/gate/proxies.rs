@@ -547,7 +547,7 @@ async fn services_are_proxied_only_to_their_ready_pods() {
         ("the server itself", endpoint("127.0.0.1", "default", "web", true)),
         ("the server itself, as its pod says", endpoint("127.0.0.1", "default", "inward", true)),
         ("metadata, as its pod says", endpoint("169.254.169.254", "default", "metadata", true)),
-        ("a name", endpoint("localhost", "default", "inward", true)),
+        ("a name", endpoint("web.localhost", "default", "inward", true)),
     ];
     for (what, forged) in forged {
         endpoints(&machine, loopback, json!([forged])).await;

@@ -27,6 +27,7 @@ pub mod selector;
 pub mod status;
 pub mod structural;
 pub mod table;
+pub mod terminal;
 pub mod timestamp;
 pub mod tunnel;
 pub mod unmarshal;

@@ -18,7 +18,6 @@ use tokio::sync::mpsc;
 /// The port of every Service, and that of every endpoint.
 pub const PORTS: (u16, u16) = (80, 8080);
 
-/// The API's objects.
 pub struct Api {
     services: Vec<String>,
     slices: Vec<String>,
@@ -85,7 +84,6 @@ impl Api {
         self.sender.send(format!("{event}\n")).context("the EndpointSlice watch was closed")
     }
 
-    /// A client of this API.
     pub fn client(self: Arc<Self>) -> kube::Client {
         let service = tower::service_fn(move |request: Request<kube::client::Body>| {
             let answer = self.respond(&request);
@@ -143,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn endpoints_are_listed_in_pages_and_changes_are_told() {
+    async fn endpoints_are_paginated_and_watched() {
         let api = Api::new(1200, place);
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let all = component::Api::all(api.clone().client());

@@ -22,11 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::measure::{figure, seconds};
 
-/// Timeout of each step of the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Each node has a watch, and a server limits the streams of a connection.
 const NODES_PER_CONNECTION: usize = 50;
-/// The namespace of the pods.
 const NAMESPACE: &str = "default";
 const LABEL: &str = "skiff.dev/bench";
 
@@ -210,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_and_nodes_are_what_the_api_takes() {
+    fn pods_and_nodes_are_valid() {
         for spread in [false, true] {
             let pod: Pod = serde_json::from_value(pod(7, spread)).expect("a pod");
             let constraints = pod.spec.and_then(|spec| spec.topology_spread_constraints);

@@ -20,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::measure::{figure, milliseconds, percentile, processor_time};
 
-/// Timeout of each step of the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Clients that share a connection, as those of one program do.
 const CLIENTS_PER_CONNECTION: usize = 16;
@@ -233,7 +232,6 @@ impl Load {
         Ok(())
     }
 
-    /// Measures the delivery of every change to every watcher.
     async fn watch(&self, watchers: u16) -> Result<()> {
         const CHANGES: usize = 1000;
         let revision: Value =

@@ -23,7 +23,6 @@ use tokio_util::sync::CancellationToken;
 use crate::api::{Api, PORTS};
 use crate::measure::{figure, milliseconds, percentile, processor_time, seconds};
 
-/// Timeout of each step of the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Connections to try before concluding that one of two endpoints is not reached.
 const MAX_CONNECTION_ATTEMPTS: usize = 64;
@@ -39,7 +38,6 @@ pub struct ServicesFlags {
     changes: u32,
 }
 
-/// The address of a Service.
 fn service(number: u32) -> Ipv4Addr {
     Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 43, 1, 0)) + number)
 }
@@ -109,7 +107,6 @@ impl FakeNode {
         timeout(TIMEOUT, waiting).await.with_context(|| format!("Service {number} did not route to {pod}"))?
     }
 
-    /// Discards pending nftables notifications.
     fn forget(&mut self) -> Result<()> {
         while let Some(told) = self.monitor.next().now_or_never() {
             told.context("cannot monitor nftables")?;

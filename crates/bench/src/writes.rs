@@ -21,9 +21,7 @@ use crate::measure::{figure, processor_time};
 
 /// Rounds of each kind of request, of which the best counts.
 const ROUNDS: u32 = 5;
-/// Requests in one round.
 const REQUESTS: u32 = 5000;
-/// Concurrent requests.
 const CONCURRENCY: usize = 16;
 /// How long to wait until the CRD is served.
 const TIMEOUT: Duration = Duration::from_secs(10);

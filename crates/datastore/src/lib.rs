@@ -19,7 +19,6 @@ use store::{
     EmbeddedStore, Encryption, EtcdOptions, EtcdStore, EtcdTls, FileDisk, Options, Store, StoreError,
 };
 
-/// The key prefix that is encrypted at rest.
 const ENCRYPTED_PREFIX: &str = "/registry/secrets/";
 
 /// How long to wait for an etcd that is still starting.
@@ -217,7 +216,6 @@ fn warn_of_unused_store(data_dir: &Path) {
     }
 }
 
-/// Loads the encryption keys, creating them at the first start.
 fn encryption(data_dir: &Path) -> Result<Encryption> {
     let random = store::system_random();
     Ok(Encryption::from_key_file(
@@ -234,7 +232,6 @@ fn identity(ca: &str) -> Result<String> {
     Ok(format!("{:x}", Sha256::digest(&certificate)))
 }
 
-/// Adds advice to the error of a store that is in use.
 fn with_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
     let taken = error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::InUse(_))));
     if !taken {
@@ -247,7 +244,6 @@ fn with_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
     ))
 }
 
-/// Opens the embedded store, which locks it against other servers.
 fn embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
     let directory = data_dir.join(EMBEDDED_STORE);
     let encryption = encryption(data_dir)?;
@@ -262,7 +258,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_second_server_on_a_data_directory_hears_what_to_do() {
+    async fn a_second_server_on_a_data_directory_gets_advice() {
         let directory = tempfile::tempdir().expect("a directory");
         let flags = DatastoreFlags::default();
         let first = flags.open(Some(directory.path()), "").await.expect("the first one");

@@ -160,14 +160,14 @@ mod tests {
         assert_eq!(read(secrets::TOKEN_FILE), "id.secret\n");
     }
 
-    #[test]
-    fn an_installation_below_a_folder_is_complete_and_can_be_repeated() {
+    #[tokio::test]
+    async fn installing_below_a_root_is_idempotent() {
         let root = tempfile::tempdir().expect("a directory");
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+
         for port in ["7443", "8443"] {
             let command = words(&format!("server --https-listen-port {port}"));
             let flags = InstallFlags { root: root.path().to_owned(), command };
-            runtime.block_on(run(flags, parse)).expect("installed");
+            run(flags, parse).await.expect("installed");
             let unit = std::fs::read_to_string(root.path().join(UNITS).join("skiff-server.service"))
                 .expect("a unit");
             assert!(unit.contains(port), "{unit}");

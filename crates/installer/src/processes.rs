@@ -8,7 +8,6 @@ use host::process::Identity;
 
 /// Time between SIGTERM and SIGKILL.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// The default data directory.
 pub(crate) const DATA_DIR: &str = "/var/lib/skiff";
 
 /// Whether it is a Skiff process of this data directory, in this role if one is named.
@@ -25,7 +24,6 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     in_role && (named == data_dir || resolved.is_some_and(|(named, ours)| named == ours))
 }
 
-/// The data directory that arguments name.
 fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
     let flags = ["--data-dir", "-d", "--root-dir"];
     let separate =

@@ -20,7 +20,6 @@ use crate::service::{
 
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Flags of `skiff upgrade`.
@@ -59,7 +58,6 @@ pub async fn run(flags: UpgradeFlags, parse: ParseService) -> Result<()> {
     Ok(())
 }
 
-/// The version of a Skiff binary.
 async fn version_of(program: &Path) -> Result<String> {
     let name = program.display();
     let words = program.to_str().with_context(|| format!("the path {name} is not valid UTF-8"))?;
@@ -90,7 +88,7 @@ async fn replace(machine: &impl Restart, installed: &Path, new: &Path, from: &st
     if let Err(error) = machine.restart(to).await {
         std::fs::rename(&previous, installed)
             .with_context(|| format!("{error:#}; cannot restore {}", previous.display()))?;
-        println!("rolling back: {}", why::terminal::escape(&format!("{error:#}")));
+        println!("rolling back: {}", api_machinery::terminal::escape(&format!("{error:#}")));
         machine.restart(from).await.with_context(|| {
             format!("{error:#}; rolled back to {from}, which did not become ready either")
         })?;
@@ -131,7 +129,6 @@ impl InstalledService {
         Ok(InstalledService { role, node, data_dir, joined: server, limit })
     }
 
-    /// Checks the new version against the version skew policy.
     async fn check(&self, new: &str) -> Result<()> {
         let needed = "cannot check the version skew with the API server";
         if self.role == "agent" {
@@ -149,7 +146,6 @@ impl InstalledService {
         Ok(())
     }
 
-    /// Gets a JSON document from the API server.
     async fn get_json(&self, path: &str) -> Result<Value> {
         serde_json::from_str(&self.text(path).await?)
             .with_context(|| format!("the response to {path} is not JSON"))
@@ -167,7 +163,6 @@ impl InstalledService {
             .context(path.to_owned())
     }
 
-    /// Whether the server is ready in this version.
     async fn server_ready(&self, version: &str) -> Result<()> {
         let found = self.get_json("/version").await?;
         if found["gitVersion"] != version {
@@ -252,19 +247,15 @@ mod tests {
         }
     }
 
-    fn runtime() -> tokio::runtime::Runtime {
-        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
-    }
-
-    #[test]
-    fn what_does_not_become_ready_is_taken_back() {
+    #[tokio::test]
+    async fn a_failed_upgrade_is_rolled_back() {
         let directory = tempfile::tempdir().expect("a directory");
         let (installed, new) = (directory.path().join("skiff"), directory.path().join("new"));
         let machine = Fake(installed.clone());
         for (content, works) in [("broken", false), ("v2", true)] {
             std::fs::write(&installed, "v1").expect("a file");
             std::fs::write(&new, content).expect("a file");
-            let outcome = runtime().block_on(replace(&machine, &installed, &new, "v1", "v2"));
+            let outcome = replace(&machine, &installed, &new, "v1", "v2").await;
             let now = std::fs::read_to_string(&installed).expect("a file");
             assert_eq!((outcome.is_ok(), now.as_str()), (works, if works { "v2" } else { "v1" }));
             assert!(!directory.path().join(PREVIOUS).exists());
@@ -278,8 +269,8 @@ mod tests {
         }
     }
 
-    #[test]
-    fn what_is_not_skiff_says_so() {
+    #[tokio::test]
+    async fn other_binaries_are_rejected() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("program");
         let cases = [
@@ -292,10 +283,10 @@ mod tests {
             // Renamed, since a file that is open for writing in a child of another test cannot be run.
             host::files::write_atomic(&file, text.as_bytes(), mode).expect("a file");
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).expect("permissions");
-            let said = runtime().block_on(version_of(&file)).unwrap_or_else(|error| format!("{error:#}"));
+            let said = version_of(&file).await.unwrap_or_else(|error| format!("{error:#}"));
             assert!(said.contains(wanted), "{text:?}: {said}");
         }
-        let gone = runtime().block_on(version_of(&directory.path().join("gone"))).expect_err("no file");
+        let gone = version_of(&directory.path().join("gone")).await.expect_err("no file");
         assert!(format!("{gone:#}").contains("No such file"), "{gone:#}");
     }
 }

@@ -23,7 +23,6 @@ use crate::token::JoinToken;
 const PKI_DIR: &str = "agent/pki";
 /// The kubelet's client certificate and key.
 const CLIENT: &str = "kubelet-client.pem";
-/// The cluster's CA.
 const AUTHORITY: &str = "ca.crt";
 
 /// Flags for joining a cluster.
@@ -294,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_clock_is_wrong_hears_of_the_clock() {
+    fn a_wrong_clock_is_reported() {
         let begins: jiff::Timestamp = "2026-03-01T00:00:00Z".parse().expect("a time");
         let why = |name: &str, at: SignedDuration| {
             let base = BaseContext {

@@ -21,7 +21,6 @@ use kube::api::{PostParams, WatchEvent, WatchParams};
 use rcgen::{CertificateParams, DnType, KeyPair, SanType};
 use retry::Backoff;
 
-/// Backoff of failed requests.
 const RETRY: Backoff = Backoff::from_millis(200, 60_000);
 /// The longest sleep before the clock is read again: machines are suspended and clocks are set.
 const MAX_SLEEP: Duration = Duration::from_secs(60);
@@ -46,9 +45,7 @@ pub enum Purpose {
 /// A certificate and its key in PEM.
 #[derive(Clone)]
 pub struct CertificatePair {
-    /// The certificate.
     pub certificate: String,
-    /// The key.
     pub key: String,
 }
 
@@ -78,7 +75,6 @@ impl CertificatePair {
         pki::write_private(path, text.as_bytes()).map_err(Into::into)
     }
 
-    /// The pair as a TLS identity.
     pub fn identity(&self) -> Result<Arc<Identity>> {
         Identity::from_pem(self.certificate.as_bytes(), self.key.as_bytes()).context("invalid certificate")
     }
@@ -194,11 +190,8 @@ fn outcome(request: &CertificateSigningRequest) -> Result<Option<String>> {
     Ok(Some(String::from_utf8(certificate.0.clone()).context("the issued certificate is not PEM")?))
 }
 
-/// Rotates one certificate.
 pub struct CertificateRotator {
-    /// The node's name.
     pub node: String,
-    /// Which certificate it is.
     pub purpose: Purpose,
     /// The file of the certificate and its key.
     pub path: PathBuf,
@@ -348,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_of_a_request() {
+    fn csr_outcomes() {
         let request = |status: serde_json::Value| -> CertificateSigningRequest {
             serde_json::from_value(json!({
                 "metadata": {"name": "r"}, "spec": {"request": "", "signerName": "s"}, "status": status,

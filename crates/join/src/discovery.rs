@@ -17,16 +17,12 @@ use crate::token::JoinToken;
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
 /// Certificates are backdated by five minutes, so a larger clock skew makes them unusable.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
-/// Backoff while the server is unavailable.
 const RETRY: Backoff = Backoff::from_millis(50, 3_000);
-/// The maximum size of `cluster-info`.
 const MAX_CLUSTER_INFO_BYTES: usize = 1 << 20;
 
-/// The verified result of discovery.
 pub struct DiscoveredCluster {
     /// The cluster's CA in PEM.
     pub authority: String,
-    /// Whether the server knows the token.
     pub token: TokenState,
 }
 
@@ -135,32 +131,13 @@ fn compare_clocks(server: &str, ours: Timestamp, theirs: Timestamp) -> Result<()
     )
 }
 
-#[derive(serde::Deserialize)]
-struct Kubeconfig {
-    clusters: Vec<Named>,
-}
-
-#[derive(serde::Deserialize)]
-struct Named {
-    cluster: Cluster,
-}
-
-#[derive(serde::Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Cluster {
-    certificate_authority_data: String,
-}
-
-/// Verifies `cluster-info` against the token's CA hash.
 fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -> Result<DiscoveredCluster> {
     // The server is not verified yet, so its YAML is read with the limits for untrusted input.
     let parsed =
         decode::yaml(kubeconfig.as_bytes(), None).context("cannot parse the kubeconfig in cluster-info")?;
-    let parsed: Kubeconfig =
-        serde_json::from_value(parsed.value).context("cannot parse the kubeconfig in cluster-info")?;
-    let cluster =
-        parsed.clusters.into_iter().next().context("the kubeconfig in cluster-info names no cluster")?;
-    let authority = STANDARD.decode(cluster.cluster.certificate_authority_data.trim()).ok();
+    let data = parsed.value["clusters"][0]["cluster"]["certificate-authority-data"].as_str();
+    let authority =
+        STANDARD.decode(data.context("the kubeconfig in cluster-info has no cluster CA")?.trim()).ok();
     let authority = authority.and_then(|bytes| String::from_utf8(bytes).ok());
     let authority = authority.context("the CA in cluster-info is not base64-encoded PEM")?;
     let authority = match token.pin.choose(&authority) {
@@ -193,7 +170,6 @@ pub fn refused(id: &str, state: TokenState) -> anyhow::Error {
     }
 }
 
-/// An error with its causes, none of them repeated.
 pub fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut inner = error.source();
@@ -229,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_believed() {
+    fn only_the_pinned_ca_is_trusted() {
         let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
         let kubeconfig = controllers::bootstrap_tokens::cluster_info::kubeconfig("https://a:6443", pem);
         let mut info = ConfigMap::default();

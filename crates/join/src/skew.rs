@@ -77,7 +77,6 @@ fn numbers(version: &str) -> Vec<u64> {
     version.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
 }
 
-/// The major and minor version.
 fn minor(version: &str) -> Option<(u32, u32)> {
     let (major, rest) = version.strip_prefix('v').unwrap_or(version).split_once('.')?;
     let end = rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len());

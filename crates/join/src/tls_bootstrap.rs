@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_what_is_read() {
+    fn the_written_kubeconfig_round_trips() {
         let bootstrap = "
 apiVersion: v1
 kind: Config

@@ -20,7 +20,6 @@ use kube::api::{DeleteParams, ListParams, PostParams};
 
 use crate::token::{JoinToken, split};
 
-/// Letters and digits of tokens.
 const ALPHABET: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 /// The group of joining nodes, in kubeadm and in the RBAC policy.
 const GROUP: &str = "system:bootstrappers:kubeadm:default-node-token";
@@ -77,7 +76,7 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
                 .await
                 .context("cannot create the token's Secret")?;
             let (server, authority) = cluster(&client).await?;
-            let server = why::terminal::escape(&server);
+            let server = api_machinery::terminal::escape(&server);
             println!("skiff agent --server {server} --token {}", JoinToken::full(&token, &authority));
         }
         TokenCommand::List => {
@@ -99,7 +98,6 @@ pub async fn run(flags: TokenFlags) -> Result<()> {
     Ok(())
 }
 
-/// Generates a token.
 fn generate(entropy: &Entropy) -> String {
     let letters = |count: usize| -> String {
         (0..count)
@@ -119,7 +117,6 @@ fn id(token: &str) -> Result<String> {
     split(&format!("{id}.0000000000000000")).map(|(id, _)| id.to_owned())
 }
 
-/// The Secret of a token.
 fn secret(token: &str, expiration: Option<Timestamp>, description: &str) -> Result<Secret> {
     let (id, secret) = split(token)?;
     let mut data: BTreeMap<String, String> = [
@@ -148,7 +145,9 @@ fn table(tokens: &[Secret]) -> String {
     for token in tokens {
         let entry = |key: &str| {
             let bytes = token.data.as_ref().and_then(|data| data.get(key));
-            bytes.map(|bytes| why::terminal::escape(&String::from_utf8_lossy(&bytes.0))).unwrap_or_default()
+            bytes
+                .map(|bytes| api_machinery::terminal::escape(&String::from_utf8_lossy(&bytes.0)))
+                .unwrap_or_default()
         };
         let or = |text: String, other: &str| if text.is_empty() { other.to_owned() } else { text };
         let usages: Vec<&str> = ["authentication", "signing"]

@@ -140,7 +140,6 @@ fn pod_ranges(node: &Node) -> Vec<Range> {
     texts.filter_map(|range| range.parse().ok()).collect()
 }
 
-/// Whether a pod shares the node's network and has not terminated.
 fn uses_host_network(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))

@@ -16,11 +16,9 @@ use transport::accept::ConnectionLimit;
 
 /// Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: usize = 1000;
-/// Interval of health checks.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A server without quorum takes two seconds to respond.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of connecting to a server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a health check.
@@ -58,7 +56,6 @@ impl Server {
     }
 }
 
-/// The load balancer.
 pub struct Balancer {
     servers: Vec<Arc<Server>>,
     turn: AtomicUsize,
@@ -74,7 +71,6 @@ impl Balancer {
         Balancer { servers: addresses.into_iter().map(server).collect(), turn: AtomicUsize::new(0) }
     }
 
-    /// Runs the health checks and accepts connections.
     pub async fn run(self, listeners: Vec<TcpListener>) -> Result<()> {
         let mut parts = JoinSet::new();
         for server in &self.servers {
@@ -133,7 +129,6 @@ impl Balancer {
     }
 }
 
-/// Polls a server's `/readyz`.
 async fn check_health(server: Arc<Server>) -> Result<()> {
     let url = format!("https://{}", server.address);
     // Nothing secret is sent, and clients verify the server that they are routed to.
@@ -182,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_refuses_is_passed_over_and_one_that_falls_silent_is_cut_off() {
+    async fn unreachable_servers_are_skipped_and_disconnected() {
         let here = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let far = TcpListener::bind((here, 0)).await.expect("a port");
         let port = far.local_addr().expect("an address").port();

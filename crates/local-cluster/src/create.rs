@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::init::RESOLVER;
+use crate::init::{NODE_MOUNTS, RESOLVER};
 use crate::layout::{Description, Layout, TOKEN};
 use crate::{kubeconfig, load, nodes, remove, switch};
 
@@ -51,6 +51,7 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
             flags.nodes
         );
     }
+    check_visible(&layout.directory)?;
     if flags.internet && !Path::new(RESOLVER).exists() {
         bail!("--internet requires {RESOLVER}");
     }
@@ -68,6 +69,16 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
     print_log_tails(layout);
     remove::remove(layout).await.with_context(|| format!("{error:#}; cleanup also failed"))?;
     Err(error)
+}
+
+fn check_visible(directory: &Path) -> Result<()> {
+    if let Some(mount) = NODE_MOUNTS.into_iter().find(|mount| directory.starts_with(mount)) {
+        bail!(
+            "--data-dir must not be below {mount}: each node mounts its own {mount}, which would hide {}",
+            directory.display()
+        );
+    }
+    Ok(())
 }
 
 async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
@@ -120,13 +131,11 @@ async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
     Ok(())
 }
 
-/// Copies the shared keys to another server.
 fn share(layout: &Layout, server: &str, node: &str) -> Result<()> {
     let (from, to) = (layout.data_dir(server), layout.data_dir(node));
     SHARED.iter().try_for_each(|file| copy_private(&from.join(file), &to.join(file)))
 }
 
-/// Copies a file that only its owner may read.
 fn copy_private(from: &Path, to: &Path) -> Result<()> {
     let bytes = std::fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
     crate::layout::create_private_dir(to.parent().context("the path has no parent directory")?)?;
@@ -178,7 +187,20 @@ fn print_log_tails(layout: &Layout) {
         let text = std::fs::read_to_string(layout.data_dir(&node).join(nodes::LOG)).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         for line in &lines[lines.len().saturating_sub(5)..] {
-            eprintln!("{node}: {}", why::terminal::escape(line));
+            eprintln!("{node}: {}", api_machinery::terminal::escape(line));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_nodes_mount_over_is_refused() {
+        let error = check_visible(Path::new("/var/lib/clusters/dev")).expect_err("hidden").to_string();
+        assert!(error.starts_with("--data-dir must not be below /var/lib:"), "{error}");
+        assert!(check_visible(Path::new("/tmp/dev")).is_err());
+        check_visible(Path::new("/var/tmp/dev")).expect("visible");
     }
 }

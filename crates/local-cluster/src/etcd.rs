@@ -14,9 +14,7 @@ use crate::layout::{self, DATA_DIR, Layout};
 
 /// The program, as Debian installs it.
 const PROGRAM: &str = "etcd";
-/// etcd's client port.
 const CLIENT_PORT: u16 = 2379;
-/// etcd's peer port.
 const PEER_PORT: u16 = 2380;
 /// The member's data and certificates, below the node's data directory.
 const ETCD_DIR: &str = "etcd";
@@ -81,7 +79,6 @@ fn url(number: usize, port: u16) -> String {
     format!("https://{}:{port}", layout::address(number))
 }
 
-/// The command line of a member.
 fn arguments(cluster: &str, members: &[String], number: usize) -> Vec<String> {
     let all = members.iter().enumerate().map(|(number, name)| format!("{name}={}", url(number, PEER_PORT)));
     let all: Vec<String> = all.collect();
@@ -128,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_knows_all_and_a_server_asks_its_own_first() {
+    fn members_list_all_peers_and_servers_prefer_the_local_one() {
         let members = ["node-1", "node-2", "node-3"].map(str::to_owned);
         let words = arguments("dev", &members, 1).join(" ");
         let all =

@@ -12,12 +12,13 @@ use crate::layout::{Layout, PROGRAM, SWITCH};
 
 /// The file in which it reports `PREPARED` or an error.
 pub const STATE: &str = "state";
-/// The resolver configuration.
 pub const RESOLVER: &str = "/etc/resolv.conf";
 /// Reported when the node is set up.
 pub const PREPARED: &str = "prepared";
 
-/// Runs until it is killed.
+/// The directories that `prepare` mounts over. A cluster's files below one of them would be hidden from its nodes.
+pub const NODE_MOUNTS: [&str; 4] = ["/var/lib", "/var/log", "/run", "/tmp"];
+
 pub fn run(directory: &Path, node: &str) -> Result<()> {
     let layout = Layout::at(directory)?;
     let own = layout.node(node);

@@ -35,7 +35,6 @@ struct Uplink {
     there: Ipv4Addr,
 }
 
-/// Sets up egress, unless it is set up.
 pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let name = name(layout);
     let _turn = lock_egress().await?;
@@ -191,7 +190,6 @@ async fn lock_egress() -> Result<File> {
     lock.await.context("a thread failed")?.context("cannot lock the network namespace")
 }
 
-/// Names of clusters' tables on this machine.
 async fn tables() -> Result<BTreeSet<String>> {
     let listed = run("nft", &["list", "tables", "ip"]).await.context("cannot list nftables tables")?;
     let text = String::from_utf8_lossy(&listed.stdout);
@@ -203,7 +201,6 @@ fn forward(on: bool) -> Result<()> {
     std::fs::write(FORWARDING, if on { "1" } else { "0" }).context("cannot set net.ipv4.ip_forward")
 }
 
-/// Sets the IPv4 default route.
 pub fn default_route(link: &str, gateway: Ipv4Addr) -> Change {
     let route = Route { destination: IpNet::default(), gateway: gateway.into(), link: link.to_owned() };
     Change::ReplaceRoute { route, onlink: false, protocol: PROTOCOL_BOOT }
@@ -217,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cable_has_addresses_that_nobody_has() {
+    fn an_uplink_gets_unused_addresses() {
         let at = |mark, links: &[links::Link]| {
             let veth = Uplink::new("cluster-1".to_owned(), mark, links).expect("there is room");
             (veth.here.octets(), veth.there.octets())
@@ -236,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn the_guard_is_about_links_that_were_there_and_no_cluster_s() {
+    fn the_guard_covers_existing_links_except_uplinks() {
         let veth = Uplink::new("cluster-1".to_owned(), 0, &[]).expect("there is room");
         let rules = veth.guard(&BTreeSet::from(["lo", "eth0", "wlan0", "cluster-2"]));
         assert!(rules.contains("table ip cluster-1-guard {"), "{rules}");
@@ -245,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_s_name_has_room_for_that_of_a_cable() {
+    fn uplink_names_fit_the_kernels_limit() {
         let of = |root: &str| name(&Layout::new(Path::new(root), "dev").expect("fine"));
         assert!(of("/a").len() <= 15 && of("/a").starts_with(PREFIX), "{}", of("/a"));
         assert_ne!(of("/a"), of("/b"));

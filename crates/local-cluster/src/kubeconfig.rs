@@ -46,7 +46,6 @@ pub async fn wait_for_file(file: &Path) -> Result<()> {
     }
 }
 
-/// The text of this machine's kubeconfig.
 pub fn text(layout: &Layout) -> Result<String> {
     let ours = layout.kubeconfig();
     std::fs::read_to_string(&ours).with_context(|| format!("cannot read {}", ours.display()))
@@ -65,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_server_is_another() {
+    fn only_the_server_url_changes() {
         let cases = [
             ("server: https://127.0.0.1:6443\nuser: a", Some("server: https://127.0.0.1:7\nuser: a")),
             ("{\"server\": \"https://[::1]:6443\"}", Some("{\"server\": \"https://127.0.0.1:7\"}")),

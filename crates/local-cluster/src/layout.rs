@@ -15,7 +15,6 @@ pub const PROGRAM: &str = "/run/skiff/skiff";
 
 /// The port of the API servers and of the switch's load balancer.
 pub const SERVER_PORT: u16 = 6443;
-/// The address of the switch.
 pub const SWITCH: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 1);
 
 /// The pool for LoadBalancer Services, above all node addresses.
@@ -27,7 +26,6 @@ pub const TOKEN: &str = "join-token";
 /// The files of one cluster.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// The cluster's name.
     pub name: String,
     /// The directory that holds all of its files.
     pub directory: PathBuf,
@@ -41,7 +39,6 @@ pub struct Description {
     /// How many servers there are; several share an etcd.
     #[serde(default = "one")]
     pub servers: usize,
-    /// The pod network backend.
     pub pod_network: PodNetwork,
     /// Whether the cluster has egress.
     #[serde(default)]
@@ -69,7 +66,6 @@ pub fn root(given: Option<PathBuf>) -> Result<PathBuf> {
     root.canonicalize().with_context(|| format!("cannot find {}", root.display()))
 }
 
-/// Names of the clusters that are kept there.
 pub fn clusters(root: &Path) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(root).with_context(|| format!("cannot read {}", root.display()))? {
@@ -88,7 +84,6 @@ pub fn number(known: &[String], node: &str) -> Result<usize> {
     place.with_context(|| format!("node {node:?} not found; the nodes are {}", known.join(", ")))
 }
 
-/// A node's address.
 pub fn address(number: usize) -> Ipv4Addr {
     // At most 100 nodes.
     Ipv4Addr::new(172, 30, 0, u8::try_from(number + 2).unwrap_or(u8::MAX))
@@ -104,7 +99,6 @@ impl Layout {
         Ok(Layout { name: name.to_owned(), directory: root.join(name) })
     }
 
-    /// The files of the cluster in this directory.
     pub fn at(directory: &Path) -> Result<Layout> {
         let name = directory
             .file_name()
@@ -113,7 +107,6 @@ impl Layout {
         Layout::new(directory.parent().context("the cluster's directory has no parent")?, name)
     }
 
-    /// Reads the cluster's settings.
     pub fn description(&self) -> Result<Description> {
         let path = self.description_file();
         let text = std::fs::read(&path)
@@ -121,12 +114,10 @@ impl Layout {
         serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))
     }
 
-    /// Names of its nodes.
     pub fn nodes(&self) -> Result<Vec<String>> {
         Ok(self.description()?.nodes)
     }
 
-    /// The file of the cluster's settings.
     pub fn description_file(&self) -> PathBuf {
         self.directory.join("cluster.json")
     }
@@ -136,7 +127,6 @@ impl Layout {
         self.directory.join("kubeconfig")
     }
 
-    /// A node's directory.
     pub fn node(&self, node: &str) -> PathBuf {
         self.directory.join("nodes").join(node)
     }
@@ -169,7 +159,6 @@ impl Layout {
     }
 }
 
-/// Creates a directory with mode 0700.
 pub fn create_private_dir(directory: &Path) -> Result<()> {
     host::files::make_dir(directory, 0o700).with_context(|| format!("cannot create {}", directory.display()))
 }

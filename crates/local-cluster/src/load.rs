@@ -10,7 +10,6 @@ use host::process::{LinuxRunner, Runner};
 use crate::layout::{DATA_DIR, Layout};
 use crate::nodes;
 
-/// Timeout of one import.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Imports an archive into every node that runs; a node that does not will when it starts.

@@ -18,7 +18,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Skiff's log, in a node's data directory.
 pub const LOG: &str = "skiff.log";
 
-/// A node's init process, if it is running.
 pub fn init_process(layout: &Layout, node: &str) -> Result<Option<Identity>> {
     let directory = layout.directory.to_string_lossy();
     let wanted = ["cluster", "run-node", &directory, node].map(str::to_owned);
@@ -109,7 +108,6 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     running(layout, node)
 }
 
-/// Starts Skiff on a node that has its network.
 async fn run_skiff(
     layout: &Layout,
     description: &Description,

@@ -5,7 +5,6 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use host::process::{Identity, LinuxRunner, Runner};
 
-/// How long to wait for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Starts a daemon on a node, with its output in the file `log` there.
@@ -17,7 +16,6 @@ pub async fn run_daemon(first: Identity, log: &str, words: Vec<String>) -> Resul
     Ok(())
 }
 
-/// Waits until a killed process has exited.
 pub async fn gone(process: Identity, what: &str) -> Result<()> {
     let ended = tokio::time::timeout(KILL_TIMEOUT, process.exited()).await;
     ended

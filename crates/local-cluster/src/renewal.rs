@@ -12,7 +12,6 @@ use crate::layout::Layout;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs until the switch is killed.
 pub async fn run(layout: &Layout, servers: &[String]) -> Infallible {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -21,12 +21,10 @@ use crate::balancer::Balancer;
 use crate::internet;
 use crate::layout::{self, Layout, SERVER_PORT, SWITCH};
 
-/// The bridge.
 pub const BRIDGE: &str = "cluster0";
 /// The file in which the switch publishes its loopback port.
 const PORT: &str = "port";
 
-/// Runs until it is killed.
 pub fn run(directory: &Path) -> Result<()> {
     let layout = Layout::at(directory)?;
     let description = layout.description()?;
@@ -74,7 +72,6 @@ async fn make_bridge() -> Result<()> {
     links::apply(changes).await.context("cannot create the bridge")
 }
 
-/// Starts forwarding DNS queries to this machine's name servers.
 async fn forward_dns() -> Result<()> {
     let listen = SocketAddr::from((SWITCH, 53));
     let upstreams = Upstreams::of_this_machine(SWITCH.into());
@@ -90,7 +87,6 @@ pub fn port(layout: &Layout) -> Option<u16> {
     std::fs::read_to_string(layout.directory.join(PORT)).ok()?.trim().parse().ok()
 }
 
-/// The process, if it runs.
 pub fn process(layout: &Layout) -> Result<Option<Identity>> {
     let directory = layout.directory.to_string_lossy();
     let is = |words: &[String]| {
@@ -148,7 +144,6 @@ pub fn link(number: usize) -> String {
     format!("node{}", number + 1)
 }
 
-/// Connects a node that was just started.
 pub async fn connect(switch: Identity, number: usize, node: Identity, internet: bool) -> Result<()> {
     let link = link(number);
     let port = [

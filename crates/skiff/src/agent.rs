@@ -25,7 +25,6 @@ use crate::flags::{AgentFlags, NodeFlags};
 use crate::load_balancers;
 use crate::tasks::supervise;
 
-/// The port of the kubelet's API.
 const KUBELET_PORT: u16 = 10250;
 
 /// Runs until shutdown. If a component fails, the whole process exits, to be restarted.

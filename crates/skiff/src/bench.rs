@@ -50,7 +50,6 @@ pub fn isolate(flags: &BenchFlags) -> Result<()> {
     }
 }
 
-/// Runs to the end of the measurement, or until shutdown.
 pub async fn run(flags: BenchFlags, shutdown: CancellationToken) -> Result<()> {
     match flags.load {
         Benchmark::Services(flags) => services::run(flags, shutdown).await,

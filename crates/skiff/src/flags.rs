@@ -62,7 +62,6 @@ pub struct ServerFlags {
     pub node: NodeFlags,
 }
 
-/// Parses `--certificate-lifetime`.
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = parse_setting(text)?;
     let allowed = Duration::from_secs(10)..=Duration::from_hours(87_600);
@@ -252,42 +251,13 @@ mod tests {
 
     #[test]
     fn the_flags_of_a_node_survive_being_passed_on() {
-        let given = [
-            "skiff",
-            "server",
-            "--data-dir",
-            "/d",
-            "--node-name",
-            "n",
-            "--node-ip",
-            "192.0.2.7",
-            "--cluster-cidr",
-            "10.1.0.0/16",
-            "--cluster-dns",
-            "10.2.0.10",
-            "--cluster-domain",
-            "x.y",
-            "--service-cidr",
-            "10.2.0.0/16",
-            "--container-runtime-endpoint",
-            "/r.sock",
-            "--cgroup-root",
-            "/c",
-            "--pod-network",
-            "auto",
-            "--cloud-provider",
-            "external",
-            "--provider-id",
-            "aws:///z/i-1",
-            "--kubelet-arg",
-            "config=/k.yaml",
-            "--image-credential-provider-config",
-            "/p.yaml",
-            "--image-credential-provider-bin-dir",
-            "/p",
-            "--disable-network-policy",
-        ];
-        let Command::Server(server) = Flags::parse_from(given).command else {
+        let given = "skiff server --data-dir /d --node-name n --node-ip 192.0.2.7 --cluster-cidr 10.1.0.0/16 \
+            --cluster-dns 10.2.0.10 --cluster-domain x.y --service-cidr 10.2.0.0/16 \
+            --container-runtime-endpoint /r.sock --cgroup-root /c --pod-network auto --cloud-provider \
+            external --provider-id aws:///z/i-1 --kubelet-arg config=/k.yaml \
+            --image-credential-provider-config /p.yaml --image-credential-provider-bin-dir /p \
+            --disable-network-policy";
+        let Command::Server(server) = Flags::parse_from(given.split(' ')).command else {
             panic!("a server was asked for")
         };
         let agent =

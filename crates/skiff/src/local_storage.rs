@@ -25,7 +25,6 @@ pub async fn run(client: kube::Client, shutdown: CancellationToken) -> Result<()
     Ok(())
 }
 
-/// Creates the StorageClass unless it exists.
 async fn ensure_class(client: &kube::Client) -> Result<()> {
     let api: Api<StorageClass> = Api::all(client.clone());
     let class = controllers::local_path::default_class();

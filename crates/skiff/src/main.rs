@@ -46,7 +46,8 @@ fn main() -> ExitCode {
 }
 
 fn log(level: &str) {
-    let filter = EnvFilter::try_new(level).unwrap_or_else(|_| EnvFilter::new("info"));
+    let filter =
+        EnvFilter::try_new(log_output::with_moved_targets(level)).unwrap_or_else(|_| EnvFilter::new("info"));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| log_output::EscapedStderr)

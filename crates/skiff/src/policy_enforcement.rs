@@ -14,7 +14,6 @@ use kubelet::network_gate::NetworkGate;
 use network_policy::{BRIDGE_SYSCTLS, Config, Controller, StartGate};
 use tokio::task::JoinSet;
 
-/// The flag as it appears on a command line.
 pub const DISABLE_FLAG: &str = "--disable-network-policy";
 /// How long a container waits for its pod's rules before its status reports the wait.
 const GATE_TIMEOUT: Duration = Duration::from_secs(20);

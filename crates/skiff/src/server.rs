@@ -41,7 +41,6 @@ use crate::tasks::{run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{load_balancers, local_storage, node_process};
 
-/// The issuer of service account tokens.
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 /// Runs until shutdown, or until a control plane component fails.
@@ -282,7 +281,6 @@ fn scheduler_settings(flags: &ServerFlags) -> Result<scheduler::Settings> {
     }
 }
 
-/// The allocator of the nodes' pod CIDRs.
 fn node_ranges(flags: &ServerFlags) -> Result<Allocations> {
     let cluster: Range = flags.node.cluster_cidr.parse().context("--cluster-cidr")?;
     Allocations::new(&[cluster], NODE_PREFIXES).context("--cluster-cidr")

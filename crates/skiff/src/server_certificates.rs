@@ -25,7 +25,6 @@ const CA_WARNING_DAYS: i64 = 365;
 
 /// The server's certificates and everything that uses them.
 pub struct ServerCertificates {
-    /// The current certificates.
     pub pki: Pki,
     /// The listener's TLS configuration.
     pub serving: watch::Sender<Tls>,

@@ -22,7 +22,6 @@ pub async fn supervise(mut components: JoinSet<Result<()>>, shutdown: &Cancellat
     outcome
 }
 
-/// Waits for the tasks that a component started.
 pub async fn drain(context: &Context) {
     context.tasks.close();
     context.tasks.wait().await;

@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use api_machinery::status::{ApiError, Reason};
+use api_machinery::terminal;
 use apiserver::Explain;
 use clap::{Args, ValueEnum};
 use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::{Value, json};
-use why::{Error, ObjectQuery, ask, terminal, troubled};
+use why::{Error, ObjectQuery, ask, troubled};
 
 /// Flags of `skiff why`.
 #[derive(Args, Clone, Debug)]
@@ -37,7 +38,6 @@ enum Output {
     Json,
 }
 
-/// Prints the explanations.
 pub async fn run(flags: WhyFlags) -> Result<()> {
     let client = component::connect::from_kubeconfig(&flags.kubeconfig).context("--kubeconfig")?;
     let found = match &flags.object {

@@ -17,7 +17,6 @@ mod rules;
 mod scheduling;
 mod services;
 mod snapshot;
-pub mod terminal;
 mod text;
 mod workloads;
 

@@ -2,8 +2,9 @@
 
 use std::fmt::{Display, Formatter, Result};
 
+use api_machinery::terminal::escape;
+
 use crate::explanation::{Cause, Explanation};
-use crate::terminal::escape;
 
 /// The most objects that one cause names. The rest are counted.
 const MAX_NAMED_OBJECTS: usize = 3;

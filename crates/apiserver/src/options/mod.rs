@@ -285,7 +285,6 @@ impl KubeApiserverFlags {
     }
 }
 
-/// Reads the PEM file of a flag, with its private keys in PKCS #8.
 fn read_keys(flag: &str, path: &Path) -> Result<String> {
     pki::to_pkcs8(&read_text(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
 }
@@ -310,13 +309,12 @@ mod tests {
         flags: KubeApiserverFlags,
     }
 
-    /// The required flags.
     const REQUIRED: &str = "kube-apiserver --tls-cert-file /a --tls-private-key-file /b --client-ca-file /c \
                          --service-account-issuer https://a --service-account-signing-key-file /d \
                          --kubelet-client-certificate /e --kubelet-client-key /f";
 
     #[test]
-    fn what_is_always_so_can_be_asked_for_and_nothing_else() {
+    fn fixed_settings_accept_only_their_value() {
         let parse = |more: &str| {
             let only = Only::try_parse_from(format!("{REQUIRED} {more}").split_whitespace());
             only.map(|only| only.flags).map_err(|error| error.to_string())

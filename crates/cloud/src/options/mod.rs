@@ -80,7 +80,6 @@ impl CloudControllerManagerFlags {
     }
 }
 
-/// AWS credentials from the standard environment variables.
 fn credentials(variable: impl Fn(&str) -> Option<String>) -> Option<Credentials> {
     Some(Credentials {
         access_key: variable("AWS_ACCESS_KEY_ID")?,
@@ -94,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_credentials_are_none() {
+    fn partial_credentials_are_ignored() {
         let given = |names: &'static [&'static str]| {
             move |name: &str| names.contains(&name).then(|| name.to_lowercase())
         };

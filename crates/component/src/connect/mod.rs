@@ -17,7 +17,7 @@ use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as HttpClient;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube::client::middleware::AuthLayer;
-use kube::client::{Body, ConfigExt as _};
+use kube::client::{AuthError, Body, ConfigExt as _};
 use rustls::client::WantsClientCert;
 use rustls::{ClientConfig, ConfigBuilder, WantsVerifier};
 use rustls_pki_types::pem::PemObject;
@@ -127,7 +127,10 @@ fn sender(endpoint: &Endpoint, credentials: &Credentials) -> Result<Sender, Conn
             config.auth_info.exec = Some((*exec.0).clone());
             let plugin =
                 Arc::new(ExecPlugin { config, endpoint: endpoint.clone(), session: Default::default() });
-            Arc::new(move |request| Box::pin(plugin.clone().send(request)))
+            Arc::new(move |request| {
+                let sending = plugin.clone().send(request);
+                Box::pin(async move { sending.await.map_err(without_secrets) })
+            })
         }
     })
 }
@@ -172,6 +175,25 @@ impl ExecPlugin {
             self.session.lock().await.take_if(|current| Arc::ptr_eq(current, &session));
         }
         response
+    }
+}
+
+/// kube's errors quote a plugin's arguments, environment and output, which may hold credentials.
+fn without_secrets(error: BoxError) -> BoxError {
+    let auth = match error.downcast_ref::<kube::Error>() {
+        Some(kube::Error::Auth(auth)) => Some(auth),
+        _ => error.downcast_ref::<AuthError>(),
+    };
+    let problem = match auth {
+        Some(AuthError::AuthExecRun { out, .. }) => {
+            Some(format!("failed with {} {}", out.status, String::from_utf8_lossy(&out.stderr)))
+        }
+        Some(AuthError::AuthExecParse(_)) => Some("printed an invalid ExecCredential".to_owned()),
+        _ => None,
+    };
+    match problem {
+        Some(problem) => format!("the kubeconfig's exec plugin {}", problem.trim_end()).into(),
+        None => error,
     }
 }
 

@@ -159,7 +159,8 @@ async fn proxy_url_is_used_with_its_credentials() {
 async fn an_exec_token_is_cached_until_it_is_rejected() {
     let fixture = Fixture::start().await;
     let client = fixture.exec_client();
-    assert!(get(&client).await.is_err(), "the plugin fails without its file");
+    let error = format!("{:?}", get(&client).await.expect_err("the plugin fails without its file"));
+    assert!(error.contains("exec plugin failed with exit status: 1") && !error.contains("FILE"), "{error}");
     for (token, expected) in [("expired", None), ("a", Some("Bearer a")), ("b", Some("Bearer a"))] {
         fixture.set_plugin_status(json!({"token": token}));
         assert_eq!(get(&client).await.ok().as_deref(), expected, "{token}");

@@ -108,7 +108,6 @@ fn own_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     Ok((made.cert.pem().into_bytes(), made.signing_key.serialize_pem().into_bytes()))
 }
 
-/// `leader_election_master_status` in the Prometheus text format.
 fn leader_metrics(name: &'static str, is_leader: bool) -> String {
     let status = Family::<[(&str, &str); 1], Gauge>::default();
     status.get_or_create(&[("name", name)]).set(is_leader.into());

@@ -76,7 +76,6 @@ pub struct KubeControllerManagerFlags {
     pub election: LeaderElection,
 }
 
-/// A path that may be empty.
 fn path_or_nothing(text: &str) -> Result<PathBuf, Infallible> {
     Ok(text.into())
 }
@@ -237,7 +236,6 @@ impl KubeControllerManagerFlags {
     }
 }
 
-/// Reads the PEM file of a flag, with its private keys in PKCS #8.
 fn read_keys(flag: &str, path: &Path) -> Result<String> {
     pki::to_pkcs8(&read_text(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
 }
@@ -261,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_of_nodes_and_controllers_is_done() {
+    fn node_and_controller_flags_take_effect() {
         let usual = config("").expect("defaults");
         assert_eq!(usual.node_lifecycle, crate::node_lifecycle::Policy::default());
         assert_eq!(usual.controllers, crate::Selection::default());

@@ -25,7 +25,6 @@ impl DataDir {
         Ok(Self { configured, resolved })
     }
 
-    /// Unmounts pod volumes and container file systems.
     pub fn unmount_own(&self) -> Result<()> {
         for parent in OWN_MOUNT_PARENTS {
             let parent = host::paths::resolve(&self.resolved.join(parent)).context(parent)?;

@@ -6,7 +6,6 @@ use host::iptables::removal;
 use host::process::{Command, LinuxRunner, Runner};
 use serde_json::Value;
 
-/// Prefixes of the chains to remove.
 const PREFIXES: [&str; 3] = ["CNI-HOSTPORT-", "KUBE-", "SKIFF-"];
 
 fn ours(chain: &str) -> bool {

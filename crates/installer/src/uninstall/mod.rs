@@ -84,7 +84,6 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     Ok(())
 }
 
-/// Removes the units, the token file and the binary.
 fn files(root: &Path) -> Result<()> {
     let units = ROLES.iter().map(|role| root.join(UNITS).join(unit_name(role)));
     let binary = root.join(BINARY);
@@ -109,7 +108,6 @@ fn mentions(process: &Identity, data_dir: &Path) -> bool {
         && process.arguments().iter().map(Path::new).any(|path| path.starts_with(data_dir) || path == socket)
 }
 
-/// Removes a pod's logs from /var/log.
 fn logs(uid: &str) -> Result<()> {
     let directory = Path::new(POD_LOGS);
     for entry in std::fs::read_dir(directory).into_iter().flatten() {
@@ -196,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_go_and_may_be_gone_already() {
+    fn removing_files_is_idempotent() {
         let root = tempfile::tempdir().expect("a directory");
         let unit = root.path().join(UNITS).join("skiff-agent.service");
         std::fs::create_dir_all(unit.parent().expect("a directory")).expect("a directory");

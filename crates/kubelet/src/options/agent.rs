@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_takes_what_is_about_its_node_only() {
+    fn an_agent_refuses_standalone_fields() {
         let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
         let tell = |text: &str| {
             let mut config = crate::Config::new("n", "/d");

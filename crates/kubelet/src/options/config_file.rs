@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_done_is_an_error_that_names_it() {
+    fn unsupported_fields_are_errors_that_name_them() {
         let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
         KubeletConfiguration::parse(head).expect("nothing asked for");
         let usual = "authentication: {webhook: {cacheTTL: 0s, enabled: true}}\n\

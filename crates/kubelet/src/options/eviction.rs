@@ -122,7 +122,6 @@ impl EvictionFlags {
     }
 }
 
-/// The flag's value, or else the file's.
 fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     flag.as_ref().map_or_else(|| file.clone(), |pairs| pairs.iter().cloned().collect())
 }
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_before_the_file_and_the_file_before_the_defaults() {
+    fn flags_override_the_file_and_the_file_the_defaults() {
         assert_eq!(config("", "").expect("sound").pressure, Settings::default());
         let file = "evictionHard: {memory.available: 1Gi, nodefs.available: 10%}\n\
                     evictionSoft: {pid.available: 10%}\nevictionSoftGracePeriod: {pid.available: 1m30s}\n\
@@ -208,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_refused_by_name() {
+    fn invalid_settings_are_refused_by_name() {
         for (line, file, words) in [
             ("--eviction-hard memory.free<1Gi", "", "evictionHard: unsupported eviction signal memory.free"),
             ("", "evictionHard: {memory.available: lots}", "evictionHard: memory.available"),

@@ -284,7 +284,7 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
 ";
 
     #[test]
-    fn flags_go_before_the_file() {
+    fn flags_override_the_file() {
         let file = KubeletConfiguration::parse(FILE).expect("a configuration");
         let given = flags(
             "--max-pods 9 --hostname-override Me --node-labels=a=b,c=d --root-dir /r --node-ip 192.0.2.1 \
@@ -316,7 +316,7 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
     }
 
     #[test]
-    fn what_is_not_understood_is_refused_by_name() {
+    fn invalid_flags_are_refused_by_name() {
         let unknown = flags("--seccomp-default").expect_err("not supported").to_string();
         assert!(unknown.contains("--seccomp-default"), "{unknown}");
         for bad in [

@@ -26,7 +26,6 @@ pub fn load_or_create(directory: &Path, node: &str, addresses: &[IpAddr]) -> Res
     Ok(Identity::from_files(&certificate, &key)?)
 }
 
-/// A certificate and its key, in PEM.
 fn generate(node: &str, addresses: &[IpAddr]) -> Result<(String, String)> {
     let mut params =
         CertificateParams::new([node.to_owned()]).context("the node name is not a valid DNS name")?;

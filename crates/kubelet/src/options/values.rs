@@ -12,7 +12,6 @@ pub(super) fn set<T: Clone>(field: &mut T, told: &Option<T>) {
     }
 }
 
-/// Parses a positive quantity of bytes.
 pub(super) fn size(text: &str) -> Result<u64, String> {
     let bytes = Quantity::parse(text).map(Quantity::units).map_err(|error| error.to_string())?;
     u64::try_from(bytes)

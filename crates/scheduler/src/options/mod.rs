@@ -137,7 +137,7 @@ mod tests {
     const SCHEDULER: &str = "apiVersion: kubescheduler.config.k8s.io/v1\nkind: KubeSchedulerConfiguration\n";
 
     #[test]
-    fn a_schedulers_file_goes_before_its_flags() {
+    fn the_file_overrides_the_flags() {
         let line =
             ["kube-scheduler", "--leader-elect-retry-period", "3s", "--leader-elect-lease-duration", "9s"];
         let flags = Only::parse_from(line).flags;
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_done_is_an_error_that_names_it() {
+    fn unsupported_fields_are_errors_that_name_them() {
         for (text, words) in [
             ("extenders: [{urlPrefix: 'http://there'}]", "extenders"),
             ("profiles: [{plugins: {score: {enabled: [{name: Mine}]}}}]", "Mine"),

@@ -25,7 +25,6 @@ pub struct DnsFlags {
     pub network: NodeNetwork,
 }
 
-/// Runs until shutdown.
 pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     flags.network.hold().await?;

@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::why::Explainer;
 
-/// Runs until shutdown.
 pub async fn run(flags: KubeApiserverFlags, shutdown: CancellationToken) -> Result<()> {
     let (clock, entropy) = (Clock::system(), Entropy::from_os());
     let files = [&flags.tls_cert_file, &flags.tls_private_key_file, &flags.client_ca_file];

@@ -1,5 +1,4 @@
-//! Skiff's API server on the etcd that a stock one has written to, and goes on writing to: whoever moves a cluster does so one
-//! server after the other.
+//! Skiff's API server on an etcd that a stock API server keeps writing to, as during a rolling migration.
 
 use std::path::Path;
 
@@ -8,14 +7,14 @@ use serde_json::Value;
 use crate::machine::{Cluster, Form, until};
 use crate::upstream;
 
-/// One of each of many kinds: what is stored in protobuf, in JSON, in other versions.
+/// Objects of many kinds: stored as protobuf, as JSON, and in other versions.
 const OBJECTS: &str = "crates/skiff/tests/e2e/adopted.yaml";
 
 fn ask(cluster: &Cluster, kubeconfig: &Path, arguments: &str) -> String {
     cluster.kubectl(&format!("--kubeconfig {} {arguments}", kubeconfig.display()))
 }
 
-/// All objects of a kind, without what is empty, which only some write out, and without what controllers would say of them.
+/// All objects of a kind, without empty fields, which only one server writes, and without what controllers set.
 fn list(cluster: &Cluster, kubeconfig: &Path, kind: &str) -> Vec<Value> {
     let text = ask(cluster, kubeconfig, &format!("get {kind} --all-namespaces --output=json"));
     let mut list: Value = serde_json::from_str(&text).expect("JSON");
@@ -41,7 +40,7 @@ fn drop_empty(value: &mut Value) {
 }
 
 #[test]
-fn an_etcd_that_a_stock_api_server_wrote_to_is_taken_over() {
+fn a_stock_api_servers_etcd_is_adopted() {
     if !upstream::is_there() {
         return;
     }
@@ -57,7 +56,7 @@ fn an_etcd_that_a_stock_api_server_wrote_to_is_taken_over() {
 
     let kinds = cluster.kubectl("api-resources --verbs=list --output=name");
     let mut seen = 0;
-    // What each server finds out when it is asked is its own.
+    // Computed on request by each server.
     for kind in kinds.lines().filter(|kind| *kind != "componentstatuses") {
         let (was, is) = (list(&cluster, &stock, kind), list(&cluster, &ours, kind));
         assert_eq!(was, is, "{kind}");
@@ -67,7 +66,7 @@ fn an_etcd_that_a_stock_api_server_wrote_to_is_taken_over() {
     both_go_on(&cluster, &stock, &ours);
 }
 
-/// What one writes, the other reads, in whichever form.
+/// Each server reads what the other writes, in any encoding.
 fn both_go_on(cluster: &Cluster, stock: &Path, ours: &Path) {
     let colour = "get configmap settings --output=jsonpath='{.data.COLOUR}'";
     for (writer, reader, value) in [(stock, ours, "red"), (ours, stock, "green"), (stock, ours, "black")] {

@@ -16,7 +16,7 @@ fn stock_clients_find_what_they_expect(form: Form) {
             authority.display()
         ))
     };
-    // Nobody: health and version, nothing else; wrong credentials are not nobody.
+    // Anonymous users get health and version only. Wrong credentials are not anonymous.
     for path in ["/livez", "/readyz", "/healthz", "/version"] {
         assert!(ask("", path).ends_with(" 200 2"), "{path}: {}", ask("", path));
         assert!(ask("--http1.1", path).ends_with(" 200 1.1"), "{path}");
@@ -106,7 +106,7 @@ fn generic_verbs(cluster: &Cluster) {
     cluster.kubectl("create configmap inside -n shortlived");
     cluster.kubectl("delete namespace shortlived --timeout=60s");
     assert!(cluster.try_kubectl("get namespace shortlived").is_err());
-    // What no node can live without comes back, and the node goes on.
+    // Objects that nodes depend on are recreated, and the node keeps working.
     cluster.kubectl("delete namespace kube-node-lease --timeout=60s");
     cluster.kubectl("wait --for=create -n kube-node-lease lease/skiff-node --timeout=60s");
     cluster.kubectl("delete service kubernetes");
@@ -114,7 +114,7 @@ fn generic_verbs(cluster: &Cluster) {
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
 }
 
-/// kubectl's way of server-side apply: what it shows before, whose fields it takes over from itself, and what it says of others'.
+/// Server-side apply with kubectl: diff, taking over its own client-side fields, and conflicts with other managers.
 fn server_side_apply(cluster: &Cluster) {
     let manifest = |value: &str| {
         format!(

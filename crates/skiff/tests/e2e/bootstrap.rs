@@ -1,5 +1,5 @@
-//! A kubelet alone, which begins with a bootstrap kubeconfig and a configuration as kubeadm writes them: it gets its
-//! certificates by request, and others while it runs.
+//! A standalone kubelet with kubeadm's bootstrap kubeconfig and configuration obtains its certificates by CSR and
+//! rotates them.
 
 use crate::components;
 use crate::machine::{Cluster, Form, NODE, until};
@@ -19,7 +19,7 @@ stringData:
   usage-bootstrap-authentication: "true"
 "#;
 
-/// The command line of the kubelet, whose files are written.
+/// Writes the kubelet's files and returns its command line.
 fn kubelet(cluster: &Cluster, machine: &Neighbour<'_>) -> String {
     let pki = cluster.kubeconfig();
     let authority = pki.with_file_name("ca.crt").display().to_string();

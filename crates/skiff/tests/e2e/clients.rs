@@ -1,11 +1,11 @@
-//! What others have written for Kubernetes: an operator on the official Python client, the official JavaScript client, and
-//! Helm with a chart that has hooks. Their programs are in `clients/`, they themselves in `out/` (`scripts/setup --tests`).
+//! Third-party clients: an operator on the official Python client, the official JavaScript client, and Helm with hooks.
+//! The programs are in `clients/`; `scripts/setup --tests` installs the clients into `out/`.
 
 use crate::machine::{Cluster, installed};
 
 const FOLDER: &str = "crates/skiff/tests/e2e/clients";
 
-/// All of them, in a cluster that is there.
+/// Runs all clients against an existing cluster.
 pub fn official_clients_do_their_work(cluster: &Cluster) {
     if !installed(&["out/clients/node_modules"]) {
         return;
@@ -48,7 +48,7 @@ fn helm(cluster: &Cluster) {
     helm(&format!("upgrade page {chart} --set text=two --set replicas=2 {wait}"));
     is("two", "2", "2");
     helm(&format!("rollback page 1 {wait}"));
-    // The hooks of a rollback are those of the revision that it goes back to.
+    // A rollback runs the hooks of its target revision.
     is("one", "1", "1");
     let history = helm("history page");
     assert!(history.contains("superseded") && history.contains("Rollback to 1"), "{history}");

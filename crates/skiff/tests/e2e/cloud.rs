@@ -1,20 +1,17 @@
-//! A cloud from end to end: kubelets that wait for it, `skiff cloud-controller-manager` in processes of its own and as
-//! nobody but itself, and moto, a simulated AWS, on the machine's loopback. What goes wrong in a cloud is tested in
-//! `crates/cloud`, behind a proxy that breaks requests.
+//! A cloud from end to end: kubelets with an external provider, `skiff cloud-controller-manager` with only its own
+//! permissions, and moto, a simulated AWS, on loopback. Cloud failures are tested in `crates/cloud`.
 
 use crate::components::{self, ELECTION, Node};
 use crate::machine::{Cluster, Form, NODE, installed, repository, until};
 use crate::neighbour::Neighbour;
 
-/// The private names that the cloud gives to machines with these addresses: the first node is found by it.
+/// The private DNS names of the instances. The first node is looked up by its name.
 const FIRST: &str = "ip-172-30-0-2.ec2.internal";
-/// The second says what it is.
+/// The second node has a provider ID.
 const SECOND: &str = "second";
 const SECOND_ADDRESS: &str = "172.30.0.3";
-/// Where the cloud listens.
 const CLOUD: &str = "http://127.0.0.1:5000/";
 
-/// The simulated cloud.
 struct Moto<'a> {
     cluster: &'a Cluster,
     vpc: String,
@@ -29,7 +26,7 @@ fn values(answer: &str, element: &str) -> Vec<String> {
 }
 
 impl<'a> Moto<'a> {
-    /// A cloud with a network of the cluster's addresses in two zones; `None`, loudly, where there is no moto.
+    /// A cloud with the cluster's network in two zones. `None`, with a notice, if moto is not installed.
     fn start(cluster: &'a Cluster) -> Option<Moto<'a>> {
         let program = repository().join("out/moto/bin/moto_server");
         if !installed(&["out/moto/bin/moto_server"]) {
@@ -73,12 +70,12 @@ impl<'a> Moto<'a> {
         self.try_ask(service, action).unwrap_or_else(|error| panic!("{action}: {error}"))
     }
 
-    /// The first element of this name in an answer of EC2's.
+    /// The first element of this name in an EC2 response.
     fn value(&self, action: &str, element: &str) -> String {
         values(&self.ask("ec2", action), element).into_iter().next().unwrap_or_default()
     }
 
-    /// Starts a machine; returns its ID.
+    /// Starts an instance and returns its ID.
     fn run_instance(&self, address: &str) -> String {
         let action = "Action=RunInstances&ImageId=ami-12c6146b&InstanceType=m5.large&MinCount=1&MaxCount=1";
         let place = format!("SubnetId={}&PrivateIpAddress={address}", self.subnet);
@@ -97,7 +94,7 @@ impl<'a> Moto<'a> {
         (balancers.len(), listeners.sum(), groups.len())
     }
 
-    /// Where the only target group sends connections: machine and port.
+    /// The instances and ports of the only target group.
     fn targets(&self) -> Vec<String> {
         let elb = |action: &str| self.ask("elasticloadbalancing", action);
         let groups = values(&elb("Action=DescribeTargetGroups"), "TargetGroupArn");
@@ -110,7 +107,7 @@ impl<'a> Moto<'a> {
         targets
     }
 
-    /// What the only volume of a claim is: its size, its state, and the machine that it is attached to.
+    /// The size, state and attached instance of a PVC's only volume.
     fn volume(&self) -> Option<(String, String, Option<String>)> {
         let all = self.ask(
             "ec2",
@@ -147,7 +144,7 @@ fn start_manager(cluster: &Cluster, moto: &Moto<'_>, port: u16) {
 
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 
-/// What the cloud says of a node, once it is there.
+/// Waits until the cloud has initialized a node, and returns what it set.
 fn initialized(cluster: &Cluster, node: &str, instance: &str) {
     let node = format!("node/{node}");
     let id = format!("aws:///us-east-1a/{instance}");
@@ -193,7 +190,7 @@ spec:
 "#;
 
 #[test]
-fn a_cloud_makes_nodes_balancers_and_volumes_and_nothing_is_left() {
+fn a_cloud_manages_nodes_load_balancers_and_volumes() {
     let Some(cluster) = Cluster::machine("cloud", Form::Components) else { return };
     let Some(moto) = Moto::start(&cluster) else { return };
     let one = moto.run_instance(NODE);
@@ -230,7 +227,7 @@ fn a_cloud_makes_nodes_balancers_and_volumes_and_nothing_is_left() {
         cluster.kubectl("get nodes -o name") == format!("node/{FIRST}")
     });
     until(60, "its target goes too", || moto.targets() == [format!("{one}:30080")]);
-    // What the cloud said was not the kubelet's to forget.
+    // The kubelet must keep what the cloud set.
     initialized(&cluster, FIRST, &one);
     cluster.kubectl("delete service web --timeout=60s");
     assert_eq!(moto.balancers(), (0, 0, 0), "nothing is left");
@@ -250,7 +247,7 @@ fn holder(cluster: &Cluster) -> String {
     )
 }
 
-/// A Service has its balancer, which leads to both machines.
+/// A Service gets a load balancer that targets both instances.
 fn balanced(cluster: &Cluster, moto: &Moto<'_>, machines: [&str; 2]) {
     cluster.wait_for(60, "service/web", ".status.loadBalancer.ingress[0].hostname", |name| {
         name.contains(".elb.")
@@ -261,7 +258,7 @@ fn balanced(cluster: &Cluster, moto: &Moto<'_>, machines: [&str; 2]) {
     until(60, "both machines are targets", || moto.targets() == wanted);
 }
 
-/// A claim gets its volume, which is attached where its pod is, grows, and goes.
+/// A PVC gets a volume, which is attached to its pod's node, expanded and deleted.
 fn volume(cluster: &Cluster, moto: &Moto<'_>, machine: &str) {
     cluster.wait_for(60, "pvc/data", ".status.phase", |phase| phase == "Bound");
     let attached = Some(machine.to_owned());
@@ -273,7 +270,7 @@ fn volume(cluster: &Cluster, moto: &Moto<'_>, machine: &str) {
     cluster.kubectl(
         "patch pvc data --type merge -p '{\"spec\": {\"resources\": {\"requests\": {\"storage\": \"5Gi\"}}}}'",
     );
-    // The claim's own capacity waits for a file system to grow, which nobody has mounted.
+    // The PVC's capacity waits for a file system resize, and the volume is not mounted.
     cluster.wait_for(60, "pv", ".items[*].spec.capacity.storage", |size| size == "5Gi");
     until(60, "grown", || is("5", "in-use", &attached));
     cluster.kubectl("delete pod db --timeout=60s");

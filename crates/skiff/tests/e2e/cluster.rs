@@ -1,5 +1,5 @@
-//! Several nodes, made by `skiff cluster`: pods reach pods on other nodes, and nothing is left of a cluster, however far its
-//! making got. What dying parts cost is in `outages`.
+//! `skiff cluster`: pods reach pods on other nodes, and deletion leaves nothing, even of a half-created cluster.
+//! Component failures are in `outages`.
 
 #![expect(clippy::disallowed_methods, reason = "an end-to-end test is what starts the processes under test")]
 
@@ -55,11 +55,10 @@ metadata: {name: web}
 spec: {selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 "#;
 
-/// The containers of a node.
 pub const TASKS: &str =
     "ctr --address /var/lib/skiff/agent/containerd/containerd.sock --namespace k8s.io tasks list";
 
-/// What says why a cluster does not do as it should.
+/// The diagnostics that are printed for a failing cluster.
 const QUESTIONS: [&str; 5] = [
     "get nodes,pods -A -o wide",
     "get nodes -o jsonpath='{range .items[*]}{.metadata.name} is tainted: {.spec.taints}{\"\\n\"}{end}'",
@@ -68,13 +67,13 @@ const QUESTIONS: [&str; 5] = [
     "get events -A --sort-by=.metadata.creationTimestamp",
 ];
 
-/// A cluster of several nodes, in a folder of its own.
+/// A multi-node cluster in its own directory.
 pub struct Cluster {
     root: PathBuf,
 }
 
 impl Cluster {
-    /// A place for one; `None`, loudly, where that is impossible and nobody insists on it.
+    /// A directory for a cluster. `None`, with a notice, if this machine cannot run one and the test is not required.
     pub fn place(name: &str) -> Option<Cluster> {
         if !can_run_clusters() {
             return None;
@@ -95,7 +94,7 @@ impl Cluster {
         command
     }
 
-    /// `skiff cluster` with words between blanks as its arguments.
+    /// Runs `skiff cluster` with space-separated arguments.
     pub fn skiff(&self, words: &str) -> Result<String, String> {
         text(self.command(&words.split(' ').collect::<Vec<_>>()).output().expect("it starts"))
     }
@@ -105,7 +104,7 @@ impl Cluster {
         self.skiff(&format!("create {images} {arguments}")).unwrap_or_else(|error| panic!("{error}"));
     }
 
-    /// A line of shell on a node.
+    /// Runs a shell command on a node.
     pub fn on(&self, node: &str, line: &str) -> Result<String, String> {
         text(self.command(&["exec", node, "--", "sh", "-c", line]).output().expect("it starts"))
     }
@@ -120,7 +119,7 @@ impl Cluster {
         self.kubectl(line).unwrap_or_else(|error| panic!("{line}: {error}\n{}", self.diagnosis()))
     }
 
-    /// What a person would look at first.
+    /// Prints diagnostics.
     fn diagnosis(&self) -> String {
         let asked = QUESTIONS.map(|line| self.kubectl(line).unwrap_or_else(|error| error));
         let logs = self.kubectl("get nodes -o jsonpath='{.items[*].metadata.name}'").unwrap_or_default();
@@ -131,25 +130,22 @@ impl Cluster {
         asked.into_iter().chain(logs).collect::<Vec<_>>().join("\n")
     }
 
-    /// Applies manifests.
     pub fn apply(&self, manifest: &str) {
         let file = self.folder().join("web.yaml");
         std::fs::write(&file, manifest).expect("a manifest");
         self.must(&format!("apply -f {}", file.display()));
     }
 
-    /// The process that is the switch between nodes.
     pub fn switch(&self) -> String {
         let line = format!("exec pgrep --oldest --full 'cluster run-switch {}$'", self.folder().display());
         text(Command::new("sh").args(["-c", &line]).output().expect("a shell")).expect("it runs")
     }
 
-    /// What kubectl prints as JSON.
     pub fn get(&self, what: &str) -> Value {
         serde_json::from_str(&self.must(&format!("get {what} -o json"))).expect("kubectl prints JSON")
     }
 
-    /// The pods of an application that nobody has told to go.
+    /// The application's pods that are not terminating.
     pub fn pods(&self, app: &str) -> Vec<Pod> {
         let list = self.get(&format!("pods -l app={app}"));
         let items = list["items"].as_array().expect("a list");
@@ -166,12 +162,11 @@ impl Cluster {
         staying.map(pod).collect()
     }
 
-    /// The address of the application's Service.
     pub fn service(&self) -> String {
         self.must("get service web -o jsonpath='{.spec.clusterIP}'")
     }
 
-    /// The process of a pod's container, as its node counts.
+    /// The PID of a pod's container, in its node's PID namespace.
     pub fn process(&self, pod: &Pod, container: &str) -> String {
         let id = self.must(&format!(
             "get pod {} -o jsonpath='{{.status.containerStatuses[?(@.name==\"{container}\")].containerID}}'",
@@ -182,7 +177,7 @@ impl Cluster {
         self.on(&pod.node, &find).expect("a process")
     }
 
-    /// A line of shell in a pod's network, with the pod's files.
+    /// Runs a shell command in a pod's network and mount namespaces.
     fn in_pod(&self, pod: &Pod, line: &str) -> Result<String, String> {
         let process = self.process(pod, "client");
         let enter = [
@@ -246,7 +241,7 @@ fn nodes_look_like_hosts(cluster: &Cluster) {
     assert_eq!(on_node("cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait").trim(), "3600");
 }
 
-/// By address, by Service and by name, and whoever is asked sees who asks.
+/// By pod IP, cluster IP and DNS name, with the source address preserved.
 fn pods_reach_each_other(cluster: &Cluster) {
     let pods = cluster.pods("web");
     let nodes: BTreeSet<&str> = pods.iter().map(|pod| pod.node.as_str()).collect();
@@ -269,7 +264,7 @@ fn pods_reach_each_other(cluster: &Cluster) {
     }
     let sizes = cluster.on("node-2", "ip -o link show skiff-pods; ip -o link show skiff-vxlan");
     assert_eq!(sizes.expect("links").matches("mtu 1450").count(), 2);
-    // Many packets as large as they may be: the program is larger than half a million bytes.
+    // Many full-size packets: the file is larger than 500 kB.
     let far = pods.iter().find(|pod| pod.node == "node-3").expect("a pod on node-3");
     let line = format!("curl -s --max-time 10 http://{}:8080/busybox | wc -c", far.address);
     let size: u64 =
@@ -277,7 +272,7 @@ fn pods_reach_each_other(cluster: &Cluster) {
     assert!(size > 500_000, "{size}");
 }
 
-/// What somebody deletes comes back.
+/// A deleted link is recreated.
 fn network_is_repaired(cluster: &Cluster) {
     let pods = cluster.pods("web");
     let far = pods.iter().find(|pod| pod.node == "node-3").expect("a pod on node-3");
@@ -286,7 +281,7 @@ fn network_is_repaired(cluster: &Cluster) {
     until(60, "the device is made again", || cluster.on("node-2", &line).is_ok());
 }
 
-/// All of this machine that a cluster could leave behind, apart from processes.
+/// The state of this machine that a cluster could leak, except processes.
 pub fn traces(cluster: &Cluster) -> Vec<String> {
     let folder = cluster.folder();
     let shell = |line: &str| text(Command::new("sh").args(["-c", line]).output().expect("a shell"));
@@ -331,7 +326,7 @@ fn namespaces_of(process: &Path) -> Vec<PathBuf> {
     kinds.filter_map(of).collect()
 }
 
-/// Nobody is in any of the namespaces any more.
+/// No process is left in any of the namespaces.
 pub fn assert_gone(cluster: &Cluster, namespaces: &BTreeSet<PathBuf>) {
     assert_eq!(processes(cluster).1, Vec::<PathBuf>::new());
     for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
@@ -357,8 +352,8 @@ fn nothing_is_left_of_a_cluster() {
     assert_eq!(traces(&cluster), before);
 }
 
-/// Makes a cluster, and lets it hear a signal once a file of it is there, which must end it. What INT is sent to is what
-/// Ctrl-C reaches: the process and whatever it has started, apart from what is to stay.
+/// Starts creating a cluster and signals it once a file exists, which must stop it. Like Ctrl-C, INT goes to the
+/// process and its children, except the daemons.
 pub fn interrupt(cluster: &Cluster, words: &str, file: &str, signal: &str) {
     let mut making = cluster.command(&words.split(' ').collect::<Vec<_>>());
     let making = making.process_group(0).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
@@ -376,7 +371,7 @@ pub fn interrupt(cluster: &Cluster, words: &str, file: &str, signal: &str) {
     assert_gone(cluster, &namespaces);
 }
 
-/// Told to stop, killed, or failing: at any time.
+/// Interrupted, killed or failing, at any stage.
 #[test]
 fn nothing_is_left_of_a_cluster_that_was_not_finished() {
     let Some(cluster) = Cluster::place("unfinished") else { return };

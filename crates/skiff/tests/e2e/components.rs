@@ -1,15 +1,14 @@
-//! Every component in a process of its own: how the other tests start them so, and what only that form has: leader
-//! election, health and metrics of each, and flags that are refused.
+//! Standalone components: helpers that start them, and tests of leader election, health, metrics and rejected flags.
 
 use std::path::{Path, PathBuf};
 
 use crate::machine::{Cluster, Form, NODE, until};
 use crate::neighbour::Neighbour;
 
-/// How the processes of the control plane are found.
+/// Patterns that match the control plane's processes.
 pub const CONTROL_PLANE: [&str; 3] =
     ["skiff kube-apiserver", "skiff kube-scheduler", "skiff kube-controller-manager"];
-/// How those of the node are.
+/// Patterns that match the node's processes.
 pub const NODE_SIDE: [&str; 5] =
     ["skiff kubelet", "skiff kube-proxy", "skiff pod-network", "skiff announcer", "skiff dns"];
 
@@ -22,7 +21,6 @@ pub fn start_control_plane(cluster: &Cluster, controllers: &str) {
     start_controllers(cluster, controllers);
 }
 
-/// Starts the API server.
 pub fn start_api_server(cluster: &Cluster) {
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
@@ -40,7 +38,6 @@ pub fn start_api_server(cluster: &Cluster) {
     );
 }
 
-/// Starts the controllers.
 pub fn start_controllers(cluster: &Cluster, controllers: &str) {
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
@@ -72,12 +69,12 @@ pub fn start_scheduler(cluster: &Cluster, log: &str, port: u16) {
     );
 }
 
-/// A node whose parts are processes of their own.
+/// A node whose components run as separate processes.
 pub struct Node<'a> {
     pub name: &'a str,
     pub address: &'a str,
     pub data: PathBuf,
-    /// Below which cgroup its pods' are.
+    /// The parent cgroup of its pods.
     pub cgroup: String,
     /// Further flags of its kubelet.
     pub kubelet: &'a str,
@@ -90,7 +87,7 @@ impl Node<'_> {
         Node { name: "skiff-node", address: NODE, data: cluster.data(), cgroup, kubelet: "" }
     }
 
-    /// The command lines of kubelet, service proxy, pod network, announcer and DNS, each with the name of its log.
+    /// The command lines of the kubelet, kube-proxy, pod network, announcer and DNS, each with its log's name.
     pub fn programs(&self, cluster: &Cluster) -> [(&'static str, String); 5] {
         let Node { name, address, data, cgroup, kubelet } = self;
         let pki = cluster.kubeconfig();
@@ -119,7 +116,7 @@ impl Node<'_> {
     }
 }
 
-/// Starts the node's side.
+/// Starts the node's components.
 pub fn start_node(cluster: &Cluster, node: &Node<'_>) {
     for (log, arguments) in node.programs(cluster) {
         cluster.start_skiff(log, &arguments);
@@ -141,7 +138,7 @@ spec:
 "#;
 
 #[test]
-fn one_leads_and_each_says_how_it_is() {
+fn components_elect_a_leader_and_serve_health() {
     let Some(cluster) = Cluster::start("alone", Form::Components) else { return };
     let holder = |name: &str| holder(&cluster, name);
     assert!(holder("kube-controller-manager").starts_with("skiff-node_"));
@@ -166,7 +163,7 @@ fn holder(cluster: &Cluster, name: &str) -> String {
     cluster.kubectl(&format!("{lease} -o jsonpath='{{.spec.holderIdentity}}'"))
 }
 
-/// The Leases are nobody's when they have ended, and whoever waits need not wait until they run out.
+/// Leases are released at shutdown, so a successor need not wait for them to expire.
 fn leaders_are_told_to_end(cluster: &Cluster) {
     start_scheduler(cluster, "third-scheduler.log", 10259);
     for name in ["kube-scheduler", "kube-controller-manager"] {
@@ -178,7 +175,7 @@ fn leaders_are_told_to_end(cluster: &Cluster) {
     }
 }
 
-/// A kubelet leaves alone what it does not know of its node's status, which a newer version may have written.
+/// A kubelet keeps unknown fields of its node's status, which a newer version may have written.
 fn what_others_wrote_is_kept(cluster: &Cluster) {
     let node = "node/skiff-node";
     let newer =
@@ -192,7 +189,7 @@ fn what_others_wrote_is_kept(cluster: &Cluster) {
     cluster.wait_for(60, node, ".status.volumesInUse[*]", |kept| kept == "a");
 }
 
-/// Somebody takes the Lease by force: the leader ends, with upstream's words and exit code.
+/// When its Lease is taken, the leader exits with upstream's message and exit code.
 fn deposed(cluster: &Cluster) {
     let lease = "lease kube-scheduler --namespace kube-system";
     until(60, "the leader ends", || {
@@ -223,7 +220,7 @@ fn health(cluster: &Cluster) {
     }
 }
 
-/// For whom the API server allows it, and for nobody else.
+/// Only for users whom the API server authorizes.
 fn metrics(cluster: &Cluster) {
     let ask = |header: &str, port: u16| {
         let format = "-w ' %{http_code}'";
@@ -244,7 +241,7 @@ fn metrics(cluster: &Cluster) {
     assert!(ask(&header, 10257).contains(&leads("kube-controller-manager", 1)));
 }
 
-/// What is wrong is said in words, and at once.
+/// Invalid flags are reported at once.
 fn refused(cluster: &Cluster) {
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
@@ -307,7 +304,7 @@ fn refused(cluster: &Cluster) {
             ),
             "--config",
         ),
-        // What is asked for a second time on a node.
+        // A second instance of a component on one node.
         (format!("{} --healthz-port 0", again("kubelet")), ":10250: Address already in use"),
         (again("kube-proxy"), "--healthz-bind-address: cannot listen on 0.0.0.0:10256"),
     ] {
@@ -336,8 +333,7 @@ spec:
       readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}
 "#;
 
-/// With `skiff pod-network` on each node, pods reach pods and Services of other nodes, and are known there by their own
-/// addresses.
+/// With `skiff pod-network` on each node, pods reach pods and Services of other nodes without source NAT.
 #[test]
 fn pods_of_separate_components_reach_each_other_across_nodes() {
     let Some(cluster) = Cluster::start("network", Form::Components) else { return };
@@ -354,7 +350,7 @@ fn pods_of_separate_components_reach_each_other_across_nodes() {
     cluster.kubectl("wait --for=condition=Ready pod/here pod/there --timeout=60s");
     let address = |pod: &str| cluster.kubectl(&format!("get pod {pod} -o jsonpath='{{.status.podIP}}'"));
     let (here, there) = (address("here"), address("there"));
-    // Through the network of a pod's process: the images have no shell for kubectl to run.
+    // In the network namespace of a pod's process: the images have no shell for `kubectl exec`.
     let ask = |pod: &str, what: &str| {
         let process = cluster.container_process(pod);
         cluster.try_inside(&format!("nsenter --target {process} --net -- curl -s --max-time 2 {what}"))

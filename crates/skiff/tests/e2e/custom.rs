@@ -1,5 +1,4 @@
-//! Custom resources as people use them: kubectl's discovery, validation, printing, apply and diff of what a definition that
-//! was made a moment ago defines.
+//! Custom resources with kubectl: discovery, validation, printing, apply and diff, right after the CRD is created.
 
 use crate::machine::Cluster;
 
@@ -46,7 +45,7 @@ spec:
     schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}
 "#;
 
-/// Goes through the life of a definition and its objects.
+/// Tests the lifecycle of a CRD and its objects.
 pub fn resources_are_there_a_moment_later(cluster: &Cluster) {
     cluster.kubectl(&format!("apply -f - <<'END'\n{BOATS}\nEND"));
     cluster.kubectl("wait --for=condition=established crd/boats.harbour.example.com --timeout=60s");
@@ -59,7 +58,7 @@ pub fn resources_are_there_a_moment_later(cluster: &Cluster) {
     changes(cluster);
     cluster.kubectl("delete crd boats.harbour.example.com --timeout=30s");
     let gone = cluster.try_kubectl("get boats").expect_err("there are none any more");
-    // kubectl remembers what it discovered.
+    // kubectl caches discovery.
     assert!(gone.contains("the server could not find the requested resource"), "{gone}");
 }
 

@@ -1,5 +1,5 @@
-//! A driver of volumes as somebody else brings it: known to the node by its sockets alone. Its disks are in the machine's memory,
-//! and it sees the kubelet's files where upstream has them.
+//! A third-party CSI driver, known to the node only by its sockets. Its volumes are in memory, and it sees the
+//! kubelet's files at upstream's paths.
 
 use std::future::ready;
 use std::path::Path;
@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 
 use crate::machine::Cluster;
 
-/// What its disks have in the file `words`.
+/// The contents of the file `words` on its volumes.
 pub const WORDS: &str = "from the driver";
 
 /// Runs until this is dropped.
@@ -21,7 +21,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Appears on the cluster's node.
+    /// Registers the driver on the cluster's node.
     pub fn start(cluster: &Arc<Cluster>, name: &'static str) -> Self {
         let runtime = Runtime::new().expect("a runtime");
         let entered = runtime.enter();
@@ -80,7 +80,7 @@ fn node(cluster: &Arc<Cluster>) -> Service {
         })
 }
 
-/// Runs a line of shell in the machine for a path as the driver sees it and the name of a volume.
+/// Runs a shell command in the machine, with a path as the driver sees it and a volume name.
 fn run(
     cluster: &Arc<Cluster>,
     line: impl Fn(&str, &str) -> String + Clone + Send + Sync + 'static,

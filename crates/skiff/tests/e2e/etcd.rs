@@ -1,5 +1,5 @@
-//! The etcd of three servers: what the death of one member, of two, and of the leader costs, a member whose files are
-//! damaged, and servers that it is not for. The same without servers is in `crates/store`.
+//! The etcd of three servers: the loss of one member, two members and the leader, a corrupted member, and a server of
+//! another cluster. `crates/store` tests the same without servers.
 
 #![expect(clippy::disallowed_methods, reason = "an end-to-end test lives in real time")]
 
@@ -14,7 +14,7 @@ use crate::servers::{Api, MAPS, NODES, SERVER, map, place};
 
 /// A write that is not acknowledged by then never will be.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The certificate by which a server asks its etcd, which has the address of the member beside it.
+/// etcdctl with a server's client certificate, against its local member.
 const ETCD: &str = "cd /var/lib/skiff/etcd && exec etcdctl --endpoints https://127.0.0.1:2379 \
                     --cacert ca.crt --cert client.pem --key client.pem";
 
@@ -36,7 +36,7 @@ fn etcd_leader(cluster: &Cluster) -> Option<&'static str> {
     NODES.into_iter().find(|node| leads(node).unwrap_or(false))
 }
 
-/// Writes on, and remembers what was acknowledged.
+/// Keeps writing, and records the acknowledged writes.
 #[derive(Default)]
 struct Writer {
     begun: usize,
@@ -74,7 +74,7 @@ impl Writer {
     }
 }
 
-/// The server that answers with what it last knew while there is no quorum.
+/// The server that serves stale reads without quorum.
 const STALE: &str = "node-2";
 
 #[test]
@@ -85,7 +85,7 @@ fn members_of_the_etcd_die_and_come_back() {
     strangers_are_refused(&cluster);
     restart_with(&cluster, STALE, "--stale-reads-without-quorum");
     let soak: usize = std::env::var("SKIFF_SOAK").ok().and_then(|times| times.parse().ok()).unwrap_or(1);
-    // The last cycle of five, or of fifty, looks at everything.
+    // The last cycle runs all checks.
     for cycle in 1..5 * soak.clamp(1, 10) {
         let (first, second) = (NODES[cycle % 3], NODES[(cycle + 1) % 3]);
         writer.write(&api, "before");
@@ -108,7 +108,7 @@ fn members_of_the_etcd_die_and_come_back() {
     }
 }
 
-/// Starts what does not run, at the same time: two members need each other.
+/// Starts the stopped members concurrently, since they need each other for quorum.
 fn start(cluster: &Cluster, nodes: [&str; 2]) {
     cluster.skiff(&format!("start {} {}", nodes[0], nodes[1])).expect("started");
 }
@@ -124,18 +124,18 @@ fn restart_with(cluster: &Cluster, node: &'static str, flag: &str) {
     until(60, "it is ready", || api.get("/readyz").0 == 200);
 }
 
-/// A write that cannot be, which is said clearly.
+/// A write fails with a clear error.
 fn no_write_is_acknowledged(api: &Api, number: usize) {
     let (code, answer) = api.send(30, "POST", MAPS, &map(&format!("late-{number}")));
     assert!(code == 500 && answer.contains("etcdserver: request timed out"), "{code} {answer}");
 }
 
-/// The code and the headers and body of an answer.
+/// The status code, headers and body of a response.
 fn answer(api: &Api, path: &str) -> String {
     text(api.curl(20, &["--include"], path).output().expect("curl starts")).expect("an answer")
 }
 
-/// A server that says that it is not ready, because of its etcd and nothing else.
+/// The server is not ready, and etcd is the only failing check.
 fn is_not_ready(api: &Api) -> bool {
     let (code, said) = api.send(20, "GET", "/readyz?verbose", &Value::Null);
     let mut failed = said.lines().filter(|line| line.starts_with("[-]"));
@@ -178,7 +178,7 @@ fn two_of_three_are_lost(cluster: &Cluster, writer: &mut Writer) {
     for node in NODES {
         until(30, "it says which check failed", || is_not_ready(&Api { cluster, node: Some(node) }));
     }
-    // With the balancer it is the same, although no server is ready.
+    // The same through the load balancer, although no server is ready.
     let through = Api { cluster, node: None };
     assert_eq!(through.get(&format!("{one}?resourceVersion=0")).0, 200);
     assert!(!watch.ended(), "the watch goes on");
@@ -215,7 +215,7 @@ fn the_leader_is_cut_off(cluster: &Cluster, writer: &mut Writer) {
     writer.check(&alone);
 }
 
-/// A member whose files are damaged does not come back; the others do without, and so does a server that starts.
+/// A corrupted member does not restart. The others, and a starting server, work without it.
 fn a_member_is_damaged(cluster: &Cluster, writer: &mut Writer) {
     let api = Api { cluster, node: None };
     kill_member(cluster, "node-3");
@@ -232,7 +232,7 @@ fn a_member_is_damaged(cluster: &Cluster, writer: &mut Writer) {
     writer.write(&Api { cluster, node: Some("node-3") }, "by the server beside the damaged member");
 }
 
-/// A server of another cluster, which has another CA, and so does not find a way in by mistake.
+/// A server with another cluster's CA is refused.
 fn strangers_are_refused(cluster: &Cluster) {
     let all = "get / --prefix --keys-only --limit 100000 | grep \"^/skiff\"";
     let before = cluster.on("node-1", &format!("{ETCD} {all}")).expect("the keys of our mark");

@@ -1,4 +1,4 @@
-//! Parts die: the node process, the control plane, containerd. Containers do not notice, and everything comes back.
+//! The agent, the control plane and containerd are killed. Containers keep running, and everything recovers.
 
 use crate::machine::{Cluster, Form, in_each_form, until};
 
@@ -29,14 +29,14 @@ fn containers_outlive_every_process_of_ours(form: Form) {
         cluster.get("pod steady")["status"]["containerStatuses"][0]["state"]["running"]["startedAt"].clone();
     let restarts = ".status.containerStatuses[0].restartCount";
 
-    // The node process dies three times; it is started again each time and touches nothing.
+    // The agent is killed three times; each restart leaves the containers alone.
     for _ in 0..3 {
         cluster.replace_node();
     }
     cluster.inside(&format!("kill -9 {}", cluster.container_process("mortal")));
     cluster.wait_for(60, "pod mortal", restarts, |count| count == "1");
 
-    // The control plane is away: a crashed container is restarted all the same.
+    // A crashed container is restarted while the control plane is down.
     let doomed = cluster.container_process("mortal");
     cluster.kill_control_plane();
     cluster.inside(&format!("kill -9 {doomed}"));
@@ -47,7 +47,7 @@ fn containers_outlive_every_process_of_ours(form: Form) {
     cluster.start_control_plane();
     cluster.wait_for(60, "pod mortal", restarts, |count| count == "2");
 
-    // The runtime goes away and comes back.
+    // The runtime is killed and restarted.
     cluster.kill_nine("containerd --config");
     until(60, "containerd answers again", || cluster.try_inside(&running).is_ok_and(|count| count == "4"));
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");

@@ -1,19 +1,18 @@
-//! Images from Debian's registry: who may have them, what is said while and after they are pulled, and what broken and hostile
-//! ones do, which is nothing.
+//! Image pulls from Debian's registry package: authentication, events, and that broken or hostile images do no harm.
 
 use std::path::{Path, PathBuf};
 
 use crate::machine::{Cluster, Form, until};
 
-/// Doors of one registry: to everybody; to who shows a pod's secret; to the node, whose program knows the password; to service
-/// accounts, of which another program decides; and one that holds large layers back.
+/// The registry's ports: public; for an image pull secret; for the node's credential provider; for service account
+/// tokens; and one that stalls large layers.
 const OPEN: &str = "127.0.0.1:5000";
 const OF_PODS: &str = "127.0.0.1:5001";
 const OF_NODE: &str = "127.0.0.1:5002";
 const OF_ACCOUNTS: &str = "127.0.0.1:5004";
 const SLOW: &str = "127.0.0.1:5003";
 
-/// Logins as the registry has them: bcrypt of `secret` and of `sesame`.
+/// The registry's htpasswd entries: bcrypt of `secret` and of `sesame`.
 const LOGINS: [(&str, &str); 4] = [
     (OPEN, ""),
     (OF_PODS, "pod:$2b$04$Qr2cVB6QLgTlukVrr.NLXuESj/RnybwvNUviFd4T4qoi7JF.DPnQ6"),
@@ -21,7 +20,7 @@ const LOGINS: [(&str, &str); 4] = [
     (OF_ACCOUNTS, "robot:$2b$04$xFm5wxMbIPMQOeXOBrv3FuQwkVaFfzvnVl./53WVY0be/htUspYii"),
 ];
 
-/// Who may ask for tokens that are for the registry.
+/// RBAC for requesting tokens with the registry's audience.
 const GRANT: &str = r#"
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -59,7 +58,7 @@ fn start_registry(cluster: &Cluster, folder: &Path) {
     cluster.inside(&format!("setsid {SCRIPT} hold {SLOW} {OPEN} {at}/go >{at}/hold.log 2>&1 &"));
 }
 
-/// Programs that note what they are asked, and know the login of a door; the flags that name them.
+/// Writes credential providers that record their requests, and returns the flags for them.
 fn providers(folder: &Path) -> String {
     let at = folder.display();
     let version = "credentialprovider.kubelet.k8s.io/v1";
@@ -96,7 +95,7 @@ fn succeeds(cluster: &Cluster, name: &str) {
     cluster.wait_for(60, &format!("pod {name}"), ".status.phase", |phase| phase == "Succeeded");
 }
 
-/// What events say of a pod, each on a line.
+/// A pod's event messages, one a line.
 fn told(cluster: &Cluster, name: &str) -> String {
     let fields = "{range .items[*]}{.type} {.reason}: {.message}{\"\\n\"}{end}";
     let line = format!("get events --field-selector involvedObject.name={name} -o jsonpath='{fields}'");
@@ -121,7 +120,7 @@ fn images_come_from_a_registry() {
     cluster.kubectl("wait --for=create node/skiff-node --timeout=60s");
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
 
-    // All else happens while this one is held up: pulls do not wait for each other.
+    // The other pulls run while this one is stalled: pulls are parallel.
     pod(&cluster, "large", &format!("{SLOW}/good/large:1"), "", "exit 0");
     who_asks_matters(&cluster, &folder);
     for_whom_it_is_matters(&cluster, &folder);
@@ -138,7 +137,7 @@ fn who_asks_matters(cluster: &Cluster, folder: &Path) {
     pod(cluster, "own", &format!("{OF_PODS}/good/app:1"), "imagePullSecrets: [{name: pull}], ", "exit 0");
     pod(cluster, "known", &format!("{OF_NODE}/good/app:1"), "", "exit 0");
     ["open", "own", "known"].into_iter().for_each(|name| succeeds(cluster, name));
-    // That the image is here does not mean that everybody may have it.
+    // A pod without credentials cannot use a private image that is already on the node.
     pod(cluster, "stranger", &format!("{OF_PODS}/good/app:1"), "", "exit 0");
     pod(cluster, "friend", &format!("{OF_PODS}/good/app:1"), "imagePullSecrets: [{name: pull}], ", "exit 0");
     let image = format!("image \"{OPEN}/good/app:1\"");
@@ -162,7 +161,7 @@ fn who_asks_matters(cluster: &Cluster, folder: &Path) {
     assert!(!notes.contains(OF_PODS), "{notes}");
 }
 
-/// A service account that says so has its images by a token of its own; that they are here then is no help to others.
+/// An annotated service account pulls with its own token; other accounts cannot use the pulled image.
 fn for_whom_it_is_matters(cluster: &Cluster, folder: &Path) {
     cluster.apply(GRANT);
     for account in ["member", "guest"] {
@@ -215,7 +214,7 @@ fn broken_ones_are_told(cluster: &Cluster) {
     }
 }
 
-/// Files that want to be elsewhere are in the image's own folder, or the image is refused.
+/// Paths that escape the image stay inside its directory, or the image is rejected.
 fn none_leads_out(cluster: &Cluster) {
     let files = ["climbed", "rooted", "linked", "led"];
     let all = files.map(|file| format!("/etc/{file}")).join(" ");

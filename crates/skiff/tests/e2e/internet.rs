@@ -1,16 +1,16 @@
-//! The way out of a laptop's cluster, only for one that asks for it. The laptop is a machine of namespaces, and the world
-//! another network namespace, so that no packet leaves this machine.
+//! Egress of `skiff cluster --internet`. The laptop and the outside world are network namespaces, so no packet leaves
+//! this machine.
 
 use crate::machine::{Cluster, Form, binary, repository, until};
 
-/// The laptop's address in the world.
+/// The laptop's public address.
 const LAPTOP: &str = "198.51.100.1";
-/// A web server there, which has no route to anything but the laptop.
+/// A web server in the outside world, with a route only to the laptop.
 const WORLD: &str = "203.0.113.10";
 /// A web server on another network of the laptop's.
 const HOME: &str = "192.0.2.2";
 
-/// A laptop, the world and a network at home. Names are known to a server on the laptop's loopback only.
+/// A laptop, the outside world and a home network. The only DNS server is on the laptop's loopback.
 fn laptop(name: &str) -> Option<Cluster> {
     let laptop = Cluster::machine(name, Form::Server)?;
     let network = |name: &str, link: &str, here: &str, there: &str| {
@@ -48,7 +48,7 @@ fn fetch(place: &str) -> String {
     format!("curl -s --max-time 2 http://{place}/")
 }
 
-/// The start of a command that is about one cluster of the laptop.
+/// The `skiff cluster` command prefix for one cluster.
 fn skiff(laptop: &Cluster, cluster: &str) -> String {
     let (root, name) = (laptop.state().join("clusters"), format!("{}-{cluster}", laptop.name()));
     format!("SKIFF_CLUSTERS={} {} cluster --name {name}", root.display(), binary().display())
@@ -59,7 +59,7 @@ fn create(laptop: &Cluster, cluster: &str, flags: &str) {
         .inside(&format!("{} create --nodes 1 --image out/images/nginx.tar {flags}", skiff(laptop, cluster)));
 }
 
-/// What a new pod prints that fetches from here, by name and by address.
+/// The output of a new pod that fetches from this server, by name and by address.
 fn pod_fetches(laptop: &Cluster, cluster: &str) -> String {
     let kubectl = format!("{} kubectl --", skiff(laptop, cluster));
     let ask =
@@ -76,7 +76,7 @@ fn forwards(laptop: &Cluster) -> bool {
     laptop.inside("cat /proc/sys/net/ipv4/ip_forward") == "1"
 }
 
-/// All of the laptop that a cluster could leave behind.
+/// The state of the laptop that a cluster could leak.
 fn traces(laptop: &Cluster) -> String {
     laptop.inside(&format!(
         "ip -brief link; ip -brief address; ip route; ip rule; nft list ruleset; cat /proc/sys/net/ipv4/ip_forward; \
@@ -87,7 +87,7 @@ fn traces(laptop: &Cluster) -> String {
 }
 
 #[test]
-fn pods_reach_the_world_only_where_somebody_asked_for_it() {
+fn pods_have_egress_only_with_the_internet_flag() {
     let Some(laptop) = laptop("internet") else { return };
     laptop.inside(&format!("mkdir -p {}", laptop.state().join("clusters").display()));
     let before = traces(&laptop);
@@ -96,14 +96,14 @@ fn pods_reach_the_world_only_where_somebody_asked_for_it() {
     assert!(!forwards(&laptop));
 
     create(&laptop, "open", "--internet");
-    // As the laptop, since the world would not know the way back to anybody else.
+    // From the laptop's address, since the outside has no route to any other.
     assert_eq!(pod_fetches(&laptop, "open").lines().collect::<Vec<_>>(), [LAPTOP, LAPTOP]);
     let node = format!("{} exec node-1 -- {}", skiff(&laptop, "open"), fetch("anything.example"));
     assert_eq!(laptop.inside(&node), LAPTOP);
     laptop
         .try_inside(&format!("{} exec node-1 -- {}", skiff(&laptop, "closed"), fetch(WORLD)))
         .expect_err("no way");
-    // Forwarding was switched on for the cluster, not for the world.
+    // Forwarding was enabled for the cluster only.
     let from_outside = format!("ip netns exec world {}", fetch(HOME));
     laptop.try_inside(&from_outside).expect_err("home is reached from outside");
 
@@ -119,9 +119,9 @@ fn pods_reach_the_world_only_where_somebody_asked_for_it() {
     assert_eq!(laptop.inside(&from_outside), "198.51.100.2", "the test would have seen it");
 }
 
-/// Told to stop or killed, at any time, on a laptop that forwards and on one that does not.
+/// Interrupted or killed at any stage, with forwarding on and off.
 #[test]
-fn nothing_is_left_of_a_way_out_that_was_not_finished() {
+fn interrupted_egress_setup_is_cleaned_up() {
     let Some(laptop) = laptop("internet-unfinished") else { return };
     let folder = laptop.state().join("clusters").join(format!("{}-half", laptop.name()));
     laptop.inside(&format!("mkdir -p {}", laptop.state().join("clusters").display()));

@@ -1,4 +1,4 @@
-//! A second machine, with its own network, processes and mounts, joins with a token; and what is said when it cannot.
+//! A second machine, in namespaces of its own, joins with a token; and the errors when it cannot.
 
 use std::path::Path;
 
@@ -8,11 +8,9 @@ use crate::machine::{Cluster, Form, NODE, binary, until};
 use crate::neighbour::Neighbour;
 use crate::versions::other_binary;
 
-/// The address of the machine that joins.
 const SECOND: &str = "172.30.0.3";
 const NAME: &str = "second";
 
-/// Starts the agent on the machine that joins.
 fn start(machine: &Neighbour<'_>, arguments: &str) {
     let agent = format!(
         "agent --server https://{NODE}:6443 --data-dir {} --node-name {NAME} --node-ip {SECOND} --cgroup-root {} {arguments}",
@@ -22,13 +20,13 @@ fn start(machine: &Neighbour<'_>, arguments: &str) {
     machine.start(&[("agent.log", agent)]);
 }
 
-/// What an agent says that cannot join the server at this port. It has nothing afterwards. (Its address is one where no
-/// kubelet listens, whoever joined before.)
+/// The error of an agent that cannot join the server at this port, and must leave no files. No kubelet listens on its
+/// address, even after an earlier join.
 fn refused(cluster: &Cluster, port: u16, arguments: &str) -> String {
     refused_as(cluster, &binary(), port, arguments)
 }
 
-/// The same of another program.
+/// The same with another binary.
 fn refused_as(cluster: &Cluster, program: &Path, port: u16, arguments: &str) -> String {
     let data = cluster.state().join("nowhere");
     let line = format!(
@@ -93,14 +91,14 @@ fn a_machine_joins_with_a_token_and_needs_it_once() {
     // Logs come from a kubelet whose certificate the CA signed.
     assert_eq!(cluster.kubectl("logs there"), "hello");
 
-    // The token is gone, the machine is switched off and on: it is still the node that it was.
+    // After the token is deleted and the machine reboots, it is still the same node.
     a_token_is_used_again(&cluster, &full);
     machine.switch_off();
     let before = cluster
         .kubectl(&format!("get node {NAME} -o jsonpath='{{.status.nodeInfo.bootID}} {{.metadata.uid}}'"));
     let lease = format!("get lease -n kube-node-lease {NAME} -o jsonpath='{{.spec.renewTime}}'");
     let renewed = cluster.kubectl(&lease);
-    // Now it is the one that is ahead: an upgrade that began with the wrong side works, too.
+    // A node that is ahead, because it was upgraded before its server, works too.
     let newer = other_binary(&cluster, &other, 1);
     start(&machine, "");
     until(30, "the node is back", || cluster.kubectl(&lease) != renewed);
@@ -142,7 +140,7 @@ fn what_is_said_when_it_cannot(cluster: &Cluster, full: &str) {
     assert_eq!(cluster.kubectl("get csr -o name"), "", "nobody asked for a certificate");
 }
 
-/// A server whose answers are of another time. (No namespace has a clock of its own: the server is one of canned answers.)
+/// A server with a different `Date`. Namespaces share the wall clock, so the responses are canned.
 fn clocks_differ(cluster: &Cluster, full: &str) {
     for (port, other, words) in [(7443, "1 hour", " s behind it;"), (7444, "-1 hour", " s ahead of it;")] {
         let folder = cluster.state().join(format!("clock-{port}"));
@@ -166,8 +164,8 @@ fn clocks_differ(cluster: &Cluster, full: &str) {
     }
 }
 
-/// Tokens are good for any number of nodes until they expire or are deleted, as upstream. So a token that was used before is
-/// refused to whoever says that he is a node that joined with it, and to everybody once it is gone.
+/// As upstream, a token is valid for any number of nodes until it expires or is deleted. It cannot be used to take over
+/// a node that has joined.
 fn a_token_is_used_again(cluster: &Cluster, full: &str) {
     let said = refused(cluster, 6443, &format!("--token {full} --node-name {NAME}"));
     assert!(said.contains(&format!("the name \"{NAME}\" is taken by a Ready node")), "{said}");

@@ -1,7 +1,7 @@
-//! Every process of Skiff and containerd are killed at random, again and again, while Deployments are scaled and updated and pods deleted. In
-//! the end there is what was asked for; and when that is deleted the machine is as it was before.
+//! Skiff's processes and containerd are killed at random while Deployments are scaled and updated and pods are deleted.
+//! The cluster must converge, and deleting the workload must restore the machine's state.
 //!
-//! `SKIFF_SEED` replays the choices of a run, though not its times.
+//! `SKIFF_SEED` replays the choices of a run, though not its timing.
 
 #![expect(clippy::disallowed_methods, reason = "what is killed at random has lived for a random time")]
 
@@ -12,10 +12,10 @@ use api_machinery::entropy::Entropy;
 
 use crate::machine::{Cluster, Form, times, until};
 
-/// Seconds of it; a soak has more.
+/// The duration in seconds; a soak runs longer.
 const DURATION: (usize, usize) = (25, 600);
 
-/// Pods that hold something of every kind: memory, mounts, a port of the node, a cgroup with limits, an address, rules.
+/// Pods that use every kind of node resource: memory, mounts, a host port, a cgroup with limits, an address, rules.
 const APPLICATION: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -73,7 +73,7 @@ metadata: {name: web, namespace: unlucky}
 spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, targetPort: 8080}]}
 "#;
 
-/// What pods hold of the machine, by kind.
+/// The node resources that pods hold, by kind.
 fn traces(cluster: &Cluster) -> BTreeMap<&'static str, String> {
     let agent = cluster.data().join("agent");
     let agent = agent.display();
@@ -119,7 +119,7 @@ fn remove(cluster: &Cluster, before: Option<&BTreeMap<&'static str, String>>) {
     }
 }
 
-/// Does one of the things that people do. Nobody may be there to be asked.
+/// Makes a random change as a user would. The API server may be down.
 fn disturb(cluster: &Cluster, entropy: &Entropy) -> Result<String, String> {
     let number = entropy.below(6);
     let line = match entropy.below(5) {
@@ -138,7 +138,7 @@ fn disturb(cluster: &Cluster, entropy: &Entropy) -> Result<String, String> {
     cluster.try_kubectl(&format!("{line} -n unlucky --request-timeout=2s"))
 }
 
-/// Kills the server, the node process or both, and sometimes containerd with them.
+/// Kills the server, the agent or both, and sometimes containerd.
 fn kill(cluster: &Cluster, entropy: &Entropy) {
     let choice = entropy.below(3);
     if entropy.below(3) == 0
@@ -147,7 +147,7 @@ fn kill(cluster: &Cluster, entropy: &Entropy) {
         cluster.inside(&format!("kill -9 {containerd}"));
     }
     if choice != 0 {
-        // It may be dead since the last time: whoever starts it again takes its time when it dies often.
+        // It may still be dead from the last round: restarts back off.
         if let Ok(agent) = cluster.process("skiff agent") {
             cluster.inside(&format!("kill -9 {agent}"));
         }
@@ -163,13 +163,13 @@ fn kill(cluster: &Cluster, entropy: &Entropy) {
 }
 
 #[test]
-fn whatever_is_killed_at_random_converges_and_leaves_nothing() {
+fn random_kills_converge_and_leak_nothing() {
     let Some(cluster) = Cluster::start("kills", Form::Server) else { return };
     let seed = std::env::var("SKIFF_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed: u64 = seed.unwrap_or_else(|| Entropy::from_os().below(1_000_000));
     eprintln!("SKIFF_SEED={seed}");
     let entropy = Entropy::seeded(seed);
-    // What the first pods leave for all later ones, such as the bridge, is no leak.
+    // What the first pods create for all later ones, such as the bridge, is not a leak.
     cluster.apply(APPLICATION);
     cluster.kubectl("rollout status deployment -n unlucky --timeout=60s");
     let held = traces(&cluster);
@@ -203,7 +203,7 @@ fn whatever_is_killed_at_random_converges_and_leaves_nothing() {
     remove(&cluster, Some(&before));
 }
 
-/// There are exactly the pods that were asked for, and they answer.
+/// Exactly the desired pods exist, and they respond.
 fn converges(cluster: &Cluster) {
     cluster.kubectl("rollout status deployment -n unlucky --timeout=90s");
     let running = "get pods -n unlucky --no-headers";
@@ -218,6 +218,6 @@ fn converges(cluster: &Cluster) {
             .try_inside(&format!("curl -s --max-time 1 http://{address}/"))
             .is_ok_and(|page| page == "hello")
     });
-    // Containers of pods that nobody knows any more would be beside these.
+    // Orphaned containers would appear in addition to these.
     until(30, "no other container runs", || traces(cluster)["tasks"].lines().count() == 10);
 }

@@ -1,5 +1,5 @@
-//! `kubeadm init` and `kubeadm join` as they are make a cluster of two machines, and everything that runs in it is Skiff:
-//! kubelets, the control plane's static pods and the service proxy's DaemonSet.
+//! Unmodified `kubeadm init` and `kubeadm join` create a two-machine cluster in which the kubelets, the static pods and
+//! the kube-proxy DaemonSet are all Skiff.
 
 use crate::machine::{Cluster, NODE, binary, until};
 use crate::mixed::{STOCK, empty_machine, tokens_in_secrets, works};
@@ -7,7 +7,7 @@ use crate::neighbour::Neighbour;
 
 const SCRIPT: &str = "crates/skiff/tests/e2e/kubeadm.sh";
 const OTHER: (&str, &str) = ("second", "172.30.0.3");
-/// What comes with a cluster that is no part of it, and no warnings of a machine that is a namespace.
+/// kubeadm's preflight checks fail in a machine made of namespaces.
 const FLAGS: &str = "--ignore-preflight-errors=all --config";
 
 const INIT: &str = r#"
@@ -47,7 +47,7 @@ nodeRegistration:
   kubeletExtraArgs: [{name: cgroup-root, value: CGROUP}]
 "#;
 
-/// Writes what kubeadm is told, and says where that is.
+/// Writes kubeadm's configuration and returns its path.
 fn configuration(cluster: &Cluster, name: &str, text: &str, told: &[(&str, String)]) -> String {
     let text = told.iter().fold(text.to_owned(), |text, (word, value)| text.replace(word, value));
     let path = cluster.state().join(name);
@@ -86,7 +86,7 @@ fn kubeadm_makes_a_cluster_of_skiff() {
     let path = configuration(&cluster, "join.yaml", JOIN, &told);
     other.inside(&format!("{STOCK}/kubeadm join {FLAGS} {path}"));
 
-    // What a network for pods would do.
+    // Stands in for a pod network add-on.
     cluster.inside(&format!("ip route add 10.42.1.0/24 via {}", OTHER.1));
     other.inside(&format!("ip route add 10.42.0.0/24 via {NODE}"));
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");

@@ -1,7 +1,8 @@
 //! Text from objects cannot drive the terminal.
 
+use api_machinery::terminal;
 use serde_json::Value;
-use why::{Cause, Explanation, terminal};
+use why::{Cause, Explanation};
 
 #[test]
 fn every_field_is_escaped_in_text_and_json() {

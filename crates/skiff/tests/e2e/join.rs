@@ -142,7 +142,9 @@ fn what_is_said_when_it_cannot(cluster: &Cluster, full: &str) {
 
 /// A server with a different `Date`. Namespaces share the wall clock, so the responses are canned.
 fn clocks_differ(cluster: &Cluster, full: &str) {
-    for (port, other, words) in [(7443, "1 hour", " s behind it;"), (7444, "-1 hour", " s ahead of it;")] {
+    for (port, other, words) in
+        [(7443, "1 hour", " s behind the server;"), (7444, "-1 hour", " s ahead of the server;")]
+    {
         let folder = cluster.state().join(format!("clock-{port}"));
         let (folder, path) = (folder.display(), "api/v1/namespaces/kube-public/configmaps");
         cluster.inside(&format!(

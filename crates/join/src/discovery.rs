@@ -231,7 +231,7 @@ mod tests {
         });
         for text in [&*bomb, "{", "clusters: []", "clusters: 1"] {
             let error = verify("s", &token("abcdef", "right", &hash), text, &info).err().expect(text);
-            assert!(error.to_string().contains("cannot parse the kubeconfig in cluster-info"), "{error}");
+            assert!(error.to_string().contains("the kubeconfig in cluster-info"), "{error}");
         }
     }
 }

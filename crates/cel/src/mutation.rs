@@ -217,7 +217,7 @@ mod tests {
             let error = evaluate(source).expect_err(source);
             assert!(error.contains(wanted), "{source}: {error}");
         }
-        assert_eq!(evaluate("Object{a: {1: 2}}"), Err("map key Int(1) is not a string".to_owned()));
+        assert_eq!(evaluate("Object{a: {1: 2}}"), Err("map key of type int is not a string".to_owned()));
         // Elsewhere there is none of this.
         let plain = Environment::new().with_type("object", Type::Dyn);
         for source in ["Object{}", "JSONPatch{}", "jsonpatch.escapeKey('a')"] {

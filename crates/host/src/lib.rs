@@ -6,7 +6,6 @@
 pub mod arp;
 pub mod cgroup;
 pub mod dbus;
-pub mod directory_watch;
 pub mod disk_usage;
 pub mod files;
 pub mod fs_group;

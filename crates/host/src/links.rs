@@ -12,15 +12,15 @@ use std::{fmt, io};
 use ipnet::IpNet;
 use rtnetlink::packet_route::link::InfoVxlan;
 use rustix::net::netlink::SocketAddrNetlink;
-use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use tokio::io::unix::AsyncFd;
 
 pub use change::{Change, PROTOCOL_BOOT};
 pub(crate) use socket::RouteSocket;
 use socket::{LinkAddress, LinkDetails};
 
 use crate::arp::MacAddress;
+use crate::notify::Watch;
 use crate::process::Identity;
 
 /// A failure to read or change the network configuration.
@@ -226,9 +226,7 @@ pub async fn apply_in(process: Identity, changes: impl Into<Vec<Change>>) -> Res
 
 /// Reports changes to links, addresses, routes, neighbours and FDB entries, including this process's own.
 #[derive(Debug)]
-pub struct Monitor {
-    socket: AsyncFd<rustix::fd::OwnedFd>,
-}
+pub struct Monitor(Watch);
 
 /// Multicast groups: links, neighbours, and addresses and routes of both IP families.
 const GROUPS: u32 = 0x1 | 0x4 | 0x10 | 0x40 | 0x100 | 0x400;
@@ -241,34 +239,13 @@ impl Monitor {
             // The default protocol is `NETLINK_ROUTE`.
             let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
             net::bind(&socket, &SocketAddrNetlink::new(0, GROUPS))?;
-            crate::process::watch(socket)
+            Watch::from_descriptor(socket)
         };
-        Ok(Self { socket: open().map_err(LinkError::during("monitor links"))? })
+        open().map(Self).map_err(LinkError::during("monitor links"))
     }
 
     /// Waits for a change since the last call. Changes are coalesced; none is lost.
     pub async fn changed(&mut self) -> Result<(), LinkError> {
-        loop {
-            let mut ready = self.socket.readable().await.map_err(LinkError::during("monitor links"))?;
-            if drain(ready.get_inner()).map_err(LinkError::during("monitor links"))? {
-                return Ok(());
-            }
-            ready.clear_ready();
-        }
-    }
-}
-
-/// Discards all queued messages and returns whether there were any. The caller reads the state itself.
-fn drain(socket: &rustix::fd::OwnedFd) -> io::Result<bool> {
-    let mut buffer = [0_u8; 8192];
-    let mut any = false;
-    loop {
-        match net::recv(socket, &mut buffer, RecvFlags::empty()) {
-            Ok(_) => any = true,
-            // The receive buffer overflowed.
-            Err(rustix::io::Errno::NOBUFS) => any = true,
-            Err(rustix::io::Errno::AGAIN) => return Ok(any),
-            Err(error) => return Err(error.into()),
-        }
+        self.0.changed().await.map_err(LinkError::during("monitor links"))
     }
 }

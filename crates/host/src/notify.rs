@@ -1,33 +1,44 @@
-//! inotify watches for a growing file or for new files in a directory. They report that something changed, not what.
+//! Change notifications for files and directories (inotify). They report that something changed, not what.
 
 use std::io;
-use std::mem::MaybeUninit;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
-use rustix::fs::inotify::{CreateFlags, Reader, WatchFlags, add_watch, init};
+use rustix::fs::inotify::{CreateFlags, WatchFlags, add_watch, init};
+use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
-/// An inotify watch. It reports changes from its creation on.
+const DIRECTORY_ENTRIES: WatchFlags =
+    WatchFlags::MOVED_TO.union(WatchFlags::MOVED_FROM).union(WatchFlags::DELETE).union(WatchFlags::ONLYDIR);
+
+/// Reports changes from its creation on. Creating one fails if the path does not exist or the inotify limit is reached.
 #[derive(Debug)]
 pub struct Watch {
-    handle: AsyncFd<rustix::fd::OwnedFd>,
+    handle: AsyncFd<OwnedFd>,
 }
 
 impl Watch {
-    /// Watches a file for writes, or a directory for files written or moved into it. Fails if the path does not exist
-    /// or the inotify limit is reached.
+    /// Watches a file for writes, or a directory for files written or moved into it.
     pub fn new(path: &Path) -> io::Result<Self> {
-        let handle = init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         let flags = if path.is_dir() {
             WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO
         } else {
             WatchFlags::MODIFY | WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF
         };
-        add_watch(&handle, path, flags)?;
-        Ok(Self { handle: crate::process::watch(handle)? })
+        Self::inotify(path, flags)
     }
 
-    /// Watches a log file for writes, and its directory for rotation. Fails like [`Self::new`].
+    /// Watches a directory, without its subdirectories, for files that are completely written, renamed or removed.
+    pub fn of_directory(path: &Path) -> io::Result<Self> {
+        Self::inotify(path, WatchFlags::CLOSE_WRITE | DIRECTORY_ENTRIES)
+    }
+
+    /// Like [`Self::of_directory`], for sockets, which are created but never written.
+    pub fn of_sockets(path: &Path) -> io::Result<Self> {
+        Self::inotify(path, WatchFlags::CREATE | DIRECTORY_ENTRIES)
+    }
+
+    /// Watches a log file for writes, and its directory for rotation.
     pub fn of_log(path: &Path) -> io::Result<Self> {
         let watch = Self::new(path)?;
         if let Some(directory) = path.parent() {
@@ -36,7 +47,18 @@ impl Watch {
         Ok(watch)
     }
 
-    /// Waits for a change since the last call.
+    fn inotify(path: &Path, flags: WatchFlags) -> io::Result<Self> {
+        let handle = init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
+        add_watch(&handle, path, flags)?;
+        Self::from_descriptor(handle)
+    }
+
+    /// Treats whatever arrives on a non-blocking descriptor as a change.
+    pub(crate) fn from_descriptor(handle: OwnedFd) -> io::Result<Self> {
+        Ok(Self { handle: crate::process::watch(handle)? })
+    }
+
+    /// Waits for a change since the last call. Changes are coalesced; none is lost.
     pub async fn changed(&mut self) -> io::Result<()> {
         loop {
             let mut ready = self.handle.readable().await?;
@@ -49,14 +71,15 @@ impl Watch {
 }
 
 /// Discards all queued events and returns whether there were any.
-fn drain(handle: &rustix::fd::OwnedFd) -> io::Result<bool> {
-    let mut buffer = [MaybeUninit::uninit(); 4096];
-    let mut reader = Reader::new(handle, &mut buffer);
+fn drain(handle: &OwnedFd) -> io::Result<bool> {
+    let mut buffer = [0_u8; 4096];
     let mut any = false;
     loop {
-        match reader.next() {
-            Ok(_) => any = true,
-            Err(rustix::io::Errno::AGAIN) => return Ok(any),
+        match rustix::io::read(handle, &mut buffer) {
+            // `ENOBUFS`: a netlink socket's receive buffer overflowed.
+            Ok(_) | Err(Errno::NOBUFS) => any = true,
+            Err(Errno::AGAIN) => return Ok(any),
+            Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
     }
@@ -77,5 +100,22 @@ mod tests {
         watch.changed().await.expect("growth");
         std::fs::write(dir.path().join("new"), "x").expect("written");
         directory.changed().await.expect("a new file");
+    }
+
+    #[tokio::test]
+    async fn directory_entries_that_come_move_and_go_are_noticed() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (file, other) = (dir.path().join("a"), dir.path().join("b"));
+        let mut watch = Watch::of_directory(dir.path()).expect("it is there");
+        std::fs::write(&file, "1").expect("written");
+        watch.changed().await.expect("a new file");
+        std::fs::rename(&file, &other).expect("renamed");
+        watch.changed().await.expect("another name");
+        std::fs::remove_file(&other).expect("removed");
+        watch.changed().await.expect("one less");
+        assert!(Watch::of_directory(&file).is_err(), "there is nothing to watch");
+        let mut watch = Watch::of_sockets(dir.path()).expect("it is there");
+        let _socket = std::os::unix::net::UnixListener::bind(&file).expect("a socket");
+        watch.changed().await.expect("a new socket");
     }
 }

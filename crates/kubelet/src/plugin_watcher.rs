@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use component::Context;
 use grpc::Connection;
-use host::directory_watch::DirectoryWatch;
+use host::notify::Watch;
 use retry::Backoff;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -61,7 +61,7 @@ impl PluginWatcher {
                 std::os::unix::fs::symlink(Path::new("agent").join(folder), there)?;
             }
         }
-        let mut folder = DirectoryWatch::watch_sockets(registry)?;
+        let mut folder = Watch::of_sockets(registry)?;
         loop {
             let there = sockets(registry)?;
             known.retain(|socket, _| there.contains(socket));

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use component::{Api, Context, ObjectKey};
-use host::directory_watch::DirectoryWatch;
+use host::notify::Watch;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::Client;
@@ -65,7 +65,7 @@ async fn keep_reading(
 ) {
     let mut backoff = WATCH_BACKOFF;
     while !sender.is_closed() {
-        let mut folder = match DirectoryWatch::watch(&path) {
+        let mut folder = match Watch::of_directory(&path) {
             Ok(folder) => folder,
             Err(error) => {
                 tracing::warn!(directory = %path.display(), %error, "failed to watch the static pod directory; retrying");

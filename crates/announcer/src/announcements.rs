@@ -117,7 +117,7 @@ mod tests {
     const OTHER: MacAddress = MacAddress([2; 6]);
 
     #[test]
-    fn an_election_decides_who_answers() {
+    fn an_election_decides_which_node_announces() {
         let now = Instant::now();
         let (table, until) = (AnnouncementTable::default(), now + Duration::from_secs(1));
         let wake = table.enter(ADDRESS);

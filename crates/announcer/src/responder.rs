@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_for_ours_is_answered() {
+    fn requests_for_announced_addresses_get_a_reply() {
         let ours = ArpEndpoint { mac: OWN, address: at(9) };
         let asker = ArpEndpoint { mac: OTHER, address: at(3) };
         let answer = Packet { operation: Operation::Reply, sender: ours, target: asker };
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn all_else_is_left_to_others() {
+    fn other_packets_are_ignored() {
         for (operation, sender, target) in [
             (Operation::Request, (OTHER, 3), 8),
             (Operation::Reply, (OTHER, 3), 9),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_claims_ours_is_noticed() {
+    fn conflicting_claims_are_detected() {
         for operation in [Operation::Request, Operation::Reply] {
             for target in [9, 3] {
                 assert_eq!(reaction(operation, (OTHER, 9), target), Reaction::Contested(at(9)));

@@ -81,7 +81,7 @@ fn only_addresses_that_our_kind_of_controller_gave_are_announced() {
 }
 
 #[test]
-fn three_nodes_stand_and_ready_ones_first() {
+fn three_nodes_are_candidates_and_ready_ones_rank_first() {
     let web = service(&json!({}));
     let all = nodes(&["a", "b", "c", "d", "e"]);
     let before = line(&web, &json!([]), &all);
@@ -101,7 +101,7 @@ fn three_nodes_stand_and_ready_ones_first() {
 }
 
 #[test]
-fn who_answers_goes_on_while_he_may() {
+fn the_leader_stays_a_candidate_while_eligible() {
     let (web, all) = (service(&json!({})), nodes(&["a", "b", "c", "d", "e"]));
     let standing = line(&web, &json!([]), &all);
     let other = ["a", "b", "c", "d", "e"].into_iter().find(|name| !standing.iter().any(|one| one == name));
@@ -126,7 +126,7 @@ fn nodes_may_be_left_out() {
 }
 
 #[test]
-fn under_the_local_policy_nodes_with_endpoints_stand() {
+fn the_local_policy_needs_local_endpoints() {
     let local = service(&json!({"spec": {"externalTrafficPolicy": "Local"}}));
     let all = nodes(&["a", "b", "c"]);
     let endpoint = |node: &str, ready: bool, serving: bool| {

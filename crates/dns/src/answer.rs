@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_a_format_error_and_answers_are_not_answered() {
+    fn malformed_queries_get_formerr_and_responses_are_ignored() {
         let zone = zone(1);
         let mut response = query("example.org", TYPE::A);
         response[2] |= 0x80;

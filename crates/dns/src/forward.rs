@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_whenever_somebody_asks() {
+    fn resolv_conf_is_read_for_each_query() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let upstreams = Upstreams::File { path: file.path().to_owned(), except: Ipv4Addr::LOCALHOST.into() };
         for address in ["192.0.2.1", "192.0.2.2"] {

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_none_or_is_broken_stays_as_it_is() {
+    fn frames_without_a_valid_authority_field_are_unchanged() {
         let cases: [&[u8]; 7] =
             [b"", b"\x41\0", b"\x83\xbe", b"\x41\x7f\xff\xff\xff\xff", b"\x41\x05/a", b"\x41", b"\x3f"];
         for block in cases {

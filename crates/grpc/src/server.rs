@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn questions_are_answered_once_or_often() {
+    async fn unary_and_streaming_calls_are_served() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("s");
         let service = Service::default().unary("/t.T/Half", half).stream("/t.T/Count", count);

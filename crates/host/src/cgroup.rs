@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_knows_the_limits_and_their_end() {
+    fn limits_are_set_and_lifted_in_the_kernel() {
         let limits = Limits {
             cpu_shares: Some(512),
             cpu_quota: Some(20_000),

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pipe_is_read_while_somebody_has_it_open() {
+    fn a_pipe_has_a_reader_while_it_is_open() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let pipe = dir.path().join("pipe");
         rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, Mode::RUSR | Mode::WUSR).expect("a pipe");

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_chains_and_the_ways_to_them_go() {
+    fn removal_deletes_only_selected_chains_and_their_jumps() {
         let ours = |chain: &str| chain.starts_with("CNI-HOSTPORT-");
         let saved = "*filter\n:INPUT ACCEPT [0:0]\n-A INPUT -j ACCEPT\nCOMMIT\n*nat\n:PREROUTING ACCEPT [0:0]\n\
                      :CNI-HOSTPORT-DNAT - [0:0]\n:CNI-HOSTPORT-MASQ - [0:0]\n:MINE - [0:0]\n\

@@ -151,7 +151,7 @@ mod tests {
     use crate::dbus::fake::{Daemon, FakeLogind, released};
 
     #[tokio::test]
-    async fn a_shutdown_waits_until_it_is_let_go() {
+    async fn shutdown_waits_for_the_inhibitor_lock() {
         let directory = tempfile::tempdir().expect("a directory");
         let daemon = Daemon::start(directory.path());
         let paths =

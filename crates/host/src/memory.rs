@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_freed_goes_back() {
+    fn freed_memory_is_returned_to_the_kernel() {
         let before = resident();
         // Small ones between others that stay.
         let (mut kept, mut small) = (Vec::new(), Vec::new());

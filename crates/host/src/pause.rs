@@ -27,7 +27,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_waits_until_it_is_told_to_leave() {
+    async fn it_runs_until_signalled() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let daemon = Daemon::new(written(&dir), dir.path().join("log"));
         let process = daemon.spawn().expect("a static program starts anywhere");

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn after_an_absence_the_kernels_own_list_says_what_is_left() {
+    fn stale_entries_are_found_after_a_restart() {
         let listing = "\
 udp      17 29 src=10.42.0.7 dst=10.43.0.9 sport=4000 dport=53 src=10.42.0.1 dst=10.42.0.7 sport=5353 dport=4000 [ASSURED] mark=0 use=1
 udp      17 29 src=10.42.0.7 dst=10.43.0.9 sport=4001 dport=53 [UNREPLIED] src=10.42.0.2 dst=10.42.0.7 sport=5353 dport=4001 mark=0 use=1

@@ -54,7 +54,7 @@ fn said(plan: &Plan) -> Vec<String> {
 }
 
 #[test]
-fn packets_get_as_large_as_the_way_allows() {
+fn the_pod_mtu_follows_the_underlay() {
     let cases = [
         (Mode::Vxlan, "172.30.0.2", 1500, 1450),
         (Mode::Auto, "172.30.0.2", 1500, 1450),
@@ -71,7 +71,7 @@ fn packets_get_as_large_as_the_way_allows() {
 }
 
 #[test]
-fn wrapped_packets_have_a_route_a_neighbour_and_a_node() {
+fn vxlan_needs_a_route_a_neighbour_and_an_fdb_entry() {
     let plan = planned(Mode::Vxlan);
     let expected = [
         "10.42.1.0/24 via 10.42.1.0 skiff-vxlan",
@@ -88,7 +88,7 @@ fn wrapped_packets_have_a_route_a_neighbour_and_a_node() {
 }
 
 #[test]
-fn unwrapped_packets_have_a_route_to_nodes_on_the_same_link() {
+fn direct_routes_reach_nodes_on_the_same_subnet() {
     let direct = planned(Mode::Direct);
     let near = ["10.42.1.0/24 via 172.30.0.3 eth0", "10.42.3.0/24 via 172.30.0.7 eth0"];
     assert_eq!(said(&direct), near);
@@ -141,7 +141,7 @@ fn applied(plan: &Plan) -> OverlayState {
 }
 
 #[test]
-fn what_is_right_is_left_alone() {
+fn a_correct_state_needs_no_changes() {
     for mode in [Mode::Vxlan, Mode::Direct, Mode::Auto] {
         let plan = planned(mode);
         assert_eq!(difference(&plan, &applied(&plan)), [], "{mode:?}");
@@ -211,7 +211,7 @@ const DAMAGES: &[Damage] = &[
 ];
 
 #[test]
-fn what_is_wrong_is_put_right_and_nothing_else_is_touched() {
+fn only_damage_is_repaired() {
     let plan = planned(Mode::Vxlan);
     for (what, damage, expected) in DAMAGES {
         let mut held = applied(&plan);
@@ -232,7 +232,7 @@ fn a_device_of_another_network_is_made_anew_with_everything_on_it() {
 }
 
 #[test]
-fn nothing_stays_when_packets_are_no_longer_wrapped() {
+fn switching_to_direct_mode_deletes_the_device() {
     assert_eq!(
         lines(&planned(Mode::Direct), &applied(&planned(Mode::Vxlan))),
         [

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::lan::{ADDRESS, Lan, isolated};
 
 #[test]
-fn an_address_is_announced_moves_when_its_node_dies_and_is_nobodys_in_the_end() {
+fn an_address_is_announced_fails_over_and_is_withdrawn() {
     isolated(async |mut lan: Lan| {
         lan.start("n1");
         lan.service(json!({})).await;
@@ -57,7 +57,7 @@ fn nodes_that_must_not_answer_do_not() {
 }
 
 #[test]
-fn a_dead_control_plane_changes_nothing_and_who_is_elected_elsewhere_is_heard() {
+fn the_leader_survives_an_api_outage_and_yields_to_a_new_one() {
     isolated(async |mut lan: Lan| {
         lan.start("n1");
         lan.service(json!({})).await;
@@ -76,7 +76,7 @@ fn a_dead_control_plane_changes_nothing_and_who_is_elected_elsewhere_is_heard() 
 }
 
 #[test]
-fn a_link_of_this_machine_can_be_spoken_on() {
+fn packet_sockets_work_and_report_link_failures() {
     isolated(async |lan: Lan| {
         let absent = host::arp::PacketSocket::open("absent").expect_err("there is no such link");
         assert_eq!(absent.raw_os_error(), Some(19), "{absent}");

@@ -175,7 +175,7 @@ async fn names_within_outside_and_through_an_alias_over_both_transports() {
 }
 
 #[tokio::test]
-async fn what_does_not_fit_is_cut_and_whole_over_a_connection() {
+async fn large_responses_are_truncated_over_udp_only() {
     let world = world(zone(), Vec::new()).await;
     let (small, offered) =
         (query("many.shop.svc.cluster.local", None), query("web.shop.svc.cluster.local", Some(1232)));
@@ -189,7 +189,7 @@ async fn what_does_not_fit_is_cut_and_whole_over_a_connection() {
 }
 
 #[tokio::test]
-async fn before_the_api_was_read_and_without_an_upstream_the_answer_is_try_again() {
+async fn servfail_before_sync_and_without_an_upstream() {
     let world = world(Zone::not_yet("cluster.local"), Vec::new()).await;
     for name in ["web.shop.svc.cluster.local", "example.org"] {
         assert_eq!(print(&by_udp(world.server, &query(name, None)).await), "ServerFailure", "{name}");

@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_slice_says_all_that_it_is_in() {
+    fn slice_names_include_their_ancestors() {
         let place = Driver::Systemd.place("/kubepods/burstable/pod1-2");
         assert_eq!(place, "/kubepods.slice/kubepods-burstable.slice/kubepods-burstable-pod1_2.slice");
         assert_eq!(slice(&place).expect("one"), "kubepods-burstable-pod1_2.slice");
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_said_in_systemds_words() {
+    fn limits_become_systemd_properties() {
         let said = |unified, limits| {
             let mut said = properties(unified, &limits).split_off(ACCOUNTING[0].len());
             said.iter_mut().for_each(|property| assert_eq!(property.len(), 2));

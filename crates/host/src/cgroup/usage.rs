@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_machine_itself_has_worked() {
+    fn the_root_cgroup_reports_cpu_time() {
         let found = Hierarchy::detect().expect("a cgroup hierarchy");
         assert!(found.usage("/").expect("readable").is_some_and(|usage| usage.cpu.total > 0));
     }

@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_is_an_error_and_no_panic() {
+    fn malformed_messages_are_errors() {
         let bytes = message().encode();
         for length in 0..bytes.len() {
             assert!(Message::decode(&bytes[..length]).is_err(), "{length}");

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kernel_without_it_says_so_or_has_it() {
+    async fn missing_ipvs_is_reported_with_the_kernel_release() {
         let kernel = Kernel::new(TaskTracker::new());
         match kernel.services().await {
             Ok(_) => {}

@@ -285,7 +285,7 @@ mod tests {
 
     /// A response truncated at any point yields nothing, and no panic.
     #[test]
-    fn what_was_written_is_read_and_what_is_cut_off_is_nothing() {
+    fn messages_round_trip_and_truncated_ones_are_skipped() {
         for persistence in [None, Some(60)] {
             let scheduling = Scheduling { scheduler: "wlc".to_owned(), persistence };
             let bytes = encoded(&Change::AddService(WEB, scheduling.clone()));

@@ -102,7 +102,7 @@ fn a_change_rewrites_only_the_chains_that_it_changes() {
 }
 
 #[test]
-fn what_is_whole_needs_no_repair_and_what_is_not_is_written() {
+fn only_damaged_chains_are_repaired() {
     let wanted = Chains::from([
         ((Table::Nat, "KUBE-SERVICES".to_owned()), vec!["-j KUBE-A".to_owned()]),
         ((Table::Nat, "KUBE-A".to_owned()), vec![]),

@@ -190,7 +190,7 @@ async fn affinity_is_persistence_and_may_change() {
 }
 
 #[tokio::test]
-async fn what_is_bound_to_its_node_leads_elsewhere_only_when_none_is_here() {
+async fn the_local_policy_uses_remote_backends_only_without_local_ones() {
     let mut world = World::new();
     world.apply("web", Some(port(&[1, 2], Some(&[2])))).await;
     assert_eq!(pods(&world, at(CLUSTER_IP, 80)), [(1, 1), (2, 1)]);
@@ -201,7 +201,7 @@ async fn what_is_bound_to_its_node_leads_elsewhere_only_when_none_is_here() {
 }
 
 #[tokio::test]
-async fn what_others_delete_add_or_change_is_repaired() {
+async fn external_changes_are_repaired() {
     let mut world = World::new();
     world.apply("web", Some(port(&[1], None))).await;
     let wanted = world.kernel.with(|state| state.services.clone());
@@ -221,7 +221,7 @@ async fn what_others_delete_add_or_change_is_repaired() {
 }
 
 #[tokio::test]
-async fn the_kernel_is_looked_at_again_when_the_sync_period_is_over() {
+async fn a_full_sync_follows_the_sync_period() {
     let sync_period = Duration::from_secs(7);
     let mut world = World::with(Settings { sync_period, ..Settings::default() });
     assert_eq!(world.mode.next_resync(), None, "nothing is known yet");
@@ -237,7 +237,7 @@ async fn the_kernel_is_looked_at_again_when_the_sync_period_is_over() {
 
 /// No resync has noticed the damage yet: the change that runs into it also repairs it.
 #[tokio::test]
-async fn a_change_that_the_kernel_refuses_reads_it_anew() {
+async fn a_rejected_change_triggers_a_full_sync() {
     let mut world = World::new();
     world.apply("web", Some(port(&[1], None))).await;
     world.kernel.with(|state| state.services.clear());
@@ -266,7 +266,7 @@ async fn node_ports_follow_the_nodes_addresses_and_those_are_never_held() {
 }
 
 #[tokio::test]
-async fn the_first_by_name_has_what_two_claim_and_excluded_addresses_are_somebody_elses() {
+async fn the_first_by_name_wins_a_conflict_and_excluded_addresses_are_kept() {
     let exclude = vec![Network::parse("203.0.113.0/24").expect("a network")];
     let mut world = World::with(Settings { exclude, ..Settings::default() });
     let theirs = at(Ipv4Addr::new(203, 0, 113, 5), 443);
@@ -284,7 +284,7 @@ async fn the_first_by_name_has_what_two_claim_and_excluded_addresses_are_somebod
 }
 
 #[tokio::test]
-async fn it_is_looked_at_from_time_to_time() {
+async fn resyncs_are_scheduled_periodically() {
     let mut world = World::new();
     assert_eq!(world.mode.next_resync(), None);
     world.apply("web", Some(port(&[1], None))).await;

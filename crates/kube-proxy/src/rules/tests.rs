@@ -85,7 +85,7 @@ fn steps_lead_to_the_same_rules_as_a_fresh_start() {
 }
 
 #[test]
-fn the_first_by_name_has_what_two_claim() {
+fn the_first_by_name_wins_a_conflict() {
     let (mine, other) = (port(9, &[1], &[], false), port(9, &[2], &[], false));
     let frontend = Key::Address(Ipv4Addr::new(10, 43, 0, 9), Protocol::Tcp, 80);
     let mut ledger = Ledger::new(Translator::Maps, &ranges());

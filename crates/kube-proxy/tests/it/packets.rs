@@ -158,7 +158,7 @@ async fn what_others_delete_is_noticed_and_put_back(mut world: World) {
 
 /// No resync has noticed the damage yet: the change that runs into it also repairs it.
 #[test]
-fn a_change_that_the_kernel_refuses_reads_it_anew() {
+fn a_rejected_change_triggers_a_full_sync() {
     isolated_in(ProxyMode::Nftables, async |mut world| {
         backends(2).await;
         world.apply(&plan([service(9, 1)])).await;

@@ -136,7 +136,7 @@ fn changes_are_idempotent_and_a_rejected_one_is_named_without_stopping_the_rest(
 }
 
 #[test]
-fn what_others_change_is_told() {
+fn the_monitor_reports_external_changes() {
     isolated(async |underlay| {
         let plan = planned(2, Mode::Vxlan, &underlay);
         pod_network::apply(&plan).await.expect("applied");

@@ -1,5 +1,4 @@
-//! What happens to pods that run: somebody looks into them, they are resized, their logs grow long; and pods that the node has
-//! from a folder, whoever else is there.
+//! Running pods: debugging, resizing and log rotation; and static pods, with and without a control plane.
 
 use crate::machine::{Cluster, Form, installed, repository, until};
 
@@ -120,7 +119,8 @@ fn long_log(cluster: &Cluster) {
     assert!(collected.contains(" stdout F line "), "{collected}");
 }
 
-/// With the control plane away a manifest is followed as ever; it learns of it later, and cannot end the pod.
+/// Static pod manifests take effect while the control plane is down. It learns of the pod later and cannot terminate
+/// it.
 fn statics(cluster: &Cluster, manifest: &dyn Fn(&str, u32)) {
     cluster.kubectl("wait --for=condition=Ready pod/first-skiff-node --timeout=60s");
     let process = || cluster.process("^sleep 4001").expect("it runs");

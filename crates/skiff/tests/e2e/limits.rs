@@ -1,4 +1,4 @@
-//! A pod with every field at its limit: it is accepted, it runs, and it ends. One more of anything is refused.
+//! A pod with every field at its limit is accepted, runs and terminates. Exceeding any limit is rejected.
 
 use serde_json::{Value, json};
 
@@ -7,12 +7,12 @@ use crate::machine::{Cluster, Form, until};
 const IMAGE: &str = "skiff.local/busybox:1.35";
 /// Keys and values of all annotations together.
 const ANNOTATIONS: usize = 256 << 10;
-/// The kernel's for one variable, with its name, the sign between and the end of it.
+/// The kernel's limit for one environment variable, including its name, `=` and the final NUL.
 const VARIABLE: usize = 128 << 10;
-/// Of a container's environment, ports and volumes there may be any number: so many are plenty.
+/// The number of environment variables, ports and volumes, which have no limit.
 const MANY: usize = 100;
 
-/// As long as it may be, ending in a number.
+/// A string of this length that ends in a number.
 fn long(length: usize, number: usize) -> String {
     let number = number.to_string();
     format!("{}{number}", "x".repeat(length - number.len()))

@@ -1,4 +1,4 @@
-//! Requests that are made all the while through a Service: none may fail.
+//! Continuous requests through a Service, none of which may fail.
 
 #![expect(clippy::disallowed_methods, reason = "real requests take real time")]
 
@@ -12,10 +12,10 @@ use crate::{cluster, machine};
 const PAUSE: &str = "40";
 /// With fewer requests, the absence of failures would prove nothing.
 const MIN_REQUESTS: u64 = 500;
-/// Nobody waits for the end of it.
+/// Longer than any test: the load is stopped explicitly.
 const DURATION: &str = "900s";
 
-/// What becomes of a connection after its request.
+/// Whether connections are reused.
 #[derive(Clone, Copy)]
 enum Connections {
     New,
@@ -30,7 +30,7 @@ impl Connections {
         }
     }
 
-    /// What makes the requests: at most 25 a second on each of `count` connections.
+    /// The load generator's command: at most 25 requests a second on each of `count` connections.
     fn program(self, count: &str, address: &str) -> Vec<String> {
         let script = repository().join("scripts/load.lua").display().to_string();
         let url = format!("http://{address}/");
@@ -40,7 +40,7 @@ impl Connections {
     }
 }
 
-/// Requests that are being made. They end with their node at the latest.
+/// A running load generator. It stops with its node at the latest.
 pub struct Load<'a> {
     processes: Vec<Child>,
     began: Instant,
@@ -48,7 +48,7 @@ pub struct Load<'a> {
 }
 
 impl<'a> Load<'a> {
-    /// Begins on a node of a cluster, with a new connection for each request.
+    /// Starts on a node of a cluster, with a new connection for each request.
     pub fn start(cluster: &'a cluster::Cluster, node: &'a str) -> Load<'a> {
         let program = Connections::New.program("16", &cluster.service());
         let words = ["exec", node, "--"].into_iter().chain(program.iter().map(String::as_str));
@@ -56,7 +56,7 @@ impl<'a> Load<'a> {
         Load::begin([command], move |line| drop(cluster.on(node, line).expect("it runs")))
     }
 
-    /// Begins beside a cluster of one node, on new connections and on kept ones.
+    /// Starts next to a single-node cluster, on new and on keep-alive connections.
     pub fn beside(cluster: &'a machine::Cluster, address: &str) -> Load<'a> {
         let commands = [Connections::New, Connections::Kept].map(|connections| {
             let quoted = connections.program("32", address).into_iter().map(|word| format!("'{word}'"));
@@ -73,7 +73,7 @@ impl<'a> Load<'a> {
         Load { processes, began: Instant::now(), interrupt: Box::new(interrupt) }
     }
 
-    /// Ends, and judges.
+    /// Stops the load and asserts that no request failed.
     pub fn end(self) {
         let seconds = self.began.elapsed().as_secs();
         (self.interrupt)("exec pkill --signal INT --exact wrk");

@@ -1,5 +1,5 @@
-//! Load balancers without a cloud, used by another machine on the link of the nodes: an address is reached, moves when its node
-//! dies, outlives the control plane, and is nobody's once the Service is gone.
+//! Load balancers without a cloud, used by another host on the nodes' link: an address is reachable, fails over when
+//! its node dies, survives the control plane, and is withdrawn with its Service.
 
 #![expect(clippy::disallowed_methods, reason = "an end-to-end test is what starts the processes under test")]
 
@@ -12,7 +12,7 @@ use crate::components::{self, ELECTION, Node};
 use crate::machine::{self, Form, until};
 use crate::neighbour::Neighbour;
 
-/// Its pod is where nobody announces, so that a node that dies takes nothing with it but the address.
+/// The pod runs on a node that does not announce, so that a dying node takes only the address with it.
 const WEB: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
@@ -40,7 +40,7 @@ spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 80, targetPort: 
 const LEASES: &str = "get leases --namespace skiff-load-balancers";
 const HOLDERS: &str = "-o jsonpath='{.items[*].spec.holderIdentity}'";
 
-/// A machine on the switch, which is no node. It ends with the test.
+/// A host on the switch that is not a node. It stops with the test.
 struct Client {
     first: Child,
 }
@@ -80,13 +80,13 @@ impl Client {
         self.run(&format!("curl -s --max-time 2 http://{address}/"))
     }
 
-    /// Who said that he has the address, if anybody.
+    /// The MAC address in the host's ARP entry for the address, if any.
     fn knows(&self, address: &str) -> Option<String> {
         let known = self.run(&format!("ip neighbour show to {address}")).expect("a list");
         known.split_whitespace().skip_while(|word| *word != "lladdr").nth(1).map(str::to_owned)
     }
 
-    /// Forgets who has the address, and asks.
+    /// Flushes the ARP entry and sends a request.
     fn ask_anew(&self, address: &str) -> Result<String, String> {
         self.run("ip neighbour flush dev eth0")?;
         self.ask(address)
@@ -109,7 +109,7 @@ fn within(process: &str, line: &str) -> Result<String, String> {
 }
 
 #[test]
-fn an_address_is_reached_moves_with_its_node_and_is_nobodys_in_the_end() {
+fn an_address_is_reachable_fails_over_and_is_withdrawn() {
     let Some(cluster) = Cluster::place("balancers") else { return };
     cluster.create("--nodes 3");
     let client = Client::connect(&cluster.switch(), "cluster0");
@@ -143,7 +143,7 @@ fn an_address_is_reached_moves_with_its_node_and_is_nobodys_in_the_end() {
     until(60, "nobody is elected any more", || cluster.must(&format!("{LEASES} {HOLDERS}")).is_empty());
 }
 
-/// Nobody can be elected; who answers goes on.
+/// No election is possible, and the current leader keeps announcing.
 fn control_plane_dies(cluster: &Cluster, client: &Client, address: &str) {
     cluster.on("node-1", "exec pkill -9 -f \"skiff serve[r]\"").expect("killed");
     cluster.kubectl("get nodes --request-timeout=2s").expect_err("nobody answers");
@@ -159,7 +159,7 @@ fn control_plane_dies(cluster: &Cluster, client: &Client, address: &str) {
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 const SECOND: &str = "second";
 
-/// Gives addresses of a pool, as nobody but itself.
+/// Starts the cloud controller manager with an address pool and its own credentials.
 fn start_manager(cluster: &machine::Cluster) {
     let config = cluster.state().join("cloud.yaml");
     std::fs::write(&config, "bareMetal: {pools: [172.30.0.200-172.30.0.201]}\n").expect("a configuration");
@@ -192,8 +192,8 @@ fn start_components(cluster: &machine::Cluster) {
     cluster.kubectl("wait --for=condition=Ready node --all --timeout=60s");
 }
 
-/// `skiff announcer` as nobody but itself, on the nodes of a cluster whose parts are all processes of their own, and addresses
-/// from `skiff cloud-controller-manager`.
+/// `skiff announcer` with its own credentials, in a cluster of separate component processes, with addresses from `skiff
+/// cloud-controller-manager`.
 #[test]
 fn components_give_an_address_and_announce_it() {
     let Some(cluster) = machine::Cluster::machine("announced", Form::Components) else { return };

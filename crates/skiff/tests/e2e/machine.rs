@@ -1,5 +1,5 @@
-//! A machine of its own for a cluster (namespaces without a route out, made by `scripts/machine.sh`), a `skiff server` in
-//! it, and stock kubectl. Everything ends with the machine, which ends with the test.
+//! An isolated machine (namespaces without a route out, created by `scripts/machine.sh`) with `skiff server` and stock
+//! kubectl. Everything stops with the machine, which stops with the test.
 
 #![expect(clippy::disallowed_methods, reason = "an end-to-end test is what starts the processes under test")]
 
@@ -24,7 +24,7 @@ spec:
 /// The address of the only node.
 pub const NODE: &str = "172.30.0.2";
 
-/// In which processes a cluster runs.
+/// How a cluster is split into processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// `skiff server`, which starts the node process.
@@ -53,21 +53,22 @@ pub struct Cluster {
     holder: String,
     state: PathBuf,
     program: PathBuf,
-    /// Where programs are looked for.
+    /// The `PATH` inside the machine.
     programs: String,
 }
 
-/// The repository's folder.
+/// The repository's root directory.
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().expect("the repository")
 }
 
-/// How much of something is done: the second when `SKIFF_SOAK` is set.
+/// A repetition count: the second one if `SKIFF_SOAK` is set.
 pub fn times<T>(usually: T, in_a_soak: T) -> T {
     if std::env::var_os("SKIFF_SOAK").is_some() { in_a_soak } else { usually }
 }
 
-/// Whether these files of `out/` exist. A missing one fails the test under `make test`, and skips it loudly elsewhere.
+/// Whether these files of `out/` exist. A missing one fails the test under `make test`, and is a reported skip
+/// elsewhere.
 pub fn installed(files: &[&str]) -> bool {
     let exists = |file: &&str| {
         require(
@@ -95,7 +96,7 @@ fn require(present: bool, what: &str) -> bool {
 }
 
 impl Cluster {
-    /// A new machine with a ready node; `None`, loudly, where that is impossible and nobody insists on it.
+    /// A new machine with a Ready node; `None`, as a reported skip, if that is impossible and not required.
     pub fn start(name: &str, form: Form) -> Option<Cluster> {
         let cluster = Cluster::machine(name, form)?;
         cluster.begin();
@@ -123,7 +124,7 @@ impl Cluster {
         self.program = program.to_owned();
     }
 
-    /// Finds programs in this folder first from now on.
+    /// Prepends this directory to `PATH`.
     pub fn prefer(&mut self, programs: &Path) {
         let others = std::env::var("PATH").expect("where programs are");
         self.programs = format!("{}:{others}", programs.display());
@@ -141,7 +142,7 @@ impl Cluster {
         self.kubectl("wait --for=condition=Ready node --all --timeout=60s");
     }
 
-    /// Puts in place what is there before anything starts: images and, of components, certificates.
+    /// Installs the images and, for separate components, the certificates.
     pub fn prepare(&self) {
         let images = self.data().join("agent/images");
         std::fs::create_dir_all(&images).expect("a folder for images");
@@ -154,7 +155,7 @@ impl Cluster {
         }
     }
 
-    /// Where the server keeps everything.
+    /// The server's data directory.
     pub fn data(&self) -> PathBuf {
         self.state.join("data")
     }
@@ -169,7 +170,7 @@ impl Cluster {
         &self.holder
     }
 
-    /// The folder of its machine, where logs are.
+    /// The machine's state directory, which has the logs.
     pub fn state(&self) -> &Path {
         &self.state
     }
@@ -200,7 +201,7 @@ impl Cluster {
             .expect("it starts");
     }
 
-    /// What `skiff server` is started with.
+    /// The arguments of `skiff server`.
     pub fn server_arguments(&self) -> String {
         format!(
             "server --data-dir {} --node-ip {NODE} --cgroup-root /skiff-{}",
@@ -238,7 +239,7 @@ impl Cluster {
         }
     }
 
-    /// Kills everything of ours on the node with SIGKILL, and waits until it is started again, by whoever does that.
+    /// Kills all Skiff processes on the node with SIGKILL, and waits until they are restarted.
     pub fn replace_node(&self) {
         match self.form {
             Form::Server => {
@@ -249,7 +250,7 @@ impl Cluster {
             Form::Components => {
                 components::NODE_SIDE.iter().for_each(|part| self.kill_nine(part));
                 self.start_node();
-                // Whoever kills them next must find them.
+                // The next kill must find them running.
                 for part in components::NODE_SIDE {
                     until(60, part, || self.process(part).is_ok());
                 }
@@ -257,8 +258,7 @@ impl Cluster {
         }
     }
 
-    /// The process inside the machine whose command line matches. Until a child of it has become another program, both
-    /// look the same; the oldest is meant.
+    /// The oldest process in the machine whose command line matches: a child looks like its parent until it calls exec.
     pub fn process(&self, pattern: &str) -> Result<String, String> {
         self.try_inside(&format!("exec pgrep --oldest --full '{pattern}'"))
     }
@@ -291,7 +291,7 @@ impl Cluster {
         self.certify_node("skiff-node", NODE);
     }
 
-    /// Makes the certificates and the kubeconfig of a node.
+    /// Creates the certificates and the kubeconfig of a node.
     pub fn certify_node(&self, name: &str, address: &str) {
         self.certify(&format!("node {name} {address} {NODE}"));
     }
@@ -389,7 +389,7 @@ impl Cluster {
         process
     }
 
-    /// What a person would look at first.
+    /// Diagnostics for a failed test.
     fn diagnosis(&self) -> String {
         let pods = self.try_kubectl("get pods -A -o wide").unwrap_or_else(|error| error);
         let events = self.try_kubectl("get events -A").unwrap_or_else(|error| error);

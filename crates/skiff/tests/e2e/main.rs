@@ -1,6 +1,5 @@
-//! A cluster of one node on real containers, real packets and a real disk, used through stock kubectl. Needs root,
-//! containerd and the images of `make images`; without them the tests say loudly that they were skipped, unless
-//! SKIFF_REQUIRE_CONTAINERD demands them.
+//! End-to-end tests with real containers, packets and disks, driven by stock kubectl. They need root, containerd and
+//! the images of `make images`; without them they report a skip, or fail if SKIFF_REQUIRE_CONTAINERD is set.
 
 mod adopted;
 mod api;

@@ -1,6 +1,6 @@
-//! Skiff's components beside stock ones: the Go scheduler, controllers, kubelet and service proxy on Skiff's API server, and
-//! Skiff's own on the Go API server with etcd, or all of them where kubeadm put the stock ones. Whoever swaps one for the other
-//! must not notice.
+//! Skiff's components mixed with stock ones: the Go scheduler, controllers, kubelet and kube-proxy on Skiff's API
+//! server, and Skiff's on the Go API server with etcd, or all of them in a kubeadm layout. Swapping one for the other
+//! must make no difference.
 
 use std::path::Path;
 
@@ -77,7 +77,7 @@ spec:
       containers: [{name: main, image: "skiff.local/busybox:1.35", command: [sleep, "1000"]}]
 "#;
 
-/// The cgroup of the machine's pods, whoever runs them. A stock kubelet wants it in every hierarchy.
+/// The pods' cgroup, for either kubelet. A stock kubelet needs it in every hierarchy.
 fn cgroup(cluster: &Cluster) -> String {
     let name = format!("/skiff-{}", cluster.name());
     cluster.inside(&format!("for one in $(find /sys/fs/cgroup -maxdepth 2 -name cgroup.procs -printf '%h '); do mkdir -p $one{name}; done"));
@@ -105,9 +105,9 @@ fn start(cluster: &Cluster, program: &str, arguments: &str) {
     cluster.start_program(&log, &format!("exec setsid {STOCK}/{program} {arguments}"));
 }
 
-/// The application comes up and is what it should be.
+/// The application starts and behaves as expected.
 pub fn works(cluster: &Cluster) {
-    // Kubelets ask who may look into their pods, and the API server's certificate here is nobody's that they know.
+    // Kubelets authorize access to their pods, and the API server's certificate here has no such permission yet.
     cluster.kubectl(
         "create clusterrolebinding kubelet-client --clusterrole=system:kubelet-api-admin --user=kube-apiserver-kubelet-client",
     );
@@ -159,7 +159,8 @@ fn stock_components_on_skiffs_api_server() {
             asked("controller-manager")
         ),
     );
-    // The node begins as ours, which brings containerd and the pods' network, and goes on as theirs.
+    // The node starts with Skiff's kubelet, which provides containerd and the pod network, and continues with the stock
+    // one.
     components::start_node(&cluster, &Node::first(&cluster));
     cluster.kubectl("wait --for=create node/skiff-node --timeout=60s");
     cluster.kubectl("wait --for=condition=Ready node/skiff-node --timeout=60s");
@@ -169,7 +170,7 @@ fn stock_components_on_skiffs_api_server() {
         cluster.wait_for_end(&process);
     }
     let data = cluster.data();
-    // The disk is that of whoever tests, and may be nearly full.
+    // The test host's disk may be nearly full.
     let configuration = format!(
         "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n\
          authentication: {{x509: {{clientCAFile: {pki}/ca.crt}}, webhook: {{enabled: true}}, anonymous: {{enabled: false}}}}\n\
@@ -253,7 +254,7 @@ fn skiffs_components_on_the_stock_api_server() {
     assert!(denied.is_empty(), "upstream's controllers need fewer rights: {denied:#?}");
 }
 
-/// What a tool finds in a Secret that was made for its account proves who it is.
+/// The token in a ServiceAccount's Secret authenticates as that account.
 pub fn tokens_in_secrets(cluster: &Cluster) {
     cluster.apply(
         "{apiVersion: v1, kind: Secret, type: kubernetes.io/service-account-token, metadata: {name: for-tools, \
@@ -265,7 +266,7 @@ pub fn tokens_in_secrets(cluster: &Cluster) {
     assert!(answer.contains("system:serviceaccount:default:default"), "{answer}");
 }
 
-/// What the API server says of whose token it is.
+/// The user that the API server reports for a token.
 fn whoami(cluster: &Cluster, token: &str) -> String {
     let review = "https://127.0.0.1:6443/apis/authentication.k8s.io/v1/selfsubjectreviews";
     cluster.inside(&format!(

@@ -1,5 +1,5 @@
-//! A second machine on the link of a cluster's first: with its own network, processes and mounts. It ends with the first, or
-//! when it is switched off.
+//! A second machine on the first one's link, with its own network, PID and mount namespaces. It stops with the first,
+//! or when it is switched off.
 
 use std::path::{Path, PathBuf};
 
@@ -16,9 +16,9 @@ pub struct Neighbour<'a> {
 }
 
 impl<'a> Neighbour<'a> {
-    /// Makes its network; nothing runs there yet.
+    /// Creates its network; nothing runs there yet.
     pub fn connect(cluster: &'a Cluster, name: &'a str, address: &'a str) -> Neighbour<'a> {
-        // The link's name has no room for long ones.
+        // Link names are limited to 15 bytes.
         let link = format!("veth{}", address.rsplit('.').next().expect("an address"));
         cluster.inside(&format!(
             "mkdir -p /run/netns; mount -t tmpfs none /run/netns; ip netns add {name}; ip link add {link} type veth peer name eth0 netns {name}; \
@@ -40,7 +40,7 @@ impl<'a> Neighbour<'a> {
         self.program = program.to_owned();
     }
 
-    /// Where it keeps everything.
+    /// Its data directory.
     pub fn data(&self) -> PathBuf {
         self.cluster.state().join(self.name)
     }
@@ -89,7 +89,7 @@ impl<'a> Neighbour<'a> {
     pub fn switch_off(&self) {
         let first = self.first();
         self.cluster.inside(&format!("kill -9 {first}"));
-        // It has ended when all others of its namespace have, with all that they held.
+        // Its init exits only after all other processes of the namespace have released their resources.
         self.cluster.wait_for_end(&first);
     }
 
@@ -99,7 +99,7 @@ impl<'a> Neighbour<'a> {
         self.cluster.inside(&format!("nsenter --target {} {all} --wd=$PWD -- {line}", self.first()))
     }
 
-    /// Its first process.
+    /// Its init process.
     fn first(&self) -> String {
         let maker = self.cluster.process(&format!("^unshare .*{}$", self.mark())).expect("it is on");
         self.cluster.inside(&format!("exec pgrep --parent {maker}"))

@@ -1,9 +1,9 @@
-//! What others add to a cluster, in pods and behind Services: an operator on kube-rs with its own kind and webhooks, and an API
-//! server of its own. Their program is `examples/extensions`; here they are installed, used and killed with stock kubectl.
+//! Cluster extensions in pods behind Services: a kube-rs operator with a CRD and webhooks, and an aggregated API
+//! server. Their program is `examples/extensions`; here they are installed, used and killed with stock kubectl.
 
 use crate::machine::{Cluster, Form, until};
 
-/// What both are installed with: the program runs in an image that has a C library, from where cargo has put it.
+/// Installs either one. The program runs from cargo's target directory, in an image that has a libc.
 fn install(cluster: &Cluster, what: &str, rules: &[&str]) {
     let program = std::path::Path::new(env!("CARGO_BIN_EXE_skiff")).with_file_name("examples/extensions");
     assert!(program.exists(), "{} is not there (cargo build --examples)", program.display());
@@ -102,7 +102,7 @@ fn makes_what_posters_ask_for(cluster: &Cluster) {
     assert_eq!(field("deployment fair", ".metadata.ownerReferences[0].kind"), "Poster");
     let page = |name: &str| cluster.kubectl(&format!("exec deployment/{name} -- wget -qO- localhost"));
     assert_eq!(page("fair"), "Fair\non Sunday");
-    // Somebody changes his mind in the older version, and somebody else meddles with what is the operator's.
+    // One user changes the object through the older version, and another modifies an object that the operator owns.
     cluster
         .kubectl("patch posters.v1.print.example.com sale --type=merge -p '{\"spec\":{\"text\":\"Sold\"}}'");
     cluster.wait_for(60, "configmap sale", ".data.index\\.html", |text| text == "Sold");
@@ -136,13 +136,14 @@ fn goes_on_where_it_was_killed(cluster: &Cluster) {
     let process = cluster.container_process(&format!("-n operator {}", pod.trim_start_matches("pod/")));
     cluster.kubectl(&format!("create {}", manifest(&posters)));
     cluster.inside(&format!("kill -9 {process}"));
-    // Nobody converts now: what is stored can be marked, and what the operator has made can be changed.
+    // The conversion webhook is down: stored objects can still be marked for deletion, and the operator's objects
+    // changed.
     cluster.kubectl("delete posters.v1.print.example.com sale --wait=false");
     cluster.kubectl("delete configmap fair");
     names.iter().for_each(|name| hang(cluster, name, 1));
     cluster.kubectl("wait --for=delete poster/sale --timeout=30s");
     cluster.wait_for(60, "configmap fair", ".data.index\\.html", |text| text == "Fair\non Sunday");
-    // What it has made goes: with the finalizer what is elsewhere, and with its owner the rest.
+    // Its objects are deleted: those elsewhere by the finalizer, the rest by the garbage collector.
     cluster.kubectl("delete posters --all --timeout=30s");
     assert!(
         !cluster.kubectl("get configmaps -n operator -o name").contains("default."),
@@ -162,13 +163,13 @@ fn goes_on_where_it_was_killed(cluster: &Cluster) {
     );
 }
 
-/// Where the cluster knows the API server from.
+/// The APIService that registers the server.
 const NOTES: &str = "apiservice/v1.notes.example.com";
 
 #[test]
 fn an_api_server_behind_an_apiservice_is_part_of_the_cluster() {
     let Some(cluster) = Cluster::start("aggregation", Form::Server) else { return };
-    // What upstream has for servers of this kind.
+    // Upstream's standard roles for aggregated API servers.
     let account = "--serviceaccount=notes:notes";
     cluster.kubectl(&format!(
         "create clusterrolebinding notes-asks --clusterrole=system:auth-delegator {account}"
@@ -209,7 +210,7 @@ fn is_found_and_described(cluster: &Cluster) {
 
 fn knows_who_asks(cluster: &Cluster) {
     let ann = "--as=ann --as-group=writers";
-    // kubectl would look at definitions before, and has no right to.
+    // kubectl would read CRDs first, which this user may not.
     let create = |name: &str| format!("create {ann} --validate=false {}", manifest(&[note(name, "")]));
     refused(cluster, &create("first"), "User \"ann\" cannot create resource \"notes\"");
     cluster.kubectl("create clusterrole writer --verb=create,get --resource=notes.notes.example.com");
@@ -217,7 +218,7 @@ fn knows_who_asks(cluster: &Cluster) {
     cluster.kubectl(&create("first"));
     let author = cluster.kubectl(&format!("get note first {ann} -o jsonpath='{{.author}}'"));
     assert_eq!(author, "ann of writers, system:authenticated");
-    // Whoever comes by himself may say what he likes.
+    // The identity headers of a client that connects directly are not trusted.
     let service = cluster.kubectl("get service extensions -n notes -o jsonpath='{.spec.clusterIP}'");
     let alone = format!(
         "curl -sk --max-time 5 -H 'X-Remote-User: ann' https://{service}/apis/notes.example.com/v1/notes"
@@ -248,7 +249,7 @@ fn tells_what_happens(cluster: &Cluster) {
     assert!(cluster.kubectl("get notes --all-namespaces").contains("first"));
 }
 
-/// The collector of garbage and the end of a namespace know its kinds as they know all others.
+/// The garbage collector and the namespace controller handle its kinds like all others.
 fn is_cleaned_up(cluster: &Cluster) {
     cluster.kubectl("create configmap owner");
     let uid = cluster.kubectl("get configmap owner -o jsonpath='{.metadata.uid}'");

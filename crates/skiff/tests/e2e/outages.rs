@@ -1,5 +1,5 @@
-//! Parts of a cluster of several nodes die, are cut off or are drained, on real packets and containers: what serves goes on
-//! serving, what is lost is replaced, nothing is there twice, and nobody is evicted because of somebody else's trouble.
+//! Parts of a multi-node cluster die, are partitioned or are drained, with real packets and containers: Services keep
+//! working, lost pods are replaced, nothing is duplicated, and no pod is evicted for a fault elsewhere.
 
 #![expect(clippy::disallowed_methods, reason = "an outage takes its time")]
 
@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, Pod, TASKS};
 use crate::load::Load;
 use crate::machine::{repository, until};
 
-/// How long the control plane is away.
+/// Duration of the control plane outage.
 const OUTAGE: Duration = Duration::from_secs(60);
 
 /// A pod whose container will crash.
@@ -26,7 +26,7 @@ spec:
   containers: [{name: main, image: "skiff.local/busybox:1.35", command: [sh, -c, "while :; do sleep 1; done"]}]
 "#;
 
-/// What is asked for as soon as somebody can be asked.
+/// Applied as soon as the API server is back.
 const LATER: &str = r#"
 apiVersion: apps/v1
 kind: Deployment
@@ -136,8 +136,8 @@ fn fates(cluster: &Cluster) -> Vec<String> {
     list.lines().map(str::to_owned).collect()
 }
 
-/// All nodes but the server's own lose it for longer than they may be silent; their pods tolerate that for five seconds.
-/// Whoever is lost first, and whoever is heard again last, loses nothing.
+/// All nodes but the server's lose contact with it for longer than the grace period; their pods tolerate that for five
+/// seconds. Neither the first node to be lost nor the last to return loses a pod.
 pub fn server_is_cut_off(cluster: &Cluster) {
     let before = fates(cluster);
     let reach = "curl -s -k --max-time 1 https://172.30.0.2:6443/healthz";
@@ -154,7 +154,7 @@ pub fn server_is_cut_off(cluster: &Cluster) {
     for node in ["node-2", "node-3", "node-4"] {
         until(70, "a silent node is known", || inside(&ready(node)) == "Unknown");
     }
-    // In this time each of them would be emptied, one every ten seconds, were it alone.
+    // Had each node failed alone, all would be evicted in this time, one every ten seconds.
     std::thread::sleep(Duration::from_secs(15));
     let evicting = "get nodes -o jsonpath='{.items[*].spec.taints[?(@.effect==\"NoExecute\")].key}'";
     assert_eq!(inside(evicting), "");
@@ -253,7 +253,7 @@ fn nodes_of(pods: &[Pod]) -> BTreeSet<&str> {
     pods.iter().map(|pod| pod.node.as_str()).collect()
 }
 
-/// Everything is on node-4, which is emptied under a budget while requests come.
+/// All pods are on node-4, which is drained under a PodDisruptionBudget and under load.
 fn node_is_drained(cluster: &Cluster) {
     assert_eq!(nodes_of(&cluster.pods("web")), ["node-4"].into());
     until(30, "the budget is known", || {
@@ -277,8 +277,8 @@ fn node_is_drained(cluster: &Cluster) {
     assert_eq!(restarts(cluster, "web"), "0 0 0");
 }
 
-/// Both nodes of the application lose their power. Of those that are left one has no room, one is tainted, two have no
-/// label: all goes to node-4. One comes back as it is; of the other somebody says that it does not.
+/// Both nodes of the application lose power. Of the others one is full, one is tainted and two lack the label, so all
+/// pods move to node-4. One node returns unchanged; the other is declared permanently gone.
 fn two_nodes_die(cluster: &Cluster) {
     only_one_node_will_do(cluster);
     let db = cluster.pods("db").pop().expect("a pod");
@@ -341,7 +341,7 @@ spec:
     cluster.must("wait --for=condition=Ready pod/filler --timeout=60s");
 }
 
-/// Of what was told to go meanwhile nothing is left, and nothing of it runs.
+/// Pods that were deleted meanwhile are removed and do not run.
 fn comes_back(cluster: &Cluster, node: &str) {
     cluster.skiff(&format!("start {node}")).expect("started");
     until(60, "the node is back", || cluster.must(&ready(node)) == "True");

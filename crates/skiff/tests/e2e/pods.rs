@@ -1,4 +1,4 @@
-//! What a pod is promised: environment, volumes, probes, limits, restarts, logs; and what is said of one that cannot run.
+//! Pod features: environment, volumes, probes, limits, restarts, logs; and the status of a pod that cannot run.
 
 use crate::machine::{Cluster, Form, in_each_form, until};
 
@@ -94,7 +94,7 @@ fn a_pod_gets_its_environment_volumes_and_limits(cluster: &Cluster) {
     cluster.kubectl("delete pod configured --grace-period=1");
 }
 
-/// The pod is who its token says, and has no right that nobody gave it.
+/// The token authenticates as the pod's ServiceAccount and has only the permissions granted to it.
 fn the_token_works(cluster: &Cluster, folder: &str) {
     let ask = |path: &str| {
         cluster.inside(&format!(

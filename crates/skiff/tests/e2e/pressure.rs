@@ -1,4 +1,4 @@
-//! What a node measures of its pods, who may know it, and what becomes of a pod that takes more than it may.
+//! Pod resource metrics, access to them, and eviction of a pod that exceeds its limits.
 
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ spec:
 "#;
 
 #[test]
-fn a_node_tells_what_it_uses_and_ends_who_takes_too_much() {
+fn a_node_reports_usage_and_evicts_pods_over_their_limits() {
     let Some(cluster) = Cluster::start("pressure", Form::Server) else { return };
     cluster.apply(PODS);
     cluster.kubectl("wait --for=condition=Ready pod/busy --timeout=60s");
@@ -56,7 +56,7 @@ fn a_node_tells_what_it_uses_and_ends_who_takes_too_much() {
     cluster.kubectl("delete pod busy greedy --now");
 }
 
-/// The kubelet itself is asked, as monitoring does: with a token, and the right to a part of the node.
+/// Scrapes the kubelet directly, as monitoring does: with a token and permission for a node subresource.
 fn who_may_know(cluster: &Cluster) {
     let ask = |path: &str, token: &str| {
         let header =

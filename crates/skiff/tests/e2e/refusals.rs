@@ -1,9 +1,9 @@
-//! What cannot start says why, before anything was done: ports that are taken and ranges that lead nowhere. What a node hears
-//! that cannot join is in `join.rs`, what components alone hear in `components.rs`, whom an etcd is not for in `etcd.rs`.
+//! Startup errors, reported before anything is changed: ports in use and unusable ranges. Join errors are in `join.rs`,
+//! those of separate components in `components.rs`, and those of etcd in `etcd.rs`.
 
 use crate::machine::{Cluster, Form, NODE, binary, until};
 
-/// Whoever has the ports that a server and a kubelet want.
+/// The ports of the API server and the kubelet.
 const PORTS: [u16; 2] = [6443, 10250];
 
 /// Without link states and IPv6 link-local addresses, which settle by themselves.
@@ -11,7 +11,7 @@ const NETWORK_STATE: &str =
     "ip -brief link | cut -d ' ' -f 1; ip -4 -oneline address; ip -4 route show table all; nft list tables";
 
 #[test]
-fn what_cannot_start_says_why_and_leaves_nothing() {
+fn startup_errors_are_explained_and_leave_nothing() {
     let Some(cluster) = Cluster::machine("refusals", Form::Server) else { return };
     for port in PORTS {
         cluster.inside(&format!(

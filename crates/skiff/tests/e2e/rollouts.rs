@@ -4,12 +4,12 @@
 use crate::load::Load;
 use crate::machine::{Cluster, Form, NODE, repository, times, until};
 
-/// How many updates there are; a soak has more.
+/// The number of updates, normally and in a soak test.
 const UPDATES: (usize, usize) = (2, 20);
 /// How often the node process is killed.
 const DEATHS: (usize, usize) = (10, 100);
 
-/// What the quickstart runs, with ten replicas; gives back the address of its Service.
+/// Deploys the quickstart's application with ten replicas, and returns its Service's address.
 fn deploy(cluster: &Cluster) -> String {
     let manifest = std::fs::read_to_string(repository().join("examples/web.yaml")).expect("a manifest");
     assert!(manifest.contains("replicas: 3"), "{manifest}");
@@ -32,7 +32,7 @@ fn updates_of_ten_replicas_fail_no_request() {
         let load = Load::beside(&cluster, &address);
         cluster.kubectl(&format!("set env deployment/web UPDATE={update}"));
         cluster.kubectl("rollout status deployment/web --timeout=120s");
-        // The last ones answer until they are gone.
+        // The old pods keep serving until they are gone.
         until(60, "the old ones are gone", || pods(&cluster).len() == 10);
         load.end();
         let after = pods(&cluster);
@@ -41,7 +41,7 @@ fn updates_of_ten_replicas_fail_no_request() {
     }
 }
 
-/// Starts the node process as on a machine of its own: nobody else starts it again.
+/// Starts the node process without a supervisor, as on a machine of its own.
 fn start_agent(cluster: &Cluster) {
     let token = std::fs::read_to_string(cluster.data().join("server/node-token")).expect("a token");
     cluster.start_skiff(
@@ -55,7 +55,7 @@ fn start_agent(cluster: &Cluster) {
     );
 }
 
-/// Which container each replica has, since when, how often it was restarted, and as which process it runs.
+/// Each replica's container ID, start time, restart count and PID.
 fn lives(cluster: &Cluster) -> String {
     let path = "{range .items[*]}{.metadata.name} {.metadata.uid} {.status.podIP} {.status.containerStatuses[0]}{\"\\n\"}{end}";
     let told = cluster.kubectl(&format!("get pods -l app=web -o jsonpath='{path}'"));
@@ -84,7 +84,7 @@ fn containers_and_requests_survive_deaths_of_the_node_process() {
         cluster.kill_nine("skiff agent");
         cluster.wait_for_end(&old);
         start_agent(&cluster);
-        // Its successor has looked at every one of them.
+        // The new process has synced every pod.
         until(30, "the next one knows all pods", || {
             let page = cluster.try_kubectl("get --raw /api/v1/nodes/skiff-node/proxy/metrics");
             page.is_ok_and(|page| page.lines().any(|line| line == "kubelet_running_pods 10"))
@@ -92,7 +92,7 @@ fn containers_and_requests_survive_deaths_of_the_node_process() {
         assert_eq!(lives(&cluster), before, "after {death} deaths");
     }
     load.end();
-    // It is no onlooker: it restarts what crashes.
+    // The new process manages them: it restarts a crashed container.
     let first = pods(&cluster).swap_remove(0);
     cluster.inside(&format!("kill -9 {}", cluster.container_process(&first)));
     let restarts = ".status.containerStatuses[0].restartCount";

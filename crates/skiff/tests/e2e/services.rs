@@ -82,7 +82,7 @@ fn services_lead_to_pods_by_address_port_and_name(form: Form) {
     assert!(counted.contains("counter packets 0 "), "untranslated packets left the node:\n{counted}");
 }
 
-/// Every pod answers.
+/// Every pod gets requests.
 fn spreads(cluster: &Cluster, url: &str, pods: &[String]) {
     let answers =
         cluster.inside(&format!("for i in $(seq 40); do curl -s --max-time 5 {url}; done | sort -u"));

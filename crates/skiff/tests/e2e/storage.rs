@@ -1,4 +1,4 @@
-//! Claims of the default class: data outlives its pod, and goes with its claim.
+//! PVCs of the default StorageClass: data outlives its pod and is deleted with the PVC.
 
 use std::sync::Arc;
 

@@ -66,19 +66,19 @@ fn commands(cluster: &Cluster, way: &str) {
     let (code, said, complained) =
         run(cluster, way, "head -c 9000000 /dev/zero | tr '\\0' x |", "exec -i web -c web -- cat");
     assert_eq!((code.as_str(), said.len()), ("0", 9_000_000), "{way}: {complained}");
-    // A command that has heard enough, of what would never end and of what nobody reads to its end.
+    // A command that exits before its input ends, whether that input is endless or just unread.
     for input in ["yes |", "yes | head -c 1000000 |"] {
         let command = "exec -i web -c web -- sh -c 'busybox head -n 1; exit 3'";
         let (code, said, complained) = run(cluster, way, input, command);
         assert_eq!((code.as_str(), said.as_str()), ("3", "y\n"), "{way}: {complained}");
     }
-    // It says which way it went, if it is asked to.
+    // With verbose logging kubectl reports the protocol that it used.
     let (_, _, complained) = run(cluster, way, "", "exec -v=4 web -c web -- true");
     let websocket = complained.contains("v5.channel.k8s.io");
     assert_eq!((websocket, complained.contains("fallback")), (way.is_empty(), false), "{way}: {complained}");
     let (code, _, complained) = run(cluster, way, "", "exec web -c web -- nothing-of-that-name");
     assert!(code != "0" && complained.contains("nothing-of-that-name"), "{code}: {complained}");
-    // A terminal has a size, which comes when the command has begun.
+    // The terminal size arrives after the command has started.
     let kubectl = format!("env {way} out/bin/kubectl --kubeconfig {}", cluster.kubeconfig().display());
     let script = cluster.state().join("terminal.sh");
     let line = format!(
@@ -88,7 +88,7 @@ fn commands(cluster: &Cluster, way: &str) {
     let said = cluster
         .inside(&format!("timeout 60 script --quiet --return --command 'sh {}' /dev/null", script.display()));
     assert!(said.contains("/dev/pts/") && said.contains("33 77"), "{way}: {said}");
-    // It goes on until the client has had enough: its input is not the container's only one.
+    // Attach continues until the client stops, since the container's stdin has other writers.
     let attach = "attach --quiet -i web -c reader";
     let output = cluster.state().join("attached").display().to_string();
     let wait = format!("for i in $(seq 600); do grep -q heard {output} && break; sleep 0.1; done");
@@ -102,7 +102,7 @@ fn forwards(cluster: &Cluster, way: &str) {
     let kubeconfig = cluster.kubeconfig();
     let kubectl = format!("env {way} out/bin/kubectl --kubeconfig {}", kubeconfig.display());
     let log = cluster.state().join("forward");
-    // Each answer is a connection of its own within one stream; then it ends with its process.
+    // Each response is a separate connection within one stream, which ends with its process.
     let line = format!(
         "{kubectl} port-forward -v=4 pod/web :8080 >{log} 2>&1 & forward=$!; \
          for i in $(seq 600); do port=$(sed -n 's/^Forwarding from 127.0.0.1:\\([0-9]*\\).*/\\1/p' {log}); [ -n \"$port\" ] && break; sleep 0.1; done; \
@@ -137,7 +137,7 @@ fn passing(cluster: &Cluster) {
     assert!(cluster.try_kubectl("get pod once").is_err(), "it is gone with its command");
 }
 
-/// How many short streams there are; a soak tries more.
+/// The number of short streams; a soak test uses more.
 const MANY: usize = 40;
 const SOAK: usize = 1000;
 

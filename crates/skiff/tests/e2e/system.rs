@@ -51,7 +51,7 @@ fn tasks(cluster: &Cluster) -> String {
     cluster.inside(&format!("ctr --address {} --namespace k8s.io tasks list | {lines}", socket.display()))
 }
 
-/// Requests through a Service from a process of their own, until told to end.
+/// A process that sends requests through a Service until it is stopped.
 struct Load<'a> {
     cluster: &'a Cluster,
     results: PathBuf,
@@ -68,7 +68,7 @@ impl<'a> Load<'a> {
         Load { cluster, results }
     }
 
-    /// Ends it. None may have failed.
+    /// Stops the load and asserts that no request failed.
     fn end(self) {
         self.cluster.inside(&format!("touch {}.stop", self.results.display()));
         until(30, "the load has ended", || self.results.with_extension("complete").exists());
@@ -79,7 +79,7 @@ impl<'a> Load<'a> {
     }
 }
 
-/// In the place of systemd, which no machine of namespaces has: what a restart does to a unit with `KillMode=process`.
+/// A fake systemctl, since these machines have no systemd. It restarts a unit as `KillMode=process` does.
 const SYSTEMCTL: &str = r#"#!/bin/sh
 [ "$1" = restart ] || exit 0
 line=$(sed -n 's/^ExecStart=//p' "/etc/systemd/system/$2")
@@ -110,7 +110,7 @@ fn upgrade(cluster: &Cluster, file: &Path, arguments: &str) -> Result<String, St
     cluster.try_inside(&format!("/usr/local/bin/skiff upgrade --binary {} {arguments}", file.display()))
 }
 
-/// What cannot take over is refused, or taken back: nothing has changed then.
+/// An upgrade that cannot take over is rejected or rolled back, and changes nothing.
 fn what_cannot_take_over_is_refused(cluster: &Cluster, older: &str) {
     let file = cluster.state().join("candidate");
     let write = |text: &str, mode: &str| {

@@ -1,5 +1,5 @@
-//! A control plane without a node, and a node that it cannot reach: what is for the node goes through the tunnel that the node
-//! opens. And certificates that are renewed while the node runs.
+//! A control plane that cannot reach its node: traffic for the node goes through the tunnel that the node opens. Also
+//! certificate renewal on a running node.
 
 use crate::machine::{Cluster, Form, NODE, until};
 use crate::neighbour::Neighbour;
@@ -71,10 +71,10 @@ fn node(cluster: &Cluster) -> Neighbour<'_> {
 }
 
 #[test]
-fn what_the_control_plane_cannot_reach_it_reaches_through_the_nodes_tunnel() {
+fn an_unreachable_node_is_reached_through_its_tunnel() {
     let Some(cluster) = control_plane("tunnel", "") else { return };
     let machine = node(&cluster);
-    // From now on the node's side must begin every connection.
+    // From now on only the node can open connections.
     cluster.inside(&format!(
         "nft add table inet e2e; nft add chain inet e2e out '{{ type filter hook output priority 0; }}'; \
          nft add chain inet e2e in '{{ type filter hook input priority 0; }}'; \
@@ -86,7 +86,7 @@ fn what_the_control_plane_cannot_reach_it_reaches_through_the_nodes_tunnel() {
     until(60, "the tunnel is open", || cluster.try_kubectl("logs there").is_ok_and(|log| log == "hello"));
     what_runs_on_the_node_is_asked_through_the_server(&cluster);
 
-    // No packet gets through any more, and nobody is told.
+    // All packets are dropped silently.
     cluster.inside(&format!(
         "nft insert rule inet e2e out ip daddr {ADDRESS} drop; nft insert rule inet e2e in ip saddr {ADDRESS} drop"
     ));
@@ -168,7 +168,7 @@ fn certificates_are_renewed_while_the_node_runs() {
         cluster.try_inside(&format!("openssl x509 -in {} -noout -checkend 0", kept.display())).is_err()
     });
 
-    // The node goes on as before, in the process that it was.
+    // The node keeps working, in the same process.
     let lease = format!("get lease -n kube-node-lease {NAME} -o jsonpath='{{.spec.renewTime}}'");
     let renewed = cluster.kubectl(&lease);
     until(60, "the node renews its lease", || cluster.kubectl(&lease) != renewed);

@@ -1,6 +1,6 @@
-//! What the API server says is held against what the stock one of the Go Kubernetes says: errors of objects that are not
-//! valid, and what becomes of objects and requests of all sorts. Differences that are meant to be are listed in
-//! `upstream.txt`, each below its reason. The generator in `differential/` looks for others; see docs/testing.md.
+//! Compares the API server's responses with those of the stock Go one: validation errors, and the results of objects
+//! and requests of all sorts. Intended differences are listed in `upstream.txt`, each below its reason. The generator
+//! in `differential/` looks for others; see docs/testing.md.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ pub fn is_there() -> bool {
     installed(&["out/clients/bin/python", STOCK])
 }
 
-/// What both are told: the same certificates and ranges. Neither has controllers.
+/// Both servers get the same certificates and ranges. Neither has controllers.
 fn flags(cluster: &Cluster) -> String {
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");

@@ -1,11 +1,11 @@
-//! What pods use, as `kubectl top` shows it, and what an autoscaler makes of it.
+//! Pod resource usage in `kubectl top`, and autoscaling based on it.
 
 use crate::machine::{Cluster, Form, until};
 
 const IMAGE: &str = "skiff.local/busybox:1.35";
 
 #[test]
-fn busy_pods_are_seen_and_get_company() {
+fn busy_pods_are_measured_and_autoscaled() {
     let Some(cluster) = Cluster::start("usage", Form::Server) else { return };
     cluster.apply(&format!(
         r#"
@@ -48,7 +48,7 @@ spec:
     assert!(told.contains(why) && told.contains("ValidMetricFound"), "{told}");
     let components = cluster.kubectl("get componentstatuses --no-headers");
     assert_eq!(components.matches("Healthy").count(), 3, "{components}");
-    // Whoever scales by hand is heard until the autoscaler's next turn.
+    // Manual scaling holds until the autoscaler's next sync.
     cluster.kubectl("delete hpa busy");
     cluster.kubectl("scale deployment/busy --replicas=1 --current-replicas=2");
     cluster.kubectl("set resources deployment/busy -c worker --limits=cpu=100m --requests=cpu=10m");

@@ -1,6 +1,5 @@
-//! Binaries of other versions, without building them: copies of the binary under test that say that they are older or
-//! newer. What they do is the same, so this shows the rules about versions and that nothing is taken for granted of the
-//! other side's version; it does not show how a real older release behaves.
+//! Version skew, using copies of the binary under test that report an older or newer version. They behave the same, so
+//! this tests the skew rules and that nothing assumes the peer's version; it does not test a real older release.
 
 use std::path::Path;
 
@@ -16,7 +15,7 @@ pub fn version(minors: i32) -> String {
     parts.join(".")
 }
 
-/// Makes `to` a binary so many minor versions from the one under test, and gives back what it calls itself.
+/// Copies the binary to `to` with its minor version shifted, and returns the version that it reports.
 pub fn other_binary(cluster: &Cluster, to: &Path, minors: i32) -> String {
     let other = version(minors);
     assert_eq!(other.len(), VERSION.len(), "nothing in the file may move");

@@ -1,11 +1,11 @@
-//! Work that ends, work at certain times, and work on every node, as kubectl makes it and waits for it.
+//! Jobs, CronJobs and DaemonSets, created and awaited with kubectl.
 
 use crate::machine::{Cluster, Form, until};
 
 const IMAGE: &str = "skiff.local/busybox:1.35";
 
 #[test]
-fn jobs_daemons_and_those_who_make_room() {
+fn jobs_daemon_sets_and_preemption() {
     let Some(cluster) = Cluster::start("workloads", Form::Server) else { return };
     cluster.kubectl(&format!("create cronjob tick --image={IMAGE} --schedule='* * * * *' -- echo tick"));
     jobs(&cluster);

@@ -39,7 +39,6 @@ use responder::Reaction;
 /// The namespace of the Leases, each named after its address. It holds nothing else, so write access to it grants no
 /// other Lease.
 pub const NAMESPACE: &str = "skiff-load-balancers";
-/// Backoff after a link failure.
 const LINK_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 
 /// The announcer's configuration.
@@ -86,7 +85,6 @@ struct Announcer {
     table: AnnouncementTable,
 }
 
-/// The elections that this node takes part in.
 #[derive(Default)]
 struct Elections {
     running: BTreeMap<Ipv4Addr, CancellationToken>,
@@ -132,7 +130,6 @@ impl Announcer {
         Ok(())
     }
 
-    /// Starts and stops elections.
     fn reconcile(&mut self, elections: &mut Elections, wire: &Arc<dyn ArpSocket>) {
         let services = self.services.list();
         self.follow_slices(&services);

@@ -9,7 +9,6 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use sha2::{Digest, Sha256};
 
-/// The label that excludes a node from load balancers.
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// The finalizer of Services whose addresses come from a cloud controller manager, Skiff's or another. Other
 /// implementations announce their own addresses.

@@ -90,7 +90,6 @@ enum Filled {
     Leads(String),
 }
 
-/// Limit on the length of a CNAME chain.
 const MAX_CNAME_CHAIN: usize = 8;
 
 fn fill(zone: &Zone, question: &Question<'_>, reply: &mut Packet<'_>) -> Filled {

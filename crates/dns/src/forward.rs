@@ -12,9 +12,7 @@ use tokio::time::timeout;
 
 use crate::answer::Transport;
 
-/// Timeout per upstream name server.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limit on an upstream UDP response.
 const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// The upstream name servers, in order.

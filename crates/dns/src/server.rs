@@ -19,7 +19,6 @@ use crate::zone::{SharedZone, Zone};
 const MAX_FORWARDS: usize = 256;
 const MAX_CONNECTIONS: usize = 128;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Limit on the size of a UDP query.
 const MAX_QUERY_BYTES: usize = 4096;
 
 /// Where the server listens and what it is authoritative for.

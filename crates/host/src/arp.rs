@@ -176,7 +176,6 @@ fn link_address(index: u32) -> SocketAddrAny {
     }
 }
 
-/// The MAC address in a `sockaddr_ll`.
 fn hardware(address: &SocketAddrAny) -> Option<MacAddress> {
     let length = usize::try_from(address.addr_len()).ok()?;
     // SAFETY: rustix promises that so many bytes are there, and they live as long as the address that is borrowed.

@@ -74,7 +74,6 @@ impl Hierarchy {
         self.limit(group, limits)
     }
 
-    /// Sets the limits of an existing cgroup.
     fn limit(&self, group: &str, limits: &Limits) -> io::Result<()> {
         match self {
             Self::V1(controllers) => controllers
@@ -84,7 +83,6 @@ impl Hierarchy {
         }
     }
 
-    /// Whether the cgroup or a descendant has a process.
     fn has_processes(&self, group: &str) -> io::Result<bool> {
         for root in self.roots()? {
             if !processes(&inside(&root, group)?)?.is_empty() {

@@ -21,9 +21,6 @@ pub fn has_container_selinux() -> bool {
 }
 
 /// Bytes reserved as huge pages, by page size in bytes.
-///
-/// # Errors
-/// The kernel has huge pages but their counts cannot be read.
 pub fn huge_pages() -> io::Result<BTreeMap<u64, u64>> {
     let entries = match std::fs::read_dir("/sys/kernel/mm/hugepages") {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),

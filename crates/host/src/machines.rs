@@ -10,7 +10,6 @@ use rustix::process::{WaitOptions, wait};
 
 use crate::process::{Command, Daemon, Identity, ProcessError};
 
-/// The namespaces that a machine unshares.
 const NAMESPACE_FLAGS: [&str; 5] = ["--net", "--mount", "--uts", "--pid", "--ipc"];
 
 /// Starts a machine with `program` as its init process. It stops when init or the returned process exits. Success only

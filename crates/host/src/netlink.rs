@@ -33,9 +33,7 @@ const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
 /// A rejected request of a batch.
 #[derive(Debug)]
 pub(crate) struct Refused {
-    /// Its sequence number.
     pub(crate) sequence: u32,
-    /// The kernel's error.
     pub(crate) source: io::Error,
 }
 
@@ -61,12 +59,10 @@ impl AsFd for Socket {
 }
 
 impl Socket {
-    /// Opens a socket for requests.
     pub(crate) fn open(protocol: Option<Protocol>) -> io::Result<Self> {
         Self::from_bound(bound(protocol, 0, SocketFlags::empty())?)
     }
 
-    /// Takes over a socket that is already bound.
     pub(crate) fn from_bound(fd: OwnedFd) -> io::Result<Self> {
         let address = SocketAddrNetlink::try_from(rustix::net::getsockname(&fd)?)?;
         Ok(Self { fd, port: address.pid() })
@@ -172,7 +168,6 @@ fn collect_dump<T>(
     Err(inconsistent_dump())
 }
 
-/// The error after [`MAX_DUMP_ATTEMPTS`] dumps.
 pub(crate) fn inconsistent_dump() -> io::Error {
     io::Error::other(format!("the kernel's table changed during each of {MAX_DUMP_ATTEMPTS} dumps"))
 }
@@ -196,7 +191,6 @@ pub(crate) fn message(
     out[start..start + 4].copy_from_slice(&length.to_ne_bytes());
 }
 
-/// Writes an attribute.
 pub(crate) fn attribute(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend([0; 2]);
@@ -212,12 +206,9 @@ pub(crate) fn text(out: &mut Vec<u8>, text: &str) {
     out.extend(text.bytes().chain([0]));
 }
 
-/// A message from the kernel.
 pub(crate) struct Message<'a> {
-    /// Message type.
     pub(crate) kind: u16,
     flags: u16,
-    /// Sequence number of the request.
     pub(crate) sequence: u32,
     /// Port ID of the socket that caused it.
     pub(crate) port: u32,

@@ -16,9 +16,6 @@ pub fn resolve(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Like [`resolve`], but never follows or even reads the last component, which may be a hung network mount.
-///
-/// # Errors
-/// See [`resolve`].
 pub fn resolve_parent(path: &Path) -> io::Result<PathBuf> {
     let path = std::path::absolute(path)?;
     match (path.parent(), path.file_name()) {

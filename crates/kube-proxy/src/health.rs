@@ -13,7 +13,6 @@ use crate::http::{self, Response};
 use crate::plan::{HealthCheck, ServiceName};
 use crate::status::ProxyHealth;
 
-/// The contents of a health check response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct HealthStatus {
     service: ServiceName,

@@ -17,9 +17,7 @@ use transport::accept::ConnectionLimit;
 
 /// Limit on concurrent connections per port; further clients wait.
 const MAX_CONNECTIONS: usize = 64;
-/// Timeout for reading a request's header.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Backoff for binding a port that is in use.
 const BIND_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
 
 pub(crate) type Response = hyper::Response<Full<Bytes>>;

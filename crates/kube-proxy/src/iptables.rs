@@ -20,7 +20,6 @@ use crate::proxier::{ApplyError, Proxier};
 /// Chains by table and name, with their rules.
 pub type Chains = BTreeMap<(Table, String), Vec<String>>;
 
-/// Name prefixes of the chains that this mode owns.
 const CHAIN_PREFIXES: [&str; 2] = ["KUBE-", "SKIFF-"];
 
 /// The iptables proxy mode.
@@ -64,7 +63,6 @@ impl Iptables {
         ((table, name.to_owned()), rules)
     }
 
-    /// All desired chains.
     fn wanted(&self) -> Chains {
         let mut chains = fixed(&self.ranges);
         chains.extend(Shared::ALL.map(|shared| self.shared(shared)));
@@ -125,7 +123,6 @@ impl Proxier for Iptables {
     }
 }
 
-/// Chains to rewrite and chains to delete.
 #[derive(Debug, Default)]
 struct Edit {
     written: Chains,

@@ -69,7 +69,6 @@ pub enum Error {
     MonitorEnded,
 }
 
-/// Backoff after a failed sync.
 const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
 /// Runs until shutdown. The rules stay, so Services keep working without kube-proxy.
@@ -230,7 +229,6 @@ async fn until(deadline: Option<Instant>) {
     }
 }
 
-/// Coalesces pending notifications into one sync.
 fn drain(monitor: &mut mpsc::Receiver<()>) {
     while monitor.try_recv().is_ok() {}
 }

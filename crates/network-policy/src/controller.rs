@@ -67,9 +67,6 @@ pub struct Controller {
 
 impl Controller {
     /// Adopts the rules that the kernel has.
-    ///
-    /// # Errors
-    /// They cannot be read.
     pub async fn new(context: Context, config: Config) -> Result<Self, Error> {
         let table = PolicyTable::adopt(NftProgram::new(context.tasks.clone())).await?;
         let had_policies = config.marker.as_ref().is_some_and(|marker| marker.exists());
@@ -96,10 +93,7 @@ impl Controller {
         StartGate { controller: Some((self.context.client.clone(), self.status.subscribe())) }
     }
 
-    /// Removes all rules.
-    ///
-    /// # Errors
-    /// The table or the marker file cannot be removed.
+    /// Removes all rules and the marker file.
     pub async fn remove_rules(&mut self) -> Result<(), Error> {
         (self.peers, self.plan) = (None, None);
         self.table.remove().await?;

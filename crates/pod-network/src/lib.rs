@@ -28,7 +28,6 @@ pub use plan::{Mode, pod_mtu};
 
 /// Changes within this interval are applied together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
-/// Backoff after a failed sync.
 const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
 /// The pod network's configuration.

@@ -164,7 +164,6 @@ fn address(node: &Node, v4: bool) -> Option<IpAddr> {
         .find(|address: &IpAddr| address.is_ipv4() == v4)
 }
 
-/// The node's pod CIDRs.
 fn ranges(node: &Node) -> Vec<IpNet> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let all: Vec<&String> = match &spec.pod_cidrs {

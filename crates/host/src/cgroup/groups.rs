@@ -115,7 +115,6 @@ impl Groups {
     }
 }
 
-/// The name of the slice at `place`.
 fn slice(place: &str) -> io::Result<&str> {
     let name =
         place.rsplit('/').next().filter(|name| name.len() > ".slice".len() && name.ends_with(".slice"));

@@ -105,7 +105,6 @@ impl Hierarchy {
     }
 }
 
-/// The files of one cgroup.
 struct Files<'a> {
     hierarchy: &'a Hierarchy,
     group: &'a str,

@@ -9,7 +9,6 @@ use tokio::sync::mpsc;
 
 use super::*;
 
-/// A dbus-daemon that is stopped with the test.
 pub(crate) struct Daemon {
     process: Child,
     pub socket: PathBuf,
@@ -46,7 +45,6 @@ impl Drop for Daemon {
     }
 }
 
-/// A fake of logind and systemd.
 pub(crate) struct FakeLogind {
     /// Announces or cancels a shutdown.
     pub shutdown: mpsc::UnboundedSender<bool>,

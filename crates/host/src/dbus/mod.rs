@@ -24,11 +24,8 @@ use tokio::net::UnixStream;
 use wire::{DESTINATION, ERROR, INTERFACE, MEMBER, PATH, REPLY};
 pub use wire::{Kind, Message, Value};
 
-/// Timeout of a method call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
-/// Limit on a line of the authentication handshake.
 const MAX_LINE_BYTES: usize = 1024;
-/// Limit on signals queued while waiting for a reply.
 const MAX_QUEUED_SIGNALS: usize = 64;
 /// Limit on file descriptors per message.
 const DESCRIPTORS: usize = 8;
@@ -44,7 +41,6 @@ pub struct Target<'a> {
     pub interface: &'a str,
 }
 
-/// The bus itself.
 const BUS: Target<'_> =
     Target { name: "org.freedesktop.DBus", path: "/org/freedesktop/DBus", interface: "org.freedesktop.DBus" };
 

@@ -6,7 +6,6 @@ use std::io;
 
 use rustix::fd::OwnedFd;
 
-/// Limit on the size of a message.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// Bytes before the list of header fields.
 const FIXED_HEADER_BYTES: usize = 16;
@@ -110,7 +109,6 @@ impl Message {
         }
     }
 
-    /// A numeric header field.
     pub(super) fn number(&self, field: u8) -> u32 {
         if let Some(Value::U32(number)) = self.fields.get(&field) { *number } else { 0 }
     }
@@ -142,7 +140,6 @@ impl Message {
         bytes
     }
 
-    /// Reads a whole message.
     fn decode(bytes: &[u8]) -> io::Result<Self> {
         let kind = match bytes.get(1) {
             Some(1) => Kind::Call,
@@ -178,7 +175,6 @@ impl Message {
         Ok(Self { kind, serial, fields, body, descriptors: Vec::new() })
     }
 
-    /// The number of file descriptors that the header announces.
     pub(super) fn promised_descriptors(&self) -> usize {
         self.number(DESCRIPTORS) as usize
     }

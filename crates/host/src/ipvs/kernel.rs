@@ -33,7 +33,6 @@ const SYSCTLS: [(&str, &str); 3] = [
 const CONN_REUSE_MODE: (&str, &str) = ("net/ipv4/vs/conn_reuse_mode", "0");
 const STRICT_ARP: [(&str, &str); 2] =
     [("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")];
-/// Changes per netlink batch.
 const MAX_BATCH: usize = 256;
 /// `RTMGRP_IPV4_IFADDR`.
 const ADDRESS_CHANGES: u32 = 1 << 4;
@@ -146,7 +145,6 @@ fn addresses(routes: &RouteSocket) -> Result<Addresses, IpvsError> {
     Ok(found)
 }
 
-/// Whether a kernel is older than 5.9.
 fn before_5_9(release: &str) -> bool {
     let mut numbers =
         release.split(|letter: char| !letter.is_ascii_digit()).map_while(|part| part.parse().ok());

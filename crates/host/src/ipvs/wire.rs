@@ -27,7 +27,6 @@ const FLUSH: u8 = 17;
 const SERVICE: u16 = 1;
 const DESTINATION: u16 = 2;
 
-/// Attributes of a service.
 mod service {
     pub(super) const FAMILY: u16 = 1;
     pub(super) const PROTOCOL: u16 = 2;
@@ -39,7 +38,6 @@ mod service {
     pub(super) const NETMASK: u16 = 9;
 }
 
-/// Attributes of a destination.
 mod destination {
     pub(super) const ADDRESS: u16 = 1;
     pub(super) const PORT: u16 = 2;
@@ -60,7 +58,6 @@ const SETTABLE_FLAGS: u32 = PERSISTENT | 4 | 8 | 16;
 /// `IP_VS_CONN_F_MASQ`: forwarding by NAT.
 const FORWARD_NAT: u32 = 0;
 
-/// A request for the family's ID.
 pub(super) fn family_request() -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, CONTROL, REQUEST | ACK, 0, GET_FAMILY, |out| {
@@ -69,7 +66,6 @@ pub(super) fn family_request() -> Vec<u8> {
     out
 }
 
-/// The family's ID in the response.
 pub(super) fn family(body: &[u8]) -> Option<u16> {
     let (_, value) = attributes(body.get(4..)?).find(|(kind, _)| *kind == FAMILY_ID)?;
     Some(u16::from_ne_bytes(*value.first_chunk()?))
@@ -89,7 +85,6 @@ fn generic(
     });
 }
 
-/// Appends the request for a change.
 pub(super) fn change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Change) {
     let (command, service, scheduling) = match change {
         Change::AddService(service, scheduling) => (NEW_SERVICE, service, Some(scheduling)),
@@ -113,14 +108,12 @@ pub(super) fn change(out: &mut Vec<u8>, family: u16, sequence: u32, change: &Cha
     });
 }
 
-/// A dump request for all services.
 pub(super) fn services_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, family, REQUEST | DUMP, 0, GET_SERVICE, |_| {});
     out
 }
 
-/// A dump request for a service's destinations.
 pub(super) fn destinations_request(family: u16, of: VirtualService) -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, family, REQUEST | DUMP, 0, GET_DESTINATION, |out| {
@@ -129,7 +122,6 @@ pub(super) fn destinations_request(family: u16, of: VirtualService) -> Vec<u8> {
     out
 }
 
-/// A request to delete all services.
 pub(super) fn flush_request(family: u16) -> Vec<u8> {
     let mut out = Vec::new();
     generic(&mut out, family, REQUEST | ACK, 0, FLUSH, |_| {});
@@ -198,7 +190,6 @@ pub(super) fn service(body: &[u8]) -> Option<(VirtualService, Scheduling)> {
     Some((VirtualService { address: address?, protocol, port: port? }, Scheduling { scheduler, persistence }))
 }
 
-/// Decodes a dumped destination.
 pub(super) fn destination(body: &[u8]) -> Option<(Destination, Load)> {
     let (mut address, mut port, mut load) = (None, None, Load::default());
     for (kind, value) in inside(body, DESTINATION)? {

@@ -30,7 +30,6 @@ const IP_FAMILIES: [AddressFamily; 2] = [AddressFamily::Inet, AddressFamily::Ine
 /// Size of `struct ifinfomsg`.
 const LINK_HEADER_BYTES: usize = 16;
 
-/// The attributes of a link that Skiff uses.
 #[derive(Default)]
 pub(super) struct LinkDetails {
     pub index: u32,
@@ -42,7 +41,6 @@ pub(super) struct LinkDetails {
     pub vxlan: Vec<InfoVxlan>,
 }
 
-/// An address assigned to a link.
 pub(crate) struct LinkAddress {
     pub link: u32,
     pub net: IpNet,
@@ -76,7 +74,6 @@ impl RouteSocket {
         open().map(Self).map_err(LinkError::during("open an rtnetlink socket"))
     }
 
-    /// The index of a link, if it exists.
     pub(crate) fn index(&self, name: &str) -> Result<Option<u32>, LinkError> {
         match netdevice::name_to_index(&self.0, name) {
             Err(Errno::NODEV) => Ok(None),
@@ -171,7 +168,6 @@ impl RouteSocket {
         Ok(permanent.filter_map(|entry| neighbour(entry, link)).collect())
     }
 
-    /// The FDB entries of a link that have a destination.
     pub(super) fn fdb(&self, link: u32) -> Result<Vec<Neighbour>, LinkError> {
         let mut request = NeighbourMessage::default();
         request.header.family = AddressFamily::Bridge;

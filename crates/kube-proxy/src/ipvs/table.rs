@@ -13,9 +13,7 @@ const WEIGHT: u32 = 1;
 /// The desired state of a virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// Scheduler and persistence.
     pub scheduling: Scheduling,
-    /// Real servers.
     pub backends: BTreeSet<Backend>,
 }
 
@@ -27,7 +25,6 @@ pub struct Table {
 }
 
 impl Table {
-    /// Without any Service.
     pub fn new(scheduler: String) -> Self {
         Self { scheduler, claims: BTreeMap::new() }
     }
@@ -93,7 +90,6 @@ impl Table {
         self.claims.range(first..=last).next().is_some()
     }
 
-    /// All frontends.
     pub fn frontends(&self) -> BTreeSet<Frontend> {
         self.claims.keys().copied().collect()
     }

@@ -16,7 +16,6 @@ use super::{
     ServicePlan,
 };
 
-/// The default session affinity timeout, in seconds.
 const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 
 /// Services and EndpointSlices with one of these labels get no rules, whatever the label's value.
@@ -145,7 +144,6 @@ fn number(port: Option<i32>) -> Option<u16> {
     port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0)
 }
 
-/// Endpoints grouped by their conditions.
 #[derive(Default)]
 struct Pool {
     ready: BTreeSet<Backend>,

@@ -70,7 +70,6 @@ pub enum Node {
 
 /// A constant.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(missing_docs, reason = "the names are those of the language")]
 pub enum Literal {
     Null,
     Bool(bool),
@@ -168,7 +167,6 @@ pub struct Comprehension {
 
 /// The comprehension macros.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the macros")]
 pub enum Fold {
     All,
     Exists,

@@ -159,8 +159,7 @@ fn stock_components_on_skiffs_api_server() {
             asked("controller-manager")
         ),
     );
-    // The node starts with Skiff's kubelet, which provides containerd and the pod network, and continues with the stock
-    // one.
+    // Skiff's kubelet sets up containerd and the pod network; then the stock one takes over.
     components::start_node(&cluster, &Node::first(&cluster));
     cluster.kubectl("wait --for=create node/skiff-node --timeout=60s");
     cluster.kubectl("wait --for=condition=Ready node/skiff-node --timeout=60s");

@@ -17,6 +17,7 @@ fn main() {
         .args(["-Cpanic=abort", "-Copt-level=s", "-Cstrip=symbols", "-Crelocation-model=static"])
         .args(["-Ctarget-feature=+crt-static", "-Clink-arg=-nostartfiles", "-Clink-arg=-nostdlib"])
         .args(["-Clink-arg=-static", "-Clink-arg=-Wl,--build-id=none,-z,noseparate-code"])
+        .args(std::env::var("RUSTC_LINKER").ok().map(|linker| format!("-Clinker={linker}")))
         .arg("-o")
         .arg(&out)
         .arg("pause/pause.rs")

@@ -217,6 +217,15 @@ async fn read_bounded(stream: &mut (impl AsyncRead + Unpin), limit: usize) -> io
     }
 }
 
+/// Replaces this process with a program, which keeps its terminal and signals. Returns only on failure.
+#[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
+pub fn exec(program: &Path, args: &[OsString], env: &[(&str, OsString)]) -> ProcessError {
+    use std::os::unix::process::CommandExt;
+    let mut command = std::process::Command::new(program);
+    let source = command.args(args).env_remove(JOIN_TOKEN_VARIABLE).envs(env.iter().cloned()).exec();
+    ProcessError::Io { program: program.display().to_string(), source }
+}
+
 /// A program that outlives this process: it has its own session, no terminal, and appends its output to a file.
 #[derive(Debug, Clone)]
 pub struct Daemon {

@@ -230,7 +230,8 @@ fn local_addresses(trie: &str) -> Vec<Ipv4Addr> {
     found
 }
 
-fn architecture(machine: &str) -> &str {
+/// Kubernetes' name for an architecture that the kernel calls `machine`.
+pub fn architecture(machine: &str) -> &str {
     match machine {
         "x86_64" => "amd64",
         "aarch64" => "arm64",

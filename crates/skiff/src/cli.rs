@@ -96,6 +96,8 @@ pub enum Command {
     Upgrade(UpgradeFlags),
     /// Stop Skiff and remove everything that it created on this machine
     Uninstall(UninstallFlags),
+    #[command(flatten)]
+    Tool(cli_tools::Tool),
 }
 
 /// Parses the command line of a systemd unit, for `install` and `upgrade`.

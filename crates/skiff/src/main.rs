@@ -23,7 +23,7 @@ use std::pin::Pin;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use cli::{Command, Flags};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -72,6 +72,9 @@ fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
 }
 
 fn run(command: Command) -> Result<()> {
+    if let Command::Tool(tool) = command {
+        return tool.run(Flags::command(), || Ok("/var/lib/skiff".into()));
+    }
     // These change namespaces, which must happen before any thread starts.
     if let Command::Cluster(flags) = &command
         && let Some(outcome) = local_cluster::commands::run_process(flags)
@@ -111,6 +114,7 @@ fn run(command: Command) -> Result<()> {
             Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
             Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
             Command::Uninstall(flags) => installer::uninstall::run(flags).await,
+            Command::Tool(_) => unreachable!("run above"),
         };
         signals.abort();
         outcome

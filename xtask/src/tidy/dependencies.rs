@@ -49,6 +49,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("bench", &["apiserver", "component", "hollow-node", "host", "kube-proxy", "pod-rules"]),
+    ("cli-tools", &["api-machinery", "data-dir", "host", "kubelet"]),
     ("data-dir", &["api-machinery", "host", "pki"]),
     ("datastore", &["apiserver", "component", "data-dir", "store"]),
     ("installer", &["api-machinery", "component", "cri", "data-dir", "host", "join", "kubelet"]),

@@ -1,0 +1,105 @@
+//! `skiff kubectl` and `skiff ctr`: the stock programs from `PATH`, pointed at this machine's cluster.
+
+use std::env::var_os;
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use api_machinery::terminal::escape;
+use clap::Args;
+use data_dir::layout::ADMIN_KUBECONFIG;
+use kubelet::containerd::Layout;
+
+/// Flags of a command that runs a stock program.
+#[derive(Args)]
+#[command(disable_help_flag = true)]
+pub struct StockFlags {
+    /// Skiff's data directory, given before the program's arguments; defaults to the configured one
+    #[arg(long, env = "SKIFF_DATA_DIR")]
+    data_dir: Option<PathBuf>,
+    /// Arguments for the program
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    arguments: Vec<OsString>,
+}
+
+/// Runs kubectl with the admin kubeconfig, unless `KUBECONFIG` or `--kubeconfig` selects another. It never falls back
+/// to `~/.kube/config`, which may be another cluster's.
+pub fn kubectl(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
+    let program = find("kubectl", "install kubectl, for example Debian's kubernetes-client")?;
+    let mut env = Vec::new();
+    if var_os("KUBECONFIG").is_none_or(|value| value.is_empty()) && !names_kubeconfig(&flags.arguments) {
+        let path = flags.data_dir.map_or_else(data_dir, Ok)?.join(ADMIN_KUBECONFIG);
+        // Not fatal: `kubectl help` and `kubectl version --client` need no cluster.
+        if let Err(error) = File::open(&path) {
+            let problem = escape(&format!("cannot read {}: {error}", path.display()));
+            eprintln!("warning: {problem}; run this as root on a server, or set KUBECONFIG");
+        }
+        env.push(("KUBECONFIG", path.into()));
+    }
+    Err(host::process::exec(&program, &flags.arguments, &env).into())
+}
+
+/// Runs ctr on Skiff's containerd, in the namespace of Kubernetes' containers, unless the user selects others.
+pub fn ctr(flags: StockFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
+    let program = find("ctr", "install containerd")?;
+    let directory = std::path::absolute(flags.data_dir.map_or_else(data_dir, Ok)?).context("--data-dir")?;
+    let socket = Layout::under(&directory).socket;
+    let mut env = vec![("CONTAINERD_ADDRESS", socket.into()), ("CONTAINERD_NAMESPACE", "k8s.io".into())];
+    env.retain(|(name, _)| var_os(name).is_none_or(|value| value.is_empty()));
+    Err(host::process::exec(&program, &flags.arguments, &env).into())
+}
+
+fn names_kubeconfig(arguments: &[OsString]) -> bool {
+    let mut own = arguments.iter().take_while(|word| *word != "--");
+    own.any(|word| word == "--kubeconfig" || word.as_encoded_bytes().starts_with(b"--kubeconfig="))
+}
+
+fn find(name: &str, remedy: &str) -> Result<PathBuf> {
+    let own = std::fs::metadata("/proc/self/exe").context("cannot find the running executable")?;
+    search(name, &var_os("PATH").unwrap_or_default(), &own)
+        .with_context(|| format!("{name} was not found in PATH; {remedy}"))
+}
+
+/// Skips this executable: users of k3s link `kubectl` to it.
+fn search(name: &str, path: &OsStr, own: &Metadata) -> Option<PathBuf> {
+    let is_other_program = |file: &Path| {
+        file.metadata().is_ok_and(|found| {
+            found.is_file()
+                && found.mode() & 0o111 != 0
+                && (found.dev(), found.ino()) != (own.dev(), own.ino())
+        })
+    };
+    let directories = std::env::split_paths(path).filter(|directory| !directory.as_os_str().is_empty());
+    directories.map(|directory| directory.join(name)).find(|file| is_other_program(file))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_skips_links_to_skiff_and_files_that_cannot_run() {
+        let root = tempfile::tempdir().expect("a directory");
+        let [link, text, real] = ["link", "text", "real"].map(|name| root.path().join(name));
+        for (directory, name, mode) in
+            [(&link, "skiff", 0o755), (&text, "kubectl", 0o644), (&real, "kubectl", 0o755)]
+        {
+            std::fs::create_dir(directory).expect("a directory");
+            host::files::write_atomic(&directory.join(name), b"", mode).expect("a file");
+        }
+        std::os::unix::fs::symlink("skiff", link.join("kubectl")).expect("a link");
+        let own = link.join("skiff").metadata().expect("a file");
+        let path = std::env::join_paths([&link, &text, &real]).expect("a path");
+        assert_eq!(search("kubectl", &path, &own), Some(real.join("kubectl")));
+        assert_eq!(search("ctr", &path, &own), None);
+    }
+
+    #[test]
+    fn only_kubectls_own_flag_selects_a_kubeconfig() {
+        let names = |line: &str| names_kubeconfig(&line.split(' ').map(OsString::from).collect::<Vec<_>>());
+        assert!(names("get pods --kubeconfig f") && names("--kubeconfig=f get pods"));
+        assert!(!names("exec p -- kubectl --kubeconfig f"));
+    }
+}

@@ -12,12 +12,20 @@ pub struct Accept {
     /// The version of `meta.k8s.io` for the transformation.
     pub meta_version: &'static str,
     pub gzip: bool,
+    /// The client offered protobuf for a built-in kind. It gets JSON if it accepts that too, but expects list items as
+    /// protobuf has them: without `apiVersion` and `kind`.
+    pub untyped_items: bool,
 }
 
 impl Accept {
     /// Plain JSON, which is also the fallback when negotiation fails.
-    pub const PLAIN: Accept =
-        Accept { format: Media::Json, transform: Transform::None, meta_version: "v1", gzip: false };
+    pub const PLAIN: Accept = Accept {
+        format: Media::Json,
+        transform: Transform::None,
+        meta_version: "v1",
+        gzip: false,
+        untyped_items: false,
+    };
 
     /// Chooses among the representations that an endpoint offers.
     pub fn of(headers: &HeaderMap, offer: Offer) -> Result<Accept, ApiError> {
@@ -26,7 +34,14 @@ impl Accept {
         // Only v1 has protobuf field numbers.
         let meta_version =
             if chosen.version == "v1beta1" && chosen.format != Media::Protobuf { "v1beta1" } else { "v1" };
-        Ok(Accept { format: chosen.format, transform: chosen.transform, meta_version, gzip: gzip(headers) })
+        let untyped_items = offer.protobuf && header.contains(negotiate::PROTOBUF);
+        Ok(Accept {
+            format: chosen.format,
+            transform: chosen.transform,
+            meta_version,
+            gzip: gzip(headers),
+            untyped_items,
+        })
     }
 }
 

@@ -18,7 +18,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::encode::{self, Gzip, MIN_COMPRESSED_BYTES};
 use super::table::{self, Items};
-use super::yaml;
+use super::{type_meta, yaml};
 use crate::body::{held, streamed};
 use crate::call::ResourceCall;
 use crate::lifecycle::Lifecycle;
@@ -83,7 +83,10 @@ pub fn list(
             return Ok(encode::whole(in_protobuf(head, &items, &page.objects)?, call.accept));
         }
     };
-    let chunks = ListChunks::new(format, head, items, page.objects);
+    let chunks = ListChunks {
+        untyped_items: call.accept.untyped_items,
+        ..ListChunks::new(format, head, items, page.objects)
+    };
     if total <= MAX_UNCHUNKED_BYTES {
         let mut out = BytesMut::with_capacity(total + 256);
         chunks.for_each(|chunk| out.extend_from_slice(&chunk));
@@ -132,6 +135,7 @@ struct ListChunks {
     format: Format,
     head: Option<Bytes>,
     items: Items,
+    untyped_items: bool,
     objects: std::vec::IntoIter<Arc<Cached>>,
     buffers: BufferPool,
     first: bool,
@@ -157,6 +161,7 @@ impl ListChunks {
             format,
             head: Some(head.into()),
             items,
+            untyped_items: false,
             objects: objects.into_iter(),
             buffers: BufferPool::default(),
             first: true,
@@ -170,7 +175,11 @@ impl ListChunks {
                 if !std::mem::take(&mut self.first) {
                     out.extend_from_slice(b",");
                 }
+                let start = out.len();
                 self.items.write_json(object, out);
+                if self.untyped_items {
+                    type_meta::remove(out, start);
+                }
             }
             Format::Yaml => {
                 let item = Value::Array(vec![self.items.value(object)]);

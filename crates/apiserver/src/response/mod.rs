@@ -6,6 +6,7 @@
 pub mod encode;
 mod list;
 mod table;
+mod type_meta;
 mod warning_limits;
 pub mod websocket;
 mod yaml;

@@ -177,3 +177,19 @@ async fn protobuf_clients_can_write_back_what_they_read() {
     let (code, _) = crate::fixture::read(fixture.call(ask("/version")).await).await;
     assert_eq!(code, 406, "documents have no form in it");
 }
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_offer_protobuf_get_list_items_without_a_kind() {
+    let fixture = Fixture::new().await;
+    fill(&fixture, 2, "x").await;
+    let mut expected = fixture.must("GET", MAPS, None).await["items"][0].take();
+    expected.as_object_mut().expect("an object").retain(|key, _| key != "kind" && key != "apiVersion");
+    let partial = ";as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
+    for (form, expected) in [("", expected.clone()), (partial, json!({"metadata": expected["metadata"]}))] {
+        let mut list = request("GET", MAPS, None);
+        let accept = format!("application/vnd.kubernetes.protobuf{form},application/json{form}");
+        list.headers_mut().insert("accept", accept.parse().expect("a value"));
+        let (_, list) = crate::fixture::read(fixture.call(list).await).await;
+        assert_eq!(list["items"][0], expected);
+    }
+}

@@ -7,7 +7,7 @@ BIN := out/bin
 export PATH := $(CURDIR)/$(BIN):$(PATH)
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "%-14s %s\n", $$1, $$2 }' Makefile
 
 setup: ## Install what is missing on a fresh Debian 12 machine with Rust
 	scripts/setup
@@ -20,6 +20,15 @@ release: setup ## Build the static release binary, with LTO; fails above 50 MB
 
 build: setup ## Build a moderately optimised static binary, much faster
 	SKIFF_PROFILE=quick scripts/release
+
+package: release ## Build a .deb and a tarball with checksums in out/packages
+	scripts/package
+
+package-arm64: setup ## Cross-compile for arm64, smoke-test it under qemu, and package it
+	scripts/setup --arm64
+	SKIFF_ARCH=arm64 scripts/release
+	scripts/smoke-test qemu-aarch64-static $(BIN)/skiff-arm64
+	scripts/package $(BIN)/skiff-arm64
 
 images: setup ## Build the container images of the demo and the tests
 	cargo xtask images
@@ -53,4 +62,4 @@ soak: setup-tests release images ## Run the tests with larger counts (see docs/s
 fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
 	scripts/fuzz
 
-.PHONY: help setup setup-tests release build images quickstart check test vm-test bench bench-stock soak fuzz
+.PHONY: help setup setup-tests release build package package-arm64 images quickstart check test vm-test bench bench-stock soak fuzz

@@ -26,4 +26,5 @@ pub mod paths;
 pub mod pause;
 pub mod process;
 pub mod remove;
+pub mod resolv_conf;
 pub mod system;

@@ -9,6 +9,7 @@ pub mod attachments;
 pub mod device_taints;
 pub mod labels;
 pub mod local_path;
+pub mod node_services;
 pub mod partial;
 pub mod ports;
 pub mod qos;

@@ -1,38 +1,62 @@
 //! A sandbox's resolver configuration, from the pod's policy, the cluster's servers and the node's own resolver.
 
 use cri::messages::DnsConfig;
+use host::resolv_conf::{MAX_NAME_SERVERS, ResolvConf, set_option};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::ClusterFacts;
 use crate::pod::{namespace, spec};
 
+/// Upstream's limits on the search list.
+const MAX_SEARCHES: usize = 32;
+const MAX_SEARCH_LIST_CHARS: usize = 2048;
+const MAX_DOMAIN_CHARS: usize = 253;
+
+/// The node's resolver configuration. The default is that of `resolvConf: ""`: pods inherit nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Resolver {
+    /// The name servers for pods on the host network.
     pub servers: Vec<String>,
+    /// The name servers for other pods, which cannot reach the host's loopback.
+    pub reachable_servers: Vec<String>,
     pub searches: Vec<String>,
     pub options: Vec<String>,
+    /// The node resolves names only through a server on the host itself.
+    pub is_host_only: bool,
 }
 
 impl Resolver {
-    pub fn parse(text: &str) -> Self {
-        let mut resolver = Self::default();
-        for line in text.lines() {
-            let mut detail = line.split_ascii_whitespace();
-            let kind = detail.next().unwrap_or_default();
-            let rest = detail.map(str::to_owned);
-            match kind {
-                "nameserver" => resolver.servers.extend(rest.take(1)),
-                // The last search line counts, as in the C library.
-                "search" => resolver.searches = rest.collect(),
-                "options" => resolver.options = rest.collect(),
-                _ => {}
-            }
+    pub fn new(file: ResolvConf) -> Self {
+        let reachable = file.name_servers.iter().filter(|server| !server.is_host_only());
+        let reachable_servers: Vec<String> = reachable.map(ToString::to_string).collect();
+        Self {
+            servers: file.name_servers.iter().map(ToString::to_string).collect(),
+            is_host_only: reachable_servers.is_empty(),
+            reachable_servers,
+            searches: file.searches,
+            options: file.options,
         }
-        resolver
+    }
+
+    #[cfg(test)]
+    pub fn parse(text: &str) -> Self {
+        Self::new(ResolvConf::parse(text))
     }
 }
 
+/// The configuration, within the limits of resolvers.
 pub fn sandbox_dns(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
+    let mut config = merged(pod, cluster, node);
+    apply_limits(&mut config);
+    config
+}
+
+/// The messages of `DNSConfigForming` events: what [`sandbox_dns`] omits.
+pub fn dns_warnings(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> Vec<String> {
+    apply_limits(&mut merged(pod, cluster, node))
+}
+
+fn merged(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {
     let found = spec(pod);
     let on_host = found.host_network.unwrap_or(false);
     let policy = found.dns_policy.as_deref().unwrap_or("ClusterFirst");
@@ -45,7 +69,7 @@ pub fn sandbox_dns(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsCon
         "None" => DnsConfig::default(),
         _ if from_cluster && !cluster.dns_servers.is_empty() => of_cluster(pod, cluster, node),
         _ => DnsConfig {
-            servers: node.servers.clone(),
+            servers: if on_host { node.servers.clone() } else { node.reachable_servers.clone() },
             searches: node.searches.clone(),
             options: node.options.clone(),
         },
@@ -55,16 +79,39 @@ pub fn sandbox_dns(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsCon
         add_new(&mut config.searches, own.searches.iter().flatten());
         for option in own.options.iter().flatten() {
             let name = option.name.as_deref().unwrap_or_default();
-            let text = match &option.value {
-                Some(value) => format!("{name}:{value}"),
-                None => name.to_owned(),
-            };
-            // The pod's option replaces one of the same name.
-            config.options.retain(|known| known.split(':').next() != Some(name));
-            config.options.push(text);
+            match &option.value {
+                Some(value) => set_option(&mut config.options, &format!("{name}:{value}")),
+                None => set_option(&mut config.options, name),
+            }
         }
     }
+    if config.servers.is_empty() && node.is_host_only && !on_host {
+        // The cluster DNS runs in the host's network namespace, and so can forward to the host's own server.
+        config.servers.clone_from(if cluster.dns_servers.is_empty() {
+            &node.servers
+        } else {
+            &cluster.dns_servers
+        });
+    }
     config
+}
+
+fn apply_limits(config: &mut DnsConfig) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if config.servers.len() > MAX_NAME_SERVERS {
+        config.servers.truncate(MAX_NAME_SERVERS);
+        warnings.push(format!("Nameserver limits were exceeded; using only: {}", config.servers.join(" ")));
+    }
+    let count = config.searches.len();
+    config.searches.retain(|domain| domain.len() <= MAX_DOMAIN_CHARS);
+    config.searches.truncate(MAX_SEARCHES);
+    while config.searches.join(" ").len() > MAX_SEARCH_LIST_CHARS {
+        config.searches.pop();
+    }
+    if config.searches.len() < count {
+        warnings.push(format!("Search Line limits were exceeded; using only: {}", config.searches.join(" ")));
+    }
+    warnings
 }
 
 fn of_cluster(pod: &Pod, cluster: &ClusterFacts, node: &Resolver) -> DnsConfig {

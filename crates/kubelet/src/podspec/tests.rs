@@ -305,6 +305,34 @@ fn name_resolution_follows_the_policy() {
 }
 
 #[test]
+fn pods_get_name_servers_that_they_can_reach() {
+    let (default, on_host) = (json!({"dnsPolicy": "Default"}), json!({"hostNetwork": true}));
+    let own = json!({"dnsPolicy": "Default", "dnsConfig": {"nameservers": ["192.0.2.9"]}});
+    for (file, spec, expected) in [
+        ("nameserver 127.0.0.1\nnameserver 192.0.2.1", &default, "192.0.2.1"),
+        ("nameserver 127.0.0.1", &default, "10.43.0.10"),
+        ("", &default, "10.43.0.10"),
+        ("nameserver 127.0.0.1", &own, "192.0.2.9"),
+        ("nameserver 127.0.0.1", &on_host, "127.0.0.1"),
+    ] {
+        let found = sandbox_dns(&pod(spec), &cluster(), &Resolver::parse(file));
+        assert_eq!(found.servers.join(" "), expected, "{file:?} {spec}");
+    }
+    assert!(sandbox_dns(&pod(&default), &cluster(), &Resolver::default()).servers.is_empty());
+}
+
+#[test]
+fn name_servers_and_search_domains_over_the_limits_are_omitted_with_a_warning() {
+    let servers: Vec<String> = (1..=4).map(|number| format!("nameserver 192.0.2.{number}")).collect();
+    let domains: Vec<String> = (0..40).map(|number| format!("d{number}")).collect();
+    let node = Resolver::parse(&format!("{}\nsearch {}", servers.join("\n"), domains.join(" ")));
+    let pod = pod(&json!({"dnsPolicy": "Default"}));
+    let found = sandbox_dns(&pod, &cluster(), &node);
+    assert_eq!((found.servers.len(), found.searches.len()), (3, 32));
+    assert_eq!(dns_warnings(&pod, &cluster(), &node).len(), 2);
+}
+
+#[test]
 fn sandbox_config_has_names_ports_and_namespaces() {
     let ports = json!([{"containerPort": 80, "hostPort": 8080}, {"containerPort": 53, "hostPort": 53, "protocol": "UDP", "hostIP": "192.0.2.1"}, {"containerPort": 1}]);
     let config = |spec: &Value| sandbox_config(&pod(spec), 3, &cluster(), &Resolver::default(), "/logs");

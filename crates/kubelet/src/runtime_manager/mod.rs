@@ -8,6 +8,7 @@ mod hooks;
 mod kill;
 mod metrics;
 mod resize;
+mod resolver;
 mod start;
 mod start_guard;
 
@@ -29,7 +30,7 @@ use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
 use crate::paths::Paths;
 use crate::pod::uid;
-use crate::podspec::{Resolver, pod_limits, sandbox_config};
+use crate::podspec::{dns_warnings, pod_limits, sandbox_config};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
 use crate::volumes::{VolumeManager, termination_file};
@@ -79,11 +80,21 @@ impl RuntimeManager {
         result.inspect_err(|_| self.user_namespaced.count_error(pod))
     }
 
-    /// Reads the node's resolver configuration anew each time.
+    /// Reads the node's resolver configuration anew each time. `warn_about_dns` reports a failure.
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> PodSandboxConfig {
-        let resolver = Resolver::parse(&std::fs::read_to_string(&self.resolv_conf).unwrap_or_default());
+        let resolver = resolver::load(&self.resolv_conf).unwrap_or_default();
         let log_dir = self.paths.log_dir(pod);
         sandbox_config(pod, attempt, &self.node.cluster, &resolver, &log_dir.to_string_lossy())
+    }
+
+    fn warn_about_dns(&self, pod: &Pod) {
+        let warnings = match resolver::load(&self.resolv_conf) {
+            Ok(resolver) => dns_warnings(pod, &self.node.cluster, &resolver),
+            Err(error) => vec![format!("Failed to read {}: {error}", self.resolv_conf.display())],
+        };
+        for warning in warnings {
+            self.events.pod_event(pod, EventType::Warning, "DNSConfigForming", warning);
+        }
     }
 
     async fn run_sandbox(&self, pod: &Pod, attempt: u32, isolation: &PodIsolation) -> Result<(), String> {
@@ -93,6 +104,7 @@ impl RuntimeManager {
         }
         host::files::make_dir(&self.paths.log_dir(pod), 0o755).map_err(|error| error.to_string())?;
         self.cgroups.apply(pod, pod_limits(pod)).await?;
+        self.warn_about_dns(pod);
         let mut config = self.sandbox_config(pod, attempt);
         isolation.apply_to_sandbox(&mut config);
         let runtime_handler = self.classes.handler(pod).await?;

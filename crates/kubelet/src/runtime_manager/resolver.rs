@@ -1,0 +1,69 @@
+//! Reads the resolver configuration that pods inherit, and finds the name servers behind a stub resolver.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+
+use host::resolv_conf::{DEFAULT_PATH, NameServer, ResolvConf};
+
+use crate::podspec::Resolver;
+
+/// Where systemd-resolved lists the servers that its stub forwards to.
+const SYSTEMD_UPSTREAMS: &str = "/run/systemd/resolve/resolv.conf";
+/// The same for the dnsmasq that NetworkManager runs.
+const NETWORK_MANAGER_UPSTREAMS: &str = "/run/NetworkManager/no-stub-resolv.conf";
+
+/// Reads the file of `resolvConf`. Like glibc, it treats a missing `/etc/resolv.conf` as empty.
+pub(super) fn load(path: &Path) -> io::Result<Resolver> {
+    if path.as_os_str().is_empty() {
+        return Ok(Resolver::default());
+    }
+    let file = match ResolvConf::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && path == Path::new(DEFAULT_PATH) => {
+            ResolvConf::default()
+        }
+        read => read?,
+    };
+    // Most hosts have neither file.
+    Ok(behind_stub(file, |path| ResolvConf::read(Path::new(path)).ok()))
+}
+
+fn behind_stub(file: ResolvConf, read: impl Fn(&str) -> Option<ResolvConf>) -> Resolver {
+    let is_systemd =
+        |server: &NameServer| [[127, 0, 0, 53], [127, 0, 0, 54]].map(IpAddr::from).contains(&server.address);
+    let upstreams = match file.name_servers.iter().any(is_systemd) {
+        true => SYSTEMD_UPSTREAMS,
+        false => NETWORK_MANAGER_UPSTREAMS,
+    };
+    let mut resolver = Resolver::new(file);
+    if resolver.is_host_only
+        && let Some(upstreams) = read(upstreams).map(Resolver::new)
+    {
+        resolver.reachable_servers = upstreams.reachable_servers;
+        resolver.is_host_only = upstreams.is_host_only;
+    }
+    resolver
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pods_get_the_servers_behind_a_stub() {
+        let reachable = |text: &str| {
+            let read =
+                |path: &str| (path == SYSTEMD_UPSTREAMS).then(|| ResolvConf::parse("nameserver 192.0.2.1"));
+            behind_stub(ResolvConf::parse(text), read).reachable_servers.join(" ")
+        };
+        assert_eq!(reachable("nameserver 127.0.0.53"), "192.0.2.1");
+        assert_eq!(reachable("nameserver 127.0.0.53\nnameserver 192.0.2.9"), "192.0.2.9");
+        assert_eq!(reachable("nameserver 127.0.0.1"), "", "systemd-resolved is not this host's resolver");
+    }
+
+    #[test]
+    fn an_empty_path_inherits_nothing_and_a_missing_file_is_an_error() {
+        assert_eq!(load(Path::new("")).expect("nothing to read"), Resolver::default());
+        assert_eq!(load(Path::new("/no/such/file")).expect_err("missing").kind(), io::ErrorKind::NotFound);
+    }
+}

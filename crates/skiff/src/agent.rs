@@ -1,6 +1,6 @@
 //! `skiff agent`: the kubelet, kube-proxy and DNS in one process. Each has its own client and its own permissions.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -29,7 +29,8 @@ const KUBELET_PORT: u16 = 10250;
 
 /// Runs until shutdown. If a component fails, the whole process exits, to be restarted.
 pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
-    flags.node.check_ranges(&flags.service_cidr)?;
+    flags.node.addressing.check()?;
+    let (pods, services, dns_address) = flags.node.single_stack()?;
     let kubelet = SocketAddr::new(flags.node.address(), KUBELET_PORT);
     // The kubelet listens only after the join. Report a port conflict before any CSR is created.
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
@@ -37,11 +38,7 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     check_kubelet_flags(&flags.node)?;
     let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
-    let held = NodeRanges {
-        pods: flags.node.cluster_cidr.clone(),
-        services: flags.service_cidr.clone(),
-        local: vec![flags.node.cluster_dns],
-    };
+    let held = NodeRanges { pods: pods.clone(), services: services.clone(), local: vec![dns_address] };
     // Before anything uses the network, so that no untranslated pod or Service packet leaves the node.
     host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")?;
 
@@ -73,8 +70,8 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
         node_name: flags.node.name()?,
         mode: kube_proxy::ProxyMode::default(),
         ipvs: kube_proxy::ipvs::Settings::default(),
-        ranges: Ranges { pods: flags.node.cluster_cidr.clone(), services: flags.service_cidr.clone() },
-        local_addresses: vec![flags.node.cluster_dns],
+        ranges: Ranges { pods, services },
+        local_addresses: vec![dns_address],
         health: Default::default(),
     };
     proxy.health.serve(None, &proxy_context);
@@ -112,7 +109,8 @@ async fn credentials(flags: &AgentFlags, base: &BaseContext) -> Result<Option<Cr
         }
         let kubelet = SocketAddr::new(node.address, KUBELET_PORT);
         let (mode, context) = (flags.join.egress_selector_mode, base.context(joined.client.clone()));
-        join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &flags.service_cidr)?;
+        let services = flags.node.addressing.service_cidrs()[0].to_string();
+        join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &services)?;
         let tls = ServerTls {
             identity: joined.serving,
             client_ca: joined.authority.into_bytes(),
@@ -158,11 +156,11 @@ fn check_kubelet_flags(node: &NodeFlags) -> Result<()> {
 fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kubelet::config::Config> {
     let address = node.address();
     let mut config = kubelet::config::Config::new(node.name()?, &node.data_dir);
-    config.node_ips = vec![address];
+    config.node_ips = node.addressing.node_ips();
     config.default_pod = apiserver::default_pod;
     config.runtime_endpoint = node.container_runtime_endpoint.clone();
     config.cluster_domain = node.cluster_domain.clone();
-    config.cluster_dns = vec![IpAddr::V4(node.cluster_dns)];
+    config.cluster_dns = node.addressing.cluster_dns();
     config.cgroup_root = node.cgroup_root.clone();
     config.pod_mtu = Some(pod_mtu);
     config.pod_logs_dir = Some(POD_LOGS.into());
@@ -178,9 +176,10 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
 }
 
 fn dns_config(node: &NodeFlags) -> dns::Config {
+    let address = node.addressing.cluster_dns()[0];
     dns::Config {
-        listen: SocketAddr::new(IpAddr::V4(node.cluster_dns), 53),
+        listen: SocketAddr::new(address, 53),
         domain: node.cluster_domain.clone(),
-        upstreams: Upstreams::of_this_machine(IpAddr::V4(node.cluster_dns)),
+        upstreams: Upstreams::of_this_machine(address),
     }
 }

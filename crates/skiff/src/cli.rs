@@ -110,7 +110,7 @@ pub fn parse_service(command: &[String]) -> Result<Service> {
             _ => bail!("only `server` and `agent` can be installed"),
         };
     let name = has_node.then(|| node.name()).transpose()?;
-    Ok(Service { role, node: name, data_dir: node.data_dir, server: join.server, token: join.token })
+    Ok(Service { role, node: name, data_dir: node.data_dir.clone(), server: join.server, token: join.token })
 }
 
 #[cfg(test)]

@@ -4,17 +4,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use api_machinery::duration::parse_setting;
-use api_machinery::range::Range;
 use clap::{Args, ValueEnum};
-use controllers::node_ipam::check_apart;
 use datastore::DatastoreFlags;
 use join::agent::{EgressSelectorMode, JoinFlags};
 use kubelet::options::{CloudNodeFlags, CredentialFlags};
 use pod_network::options::PodNetwork;
+use settings::addressing::AddressingFlags;
+use settings::recorded::Recorded;
 
-use crate::policy_enforcement::{self, NetworkPolicyFlags};
+use crate::policy_enforcement::NetworkPolicyFlags;
 
 /// Flags of `skiff server`.
 #[derive(Args, Clone, Debug)]
@@ -28,9 +28,6 @@ pub struct ServerFlags {
     /// Also write the admin kubeconfig to this file
     #[arg(long, env = "SKIFF_KUBECONFIG")]
     pub write_kubeconfig: Option<PathBuf>,
-    /// CIDR of Service cluster IPs
-    #[arg(long, default_value = "10.43.0.0/16")]
-    pub service_cidr: String,
     /// URL that nodes use to reach the control plane, such as a load balancer's https://192.0.2.1:6443; defaults to
     /// this server
     #[arg(long, env = "SKIFF_CONTROL_PLANE_ENDPOINT", value_parser = endpoint)]
@@ -59,7 +56,7 @@ pub struct ServerFlags {
     #[command(flatten)]
     pub datastore: DatastoreFlags,
     #[command(flatten)]
-    pub node: NodeFlags,
+    pub node: Recorded<NodeFlags>,
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
@@ -109,15 +106,8 @@ pub struct NodeFlags {
     /// Node name; defaults to the hostname
     #[arg(long)]
     pub node_name: Option<String>,
-    /// IP address of the node; defaults to the source address of the default route
-    #[arg(long)]
-    pub node_ip: Option<IpAddr>,
-    /// CIDR of pod IPs
-    #[arg(long, default_value = "10.42.0.0/16")]
-    pub cluster_cidr: String,
-    /// IP address of the cluster DNS
-    #[arg(long, default_value_t = Ipv4Addr::new(10, 43, 0, 10))]
-    pub cluster_dns: Ipv4Addr,
+    #[command(flatten)]
+    pub addressing: AddressingFlags,
     /// Cluster DNS domain
     #[arg(long, default_value = "cluster.local")]
     pub cluster_domain: String,
@@ -147,86 +137,37 @@ impl NodeFlags {
         self.node_name.clone().map_or_else(|| kubelet::options::node_name(None), Ok)
     }
 
-    /// `--node-ip`, or the source address of the default route.
+    /// The node's primary address.
     pub fn address(&self) -> IpAddr {
-        self.node_ip.unwrap_or_else(host::system::primary_address)
+        self.addressing.node_ips()[0]
     }
 
-    /// Refuses pod and Service CIDRs that overlap each other or the node's address, which would cut it off from other
-    /// nodes.
-    pub fn check_ranges(&self, service_cidr: &str) -> Result<()> {
-        let address = self.address();
-        let own: Range = format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 }).parse()?;
-        let pods: Range = self.cluster_cidr.parse().context("--cluster-cidr")?;
-        let services: Range = service_cidr.parse().context("--service-cidr")?;
-        check_apart(&pods, &services).context("--cluster-cidr")?;
-        for (flag, range) in [("--cluster-cidr", pods), ("--service-cidr", services)] {
-            if range.overlaps(&own) {
-                bail!(
-                    "{flag}: {range} overlaps with the node's own address {address}; choose a CIDR that is unused on this network"
-                );
+    /// The pod CIDR, the Service CIDR and the DNS address of an IPv4 cluster.
+    pub fn single_stack(&self) -> Result<(String, String, Ipv4Addr)> {
+        let flags = &self.addressing;
+        match (&flags.cluster_cidrs()[..], &flags.service_cidrs()[..], &flags.cluster_dns()[..]) {
+            ([pods], [services], [IpAddr::V4(dns)]) if services.is_v4() => {
+                Ok((pods.to_string(), services.to_string(), *dns))
             }
+            _ => bail!("--cluster-cidr, --service-cidr, --cluster-dns: only IPv4 is supported"),
         }
-        Ok(())
     }
 }
 
 /// Flags of `skiff agent`.
 #[derive(Args, Clone, Debug)]
 pub struct AgentFlags {
-    /// CIDR of Service cluster IPs
-    #[arg(long, default_value = "10.43.0.0/16")]
-    pub service_cidr: String,
     #[command(flatten)]
     pub join: JoinFlags,
     #[command(flatten)]
-    pub node: NodeFlags,
+    pub node: Recorded<NodeFlags>,
 }
 
 impl AgentFlags {
     /// The command line that reproduces these flags, except the join flags.
     pub fn to_arguments(&self) -> Vec<std::ffi::OsString> {
-        let node = &self.node;
-        let mut arguments: Vec<std::ffi::OsString> = vec!["agent".into()];
-        let mut add = |name: &str, value: std::ffi::OsString| arguments.extend([name.into(), value]);
-        add("--data-dir", node.data_dir.clone().into());
-        add("--service-cidr", self.service_cidr.clone().into());
-        add("--cluster-cidr", node.cluster_cidr.clone().into());
-        add("--cluster-dns", node.cluster_dns.to_string().into());
-        add("--cluster-domain", node.cluster_domain.clone().into());
-        add("--cgroup-root", node.cgroup_root.clone().into());
-        if let Some(name) = node.pod_network.to_possible_value() {
-            add("--pod-network", name.get_name().into());
-        }
-        if let Some(name) = &node.node_name {
-            add("--node-name", name.into());
-        }
-        if let Some(address) = node.node_ip {
-            add("--node-ip", address.to_string().into());
-        }
-        if let Some(endpoint) = &node.container_runtime_endpoint {
-            add("--container-runtime-endpoint", endpoint.clone().into());
-        }
-        if let Some(provider) = &node.cloud.cloud_provider {
-            add("--cloud-provider", provider.into());
-        }
-        if let Some(id) = &node.cloud.provider_id {
-            add("--provider-id", id.into());
-        }
-        if let Some(file) = &node.kubelet_arg {
-            let mut told = std::ffi::OsString::from("config=");
-            told.push(file);
-            add("--kubelet-arg", told);
-        }
-        if let Some(config) = &node.credentials.image_credential_provider_config {
-            add("--image-credential-provider-config", config.into());
-        }
-        if let Some(directory) = &node.credentials.image_credential_provider_bin_dir {
-            add("--image-credential-provider-bin-dir", directory.into());
-        }
-        if node.network_policy.disable_network_policy {
-            arguments.push(policy_enforcement::DISABLE_FLAG.into());
-        }
+        let mut arguments = vec!["agent".into(), "--data-dir".into(), self.node.data_dir.clone().into()];
+        arguments.extend(self.node.arguments_except(&["data-dir"]));
         arguments
     }
 }
@@ -260,8 +201,7 @@ mod tests {
         let Command::Server(server) = Flags::parse_from(given.split(' ')).command else {
             panic!("a server was asked for")
         };
-        let agent =
-            AgentFlags { service_cidr: server.service_cidr, join: JoinFlags::default(), node: server.node };
+        let agent = AgentFlags { join: JoinFlags::default(), node: server.node };
         let arguments = std::iter::once("skiff".into()).chain(agent.to_arguments());
         let Command::Agent(passed) = Flags::parse_from(arguments).command else {
             panic!("an agent was asked for")

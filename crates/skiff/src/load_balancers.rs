@@ -18,14 +18,12 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
         return Ok(None);
     }
     let provider = BareMetal::new(&config).context("--load-balancer-pool")?;
-    let node = node.to_string();
-    for (what, range) in [
-        ("--cluster-cidr", &flags.node.cluster_cidr),
-        ("--service-cidr", &flags.service_cidr),
-        ("the node's own address", &node),
-    ] {
+    let addressing = &flags.node.addressing;
+    let pods = addressing.cluster_cidrs().into_iter().map(|range| ("--cluster-cidr", range.to_string()));
+    let services = addressing.service_cidrs().into_iter().map(|range| ("--service-cidr", range.to_string()));
+    for (what, range) in pods.chain(services).chain([("the node's own address", node.to_string())]) {
         // An IPv6 range cannot overlap an IPv4 pool.
-        if let Some(pool) = config.overlap(range).ok().flatten() {
+        if let Some(pool) = config.overlap(&range).ok().flatten() {
             bail!("--load-balancer-pool: {pool} overlaps with {what} {range}");
         }
     }

@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use api_machinery::range::Range;
 use apiserver::catalog::Catalog;
 use apiserver::config::Authentication;
 use apiserver::gate::{self, GateConfig, cluster_gate};
@@ -71,11 +70,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         components.spawn(local_storage::run(own.clone(), shutdown.clone()));
     }
     if !flags.disable_agent {
-        let agent = AgentFlags {
-            service_cidr: flags.service_cidr.clone(),
-            join: JoinFlags::default(),
-            node: flags.node.clone(),
-        };
+        let agent = AgentFlags { join: JoinFlags::default(), node: flags.node.clone() };
         components.spawn(node_process::supervise(agent, shutdown.clone()));
     }
     let outcome = supervise(components, &shutdown).await;
@@ -113,11 +108,9 @@ struct ServerConfig {
 
 impl ServerConfig {
     fn of(flags: &ServerFlags) -> Result<ServerConfig> {
-        let service_cidr: Range = flags.service_cidr.parse().context("--service-cidr")?;
-        if !service_cidr.is_v4() {
-            bail!("--service-cidr: {service_cidr}: only IPv4 is supported");
-        }
-        flags.node.check_ranges(&flags.service_cidr)?;
+        flags.node.addressing.check()?;
+        let (_, _, dns_address) = flags.node.single_stack()?;
+        let service_cidr = flags.node.addressing.service_cidrs()[0];
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
             .context("--control-plane-endpoint")?;
         match &flags.node.kubelet_arg {
@@ -133,7 +126,7 @@ impl ServerConfig {
             service_cidr,
             advertise_address: address,
             port: flags.https_listen_port,
-            dns_address: Some(flags.node.cluster_dns),
+            dns_address: Some(dns_address),
             shared_store: elects,
             runs_components: !elects,
             stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
@@ -282,8 +275,7 @@ fn scheduler_settings(flags: &ServerFlags) -> Result<scheduler::Settings> {
 }
 
 fn node_ranges(flags: &ServerFlags) -> Result<Allocations> {
-    let cluster: Range = flags.node.cluster_cidr.parse().context("--cluster-cidr")?;
-    Allocations::new(&[cluster], NODE_PREFIXES).context("--cluster-cidr")
+    Allocations::new(&flags.node.addressing.cluster_cidrs(), NODE_PREFIXES).context("--cluster-cidr")
 }
 
 fn egress_mode(mode: EgressSelectorMode) -> apiserver::egress::Mode {

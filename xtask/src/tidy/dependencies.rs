@@ -55,6 +55,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("installer", &["api-machinery", "component", "cri", "data-dir", "host", "join", "kubelet"]),
     ("join", &["api-machinery", "component", "controllers", "data-dir", "pki"]),
     ("local-cluster", &["api-machinery", "component", "data-dir", "dns", "host", "pki", "pod-network"]),
+    ("settings", &["api-machinery", "component", "controllers", "host"]),
     ("skiff", &["*"]),
     ("fuzz", &["*"]),
     ("retry", &[]),

@@ -1,0 +1,100 @@
+//! The addresses of a node and the CIDRs of its cluster. Each flag takes one value per IP family, the primary family
+//! first, and a flag that is not set is derived from the others.
+
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::range::Range;
+use clap::Args;
+use controllers::node_ipam::check_apart;
+
+/// The default CIDRs, for IPv4 and IPv6. They are those of k3s.
+const POD_CIDRS: [&str; 2] = ["10.42.0.0/16", "fd00:42::/56"];
+const SERVICE_CIDRS: [&str; 2] = ["10.43.0.0/16", "fd00:43::/112"];
+/// The offset of the cluster DNS address in a Service CIDR.
+const DNS_OFFSET: u128 = 10;
+
+/// Flags for addresses and CIDRs. No accessor returns an empty list.
+#[derive(Args, Clone, Debug, Default)]
+pub struct AddressingFlags {
+    /// IP addresses of the node, one per IP family; defaults to the source address of the default route
+    #[arg(long, short = 'i', value_delimiter = ',')]
+    node_ip: Vec<IpAddr>,
+    /// CIDRs of pod IPs, one per IP family; defaults to 10.42.0.0/16 for IPv4 and fd00:42::/56 for IPv6
+    #[arg(long, value_delimiter = ',')]
+    cluster_cidr: Vec<Range>,
+    /// CIDRs of Service cluster IPs, one per IP family; defaults to 10.43.0.0/16 for IPv4 and fd00:43::/112 for IPv6
+    #[arg(long, value_delimiter = ',')]
+    service_cidr: Vec<Range>,
+    /// IP addresses of the cluster DNS, one per IP family; defaults to the tenth address of each Service CIDR
+    #[arg(long, value_delimiter = ',')]
+    cluster_dns: Vec<IpAddr>,
+}
+
+impl AddressingFlags {
+    /// `--node-ip`, or the source address of the default route.
+    pub fn node_ips(&self) -> Vec<IpAddr> {
+        if self.node_ip.is_empty() { vec![host::system::primary_address()] } else { self.node_ip.clone() }
+    }
+
+    /// `--cluster-cidr`, or the default for each of the cluster's IP families.
+    pub fn cluster_cidrs(&self) -> Vec<Range> {
+        self.or_default(&self.cluster_cidr, POD_CIDRS)
+    }
+
+    /// `--service-cidr`, or the default for each of the cluster's IP families.
+    pub fn service_cidrs(&self) -> Vec<Range> {
+        self.or_default(&self.service_cidr, SERVICE_CIDRS)
+    }
+
+    /// `--cluster-dns`, or the tenth address of each Service CIDR. A smaller CIDR gives its last usable address.
+    pub fn cluster_dns(&self) -> Vec<IpAddr> {
+        if !self.cluster_dns.is_empty() {
+            return self.cluster_dns.clone();
+        }
+        let derive = |range: &Range| range.nth(DNS_OFFSET.min(range.size().saturating_sub(2)));
+        self.service_cidrs().iter().filter_map(derive).collect()
+    }
+
+    /// The families are those of the CIDR flag that is set. Without one, a cluster is IPv4 unless its node has only IPv6.
+    fn or_default(&self, given: &[Range], [v4, v6]: [&str; 2]) -> Vec<Range> {
+        if !given.is_empty() {
+            return given.to_vec();
+        }
+        let mut families: Vec<bool> =
+            self.cluster_cidr.iter().chain(&self.service_cidr).map(Range::is_v4).collect();
+        if families.is_empty() {
+            families.push(self.node_ips().iter().any(IpAddr::is_ipv4));
+        }
+        families.into_iter().map(|is_v4| if is_v4 { v4 } else { v6 }.parse().expect("a valid CIDR")).collect()
+    }
+
+    /// Refuses two values of one family, and CIDRs that overlap each other or the node's address, which would cut it off
+    /// from other nodes.
+    pub fn check(&self) -> Result<()> {
+        one_per_family("--node-ip", self.node_ip.iter().map(IpAddr::is_ipv4))?;
+        one_per_family("--cluster-dns", self.cluster_dns.iter().map(IpAddr::is_ipv4))?;
+        one_per_family("--cluster-cidr", self.cluster_cidr.iter().map(Range::is_v4))?;
+        one_per_family("--service-cidr", self.service_cidr.iter().map(Range::is_v4))?;
+        let (pods, services, addresses) = (self.cluster_cidrs(), self.service_cidrs(), self.node_ips());
+        for pods in &pods {
+            services.iter().try_for_each(|services| check_apart(pods, services)).context("--cluster-cidr")?;
+        }
+        for (flag, ranges) in [("--cluster-cidr", pods), ("--service-cidr", services)] {
+            for range in ranges {
+                if let Some(address) = addresses.iter().find(|address| range.contains(**address)) {
+                    bail!(
+                        "{flag}: {range} overlaps with the node's own address {address}; choose a CIDR that is unused on this network"
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn one_per_family(flag: &str, is_v4: impl Iterator<Item = bool>) -> Result<()> {
+    let (v4, v6): (Vec<bool>, Vec<bool>) = is_v4.partition(|is_v4| *is_v4);
+    ensure!(v4.len() <= 1 && v6.len() <= 1, "{flag}: at most one value per IP family is allowed");
+    Ok(())
+}

@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use api_machinery::duration::parse_setting;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use datastore::DatastoreFlags;
 use join::agent::{EgressSelectorMode, JoinFlags};
 use kubelet::options::{CloudNodeFlags, CredentialFlags};
 use pod_network::options::PodNetwork;
 use settings::addressing::AddressingFlags;
+use settings::packaged::PackagedFlags;
 use settings::recorded::Recorded;
 
 use crate::policy_enforcement::NetworkPolicyFlags;
@@ -41,9 +42,8 @@ pub struct ServerFlags {
     /// Lifetime of the server's own certificates and kubeconfigs, which are renewed while it runs
     #[arg(long, default_value = "8760h", value_parser = parse_lifetime)]
     pub certificate_lifetime: Duration,
-    /// Packaged components to disable
-    #[arg(long, value_enum, value_delimiter = ',')]
-    pub disable: Vec<Packaged>,
+    #[command(flatten)]
+    pub packaged: PackagedFlags,
     /// Pass a KubeSchedulerConfiguration file to the scheduler
     #[arg(long, value_name = "config=FILE", value_parser = config_file)]
     pub kube_scheduler_arg: Option<PathBuf>,
@@ -68,13 +68,6 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 fn config_file(text: &str) -> Result<PathBuf, String> {
     let file = text.strip_prefix("config=").filter(|file| !file.is_empty());
     file.map(PathBuf::from).ok_or_else(|| "only config=FILE is supported".to_owned())
-}
-
-/// Components that a cluster has by default.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Packaged {
-    /// The local-path StorageClass and its provisioner
-    LocalStorage,
 }
 
 /// The value of `--control-plane-endpoint`.

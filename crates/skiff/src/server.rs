@@ -34,7 +34,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::flags::{AgentFlags, Packaged, ServerFlags};
+use crate::flags::{AgentFlags, ServerFlags};
 use crate::server_certificates::ServerCertificates;
 use crate::tasks::{run_in_server, supervise};
 use crate::why::Explainer;
@@ -150,7 +150,7 @@ impl ServerConfig {
             node_ranges: node_ranges(flags)?,
             scheduler: scheduler_settings(flags).context("--kube-scheduler-arg")?,
             addresses: load_balancers::provider(flags, address)?,
-            local_storage: !flags.disable.contains(&Packaged::LocalStorage),
+            local_storage: !flags.packaged.is_disabled("local-storage"),
             signing: flags.cluster_signing_duration.try_into().context("--cluster-signing-duration")?,
             clock: Clock::system(),
             entropy: Entropy::from_os(),

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use simple_dns::rdata::{A, AAAA, CNAME, OPT, PTR, RData, SOA, SRV, TXT};
 use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE, ResourceRecord, TYPE};
 
+use crate::wire;
 use crate::zone::{Lookup, RecordData, Zone};
 
 /// Record TTL in seconds: short, since endpoints change.
@@ -13,6 +14,8 @@ const TTL: u32 = 5;
 /// The UDP payload that every client accepts (RFC 1035), and the largest sent (RFC 9715, to avoid fragmentation).
 const MIN_UDP_PAYLOAD: u16 = 512;
 const MAX_UDP_PAYLOAD: u16 = 1232;
+/// The size of a record with a compressed name and no data.
+const MIN_RECORD_BYTES: usize = 12;
 
 /// The outcome of resolving a query in the zone.
 #[derive(Debug)]
@@ -28,7 +31,7 @@ pub enum Verdict {
 }
 
 /// The transport of a response, which limits its size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Transport {
     /// One datagram.
     Udp,
@@ -36,8 +39,13 @@ pub enum Transport {
     Tcp,
 }
 
-/// Answers a query from the zone.
+/// Answers a query from the zone, with the records in the zone's order.
 pub fn answer(zone: &Zone, query: &[u8], transport: Transport) -> Verdict {
+    rotated_answer(zone, query, transport, 0)
+}
+
+/// Answers a query from the zone, with the records rotated by `rotation`, since most clients use only the first.
+pub fn rotated_answer(zone: &Zone, query: &[u8], transport: Transport, rotation: u64) -> Verdict {
     let Ok(packet) = Packet::parse(query) else { return malformed(query) };
     if packet.has_flags(PacketFlag::RESPONSE) {
         return Verdict::Ignore;
@@ -51,7 +59,10 @@ pub fn answer(zone: &Zone, query: &[u8], transport: Transport) -> Verdict {
     }
     let mut reply = reply_to(&packet);
     match fill(zone, question, &mut reply) {
-        Filled::Complete => finish(reply, &packet, transport),
+        Filled::Complete => {
+            rotate(&mut reply.answers, rotation);
+            finish(reply, &packet, transport)
+        }
         Filled::NotOurs => Verdict::Forward,
         Filled::NotYet => fail(&packet, RCODE::ServerFailure),
         Filled::Leads(target) => match question_about(&target, question, &packet) {
@@ -79,6 +90,26 @@ pub fn followed(zone: &Zone, query: &[u8], upstream: &[u8], transport: Transport
         reply.set_flags(PacketFlag::TRUNCATION);
     }
     finish(reply, &packet, transport)
+}
+
+/// The name in a query, in lower case without the final dot.
+pub fn queried_name(query: &[u8]) -> Option<String> {
+    let name = Packet::parse(query).ok()?.questions.first()?.qname.to_string();
+    Some(name.trim_end_matches('.').to_ascii_lowercase())
+}
+
+/// A response that was received over TCP, truncated for the client that sent `query` over UDP.
+pub fn fit_datagram(query: &[u8], response: Vec<u8>) -> Option<Vec<u8>> {
+    fit(&Packet::parse(query).ok()?, response, Transport::Udp)
+}
+
+/// CNAMEs stay first: resolvers follow the chain in order.
+fn rotate(records: &mut [ResourceRecord<'_>], rotation: u64) {
+    let aliases = records.iter().take_while(|record| matches!(record.rdata, RData::CNAME(_))).count();
+    let rest = &mut records[aliases..];
+    if let Some(steps) = rotation.checked_rem(rest.len() as u64) {
+        rest.rotate_left(usize::try_from(steps).unwrap_or(0));
+    }
 }
 
 /// How far the zone could answer.
@@ -211,23 +242,32 @@ fn authority(zone: &Zone) -> Option<ResourceRecord<'static>> {
 }
 
 fn finish(mut reply: Packet<'_>, query: &Packet<'_>, transport: Transport) -> Verdict {
-    let limit = match transport {
+    // No more than this can fit, so the rest need not be encoded.
+    reply.answers.truncate(size_limit(query, transport) / MIN_RECORD_BYTES + 1);
+    match reply.build_bytes_vec_compressed().ok().and_then(|bytes| fit(query, bytes, transport)) {
+        Some(bytes) => Verdict::Answer(bytes),
+        None => fail(query, RCODE::ServerFailure),
+    }
+}
+
+fn size_limit(query: &Packet<'_>, transport: Transport) -> usize {
+    match transport {
         Transport::Tcp => usize::from(u16::MAX),
         Transport::Udp => {
             let offered = query.opt().map_or(MIN_UDP_PAYLOAD, |option| option.udp_packet_size);
             usize::from(offered.clamp(MIN_UDP_PAYLOAD, MAX_UDP_PAYLOAD))
         }
-    };
-    match reply.build_bytes_vec_compressed() {
-        Ok(bytes) if bytes.len() <= limit => Verdict::Answer(bytes),
-        Ok(_) => {
-            reply.answers.clear();
-            reply.name_servers.clear();
-            reply.set_flags(PacketFlag::TRUNCATION);
-            built(&reply)
-        }
-        Err(_) => fail(query, RCODE::ServerFailure),
     }
+}
+
+/// The response, or as many of its answer records as fit.
+fn fit(query: &Packet<'_>, response: Vec<u8>, transport: Transport) -> Option<Vec<u8>> {
+    let limit = size_limit(query, transport);
+    if response.len() <= limit {
+        return Some(response);
+    }
+    let option = wire::option_record(MAX_UDP_PAYLOAD);
+    wire::truncate(&response, limit, if query.opt().is_some() { &option } else { &[] })
 }
 
 fn fail(query: &Packet<'_>, code: RCODE) -> Verdict {
@@ -325,8 +365,24 @@ mod tests {
     fn what_does_not_fit_a_datagram_is_truncated_and_whole_over_tcp() {
         let zone = zone(200);
         let name = "web.shop.svc.cluster.local";
-        assert_eq!(ask(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 0, true));
+        assert_eq!(ask(&zone, name, TYPE::A, Transport::Udp), (RCODE::NoError, 29, true));
         assert_eq!(ask(&zone, name, TYPE::A, Transport::Tcp), (RCODE::NoError, 200, false));
+    }
+
+    #[test]
+    fn a_response_over_tcp_is_truncated_at_64_kib() {
+        let found = ask(&zone(6000), "web.shop.svc.cluster.local", TYPE::A, Transport::Tcp);
+        assert_eq!(found, (RCODE::NoError, 4093, true));
+    }
+
+    #[test]
+    fn every_record_comes_first_in_some_rotation_even_if_truncated() {
+        let (zone, query) = (zone(40), query("web.shop.svc.cluster.local", TYPE::A));
+        let first = |rotation| match rotated_answer(&zone, &query, Transport::Udp, rotation) {
+            Verdict::Answer(bytes) => format!("{:?}", Packet::parse(&bytes).unwrap().answers[0].rdata),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!((0..40).map(first).collect::<BTreeSet<_>>().len(), 40);
     }
 
     #[test]

@@ -1,18 +1,35 @@
 //! Forwards queries for external names to the upstream name servers, in order. Each uses a fresh port and ID, against
 //! spoofed responses. The caller limits concurrency.
+//!
+//! A server is down once it has answered neither a query nor a probe: a single slow name does not count against it.
+//! It then goes last and gets a short timeout, until it responds to the copy of a later query.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
+use host::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::error::Elapsed;
 use tokio::time::timeout;
+use tokio_util::task::TaskTracker;
 
-use crate::answer::Transport;
+use crate::answer::{Transport, fit_datagram, queried_name};
+use crate::stub_domains::StubDomains;
+use crate::wire;
 
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for a server that is down.
+const DOWN_TIMEOUT: Duration = Duration::from_millis(250);
+/// A server that takes longer than this for a query also gets a probe.
+const PROBE_DELAY: Duration = Duration::from_millis(500);
+/// The most servers that are remembered as down.
+const MAX_DOWN: usize = 1024;
 const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// The upstream name servers, in order.
@@ -24,23 +41,23 @@ pub enum Upstreams {
     File {
         /// The file.
         path: PathBuf,
-        /// This server's own address, which is skipped.
-        except: IpAddr,
+        /// This server's own addresses, which are skipped.
+        except: Vec<IpAddr>,
     },
 }
 
 impl Upstreams {
     /// The host's name servers, except the one at `except`.
     pub fn of_this_machine(except: IpAddr) -> Upstreams {
-        Upstreams::File { path: PathBuf::from("/etc/resolv.conf"), except }
+        Upstreams::File { path: PathBuf::from(DEFAULT_PATH), except: vec![except] }
     }
 
     /// The current list; empty if the file cannot be read.
     pub fn now(&self) -> Vec<SocketAddr> {
         match self {
             Upstreams::Fixed(servers) => servers.clone(),
-            Upstreams::File { path, except } => match std::fs::read_to_string(path) {
-                Ok(text) => name_servers(&text, *except),
+            Upstreams::File { path, except } => match ResolvConf::read(path) {
+                Ok(file) => name_servers(&file, except),
                 Err(error) => {
                     tracing::debug!(path = %path.display(), %error, "failed to read the upstream name servers");
                     Vec::new()
@@ -50,44 +67,166 @@ impl Upstreams {
     }
 }
 
-/// The name servers in the text of a resolv.conf, without one (ourselves).
-fn name_servers(resolv_conf: &str, except: IpAddr) -> Vec<SocketAddr> {
-    resolv_conf
-        .lines()
-        .filter_map(|line| line.trim().strip_prefix("nameserver"))
-        .filter_map(|address| address.trim().parse().ok())
-        .filter(|address| *address != except)
-        .map(|address| SocketAddr::new(address, 53))
-        .collect()
+/// The name servers of a resolv.conf, without ourselves. As for glibc, a file without any means the host's own.
+fn name_servers(file: &ResolvConf, except: &[IpAddr]) -> Vec<SocketAddr> {
+    if file.name_servers.is_empty() {
+        return vec![(Ipv4Addr::LOCALHOST, 53).into()];
+    }
+    let others = file.name_servers.iter().filter(|server| !except.contains(&server.address));
+    others.filter_map(|server| server.socket_address()).take(MAX_NAME_SERVERS).collect()
 }
 
-/// The first response of any upstream, or `None`.
-pub async fn forward(
-    upstreams: &[SocketAddr],
-    query: &[u8],
-    transport: Transport,
-    entropy: &Entropy,
-) -> Option<Vec<u8>> {
-    let (id, rest) = query.split_first_chunk::<2>()?;
-    let fresh = u16::try_from(entropy.below(1 << 16)).ok()?.to_be_bytes();
-    let sent: Vec<u8> = fresh.iter().chain(rest).copied().collect();
-    for upstream in upstreams {
+/// A server and a transport, since a firewall may drop only one of the transports.
+type Upstream = (SocketAddr, Transport);
+
+/// Chooses the servers for a query, and tracks which are down.
+pub struct Forwarder {
+    upstreams: Upstreams,
+    stub_domains: Mutex<StubDomains>,
+    /// The servers that are down, and whether each is being checked.
+    down: Mutex<BTreeMap<Upstream, bool>>,
+    entropy: Entropy,
+}
+
+impl Forwarder {
+    /// A forwarder without stub domains.
+    pub fn new(upstreams: Upstreams, entropy: Entropy) -> Self {
+        Self { upstreams, stub_domains: Mutex::default(), down: Mutex::default(), entropy }
+    }
+
+    /// Replaces the stub domains.
+    pub fn set_stub_domains(&self, domains: StubDomains) {
+        *lock(&self.stub_domains) = domains;
+    }
+
+    /// The first response that is no server error, or else the last one. Servers that are down are checked on `tasks`.
+    pub async fn forward(
+        self: &Arc<Self>,
+        query: &[u8],
+        transport: Transport,
+        tasks: &TaskTracker,
+    ) -> Option<Vec<u8>> {
+        let (id, rest) = query.split_first_chunk::<2>()?;
+        let sent = [&self.fresh_id()[..], rest].concat();
+        let stub = lock(&self.stub_domains).servers_for(&queried_name(query)?).map(<[_]>::to_vec);
+        let servers =
+            stub.unwrap_or_else(|| self.upstreams.now()).into_iter().map(|server| (server, transport));
+        let (down, up): (Vec<Upstream>, Vec<Upstream>) =
+            servers.partition(|upstream| lock(&self.down).contains_key(upstream));
+        for upstream in &down {
+            self.check(*upstream, &sent, tasks);
+        }
+        let mut last = None;
+        for upstream in up.iter().chain(&down) {
+            let response = match down.contains(upstream) {
+                true => self.exchange(*upstream, &sent, DOWN_TIMEOUT).await.ok().flatten(),
+                false => self.exchange_and_probe(*upstream, &sent).await,
+            };
+            let Some(response) = response else { continue };
+            if !wire::is_server_error(&response) {
+                last = Some(self.completed(*upstream, &sent, response).await);
+                break;
+            }
+            last = Some(response);
+        }
+        let mut response = last?;
+        response[..2].copy_from_slice(id);
+        Some(response)
+    }
+
+    fn fresh_id(&self) -> [u8; 2] {
+        let mut id = [0; 2];
+        self.entropy.fill(&mut id);
+        id
+    }
+
+    /// One exchange. An error that comes at once, such as a closed port, is `Ok(None)`.
+    async fn exchange(
+        &self,
+        upstream: Upstream,
+        query: &[u8],
+        limit: Duration,
+    ) -> Result<Option<Vec<u8>>, Elapsed> {
+        let (server, transport) = upstream;
         let attempt = async {
             match transport {
-                Transport::Udp => udp(*upstream, &sent).await,
-                Transport::Tcp => tcp(*upstream, &sent).await,
+                Transport::Udp => udp(server, query).await,
+                Transport::Tcp => tcp(server, query).await,
             }
         };
-        match timeout(UPSTREAM_TIMEOUT, attempt).await {
-            Ok(Ok(mut answer)) => {
-                answer[..2].copy_from_slice(id);
-                return Some(answer);
+        match timeout(limit, attempt).await? {
+            Ok(response) => {
+                if lock(&self.down).remove(&upstream).is_some() {
+                    tracing::info!(%server, "an upstream name server responds again");
+                }
+                Ok(Some(response))
             }
-            Ok(Err(error)) => tracing::debug!(%upstream, %error, "upstream DNS query failed"),
-            Err(_) => tracing::debug!(%upstream, "upstream DNS query timed out"),
+            Err(error) => {
+                tracing::debug!(%server, %error, "upstream DNS query failed");
+                Ok(None)
+            }
         }
     }
-    None
+
+    async fn exchange_and_probe(&self, upstream: Upstream, query: &[u8]) -> Option<Vec<u8>> {
+        let is_alive = AtomicBool::new(false);
+        let probe = async {
+            tokio::time::sleep(PROBE_DELAY).await;
+            let response =
+                self.exchange(upstream, &wire::root_query(self.fresh_id()), UPSTREAM_TIMEOUT).await;
+            is_alive.store(matches!(response, Ok(Some(_))), Ordering::Relaxed);
+            std::future::pending().await
+        };
+        let outcome = tokio::select! {
+            outcome = self.exchange(upstream, query, UPSTREAM_TIMEOUT) => outcome,
+            never = probe => never,
+        };
+        if outcome.is_err() && !is_alive.load(Ordering::Relaxed) {
+            let mut down = lock(&self.down);
+            if !down.contains_key(&upstream) {
+                tracing::warn!(server = %upstream.0, "an upstream name server does not respond");
+                if down.len() == MAX_DOWN {
+                    down.pop_first();
+                }
+                down.insert(upstream, false);
+            }
+        }
+        outcome.ok().flatten()
+    }
+
+    /// Sends a server that is down a copy of the query, unless an earlier copy is still in flight.
+    fn check(self: &Arc<Self>, upstream: Upstream, query: &[u8], tasks: &TaskTracker) {
+        if lock(&self.down).get_mut(&upstream).is_none_or(|is_checked| std::mem::replace(is_checked, true)) {
+            return;
+        }
+        let (this, query) = (self.clone(), query.to_vec());
+        tasks.spawn(async move {
+            if this.exchange(upstream, &query, UPSTREAM_TIMEOUT).await.is_err() {
+                tracing::debug!(server = %upstream.0, "an upstream name server is still down");
+            }
+            if let Some(is_checked) = lock(&this.down).get_mut(&upstream) {
+                *is_checked = false;
+            }
+        });
+    }
+
+    /// Many servers truncate a response to nothing. Clients that never retry over TCP need the records that fit.
+    async fn completed(&self, (server, transport): Upstream, query: &[u8], response: Vec<u8>) -> Vec<u8> {
+        let over_tcp = (server, Transport::Tcp);
+        if transport == Transport::Tcp
+            || !wire::is_truncated_and_empty(&response)
+            || lock(&self.down).contains_key(&over_tcp)
+        {
+            return response;
+        }
+        let whole =
+            self.exchange_and_probe(over_tcp, query).await.filter(|whole| !wire::is_server_error(whole));
+        whole.and_then(|whole| fit_datagram(query, whole)).unwrap_or(response)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
@@ -150,13 +289,21 @@ mod tests {
         let except = "10.43.0.10".parse().unwrap();
         let expected: Vec<SocketAddr> =
             ["192.0.2.1:53", "[2001:db8::1]:53"].map(|a| a.parse().unwrap()).into();
-        assert_eq!(name_servers(text, except), expected);
+        assert_eq!(name_servers(&ResolvConf::parse(text), &[except]), expected);
+    }
+
+    #[test]
+    fn comments_are_skipped_and_the_default_is_the_hosts_own_server() {
+        let first = |text: &str| name_servers(&ResolvConf::parse(text), &[])[0].to_string();
+        assert_eq!(first("nameserver 192.0.2.1 # office"), "192.0.2.1:53");
+        assert_eq!(first("search example.org"), "127.0.0.1:53");
     }
 
     #[test]
     fn resolv_conf_is_read_for_each_query() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let upstreams = Upstreams::File { path: file.path().to_owned(), except: Ipv4Addr::LOCALHOST.into() };
+        let upstreams =
+            Upstreams::File { path: file.path().to_owned(), except: vec![Ipv4Addr::LOCALHOST.into()] };
         for address in ["192.0.2.1", "192.0.2.2"] {
             std::fs::write(file.path(), format!("nameserver {address}\n")).unwrap();
             assert_eq!(upstreams.now(), [SocketAddr::new(address.parse().unwrap(), 53)]);

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::accept::ConnectionLimit;
 
-use crate::answer::{Transport, Verdict, answer, followed, server_failure};
-use crate::forward::{Upstreams, forward, read_frame, write_frame};
+use crate::answer::{Transport, Verdict, followed, rotated_answer, server_failure};
+use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
 use crate::zone::{SharedZone, Zone};
 
 const MAX_FORWARDS: usize = 256;
@@ -55,7 +55,7 @@ pub struct Server {
 #[derive(Clone)]
 struct Shared {
     zone: SharedZone,
-    upstreams: Upstreams,
+    forwarder: Arc<Forwarder>,
     entropy: Entropy,
     forwards: Arc<Semaphore>,
 }
@@ -63,15 +63,21 @@ struct Shared {
 impl Server {
     /// Binds the address for UDP and TCP.
     pub async fn bind(config: &Config, zone: SharedZone, entropy: Entropy) -> Result<Self, Error> {
-        let failed = |error| Error::Listen { address: config.listen, error };
-        let tcp = TcpListener::bind(config.listen).await.map_err(failed)?;
+        let forwarder = Arc::new(Forwarder::new(config.upstreams.clone(), entropy.clone()));
+        Self::with_forwarder(config.listen, zone, forwarder, entropy).await
+    }
+
+    /// Like [`Self::bind`], with a forwarder that other servers share.
+    pub async fn with_forwarder(
+        address: SocketAddr,
+        zone: SharedZone,
+        forwarder: Arc<Forwarder>,
+        entropy: Entropy,
+    ) -> Result<Self, Error> {
+        let failed = |error| Error::Listen { address, error };
+        let tcp = TcpListener::bind(address).await.map_err(failed)?;
         let udp = UdpSocket::bind(tcp.local_addr().map_err(failed)?).await.map_err(failed)?;
-        let shared = Shared {
-            zone,
-            upstreams: config.upstreams.clone(),
-            entropy,
-            forwards: Arc::new(Semaphore::new(MAX_FORWARDS)),
-        };
+        let shared = Shared { zone, forwarder, entropy, forwards: Arc::new(Semaphore::new(MAX_FORWARDS)) };
         Ok(Self { udp, tcp, shared })
     }
 
@@ -102,14 +108,14 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: Shared, tasks: TaskTracker) {
             }
         };
         let query = &buffer[..length];
-        let zone = shared.zone();
-        match answer(&zone, query, Transport::Udp) {
+        match shared.answer(query, Transport::Udp) {
             Verdict::Answer(bytes) => send(&socket, &bytes, client).await,
             Verdict::Ignore => {}
             verdict @ (Verdict::Forward | Verdict::Follow(_)) => {
                 let (socket, shared, query) = (socket.clone(), shared.clone(), query.to_vec());
+                let checks = tasks.clone();
                 tasks.spawn(async move {
-                    if let Some(bytes) = shared.respond(verdict, &query, Transport::Udp).await {
+                    if let Some(bytes) = shared.respond(verdict, &query, Transport::Udp, &checks).await {
                         send(&socket, &bytes, client).await;
                     }
                 });
@@ -128,9 +134,9 @@ async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
     let limit = ConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, client, permit) = limit.accept(&listener).await;
-        let shared = shared.clone();
+        let (shared, checks) = (shared.clone(), tasks.clone());
         tasks.spawn(async move {
-            if let Err(error) = serve_connection(stream, &shared).await {
+            if let Err(error) = serve_connection(stream, &shared, &checks).await {
                 tracing::debug!(%client, %error, "connection closed");
             }
             drop(permit);
@@ -139,11 +145,15 @@ async fn serve_tcp(listener: TcpListener, shared: Shared, tasks: TaskTracker) {
 }
 
 /// Serves queries until the client closes the connection or is idle.
-async fn serve_connection(mut stream: TcpStream, shared: &Shared) -> std::io::Result<()> {
+async fn serve_connection(
+    mut stream: TcpStream,
+    shared: &Shared,
+    tasks: &TaskTracker,
+) -> std::io::Result<()> {
     while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
         let query = query?;
-        let verdict = answer(&shared.zone(), &query, Transport::Tcp);
-        if let Some(bytes) = shared.respond(verdict, &query, Transport::Tcp).await {
+        let verdict = shared.answer(&query, Transport::Tcp);
+        if let Some(bytes) = shared.respond(verdict, &query, Transport::Tcp, tasks).await {
             write_frame(&mut stream, &bytes).await?;
         }
     }
@@ -155,27 +165,41 @@ impl Shared {
         self.zone.read().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
+    /// The rotation is random: with a counter, clients that send A and AAAA queries in pairs would never see a change.
+    fn answer(&self, query: &[u8], transport: Transport) -> Verdict {
+        rotated_answer(&self.zone(), query, transport, self.entropy.u64())
+    }
+
     /// The response for a verdict. SERVFAIL if an upstream is needed and none responds, or too many queries are in
     /// flight.
-    async fn respond(&self, verdict: Verdict, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn respond(
+        &self,
+        verdict: Verdict,
+        query: &[u8],
+        transport: Transport,
+        tasks: &TaskTracker,
+    ) -> Option<Vec<u8>> {
         let answer = match verdict {
             Verdict::Answer(bytes) => return Some(bytes),
             Verdict::Ignore => return None,
-            Verdict::Forward => self.query_upstream(query, transport).await,
-            Verdict::Follow(other) => {
-                self.query_upstream(&other, transport).await.and_then(|query_upstream| {
-                    match followed(&self.zone(), query, &query_upstream, transport) {
-                        Verdict::Answer(bytes) => Some(bytes),
-                        Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
-                    }
-                })
-            }
+            Verdict::Forward => self.query_upstream(query, transport, tasks).await,
+            Verdict::Follow(other) => self.query_upstream(&other, transport, tasks).await.and_then(
+                |query_upstream| match followed(&self.zone(), query, &query_upstream, transport) {
+                    Verdict::Answer(bytes) => Some(bytes),
+                    Verdict::Forward | Verdict::Follow(_) | Verdict::Ignore => None,
+                },
+            ),
         };
         answer.or_else(|| server_failure(query))
     }
 
-    async fn query_upstream(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn query_upstream(
+        &self,
+        query: &[u8],
+        transport: Transport,
+        tasks: &TaskTracker,
+    ) -> Option<Vec<u8>> {
         let _permit = self.forwards.try_acquire().ok()?;
-        forward(&self.upstreams.now(), query, transport, &self.entropy).await
+        self.forwarder.forward(query, transport, tasks).await
     }
 }

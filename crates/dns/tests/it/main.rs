@@ -1,6 +1,8 @@
 //! The server on loopback, with an upstream name server that the test plays: what clients see over UDP and TCP, of
 //! names within and outside.
 
+mod upstreams;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
@@ -179,7 +181,8 @@ async fn large_responses_are_truncated_over_udp_only() {
     let world = world(zone(), Vec::new()).await;
     let (small, offered) =
         (query("many.shop.svc.cluster.local", None), query("web.shop.svc.cluster.local", Some(1232)));
-    assert_eq!(print(&by_udp(world.server, &small).await), "NoError cut");
+    let cut = print(&by_udp(world.server, &small).await);
+    assert!(cut.starts_with("NoError cut 10.42.0.") && cut.split(' ').count() == 2 + 29, "{cut}");
     assert_eq!(print(&by_tcp(world.server, &small).await).split(' ').count(), 201);
     let answer = by_udp(world.server, &offered).await;
     assert!(

@@ -1,0 +1,111 @@
+//! Operations on encoded DNS messages (RFC 1035, 4.1) that leave their records as they are. Pure.
+
+const HEADER_BYTES: usize = 12;
+const TRUNCATED: u8 = 0x02;
+/// SERVFAIL, NOTIMP and REFUSED.
+const SERVER_ERRORS: [u8; 3] = [2, 4, 5];
+
+/// Cuts a response after the last whole answer record that fits `limit`, and sets the TC flag. `option` is an encoded
+/// OPT record to end it with, or empty. `None` if the response is malformed, or if not even its question fits.
+pub fn truncate(response: &[u8], limit: usize, option: &[u8]) -> Option<Vec<u8>> {
+    let limit = limit.checked_sub(option.len())?;
+    let mut end = HEADER_BYTES;
+    for _ in 0..number(response, 4)? {
+        end = skip_name(response, end)? + 4;
+    }
+    let mut kept: u16 = 0;
+    for _ in 0..number(response, 6)? {
+        // The name is followed by type, class, TTL and the length of the data.
+        let length_at = skip_name(response, end)? + 8;
+        let next = length_at + 2 + usize::from(number(response, length_at)?);
+        if next > limit {
+            break;
+        }
+        (end, kept) = (next, kept + 1);
+    }
+    // Compression pointers point backwards, so a prefix of the message stays valid.
+    let mut cut = response.get(..end).filter(|_| end <= limit)?.to_vec();
+    cut[2] |= TRUNCATED;
+    cut[6..8].copy_from_slice(&kept.to_be_bytes());
+    cut[8..HEADER_BYTES].copy_from_slice(&[0, 0, 0, u8::from(!option.is_empty())]);
+    cut.extend_from_slice(option);
+    Some(cut)
+}
+
+/// An OPT record without options that offers this UDP payload size.
+pub fn option_record(payload: u16) -> [u8; 11] {
+    let [high, low] = payload.to_be_bytes();
+    [0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]
+}
+
+/// Whether a response is truncated and has no answer record.
+pub fn is_truncated_and_empty(response: &[u8]) -> bool {
+    response.get(2).is_some_and(|flags| flags & TRUNCATED != 0) && number(response, 6) == Some(0)
+}
+
+/// Whether a response says that its server failed, so that another one may do better.
+pub fn is_server_error(response: &[u8]) -> bool {
+    response.get(3).is_some_and(|flags| SERVER_ERRORS.contains(&(flags & 0x0f)))
+}
+
+/// A query for the name servers of the root zone.
+pub fn root_query([high, low]: [u8; 2]) -> [u8; 17] {
+    [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1]
+}
+
+fn number(message: &[u8], at: usize) -> Option<u16> {
+    message.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
+}
+
+/// The offset after the name that starts at `at`.
+fn skip_name(message: &[u8], mut at: usize) -> Option<usize> {
+    loop {
+        match *message.get(at)? {
+            0 => return Some(at + 1),
+            length @ 1..64 => at += 1 + usize::from(length),
+            0xc0.. => return Some(at + 2),
+            _ => return None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use simple_dns::rdata::{A, RData};
+    use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, ResourceRecord, TYPE};
+
+    use super::*;
+
+    fn response(records: u32) -> Vec<u8> {
+        let (mut packet, name) = (Packet::new_reply(7), Name::new_unchecked("example.org"));
+        packet.questions.push(Question::new(name.clone(), TYPE::A.into(), CLASS::IN.into(), false));
+        let record = |address| ResourceRecord::new(name.clone(), CLASS::IN, 5, RData::A(A { address }));
+        packet.answers.extend((0..records).map(record));
+        packet.build_bytes_vec_compressed().unwrap()
+    }
+
+    #[test]
+    fn a_truncated_response_keeps_the_records_that_fit_and_its_option() {
+        for (option, kept) in [(&[][..], 30), (&option_record(1232)[..], 29)] {
+            let cut = truncate(&response(100), 512, option).unwrap();
+            let packet = Packet::parse(&cut).unwrap();
+            assert!(cut.len() <= 512 && packet.has_flags(PacketFlag::TRUNCATION));
+            assert_eq!((packet.answers.len(), packet.opt().is_some()), (kept, !option.is_empty()));
+        }
+    }
+
+    #[test]
+    fn an_incomplete_response_is_rejected() {
+        let whole = response(3);
+        for length in 0..whole.len() {
+            assert_eq!(truncate(&whole[..length], 512, &[]), None, "{length}");
+        }
+    }
+
+    #[test]
+    fn the_root_query_is_valid() {
+        let query = root_query([0, 7]);
+        let packet = Packet::parse(&query).unwrap();
+        assert_eq!((packet.id(), packet.questions[0].qtype), (7, TYPE::NS.into()));
+    }
+}

@@ -14,6 +14,7 @@ pub mod provider;
 mod reconcile;
 mod route;
 mod service;
+pub mod service_lb;
 mod volume;
 
 use component::Context;

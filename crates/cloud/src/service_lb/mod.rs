@@ -1,0 +1,252 @@
+//! `servicelb`: LoadBalancer Services on the nodes' own addresses, and an event for any that stays pending.
+//!
+//! The controller only writes the status of Services: the addresses, and for each the ports that are free of conflicts.
+//! Each node's kube-proxy serves those ports on its own addresses. Ports are shared by all Services, so every sync
+//! plans all of them.
+
+mod plan;
+mod settings;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use component::events::{EventType, Recorder, reference};
+use component::informer::{Change, Index, Informer, Selection};
+use component::{Api, Context, ObjectKey};
+use k8s_openapi::api::core::v1::{Namespace, Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::{Patch, PatchParams};
+use pod_rules::node_services::{has_service_lb_condition, ingress, is_serving};
+use retry::Backoff;
+use serde_json::Value;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::informers::follow;
+use plan::{Assignment, Cluster, NodeFacts, PORT_CONFLICT, Problem};
+pub use settings::{ENABLED_ANNOTATION, Mode, ReservedPort, Settings};
+
+/// The name of the controller and of its leader election Lease.
+pub const NAME: &str = "skiff-servicelb";
+
+/// Changes within this interval cause one sync.
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 30_000);
+/// How long a Service is pending before it gets an event.
+const PENDING_GRACE: Duration = Duration::from_secs(5);
+/// The event is repeated, since events expire after an hour.
+const EVENT_INTERVAL: Duration = Duration::from_mins(30);
+
+/// Runs until shutdown. The caller does leader election.
+pub async fn run(context: Context, settings: Settings) {
+    let shutdown = context.shutdown.clone();
+    shutdown.run_until_cancelled(Controller::start(context, settings).run()).await;
+}
+
+struct Controller {
+    context: Context,
+    settings: Settings,
+    services: Informer<Service>,
+    kube_system: Informer<Namespace>,
+    /// Started with the first Service to manage, since many clusters have none.
+    nodes: Option<(Informer<Node>, Index<EndpointSlice>)>,
+    changed: Arc<Notify>,
+    events: Recorder,
+    /// By Service UID, its problem and when the next event is due.
+    problems: BTreeMap<Option<String>, (Problem, Instant)>,
+}
+
+impl Controller {
+    fn start(context: Context, settings: Settings) -> Self {
+        let changed = Arc::new(Notify::new());
+        let services: Informer<Service> = follow(&context);
+        let notify = changed.clone();
+        services.on_change(move |change: Change<'_, Service>| {
+            if [change.old, change.new].into_iter().flatten().any(|service| uses_nodes(service)) {
+                notify.notify_one();
+            }
+        });
+        let selection =
+            Selection { fields: Some("metadata.name=kube-system".to_owned()), ..Selection::default() };
+        let api = Api::all(context.client.clone());
+        let kube_system = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
+        let notify = changed.clone();
+        kube_system.on_change(move |_: Change<'_, Namespace>| notify.notify_one());
+        let events = Recorder::new(&context, NAME, None);
+        Self {
+            context,
+            settings,
+            services,
+            kube_system,
+            nodes: None,
+            changed,
+            events,
+            problems: BTreeMap::new(),
+        }
+    }
+
+    async fn run(mut self) {
+        self.services.synced().await;
+        self.kube_system.synced().await;
+        let mut backoff = RETRY_BACKOFF;
+        loop {
+            let retry = if self.sync().await {
+                backoff.reset();
+                None
+            } else {
+                Some(Instant::now() + backoff.next_delay())
+            };
+            match self.problems.values().map(|(_, due)| *due).chain(retry).min() {
+                Some(due) => tokio::select! {
+                    biased;
+                    () = self.changed.notified() => {}
+                    () = tokio::time::sleep_until(due) => {}
+                },
+                None => self.changed.notified().await,
+            }
+            tokio::time::sleep(BATCH_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether all writes succeeded.
+    async fn sync(&mut self) -> bool {
+        let why_off = self.settings.why_off(self.kube_system.list().pop().as_deref());
+        let listed = self.services.list();
+        let services: Vec<&Service> =
+            listed.iter().map(|service| &**service).filter(|service| uses_nodes(service)).collect();
+        let managed: Vec<&Service> = services
+            .iter()
+            .copied()
+            .filter(|service| why_off.is_none() && status::is_managed(service))
+            .collect();
+        let mut assignments = self.assignments(&managed, &services).await;
+        let (mut before, mut succeeded) = (std::mem::take(&mut self.problems), true);
+        for service in services {
+            let assignment = assignments.remove(&ObjectKey::of(service));
+            let (patch, problem) = match assignment {
+                Some(assignment) => {
+                    (status::assign(service, &assignment, self.context.clock.now()), assignment.problem)
+                }
+                None => (status::release(service), status::unmanaged_problem(service, why_off.as_deref())),
+            };
+            if let Some(patch) = patch {
+                succeeded &= self.write(service, &patch).await;
+            }
+            if let Some(problem) = problem {
+                self.report(service, problem, before.remove(&service.metadata.uid));
+            }
+        }
+        succeeded
+    }
+
+    async fn assignments(
+        &mut self,
+        managed: &[&Service],
+        services: &[&Service],
+    ) -> BTreeMap<ObjectKey, Assignment> {
+        if managed.is_empty() {
+            return BTreeMap::new();
+        }
+        if self.nodes.is_none() {
+            self.nodes = Some(follow_nodes(&self.context, &self.services, &self.changed).await);
+        }
+        let Some((nodes, slices)) = &self.nodes else { return BTreeMap::new() };
+        let nodes: Vec<NodeFacts> = nodes.list().iter().map(|node| NodeFacts::of(node)).collect();
+        let endpoint_nodes = |service: &Service| -> BTreeSet<String> {
+            let slices = slices.get(&ObjectKey::of(service).to_string());
+            let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
+            endpoints
+                .filter(|endpoint| is_serving(endpoint))
+                .filter_map(|endpoint| endpoint.node_name.clone())
+                .collect()
+        };
+        let reserved = &self.settings.reserved;
+        plan::plan(managed, &Cluster { services, nodes: &nodes, reserved, endpoint_nodes: &endpoint_nodes })
+    }
+
+    /// Returns `false` if the write must be retried. After a conflict, the change that caused it triggers a sync.
+    async fn write(&self, service: &Service, patch: &Value) -> bool {
+        let key = ObjectKey::of(service);
+        let api: Api<Service> = Api::namespaced(self.context.client.clone(), &key.namespace);
+        match api.patch_status(&key.name, &PatchParams::default(), &Patch::Merge(patch)).await {
+            Ok(written) => {
+                let addresses: Vec<&str> =
+                    ingress(&written).iter().filter_map(|entry| entry.ip.as_deref()).collect();
+                if !addresses.is_empty() && ingress(&written) != ingress(service) {
+                    let note = format!("Serving on the node addresses {}", addresses.join(", "));
+                    self.events.event(&reference(service), EventType::Normal, "UpdatedLoadBalancer", note);
+                }
+                true
+            }
+            Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => true,
+            Err(error) => {
+                tracing::warn!(service = %key, %error, "failed to update the load balancer status; retrying");
+                false
+            }
+        }
+    }
+
+    fn report(&mut self, service: &Service, problem: Problem, before: Option<(Problem, Instant)>) {
+        let now = Instant::now();
+        let mut due = match before {
+            Some((known, due)) if known == problem => due,
+            _ if problem.reason == PORT_CONFLICT => now,
+            _ => now + PENDING_GRACE,
+        };
+        if due <= now {
+            self.events.event(
+                &reference(service),
+                EventType::Warning,
+                problem.reason,
+                problem.message.clone(),
+            );
+            due = now + EVENT_INTERVAL;
+        }
+        self.problems.insert(service.metadata.uid.clone(), (problem, due));
+    }
+}
+
+/// Whether a Service has, or may get, ports on the nodes' addresses.
+fn uses_nodes(service: &Service) -> bool {
+    let has_ports = service.spec.as_ref().is_some_and(|spec| {
+        spec.type_.as_deref() == Some("NodePort")
+            || spec.external_ips.as_ref().is_some_and(|all| !all.is_empty())
+    });
+    has_ports || status::is_load_balancer(service) || has_service_lb_condition(service)
+}
+
+/// Starts the informers of Nodes and EndpointSlices, and waits for them. The slices are indexed by Service.
+async fn follow_nodes(
+    context: &Context,
+    services: &Informer<Service>,
+    changed: &Arc<Notify>,
+) -> (Informer<Node>, Index<EndpointSlice>) {
+    let (nodes, slices): (Informer<Node>, Informer<EndpointSlice>) = (follow(context), follow(context));
+    let notify = changed.clone();
+    nodes.on_change(move |change: Change<'_, Node>| {
+        if change.old.map(|node| NodeFacts::of(node)) != change.new.map(|node| NodeFacts::of(node)) {
+            notify.notify_one();
+        }
+    });
+    let by_service =
+        slices.index(|slice: &EndpointSlice| owner(slice).iter().map(ToString::to_string).collect());
+    let (notify, services) = (changed.clone(), services.clone());
+    slices.on_change(move |change: Change<'_, EndpointSlice>| {
+        let owners = [change.old, change.new].into_iter().flatten().filter_map(|slice| owner(slice));
+        if owners.filter_map(|key| services.get(&key)).any(|service| status::is_load_balancer(&service)) {
+            notify.notify_one();
+        }
+    });
+    nodes.synced().await;
+    slices.synced().await;
+    (nodes, by_service)
+}
+
+fn owner(slice: &EndpointSlice) -> Option<ObjectKey> {
+    let name = slice.metadata.labels.as_ref()?.get("kubernetes.io/service-name")?;
+    Some(ObjectKey::new(slice.metadata.namespace.as_deref()?, name.as_str()))
+}

@@ -4,7 +4,7 @@
 //! They are written through the loopback client. Nodes and pods cannot work without the namespaces and Services, so
 //! those are recreated when deleted; roles and priority classes are restored at the next start.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_machinery::meta;
@@ -19,7 +19,7 @@ use crate::error::StartError;
 use crate::loopback::{ControllerContext, send};
 use crate::types::Gate;
 use crate::watch::{Cache, ResourceCache, Selection};
-use crate::{aggregation, allocation, storage_keys};
+use crate::{aggregation, allocation, dns_service, storage_keys};
 
 /// Backoff after a bootstrap object could not be written.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);
@@ -40,15 +40,18 @@ pub(crate) struct Bootstrap {
 /// Creates or updates the bootstrap objects, then starts tasks that restore the essential ones.
 pub(crate) async fn run(bootstrap: &Bootstrap, config: &Config, range: Value) -> Result<(), StartError> {
     let namespaces = ["default", "kube-system", "kube-public", "kube-node-lease", LOAD_BALANCER_NAMESPACE];
-    let namespaces =
-        namespaces.map(|name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}));
+    let namespaces = namespaces.map(|name| {
+        let mut namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        if name == "kube-system" && !config.new_cluster_annotations.is_empty() {
+            namespace["metadata"]["annotations"] = json!(config.new_cluster_annotations);
+        }
+        namespace
+    });
     // Without a range no Service has an address.
     ensure_all(bootstrap, namespaces.iter().chain([&range]).cloned().collect()).await?;
     let mut kept = api_service(config);
     kept.push(range);
-    if let Some(address) = config.dns_address {
-        kept.push(dns_service(address));
-    }
+    kept.extend(prepare_dns_service(bootstrap, config).await);
     let mut objects = bootstrap.gate.bootstrap_objects();
     objects.extend(aggregation::local::built_in(&bootstrap.context.cache.catalog()));
     objects.extend(kept.clone());
@@ -61,6 +64,34 @@ pub(crate) async fn run(bootstrap: &Bootstrap, config: &Config, range: Value) ->
         bootstrap.context.lifecycle.spawn_until_shutdown(restoring);
     }
     Ok(())
+}
+
+/// Deletes the built-in DNS Service if it is obsolete, and returns the one to maintain.
+async fn prepare_dns_service(bootstrap: &Bootstrap, config: &Config) -> Option<Value> {
+    use dns_service::{NAME, NAMESPACE};
+    if config.dns_addresses.is_empty() {
+        return None;
+    }
+    let cache = &bootstrap.context.cache;
+    let stored = |group: &str, plural: &str, namespace: &str| -> Vec<Arc<Value>> {
+        let objects = cache.by_name(group, plural).map(|cache| cache.list(&Selection::all(namespace)));
+        objects.iter().flatten().filter_map(|object| object.content()).collect()
+    };
+    let (services, slices) =
+        (stored("", "services", ""), stored("discovery.k8s.io", "endpointslices", NAMESPACE));
+    let [services, slices] =
+        [&services, &slices].map(|all| all.iter().map(Arc::as_ref).collect::<Vec<&Value>>());
+    let plan = dns_service::plan(config, &services, &slices);
+    if plan.delete {
+        let request = send("DELETE", &format!("/api/v1/namespaces/{NAMESPACE}/services/{NAME}"), &json!({}));
+        // A webhook can block it, and removing that takes a running server.
+        if let Err(error) = bootstrap.context.client.request::<Value>(request).await {
+            tracing::error!(%error, "failed to delete the obsolete Service {NAMESPACE}/{NAME}; delete it by hand");
+        } else if let Err(error) = cache.catch_up().await {
+            tracing::warn!(%error, "the watch cache did not catch up after the DNS Service was deleted");
+        }
+    }
+    plan.wanted
 }
 
 pub(crate) fn resolve_kind(
@@ -274,22 +305,4 @@ pub(crate) fn servers_at(addresses: &[IpAddr], port: u16) -> [Value; 2] {
 /// Whether pods can reach a server at this address.
 pub(crate) fn reachable(address: IpAddr) -> bool {
     !address.is_loopback() && !address.is_unspecified()
-}
-
-/// The cluster DNS Service. It has no selector: the proxy of each node serves its address.
-fn dns_service(address: Ipv4Addr) -> Value {
-    json!({
-        "apiVersion": "v1", "kind": "Service",
-        "metadata": {
-            "name": "kube-dns", "namespace": "kube-system",
-            "labels": {"k8s-app": "kube-dns", "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS"},
-        },
-        "spec": {
-            "type": "ClusterIP", "clusterIP": address.to_string(),
-            "ports": [
-                {"name": "dns", "port": 53, "protocol": "UDP", "targetPort": 53},
-                {"name": "dns-tcp", "port": 53, "protocol": "TCP", "targetPort": 53},
-            ],
-        },
-    })
 }

@@ -1,5 +1,6 @@
 //! The configuration of an API server. The defaults suit a single node.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -25,8 +26,12 @@ pub struct Config {
     pub advertise_address: IpAddr,
     /// The port that it listens on.
     pub port: u16,
-    /// The cluster IP of DNS, for which a Service without selector is created.
-    pub dns_address: Option<Ipv4Addr>,
+    /// The cluster IPs of DNS, at most one per family. They are never assigned dynamically.
+    pub dns_addresses: Vec<IpAddr>,
+    /// Whether the Service `kube-dns` is maintained for them. If not, the one of an earlier start is deleted.
+    pub dns_service: bool,
+    /// Annotations that `kube-system` gets only when it is created. They record the defaults of a new cluster.
+    pub new_cluster_annotations: BTreeMap<String, String>,
     /// The limit on a request body, in bytes.
     pub max_body: usize,
     /// The limit on open connections.
@@ -78,7 +83,9 @@ impl Default for Config {
             node_ports: 30000..=32767,
             advertise_address: IpAddr::V4(Ipv4Addr::LOCALHOST),
             port: 6443,
-            dns_address: Some(Ipv4Addr::new(10, 43, 0, 10)),
+            dns_addresses: vec![IpAddr::from([10, 43, 0, 10])],
+            dns_service: true,
+            new_cluster_annotations: BTreeMap::new(),
             max_body: 3 << 20,
             max_connections: 2048,
             max_long_lists: 400,

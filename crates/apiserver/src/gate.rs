@@ -85,6 +85,11 @@ pub fn cloud_controller_manager() -> UserInfo {
     UserInfo::new("system:cloud-controller-manager", &[AUTHENTICATED])
 }
 
+/// The controller that gives LoadBalancer Services the nodes' addresses.
+pub fn service_lb() -> UserInfo {
+    UserInfo::new("skiff:servicelb", &[AUTHENTICATED])
+}
+
 /// One controller by its service account, such as `deployment-controller`. It may do what upstream's may, which does not
 /// include the lists and watches that upstream's controllers share.
 pub fn controller(name: &str) -> UserInfo {

@@ -30,6 +30,7 @@ mod conversion;
 mod crd;
 mod decode;
 mod discovery;
+mod dns_service;
 pub mod egress;
 mod endpoint;
 mod error;

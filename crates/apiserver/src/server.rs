@@ -214,7 +214,7 @@ fn registry(
     let allocator = Arc::new(ServiceAllocator {
         service_cidr: config.service_cidr,
         secondary_service_cidr: config.secondary_service_cidr,
-        dns_address: config.dns_address,
+        dns_addresses: config.dns_addresses.clone(),
         node_ports: config.node_ports.clone(),
         backend: backend.clone(),
         cache: cache.clone(),

@@ -9,7 +9,6 @@ use component::identity::Identity;
 use component::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
-use dns::forward::Upstreams;
 use host::network::NodeRanges;
 use host::nft::NftProgram;
 use join::agent::LocalNode;
@@ -48,6 +47,12 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let network = network_config(&flags.node).await?;
     let mtu = pod_network::pod_mtu(network.mode, &network.underlay);
     let mut kubelet = kubelet_config(&flags.node, credentials.tls, mtu)?;
+    let dns = dns::NodeConfig {
+        addresses: flags.node.addressing.cluster_dns(),
+        domain: flags.node.cluster_domain.clone(),
+        resolv_conf: kubelet.resolv_conf.clone(),
+        requires_service: true,
+    };
     let (kubelet_context, proxy_context) =
         (base.context(credentials.kubelet), base.context(credentials.proxy));
     let marker = Some(flags.node.data_dir.join("agent/network-policy-active"));
@@ -63,7 +68,6 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     components
         .spawn(async move { pod_network::run(network_context, own, network).await.context("pod network") });
     components.spawn(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
-    let dns = dns_config(&flags.node);
     let dns_context = proxy_context.clone();
     components.spawn(async move { dns::run(dns_context, dns).await.context("DNS") });
     let proxy = kube_proxy::Config {
@@ -169,17 +173,9 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
         told.apply_inside(&mut config).with_context(|| format!("--kubelet-arg: {}", file.display()))?;
     }
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));
+    config.resolv_conf = node.resolver.resolv_conf.clone().unwrap_or(config.resolv_conf);
     node.cloud.apply(&mut config);
     config.credential_providers = node.credentials.providers()?;
     config.server = Some((SocketAddr::new(address, KUBELET_PORT), tls));
     Ok(config)
-}
-
-fn dns_config(node: &NodeFlags) -> dns::Config {
-    let address = node.addressing.cluster_dns()[0];
-    dns::Config {
-        listen: SocketAddr::new(address, 53),
-        domain: node.cluster_domain.clone(),
-        upstreams: Upstreams::of_this_machine(address),
-    }
 }

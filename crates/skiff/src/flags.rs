@@ -122,6 +122,8 @@ pub struct NodeFlags {
     pub credentials: CredentialFlags,
     #[command(flatten)]
     pub network_policy: NetworkPolicyFlags,
+    #[command(flatten)]
+    pub resolver: dns::options::ResolverFlags,
 }
 
 impl NodeFlags {

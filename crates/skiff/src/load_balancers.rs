@@ -1,11 +1,12 @@
 //! LoadBalancer Services without a cloud: the server assigns addresses from a pool, and one elected node answers ARP
-//! for each. Disabled without a pool, so that another implementation can handle the Services.
+//! for each. Without a pool, `servicelb` uses the nodes' own addresses.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
+use cloud::service_lb::{Mode, Settings};
 use component::Context;
 use host::arp::{ArpSocket, PacketSocket};
 
@@ -28,6 +29,18 @@ pub fn provider(flags: &ServerFlags, node: IpAddr) -> Result<Option<Arc<BareMeta
         }
     }
     Ok(Some(Arc::new(provider.addresses_only())))
+}
+
+/// `servicelb` leaves the Services to a pool or a cloud provider.
+pub fn service_lb(flags: &ServerFlags) -> Settings {
+    let reasons = [
+        (flags.packaged.is_disabled("servicelb"), "--disable servicelb"),
+        (!flags.load_balancer_pool.is_empty(), "--load-balancer-pool"),
+        (flags.node.cloud.cloud_provider.is_some(), "--cloud-provider"),
+    ];
+    let mode =
+        reasons.into_iter().find(|(applies, _)| *applies).map_or(Mode::Default, |(_, flag)| Mode::Off(flag));
+    Settings::new(mode, flags.https_listen_port)
 }
 
 /// Answers ARP on `link` for the addresses that this node is elected for, until shutdown.

@@ -16,6 +16,7 @@ use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies, ProxyClient, RequestHeader};
 use cloud::bare_metal::BareMetal;
+use cloud::service_lb;
 use component::Context;
 use component::options::{ConfigFile as _, refuse_url_credentials};
 use component::reload::Reloading;
@@ -98,6 +99,7 @@ struct ServerConfig {
     scheduler: scheduler::Settings,
     /// Assigns the addresses of LoadBalancer Services.
     addresses: Option<Arc<BareMetal>>,
+    service_lb: service_lb::Settings,
     /// Whether the local-path provisioner is enabled.
     local_storage: bool,
     /// The lifetime of certificates issued for CSRs.
@@ -109,7 +111,7 @@ struct ServerConfig {
 impl ServerConfig {
     fn of(flags: &ServerFlags) -> Result<ServerConfig> {
         flags.node.addressing.check()?;
-        let (_, _, dns_address) = flags.node.single_stack()?;
+        flags.node.single_stack()?;
         let service_cidr = flags.node.addressing.service_cidrs()[0];
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
             .context("--control-plane-endpoint")?;
@@ -126,7 +128,11 @@ impl ServerConfig {
             service_cidr,
             advertise_address: address,
             port: flags.https_listen_port,
-            dns_address: Some(dns_address),
+            dns_addresses: flags.node.addressing.cluster_dns(),
+            dns_service: !flags.packaged.is_disabled("coredns"),
+            new_cluster_annotations: [service_lb::ENABLED_ANNOTATION]
+                .map(|(k, v)| (k.into(), v.into()))
+                .into(),
             shared_store: elects,
             runs_components: !elects,
             stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
@@ -150,6 +156,7 @@ impl ServerConfig {
             node_ranges: node_ranges(flags)?,
             scheduler: scheduler_settings(flags).context("--kube-scheduler-arg")?,
             addresses: load_balancers::provider(flags, address)?,
+            service_lb: load_balancers::service_lb(flags),
             local_storage: !flags.packaged.is_disabled("local-storage"),
             signing: flags.cluster_signing_duration.try_into().context("--cluster-signing-duration")?,
             clock: Clock::system(),
@@ -231,6 +238,9 @@ impl ServerConfig {
         let settings = self.scheduler.clone();
         let run = move |context| scheduler::run(context, settings.clone());
         components.spawn(run_in_server(context(gate::scheduler()), scheduler::options::NAME, elect, run));
+        let settings = self.service_lb.clone();
+        let run = move |context| service_lb::run(context, settings.clone());
+        components.spawn(run_in_server(context(gate::service_lb()), service_lb::NAME, elect, run));
         if let Some(addresses) = self.addresses.clone() {
             // A new leader reads the assigned addresses from the Services.
             let run = move |context| cloud::run(context, cloud::Config::new(addresses.clone()));

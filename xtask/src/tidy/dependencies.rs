@@ -34,7 +34,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("pod-network", &["component", "host"]),
     ("network-policy", &["api-machinery", "component", "host", "pod-rules"]),
     ("announcer", &["component", "host"]),
-    ("dns", &["api-machinery", "component", "pod-rules"]),
+    ("dns", &["api-machinery", "component", "host", "pod-rules"]),
     (
         "simulation",
         &[

@@ -104,7 +104,7 @@ pub(super) struct Addresses {
     taken: Arc<ResourceCache>,
     sources: Vec<Source>,
     /// The addresses of the server's own Services, never assigned dynamically even while those are being recreated.
-    own: [Option<IpAddr>; 2],
+    own: Vec<IpAddr>,
     entropy: Entropy,
 }
 
@@ -131,7 +131,7 @@ impl Addresses {
         Ok(Addresses {
             taken: cache(&allocator.cache, GROUP, "ipaddresses")?,
             sources,
-            own: [allocator.service_cidr.nth(1), allocator.dns_address.map(IpAddr::V4)],
+            own: allocator.dns_addresses.iter().copied().chain(allocator.service_cidr.nth(1)).collect(),
             entropy: allocator.entropy.clone(),
         })
     }
@@ -186,7 +186,7 @@ impl Addresses {
             let range = &source.range;
             let free = |place| {
                 let address = range.nth(place)?;
-                let free = !self.own.contains(&Some(address)) && !self.is_taken(address);
+                let free = !self.own.contains(&address) && !self.is_taken(address);
                 free.then_some((address, source))
             };
             pick_upper(&self.entropy, offsets(range), reserved(range), free)

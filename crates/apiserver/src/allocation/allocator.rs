@@ -1,6 +1,6 @@
 //! The address and port ranges that Services are allocated from, and the state that allocation reads.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::watch::Cache;
 pub struct ServiceAllocator {
     pub service_cidr: Range,
     pub secondary_service_cidr: Option<Range>,
-    pub dns_address: Option<Ipv4Addr>,
+    pub dns_addresses: Vec<IpAddr>,
     pub node_ports: RangeInclusive<u16>,
     pub backend: Arc<StorageBackend>,
     pub cache: Arc<Cache>,

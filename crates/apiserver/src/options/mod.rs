@@ -202,7 +202,7 @@ impl KubeApiserverFlags {
             advertise_address: self.advertise_address.unwrap_or(default_address),
             port: self.secure_port,
             // As upstream, the DNS add-on creates its own Service.
-            dns_address: None,
+            dns_addresses: Vec::new(),
             shared_store: !self.etcd_servers.is_empty(),
             stale_reads_without_quorum: self.stale_reads_without_quorum,
             event_ttl: if self.event_ttl.is_zero() { Duration::MAX } else { self.event_ttl },

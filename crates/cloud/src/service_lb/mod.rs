@@ -114,6 +114,9 @@ impl Controller {
 
     /// Returns whether all writes succeeded.
     async fn sync(&mut self) -> bool {
+        if !self.kube_system.unreadable().is_empty() {
+            return false;
+        }
         let why_off = self.settings.why_off(self.kube_system.list().pop().as_deref());
         let listed = self.services.list();
         let services: Vec<&Service> =

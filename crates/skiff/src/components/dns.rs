@@ -1,12 +1,10 @@
 //! `skiff dns`: the cluster DNS server of one node. It replaces the CoreDNS Deployment.
 
-use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
 use component::options::BaseContext;
-use dns::forward::Upstreams;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;
@@ -23,16 +21,18 @@ pub struct DnsFlags {
     pub cluster_domain: String,
     #[command(flatten)]
     pub network: NodeNetwork,
+    #[command(flatten)]
+    pub resolver: dns::options::ResolverFlags,
 }
 
 pub async fn run(flags: DnsFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     flags.network.hold().await?;
-    let address = IpAddr::V4(flags.network.cluster_dns);
-    let config = dns::Config {
-        listen: SocketAddr::new(address, 53),
+    let config = dns::NodeConfig {
+        addresses: vec![flags.network.cluster_dns.into()],
         domain: flags.cluster_domain,
-        upstreams: Upstreams::of_this_machine(address),
+        resolv_conf: flags.resolver.resolv_conf.unwrap_or_default(),
+        requires_service: false,
     };
     let outcome = dns::run(context.clone(), config).await.context("DNS");
     shutdown.cancel();

@@ -1,0 +1,112 @@
+//! The built-in Service of the cluster DNS, and what a starting server does about it. Pure.
+//!
+//! It has no selector: the DNS server of each node serves its addresses.
+
+use std::net::IpAddr;
+
+use api_machinery::meta;
+use serde_json::{Value, json};
+
+use crate::config::Config;
+
+/// The Service's namespace.
+pub(crate) const NAMESPACE: &str = "kube-system";
+/// The Service's name.
+pub(crate) const NAME: &str = "kube-dns";
+
+/// What a starting server does.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Plan {
+    /// Delete the stored Service first: it is ours, and disabled or at other addresses.
+    pub delete: bool,
+    /// The Service to maintain.
+    pub wanted: Option<Value>,
+}
+
+/// Decides from the stored Services and EndpointSlices.
+pub(crate) fn plan(config: &Config, services: &[&Value], slices: &[&Value]) -> Plan {
+    let is_named = |service: &&Value| meta::namespace(service) == NAMESPACE && meta::name(service) == NAME;
+    let stored = services.iter().copied().find(is_named).filter(|service| is_unchanged(service, slices));
+    let addresses = &config.dns_addresses;
+    if addresses.is_empty() || !config.dns_service {
+        return Plan { delete: !addresses.is_empty() && stored.is_some(), wanted: None };
+    }
+    let mut others = services.iter().copied().filter(|service| !is_named(service));
+    if let Some(other) = others.find(|service| cluster_ips(service).iter().any(|ip| addresses.contains(ip))) {
+        let (namespace, name) = (meta::namespace(other), meta::name(other));
+        tracing::warn!(
+            "the Service {namespace}/{name} has the cluster DNS address; not creating {NAMESPACE}/{NAME}"
+        );
+        return Plan { delete: false, wanted: None };
+    }
+    let ranges =
+        || [Some(&config.service_cidr), config.secondary_service_cidr.as_ref()].into_iter().flatten();
+    let can_create = addresses.iter().all(|address| ranges().any(|range| range.contains(*address)));
+    let has_moved = stored.is_some_and(|service| cluster_ips(service) != *addresses);
+    Plan { delete: has_moved && can_create, wanted: Some(service(addresses)) }
+}
+
+/// Whether the Service is as a server created it, and so not that of another DNS server.
+fn is_unchanged(service: &Value, slices: &[&Value]) -> bool {
+    let is_empty = |map: &Value| map.as_object().is_none_or(serde_json::Map::is_empty);
+    let has_slice = slices.iter().any(|slice| {
+        meta::namespace(slice) == NAMESPACE
+            && slice["metadata"]["labels"]["kubernetes.io/service-name"] == NAME
+    });
+    service["metadata"]["labels"] == labels()
+        && is_empty(&service["metadata"]["annotations"])
+        && is_empty(&service["spec"]["selector"])
+        && !has_slice
+}
+
+fn cluster_ips(service: &Value) -> Vec<IpAddr> {
+    let listed = service["spec"]["clusterIPs"].as_array().into_iter().flatten();
+    listed.filter_map(|address| address.as_str()?.parse().ok()).collect()
+}
+
+fn labels() -> Value {
+    json!({"k8s-app": "kube-dns", "kubernetes.io/cluster-service": "true", "kubernetes.io/name": "CoreDNS"})
+}
+
+fn service(addresses: &[IpAddr]) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Service",
+        "metadata": {"name": NAME, "namespace": NAMESPACE, "labels": labels()},
+        "spec": {
+            "type": "ClusterIP", "clusterIP": addresses.first(), "clusterIPs": addresses,
+            "ipFamilyPolicy": if addresses.len() > 1 { "RequireDualStack" } else { "SingleStack" },
+            "ports": [
+                {"name": "dns", "port": 53, "protocol": "UDP", "targetPort": 53},
+                {"name": "dns-tcp", "port": 53, "protocol": "TCP", "targetPort": 53},
+            ],
+        },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_our_own_service_is_deleted() {
+        let (enabled, disabled) = (Config::default(), Config { dns_service: false, ..Config::default() });
+        let ours = service(&enabled.dns_addresses);
+        let moved = service(&[IpAddr::from([10, 43, 0, 53])]);
+        let (mut coredns, mut renamed) = (ours.clone(), ours.clone());
+        coredns["spec"]["selector"] = json!({"k8s-app": "kube-dns"});
+        renamed["metadata"]["name"] = json!("coredns");
+        for (config, stored, expected) in [
+            (&enabled, &ours, (false, true)),
+            (&enabled, &moved, (true, true)),
+            (&enabled, &renamed, (false, false)),
+            (&disabled, &ours, (true, false)),
+            (&disabled, &coredns, (false, false)),
+        ] {
+            let found = plan(config, &[stored], &[]);
+            assert_eq!((found.delete, found.wanted.is_some()), expected, "{stored}");
+        }
+        let slice =
+            json!({"metadata": {"namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": NAME}}});
+        assert!(!plan(&disabled, &[&ours], &[&slice]).delete);
+    }
+}

@@ -6,6 +6,7 @@
 mod deserializer;
 mod dialect;
 mod scalar;
+mod settings;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -19,6 +20,8 @@ use serde_json::Value;
 use super::{DecodeError, Decoded, MAX_BYTES, Seed, finish, json, malformed};
 use crate::field::Path;
 use crate::schema::View;
+
+pub use settings::{Setting, SettingValue, settings};
 
 /// The finding for input with content after its first document, which upstream drops silently.
 const FURTHER_DOCUMENTS: &str = "only the first YAML document is read";

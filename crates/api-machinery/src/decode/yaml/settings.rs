@@ -1,0 +1,77 @@
+//! Flat files of `key: value` and `key: [values]`, whose keys are known only at run time.
+
+use super::scalar::Resolved;
+use super::tree::{self, Content, Node};
+use crate::decode::DecodeError;
+
+/// A key and its values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Setting {
+    /// The key.
+    pub key: String,
+    /// The line of the key.
+    pub line: usize,
+    /// One value for a scalar, and none for null.
+    pub values: Vec<SettingValue>,
+}
+
+/// A scalar.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettingValue {
+    /// The scalar as it is written, so that `0644` stays `0644`.
+    pub text: String,
+    /// Its line.
+    pub line: usize,
+    /// Its meaning as a YAML boolean, quoted or not.
+    pub boolean: Option<bool>,
+}
+
+/// Reads a flat file, in the order of its keys' names.
+///
+/// # Errors
+/// As [`super::from_str`], and for nested mappings and lists.
+pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
+    let text = super::text(bytes)?;
+    super::from_str::<serde::de::IgnoredAny>(&text)?;
+    tree::with_document(&text, |document| match &document.root.content {
+        Content::Scalar(_, Resolved::Null) => Ok(Vec::new()),
+        Content::Mapping(entries) => entries.iter().map(|(key, node)| setting(&text, key, node)).collect(),
+        _ => Err(DecodeError::Malformed(format!(
+            "yaml: line {}: expected lines of the form `key: value`",
+            document.root.line
+        ))),
+    })
+}
+
+fn setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, DecodeError> {
+    let (items, line) = match &node.content {
+        Content::Sequence(items) => (&items[..], key_line(text, key, node.line)),
+        Content::Mapping(_) => (std::slice::from_ref(node), key_line(text, key, node.line)),
+        Content::Scalar(..) => (std::slice::from_ref(node), node.line),
+    };
+    let mut values = Vec::new();
+    for item in items {
+        match &item.content {
+            Content::Scalar(_, Resolved::Null) => {}
+            Content::Scalar(text, _) => {
+                let boolean =
+                    if let Resolved::Bool(value) = Resolved::plain(text) { Some(value) } else { None };
+                values.push(SettingValue { text: text.to_string(), line: item.line, boolean });
+            }
+            _ => {
+                return Err(DecodeError::Malformed(format!(
+                    "yaml: line {}: {key}: expected a value or a list of values, such as [\"key=value\"]",
+                    item.line
+                )));
+            }
+        }
+    }
+    Ok(Setting { key: key.to_owned(), line, values })
+}
+
+/// The tree has only the lines of values, and a block starts below its key. Only the nearest lines are searched.
+fn key_line(text: &str, key: &str, value_line: usize) -> usize {
+    let nearest = text.lines().zip(1..=value_line).skip(value_line.saturating_sub(20));
+    let found = nearest.filter(|(line, _)| line.trim_start_matches([' ', '"', '\'']).starts_with(key));
+    found.last().map_or(value_line, |(_, number)| number)
+}

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use component::informer::{Change, Informer};
 use component::{Api, Context, ObjectKey};
@@ -16,6 +16,8 @@ use retry::Backoff;
 use serde_json::json;
 use tokio::sync::watch;
 
+use crate::paths::Paths;
+
 const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 
 #[derive(Debug, thiserror::Error)]
@@ -24,10 +26,12 @@ enum Error {
     Api(#[from] kube::Error),
     #[error("failed to remove the directory of a deleted PersistentVolume: {0}")]
     Directory(#[from] io::Error),
+    #[error("failed to record the storage directory: {0}")]
+    Record(io::Error),
 }
 
 /// Runs until shutdown. `own` watches this Node.
-pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, folder: PathBuf) {
+pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, paths: Paths) {
     let (news, mut changed) = watch::channel(());
     own.on_change(move |_: Change<'_, Node>| news.send_replace(()));
     let key = ObjectKey::new("", name);
@@ -36,7 +40,7 @@ pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, fol
         changed.mark_unchanged();
         let node = own.get(&key);
         let kept = match &node {
-            Some(node) => keep(&context, node, &folder).await,
+            Some(node) => keep(&context, node, &paths).await,
             None => Ok(()),
         };
         if let Err(error) = kept {
@@ -48,10 +52,11 @@ pub(crate) async fn run(context: Context, own: Informer<Node>, name: String, fol
     }
 }
 
-async fn keep(context: &Context, node: &Node, folder: &Path) -> Result<(), Error> {
+async fn keep(context: &Context, node: &Node, paths: &Paths) -> Result<(), Error> {
     let mut answers: BTreeMap<String, String> = BTreeMap::new();
-    let said = folder.to_string_lossy().into_owned();
+    let said = paths.storage_dir().to_string_lossy().into_owned();
     if local_path::folder(node) != Some(said.as_str()) {
+        remember(paths).map_err(Error::Record)?;
         answers.insert(FOLDER.to_owned(), said);
     }
     let wanted = local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted);
@@ -59,8 +64,9 @@ async fn keep(context: &Context, node: &Node, folder: &Path) -> Result<(), Error
     // A volume that cannot be removed does not hold up the others.
     let mut outcome = Ok(());
     for volume in volumes {
-        let (folder, key) = (folder.to_owned(), removal_key(&volume));
-        match tokio::task::spawn_blocking(move || remove(&folder, &volume)).await.map_err(io::Error::other)? {
+        let (directories, key) = (paths.all_storage_dirs(), removal_key(&volume));
+        let removal = move || directories.iter().try_for_each(|directory| remove(directory, &volume));
+        match tokio::task::spawn_blocking(removal).await.map_err(io::Error::other)? {
             Ok(()) => drop(answers.insert(key, Removal::Done.as_str().to_owned())),
             Err(error) => outcome = Err(error.into()),
         }
@@ -73,6 +79,18 @@ async fn keep(context: &Context, node: &Node, folder: &Path) -> Result<(), Error
     let api: Api<Node> = Api::all(context.client.clone());
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await?;
     outcome
+}
+
+/// Records a configured storage directory, so that its volumes are still removed after the setting has changed.
+fn remember(paths: &Paths) -> io::Result<()> {
+    let earlier = Paths { storage_dir: None, ..paths.clone() }.all_storage_dirs();
+    if earlier.contains(&paths.storage_dir()) {
+        return Ok(());
+    }
+    let links = paths.storage_links();
+    std::fs::create_dir_all(&links)?;
+    let number = std::fs::read_dir(&links)?.count();
+    std::os::unix::fs::symlink(paths.storage_dir(), links.join(number.to_string()))
 }
 
 /// Removes the directory of this volume and nothing else.
@@ -95,6 +113,17 @@ fn remove(folder: &Path, volume: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn earlier_storage_directories_are_remembered() {
+        let data = tempfile::tempdir().expect("a directory");
+        let usual = crate::Config::new("n", data.path()).paths();
+        for name in ["a", "b", "a"] {
+            remember(&Paths { storage_dir: Some(data.path().join(name)), ..usual.clone() })
+                .expect("recorded");
+        }
+        assert_eq!(usual.all_storage_dirs(), ["a", "b", "storage"].map(|name| data.path().join(name)));
+    }
 
     #[test]
     fn only_the_directories_of_the_volume_are_removed() {

@@ -15,6 +15,7 @@ pub(crate) struct Paths {
     pub configured_data_dir: PathBuf,
     /// `podLogsDir`.
     pub pod_logs_dir: Option<PathBuf>,
+    pub storage_dir: Option<PathBuf>,
 }
 
 impl Paths {
@@ -41,7 +42,26 @@ impl Paths {
 
     /// The directories of local-path volumes, which outlive pods.
     pub fn storage_dir(&self) -> PathBuf {
+        self.storage_dir.clone().unwrap_or_else(|| self.default_storage_dir())
+    }
+
+    fn default_storage_dir(&self) -> PathBuf {
         self.configured_data_dir.join("storage")
+    }
+
+    /// Has a symlink to each storage directory that was ever configured.
+    pub fn storage_links(&self) -> PathBuf {
+        self.agent_dir().join("storage-directories")
+    }
+
+    /// The current storage directory and all earlier ones, whose volumes stay where they are.
+    pub fn all_storage_dirs(&self) -> Vec<PathBuf> {
+        let links = std::fs::read_dir(self.storage_links()).into_iter().flatten().flatten();
+        let mut all: Vec<PathBuf> = links.filter_map(|link| std::fs::read_link(link.path()).ok()).collect();
+        all.extend([self.storage_dir(), self.default_storage_dir()]);
+        all.sort();
+        all.dedup();
+        all
     }
 
     pub fn pulled_images(&self) -> PathBuf {

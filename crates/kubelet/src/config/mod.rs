@@ -59,6 +59,10 @@ pub struct Config {
     pub node_name: String,
     /// The node's addresses; when empty, the one of the default route.
     pub node_ips: Vec<IpAddr>,
+    /// The addresses that the node reports as `ExternalIP`.
+    pub external_ips: Vec<IpAddr>,
+    /// The directory of local-path volumes, if it is not in the data directory.
+    pub storage_dir: Option<PathBuf>,
     /// The data directory. Its symlinks are resolved once, when the kubelet starts.
     pub data_dir: PathBuf,
     /// The data directory with its symlinks unresolved. PersistentVolumes, containerd and CSI drivers record this name, so
@@ -138,6 +142,8 @@ impl Config {
         Self {
             node_name: node_name.into(),
             node_ips: Vec::new(),
+            external_ips: Vec::new(),
+            storage_dir: None,
             configured_data_dir: data_dir.clone(),
             data_dir,
             pod_logs_dir: None,
@@ -187,6 +193,7 @@ impl Config {
             data_dir: self.data_dir.clone(),
             configured_data_dir: self.configured_data_dir.clone(),
             pod_logs_dir: self.pod_logs_dir.clone(),
+            storage_dir: self.storage_dir.clone(),
         }
     }
 

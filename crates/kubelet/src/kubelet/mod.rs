@@ -112,7 +112,7 @@ impl Kubelet {
             context.clone(),
             own.clone(),
             config.node_name.clone(),
-            paths.storage_dir(),
+            paths.clone(),
         ));
         let pods = pod_workers::informer(context, &config.node_name);
         let imported = containerd.map(|containerd| self.start_containerd(containerd, range));

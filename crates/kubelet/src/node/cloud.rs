@@ -39,7 +39,8 @@ pub(super) fn addresses(config: &Config, own: &[IpAddr], old: &NodeStatus) -> Op
     let own = if config.external_cloud { config.node_ips.as_slice() } else { own };
     let internal = own.iter().map(|address| ("InternalIP", address.to_string()));
     let host_name = std::iter::once(("Hostname", config.node_name.clone()));
-    let named = internal.chain(host_name);
+    let external = config.external_ips.iter().map(|address| ("ExternalIP", address.to_string()));
+    let named = internal.chain(external).chain(host_name);
     Some(named.map(|(kind, address)| NodeAddress { type_: kind.to_owned(), address }).collect())
 }
 

@@ -115,10 +115,12 @@ impl VolumeManager {
         }
         if let Some(source) = spec.host_path {
             let path = PathBuf::from(source.path);
-            let storage = self.paths.storage_dir();
-            if path.parent() == Some(storage.as_path()) && !path.exists() {
+            let mut directories = self.paths.all_storage_dirs().into_iter();
+            if let Some(storage) = directories.find(|storage| path.parent() == Some(storage.as_path()))
+                && !path.exists()
+            {
                 // Any container user may write. The parent directory keeps other users of the host out.
-                host::files::make_dir(&storage, 0o700)
+                host::files::make_dir_if_missing(&storage, 0o700)
                     .and_then(|()| host::files::make_dir(&path, 0o777))
                     .map_err(|error| error.to_string())?;
             }

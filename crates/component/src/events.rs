@@ -14,6 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kube::api::{Patch, PatchParams};
 use tokio::sync::mpsc;
 
+use crate::rate_limit::{Rate, RateLimiter};
 use crate::{Api, Context};
 
 /// The most events that wait to be written.
@@ -86,11 +87,17 @@ pub struct Recorder {
 impl Recorder {
     /// A recorder whose events have the source `component` and, for node components, `host`.
     pub fn new(context: &Context, component: &str, host: Option<String>) -> Self {
+        Self::limited(context, component, host, None)
+    }
+
+    /// Like [`Recorder::new`], with a limit on the rate of writes.
+    pub fn limited(context: &Context, component: &str, host: Option<String>, rate: Option<Rate>) -> Self {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED);
         let writer = Writer {
             client: context.client.clone(),
             entropy: context.entropy.clone(),
             source: EventSource { component: Some(component.to_owned()), host },
+            limiter: RateLimiter::new(rate),
         };
         let shutdown = context.shutdown.clone();
         context.tasks.spawn(async move {
@@ -188,6 +195,7 @@ struct Writer {
     client: kube::Client,
     entropy: Entropy,
     source: EventSource,
+    limiter: RateLimiter,
 }
 
 impl Writer {
@@ -210,6 +218,7 @@ impl Writer {
     }
 
     async fn write(&self, series: Series, record: Record, known: bool) -> kube::Result<()> {
+        self.limiter.acquire().await;
         let Record { object, kind, reason, note, .. } = record;
         let note = if series.note.is_some() { note } else { shortened(format!("{COMBINED_PREFIX}{note}")) };
         let api: Api<Event> =

@@ -22,6 +22,7 @@ pub mod metadata_api;
 pub mod options;
 mod packing;
 mod pool;
+pub mod rate_limit;
 pub mod reload;
 pub mod reviews;
 pub mod service_account;

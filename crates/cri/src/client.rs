@@ -18,6 +18,7 @@ pub const IMAGE_PULL_LIMIT: Duration = Duration::from_secs(3600);
 #[derive(Clone, Debug)]
 pub struct Client {
     connection: Connection,
+    request_timeout: Option<Duration>,
 }
 
 impl Client {
@@ -25,7 +26,25 @@ impl Client {
     #[must_use]
     pub fn new(socket: &Path) -> Self {
         // containerd's native services are namespaced; CRI objects are in this namespace.
-        Self { connection: Connection::new(socket).with_metadata("containerd-namespace", "k8s.io") }
+        Self {
+            connection: Connection::new(socket).with_metadata("containerd-namespace", "k8s.io"),
+            request_timeout: None,
+        }
+    }
+
+    /// Replaces the timeouts of unary calls, except image pulls and commands.
+    #[must_use]
+    pub fn with_request_timeout(self, request_timeout: Option<Duration>) -> Self {
+        Self { request_timeout, ..self }
+    }
+
+    /// The timeout of a call whose default is `default`.
+    fn timeout(&self, default: Duration) -> Duration {
+        match self.request_timeout {
+            None => default,
+            Some(_) if default == IMAGE_PULL_LIMIT => default,
+            Some(timeout) => timeout,
+        }
     }
 
     /// The socket that this client talks to.
@@ -41,7 +60,11 @@ impl Client {
     ) -> Result<StopContainerResponse, Error> {
         let grace = Duration::from_secs(u64::try_from(request.timeout).unwrap_or(0));
         self.connection
-            .unary("/runtime.v1.RuntimeService/StopContainer", request, LIFECYCLE_TIMEOUT + grace)
+            .unary(
+                "/runtime.v1.RuntimeService/StopContainer",
+                request,
+                self.timeout(LIFECYCLE_TIMEOUT) + grace,
+            )
             .await
     }
 
@@ -107,7 +130,7 @@ macro_rules! calls {
             $(
                 $(#[$doc])*
                 pub async fn $name(&self, request: $question) -> Result<$answer, Error> {
-                    self.connection.unary($path, request, $deadline).await
+                    self.connection.unary($path, request, self.timeout($deadline)).await
                 }
             )*
         }

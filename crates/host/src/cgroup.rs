@@ -28,6 +28,8 @@ pub struct Limits {
     pub cpu_period: u64,
     /// Bytes of memory; -1 is unlimited.
     pub memory: Option<i64>,
+    /// Number of processes and threads; -1 is unlimited.
+    pub pids: Option<i64>,
 }
 
 /// The host's cgroup hierarchy.
@@ -74,7 +76,32 @@ impl Hierarchy {
         self.limit(group, limits)
     }
 
-    fn limit(&self, group: &str, limits: &Limits) -> io::Result<()> {
+    /// Moves this process to a cgroup, which is created if needed.
+    pub fn join(&self, group: &str) -> io::Result<()> {
+        self.apply(group, &Limits::default())?;
+        let roots = match self {
+            Self::V1(controllers) => controllers.values().collect(),
+            Self::V2(root) => vec![root],
+        };
+        roots.into_iter().try_for_each(|root| {
+            std::fs::write(inside(root, group)?.join("cgroup.procs"), std::process::id().to_string())
+        })
+    }
+
+    /// Whether the kernel can limit the swap of a cgroup.
+    pub fn limits_swap(&self) -> bool {
+        match self {
+            Self::V1(controllers) => controllers
+                .get("memory")
+                .is_some_and(|root| root.join("memory.memsw.limit_in_bytes").exists()),
+            // The root cgroup has no limits.
+            Self::V2(root) => below(root)
+                .is_ok_and(|groups| groups.iter().any(|group| group.join("memory.swap.max").exists())),
+        }
+    }
+
+    /// Sets the limits of a cgroup that exists.
+    pub fn limit(&self, group: &str, limits: &Limits) -> io::Result<()> {
         match self {
             Self::V1(controllers) => controllers
                 .iter()
@@ -139,8 +166,14 @@ fn set_v1(controller: &str, directory: &Path, limits: &Limits) -> io::Result<()>
             Ok(())
         }
         "memory" => limits.memory.map_or(Ok(()), |bytes| set("memory.limit_in_bytes", bytes.to_string())),
+        "pids" => limits.pids.map_or(Ok(()), |count| set("pids.max", or_max(count))),
         _ => Ok(()),
     }
+}
+
+/// A limit as the kernel writes it; a negative one is unlimited.
+fn or_max(limit: i64) -> String {
+    if limit < 0 { "max".to_owned() } else { limit.to_string() }
 }
 
 /// Creates each level of the path and enables the controllers in its parent.
@@ -173,9 +206,9 @@ fn set_v2(directory: &Path, limits: &Limits) -> io::Result<()> {
         set("cpu.max", format!("{quota} {period}"))?;
     }
     if let Some(bytes) = limits.memory {
-        set("memory.max", if bytes < 0 { "max".to_owned() } else { bytes.to_string() })?;
+        set("memory.max", or_max(bytes))?;
     }
-    Ok(())
+    limits.pids.map_or(Ok(()), |count| set("pids.max", or_max(count)))
 }
 
 /// Shares (2 to 262144) on version 2's scale (1 to 10000).
@@ -265,19 +298,21 @@ mod tests {
     #[test]
     fn version_1_files_are_written() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let roots = ["cpu", "memory"].map(|name| (name.to_owned(), dir.path().join(name)));
+        let roots = ["cpu", "memory", "pids"].map(|name| (name.to_owned(), dir.path().join(name)));
         let hierarchy = Hierarchy::V1(roots.into());
         let limits = Limits {
             cpu_shares: Some(512),
             cpu_quota: Some(50_000),
             cpu_period: 100_000,
             memory: Some(1 << 20),
+            pids: Some(64),
         };
         hierarchy.apply("/kubepods/pod1", &limits).expect("ordinary files here");
         let read = |file: &str| std::fs::read_to_string(dir.path().join(file)).expect("written");
         assert_eq!(read("cpu/kubepods/pod1/cpu.shares"), "512");
         assert_eq!(read("cpu/kubepods/pod1/cpu.cfs_quota_us"), "50000");
         assert_eq!(read("memory/kubepods/pod1/memory.limit_in_bytes"), "1048576");
+        assert_eq!(read("pids/kubepods/pod1/pids.max"), "64");
     }
 
     /// A cgroup in the host's hierarchy, of either version. Where none can be created the test reports a skip, unless
@@ -347,6 +382,7 @@ mod tests {
             cpu_quota: Some(20_000),
             cpu_period: 100_000,
             memory: Some(32 << 20),
+            pids: None,
         };
         let Some(real) = Real::new("limits", &limits) else { return };
         let (weight, quota, memory) = (

@@ -28,3 +28,4 @@ pub mod process;
 pub mod remove;
 pub mod resolv_conf;
 pub mod system;
+pub mod tunables;

@@ -11,6 +11,8 @@ pub(crate) struct CgroupManager {
     pub names: PodGroups,
     /// `cpuCFSQuota`: whether CPU limits are enforced.
     pub cpu_cfs_quota: bool,
+    /// `podPidsLimit`
+    pub pids: Option<i64>,
 }
 
 impl CgroupManager {
@@ -18,6 +20,7 @@ impl CgroupManager {
     pub async fn apply(&self, pod: &Pod, mut limits: Limits) -> Result<(), String> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
         limits.cpu_quota = limits.cpu_quota.filter(|_| self.cpu_cfs_quota);
+        limits.pids = self.pids;
         cgroups.apply(&self.names.of(pod), &limits).await.map_err(|error| error.to_string())
     }
 

@@ -2,6 +2,7 @@
 
 use component::Context;
 use component::events::{EventType, Recorder, reference};
+use component::rate_limit::Rate;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 
 use crate::pod::{ephemeral_containers, uid};
@@ -13,7 +14,7 @@ pub(crate) struct EventRecorder {
 }
 
 impl EventRecorder {
-    pub fn new(context: &Context, node_name: &str) -> Self {
+    pub fn new(context: &Context, node_name: &str, rate: Option<Rate>) -> Self {
         let name = Some(node_name.to_owned());
         // Upstream's kubelet puts the node's name where the UID belongs, and tools select on that.
         let node = ObjectReference {
@@ -22,7 +23,7 @@ impl EventRecorder {
             uid: name.clone(),
             ..ObjectReference::default()
         };
-        Self { recorder: Recorder::new(context, "kubelet", name), node }
+        Self { recorder: Recorder::limited(context, "kubelet", name, rate), node }
     }
 
     pub fn node_event(&self, kind: EventType, reason: &str, note: impl Into<String>) {

@@ -12,9 +12,6 @@ use crate::files;
 use crate::runtime::Runtime;
 use crate::worker_registry::WorkerRegistry;
 
-/// How often sizes are checked; upstream's interval.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RotationPolicy {
     /// The size in bytes above which it is rotated.
@@ -28,9 +25,10 @@ pub(crate) async fn run(
     runtime: Arc<dyn Runtime>,
     workers: WorkerRegistry,
     policy: RotationPolicy,
+    interval: Duration,
 ) {
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep(interval).await;
         for (id, path) in workers.logs() {
             let mark = clock.now().strftime("%Y%m%d-%H%M%S").to_string();
             if let Err(error) = rotate(runtime.as_ref(), &id, &path, &mark, policy).await {

@@ -199,6 +199,9 @@ fn properties(unified: bool, limits: &Limits) -> Vec<Vec<Value>> {
     if let Some(bytes) = limits.memory {
         add(["MemoryMax", "MemoryLimit"], u64::try_from(bytes).unwrap_or(u64::MAX));
     }
+    if let Some(count) = limits.pids {
+        add(["TasksMax"; 2], u64::try_from(count).unwrap_or(u64::MAX));
+    }
     found
 }
 
@@ -224,10 +227,20 @@ mod tests {
             said.iter_mut().for_each(|property| assert_eq!(property.len(), 2));
             said.into_iter().map(|property| format!("{property:?}")).collect::<Vec<_>>().join("\n")
         };
-        let limits =
-            Limits { cpu_shares: Some(1024), cpu_quota: Some(12_345), cpu_period: 100_000, memory: Some(-1) };
+        let limits = Limits {
+            cpu_shares: Some(1024),
+            cpu_quota: Some(12_345),
+            cpu_period: 100_000,
+            memory: Some(-1),
+            pids: Some(9),
+        };
         let found = said(true, limits);
-        for part in ["CPUWeight\"), Variant(U64(39))", "PerSecUSec\"), Variant(U64(130000))", "MemoryMax"] {
+        for part in [
+            "CPUWeight\"), Variant(U64(39))",
+            "PerSecUSec\"), Variant(U64(130000))",
+            "MemoryMax",
+            "TasksMax\"), Variant(U64(9))",
+        ] {
             assert!(found.contains(part), "{part}: {found}");
         }
         let found = said(false, limits);

@@ -3,7 +3,9 @@
 mod endpoints;
 pub mod eviction;
 pub mod image_gc;
+mod machine;
 pub mod shutdown;
+mod timing;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,6 +23,8 @@ use crate::paths::Paths;
 use crate::podspec::PodGroups;
 
 pub use self::endpoints::EnabledEndpoints;
+pub use self::machine::{Enforcement, HostSettings, Reserved, SwapBehavior};
+pub use self::timing::Timing;
 
 /// TLS settings of the kubelet's server.
 #[derive(Clone)]
@@ -39,17 +43,6 @@ impl std::fmt::Debug for ServerTls {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("ServerTls").field("clients", &self.clients).finish_non_exhaustive()
     }
-}
-
-/// Resources reserved for the system and the kubelet, and so not allocatable.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Reserved {
-    /// Millicores.
-    pub cpu_millis: u64,
-    /// Bytes of memory.
-    pub memory: u64,
-    /// Bytes on the file system of the data directory.
-    pub ephemeral_storage: u64,
 }
 
 /// The kubelet's configuration.
@@ -127,6 +120,24 @@ pub struct Config {
     pub images: ImageSettings,
     /// `systemReserved` plus `kubeReserved`.
     pub reserved: Reserved,
+    /// `enforceNodeAllocatable`
+    pub enforcement: Enforcement,
+    /// `podPidsLimit`
+    pub pod_pids_limit: Option<i64>,
+    /// `seccompDefault`: containers without a seccomp profile get the runtime's default one.
+    pub seccomp_default: bool,
+    /// `singleProcessOOMKill`; by default it depends on the cgroup version.
+    pub single_process_oom_kill: Option<bool>,
+    /// `memorySwap.swapBehavior`; by default swap is left to the runtime.
+    pub swap_behavior: Option<SwapBehavior>,
+    /// `registerNode`: whether the kubelet creates its Node, or waits for it.
+    pub register_node: bool,
+    /// `nodeStatusMaxImages`: the number of images in the node status; the largest are listed.
+    pub max_status_images: usize,
+    /// Checks of the host, and settings of the process.
+    pub host: HostSettings,
+    /// Intervals, timeouts and rate limits.
+    pub timing: Timing,
     /// Graceful node shutdown.
     pub shutdown: shutdown::Settings,
     /// How many images may be pulled at the same time.
@@ -175,6 +186,15 @@ impl Config {
             pressure: Settings::default(),
             images: ImageSettings::default(),
             reserved: Reserved::default(),
+            enforcement: Enforcement::default(),
+            pod_pids_limit: None,
+            seccomp_default: false,
+            single_process_oom_kill: None,
+            swap_behavior: None,
+            register_node: true,
+            max_status_images: 50,
+            host: HostSettings::default(),
+            timing: Timing::default(),
             shutdown: shutdown::Settings::default(),
             parallel_pulls: usize::MAX,
             credential_providers: Vec::new(),
@@ -207,7 +227,7 @@ impl Config {
         let address = self.server.as_ref().map(|(address, _)| *address);
         let time = |time: std::time::Duration| format!("{}s", time.as_secs());
         let endpoint = self.runtime_endpoint.as_ref().map(|path| format!("unix://{}", path.display()));
-        serde_json::json!({
+        let basic = serde_json::json!({
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
             "kind": "KubeletConfiguration",
             "address": address.map(|address| address.ip()),
@@ -242,6 +262,43 @@ impl Config {
             "serializeImagePulls": self.parallel_pulls == 1,
             "maxParallelImagePulls": (self.parallel_pulls < usize::MAX).then_some(self.parallel_pulls),
             "imageMaximumGCAge": time(self.images.most_age),
+        });
+        api_machinery::patch::merge::apply(&basic, &self.published_limits())
+    }
+
+    /// The hardening settings and limits. Unset ones are null.
+    fn published_limits(&self) -> serde_json::Value {
+        let (timing, time) = (&self.timing, crate::lifecycle::go_duration);
+        serde_json::json!({
+            "readOnlyPort": 0,
+            "enforceNodeAllocatable": self.enforcement.levels,
+            "podPidsLimit": self.pod_pids_limit.unwrap_or(-1),
+            "seccompDefault": self.seccomp_default,
+            "singleProcessOOMKill": self.single_process_oom_kill,
+            "memorySwap": {"swapBehavior": self.swap_behavior},
+            "registerNode": self.register_node,
+            "nodeStatusMaxImages": i32::try_from(self.max_status_images).unwrap_or(-1),
+            "protectKernelDefaults": self.host.protect_kernel_defaults,
+            "failSwapOn": self.host.fail_swap_on,
+            "failCgroupV1": self.host.fail_cgroup_v1,
+            "makeIPTablesUtilChains": self.host.iptables_util_chains,
+            "oomScoreAdj": self.host.oom_score_adj,
+            "maxOpenFiles": self.host.max_open_files,
+            "kubeletCgroups": self.host.kubelet_cgroup,
+            "containerLogMaxSize": self.container_log_max_size.to_string(),
+            "containerLogMaxFiles": self.container_log_max_files,
+            "containerLogMonitorInterval": time(timing.log_monitor),
+            "nodeStatusUpdateFrequency": time(timing.node_status_update),
+            "nodeStatusReportFrequency": time(timing.node_status_report),
+            "nodeLeaseDurationSeconds": timing.node_lease.as_secs(),
+            "streamingConnectionIdleTimeout": timing.stream_idle.map(time),
+            "runtimeRequestTimeout": timing.runtime_request.map(time),
+            "volumeStatsAggPeriod": time(timing.volume_stats),
+            "crashLoopBackOff": {"maxContainerRestartPeriod": timing.max_restart_delay.map(time)},
+            "eventRecordQPS": timing.event_rate.map_or(0, |rate| rate.per_second),
+            "eventBurst": timing.event_rate.map(|rate| rate.burst),
+            "registryPullQPS": timing.pull_rate.map_or(0, |rate| rate.per_second),
+            "registryBurst": timing.pull_rate.map(|rate| rate.burst),
         })
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use component::Context;
 use component::events::EventType;
+use component::rate_limit::RateLimiter;
 use cri::messages::{Image, ImageSpec, PodSandboxConfig, PullImageRequest};
 use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};
@@ -61,6 +62,7 @@ pub(crate) struct ImageManager {
     tokens: Arc<TokenManager>,
     providers: CredentialProviders,
     pull_slots: Semaphore,
+    pull_rate: RateLimiter,
     pulled: PullRecords,
     failed: Mutex<BTreeMap<Key, PullBackoff>>,
     /// Held while an image is pulled.
@@ -151,6 +153,7 @@ impl ImageManager {
             tokens,
             providers: CredentialProviders::new(config.credential_providers.clone(), Arc::new(LinuxRunner)),
             pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
+            pull_rate: RateLimiter::new(config.timing.pull_rate),
             pulled: PullRecords::open(config.paths().pulled_images())?,
             failed: Mutex::default(),
             locks: KeyedLock::default(),
@@ -266,6 +269,7 @@ impl ImageManager {
     ) -> Result<(Image, Duration), String> {
         let (name, pulled) = (with_tag(wanted.name), &self.pulled);
         let _place = self.pull_slots.acquire().await.map_err(|error| error.to_string())?;
+        self.pull_rate.acquire().await;
         let begun = Instant::now();
         let held = self.credentials(pod, &name).await;
         if held.iter().any(|held| held.holder.is_some()) {

@@ -59,8 +59,10 @@ impl Kubelet {
         mounts: Arc<dyn Mounts>,
         workers: WorkerRegistry,
     ) -> Self {
-        let (events, tokens) =
-            (EventRecorder::new(&context, &config.node_name), Arc::<TokenManager>::default());
+        let (events, tokens) = (
+            EventRecorder::new(&context, &config.node_name, config.timing.event_rate),
+            Arc::<TokenManager>::default(),
+        );
         Self {
             groups: config.groups(),
             probed: ProbeCounts::default(),
@@ -113,7 +115,12 @@ impl Kubelet {
             projector: projector.clone(),
         });
         let names = node.cluster.groups.clone();
-        let cgroups = Arc::new(CgroupManager { cgroups, names, cpu_cfs_quota: config.cpu_cfs_quota });
+        let cgroups = Arc::new(CgroupManager {
+            cgroups,
+            names,
+            cpu_cfs_quota: config.cpu_cfs_quota,
+            pids: config.pod_pids_limit,
+        });
         let workers = self.workers.clone();
         let wake = move |uid: &str| workers.raise(uid, Signal::Allocation);
         Ok(WorkerDeps {

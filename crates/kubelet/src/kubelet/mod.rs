@@ -30,12 +30,12 @@ use crate::paths::POD_RESOURCES_DIR;
 use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::plugin_watcher::PluginWatcher;
 use crate::pod_workers::{self, SyncLoop};
-use crate::podspec::ClusterFacts;
+use crate::podspec::{ClusterFacts, NodeResources};
 use crate::server::access::Authorizer;
 use crate::server::{self, ServerError};
 use crate::stats::Stats;
 use crate::worker_registry::WorkerRegistry;
-use crate::{devices, local_path, log_rotation, network, node_shutdown, pod_resources};
+use crate::{devices, host_setup, local_path, log_rotation, network, node_shutdown, pod_resources};
 
 pub(crate) use self::managers::Kubelet;
 
@@ -52,6 +52,9 @@ pub enum Error {
         /// The system's error.
         source: std::io::Error,
     },
+    /// The host contradicts the configuration.
+    #[error("{0}")]
+    Host(String),
     /// Skiff's own containerd cannot be set up.
     #[error(transparent)]
     Containerd(#[from] ContainerdError),
@@ -68,6 +71,8 @@ impl Error {
 
 /// Runs the kubelet until `context.shutdown`. Containers keep running. Fails only during startup.
 pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
+    host_setup::check(&config).map_err(Error::Host)?;
+    host_setup::configure_process(&config);
     config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
     let own = [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
@@ -87,8 +92,12 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
         }
     };
     let shutdown = context.shutdown.clone();
-    let (runtime, mounts) = (Arc::new(cri::Client::new(&socket)), Arc::new(LinuxMounts));
+    let runtime = cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request);
+    let (runtime, mounts) = (Arc::new(runtime), Arc::new(LinuxMounts));
     let kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
+    if kubelet.config.host.iptables_util_chains {
+        kubelet.spawn(host_setup::keep_iptables_chains());
+    }
     shutdown.run_until_cancelled(kubelet.run(containerd, bound)).await.unwrap_or(Ok(()))
 }
 
@@ -108,12 +117,7 @@ impl Kubelet {
         if config.pod_cidr.is_none() {
             network::follow(&own, pod_cidr.clone());
         }
-        self.spawn(local_path::run(
-            context.clone(),
-            own.clone(),
-            config.node_name.clone(),
-            paths.clone(),
-        ));
+        self.spawn(local_path::run(context.clone(), own.clone(), config.node_name.clone(), paths.clone()));
         let pods = pod_workers::informer(context, &config.node_name);
         let imported = containerd.map(|containerd| self.start_containerd(containerd, range));
         let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
@@ -154,16 +158,28 @@ impl Kubelet {
             return Ok(());
         }
         let runtime_name = self.runtime_name(healthy).await;
-        let (max_size, files) = (config.container_log_max_size, config.container_log_max_files);
-        let policy = log_rotation::RotationPolicy { max_size, files };
-        self.spawn(log_rotation::run(context.clock.clone(), runtime.clone(), workers.clone(), policy));
+        self.start_log_rotation();
         self.devices.restore(runtime.as_ref()).await;
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
-        let cgroups = Groups::new(hierarchy, self.groups.driver());
-        node::enforce(config, &machine, (&self.groups.all(), &cgroups), &self.events).await;
+        let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
+        node::enforce(config, &machine, (&self.groups, &cgroups, &hierarchy), &self.events).await;
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(paths.pulled_images()))?;
         SyncLoop::new(context, config, deps, pods, own, workers.clone(), (pressure, ending)).run().await;
         Ok(())
+    }
+
+    fn start_log_rotation(&self) {
+        let Self { context, config, runtime, workers, .. } = self;
+        let (max_size, files) = (config.container_log_max_size, config.container_log_max_files);
+        let (policy, interval) =
+            (log_rotation::RotationPolicy { max_size, files }, config.timing.log_monitor);
+        self.spawn(log_rotation::run(
+            context.clock.clone(),
+            runtime.clone(),
+            workers.clone(),
+            policy,
+            interval,
+        ));
     }
 
     /// Starts Skiff's own containerd. Returns whether its images are imported.
@@ -245,15 +261,21 @@ impl Kubelet {
                 unsafe_sysctls: config.allowed_unsafe_sysctls.clone(),
                 app_armor: host::kernel_features::has_app_armor(),
                 selinux: host::kernel_features::has_container_selinux(),
+                max_restart_delay: config.timing.max_restart_delay,
             },
             cluster: ClusterFacts {
                 domain: config.cluster_domain.clone(),
                 dns_servers: config.cluster_dns.iter().map(ToString::to_string).collect(),
                 groups: self.groups.clone(),
                 seccomp_root: config.paths().agent_dir().join("seccomp").to_string_lossy().into_owned(),
-                cgroup_v2: matches!(hierarchy, Hierarchy::V2(_)),
+                seccomp_default: config.seccomp_default,
+                oom_group: matches!(hierarchy, Hierarchy::V2(_))
+                    && config.single_process_oom_kill != Some(true),
             },
-            resources: node::resources(config, machine, disk.total),
+            resources: NodeResources {
+                swap: host_setup::swap_limit(config, hierarchy).map_err(Error::file("/proc/swaps"))?,
+                ..node::resources(config, machine, disk.total)
+            },
         })
     }
 
@@ -288,6 +310,7 @@ impl Kubelet {
             runtime: self.runtime.clone(),
             endpoints: self.config.endpoints,
             streams: server::streams::limiter(),
+            stream_idle_timeout: self.config.timing.stream_idle,
             stats,
             beats,
             probed: self.probed.clone(),

@@ -31,6 +31,11 @@ impl Backoff {
         };
         Self(Some((delay, now)))
     }
+
+    /// The same backoff with a delay of at most `max`.
+    pub fn capped(self, max: Option<Duration>) -> Self {
+        Self(self.0.map(|(delay, raised)| (delay.min(max.unwrap_or(CRASH_BACKOFF_MAX)), raised)))
+    }
 }
 
 fn expired(finished: Timestamp, raised: Timestamp) -> bool {

@@ -341,7 +341,9 @@ fn start(
         name: container.name.clone(),
         restart_count,
         sandbox: active.id.clone(),
-        crash: finished.map_or(crash, |finished| crash.next(finished, inputs.now)),
+        crash: finished
+            .map_or(crash, |finished| crash.next(finished, inputs.now))
+            .capped(inputs.node.max_restart_delay),
     });
 }
 

@@ -259,6 +259,8 @@ pub struct NodeFacts {
     pub app_armor: bool,
     /// SELinux is enabled and has a policy for containers.
     pub selinux: bool,
+    /// `crashLoopBackOff.maxContainerRestartPeriod`
+    pub max_restart_delay: Option<std::time::Duration>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

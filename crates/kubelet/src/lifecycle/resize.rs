@@ -155,6 +155,7 @@ pub fn meanwhile(before: &Limits, after: &Limits) -> Limits {
         cpu_quota: wider(before.cpu_quota, after.cpu_quota),
         cpu_period: after.cpu_period,
         memory: wider(before.memory, after.memory),
+        pids: after.pids,
     }
 }
 

@@ -1,35 +1,69 @@
-//! Enforces Node Allocatable: limits the `kubepods` cgroup to what is not reserved.
+//! Enforces Node Allocatable: limits the `kubepods` cgroup to what is not reserved, and the cgroups of system daemons to
+//! their reservations.
 
 use component::events::EventType;
-use host::cgroup::{Groups, Limits};
+use host::cgroup::{Groups, Hierarchy, Limits};
 use host::system::Machine;
 
 use crate::config::{Config, Reserved};
 use crate::events::EventRecorder;
+use crate::podspec::PodGroups;
 
-/// Sets the limits of the pods' cgroup. If pods already use more, it records an event and the node runs without them.
+/// Sets the limits. If a cgroup already uses more, it records an event and the node runs without them.
 pub(crate) async fn enforce(
     config: &Config,
     machine: &Machine,
-    (group, groups): (&str, &Groups),
+    (names, groups, hierarchy): (&PodGroups, &Groups, &Hierarchy),
     events: &EventRecorder,
 ) {
-    if config.reserved == Reserved::default() {
+    let failed = |group: &str, error: std::io::Error| {
+        let note = format!("Failed to update Node Allocatable Limits {group:?}: {error}");
+        tracing::warn!("{note}");
+        events.node_event(EventType::Warning, "FailedNodeAllocatableEnforcement", note);
+    };
+    for (group, reserved) in &config.enforcement.reserved_cgroups {
+        // As upstream, the name of a slice may be given without its suffix.
+        let group = if group.contains(".slice") { group.clone() } else { names.driver().place(group) };
+        if let Err(error) = hierarchy.limit(&group, &reservation_limits(reserved)) {
+            failed(&group, error);
+        }
+    }
+    let group = names.all();
+    if config.reserved == Reserved::default() || !config.enforcement.limits_pods() {
+        // An earlier configuration may have left limits.
+        let unlimited = Limits { memory: Some(-1), pids: Some(-1), ..Limits::default() };
+        if matches!(hierarchy.usage(&group), Ok(Some(_)))
+            && let Err(error) = groups.apply(&group, &unlimited).await
+        {
+            tracing::warn!(%error, group, "failed to lift the Node Allocatable limits");
+        }
         return;
     }
-    let (kind, reason, note) = match groups.apply(group, &limits(&config.reserved, machine)).await {
-        Ok(()) => (
+    let apply = async {
+        let (_, max_pids) = host::system::processes()?;
+        let pids = i64::try_from(max_pids.saturating_sub(config.reserved.pids)).ok();
+        let pids = pids.filter(|_| config.reserved.pids > 0);
+        groups.apply(&group, &Limits { pids, ..limits(&config.reserved, machine) }).await
+    };
+    match apply.await {
+        Ok(()) => events.node_event(
             EventType::Normal,
             "NodeAllocatableEnforced",
-            "Updated Node Allocatable limit across pods".to_owned(),
+            "Updated Node Allocatable limit across pods",
         ),
-        Err(error) => (
-            EventType::Warning,
-            "FailedNodeAllocatableEnforcement",
-            format!("Failed to update Node Allocatable Limits {group:?}: {error}"),
-        ),
-    };
-    events.node_event(kind, reason, note);
+        Err(error) => failed(&group, error),
+    }
+}
+
+/// A resource without a reservation is not limited.
+fn reservation_limits(reserved: &Reserved) -> Limits {
+    let limit = |amount: u64| i64::try_from(amount).ok().filter(|amount| *amount > 0);
+    Limits {
+        cpu_shares: Some(reserved.cpu_millis.saturating_mul(1024) / 1000).filter(|shares| *shares > 0),
+        memory: limit(reserved.memory),
+        pids: limit(reserved.pids),
+        ..Limits::default()
+    }
 }
 
 fn limits(reserved: &Reserved, machine: &Machine) -> Limits {
@@ -48,8 +82,14 @@ mod tests {
     #[test]
     fn pods_get_the_rest() {
         let machine = Machine { cpus: 2, memory: 8 << 30, ..Machine::default() };
-        let reserved = Reserved { cpu_millis: 500, memory: 1 << 30, ephemeral_storage: 0 };
+        let reserved = Reserved { cpu_millis: 500, memory: 1 << 30, ..Reserved::default() };
         let found = limits(&reserved, &machine);
         assert_eq!((found.cpu_shares, found.memory, found.cpu_quota), (Some(1536), Some(7 << 30), None));
+    }
+
+    #[test]
+    fn daemons_get_their_reservation() {
+        let found = reservation_limits(&Reserved { cpu_millis: 500, pids: 1000, ..Reserved::default() });
+        assert_eq!((found.cpu_shares, found.memory, found.pids), (Some(512), None, Some(1000)));
     }
 }

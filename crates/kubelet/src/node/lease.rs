@@ -14,30 +14,29 @@ use tokio::time::Instant;
 use crate::api::request;
 
 const NAMESPACE: &str = "kube-node-lease";
-const LEASE_SECONDS: i32 = 40;
-const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
 /// Renews until it is dropped.
-pub(super) async fn renew(context: Context, node: String, uid: String) {
+pub(super) async fn renew(context: Context, node: String, uid: String, duration: Duration) {
+    let seconds = i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let mut backoff = RETRY;
     loop {
         let begun = Instant::now();
-        if let Err(error) = request(once(&context, &node, &uid)).await {
+        if let Err(error) = request(once(&context, &node, &uid, seconds)).await {
             tracing::warn!(%error, "failed to renew the node Lease; retrying");
             backoff.wait().await;
         } else {
             backoff.reset();
-            tokio::time::sleep_until(begun + RENEW_INTERVAL).await;
+            tokio::time::sleep_until(begun + duration / 4).await;
         }
     }
 }
 
-async fn once(context: &Context, node: &str, uid: &str) -> kube::Result<()> {
+async fn once(context: &Context, node: &str, uid: &str, seconds: i32) -> kube::Result<()> {
     let api = Api::<Lease>::namespaced(context.client.clone(), NAMESPACE);
     let now = context.clock.now();
     let spec = json!({
-        "holderIdentity": node, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": rfc3339_micro(now),
+        "holderIdentity": node, "leaseDurationSeconds": seconds, "renewTime": rfc3339_micro(now),
     });
     let patch = Patch::Merge(json!({"spec": spec}));
     match api.patch(node, &PatchParams::default(), &patch).await {
@@ -59,7 +58,7 @@ async fn once(context: &Context, node: &str, uid: &str) -> kube::Result<()> {
         },
         spec: Some(LeaseSpec {
             holder_identity: Some(node.to_owned()),
-            lease_duration_seconds: Some(LEASE_SECONDS),
+            lease_duration_seconds: Some(seconds),
             renew_time: Some(MicroTime(now)),
             ..LeaseSpec::default()
         }),

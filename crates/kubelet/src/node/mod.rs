@@ -34,11 +34,8 @@ use crate::runtime::Runtime;
 pub(crate) use allocatable::enforce;
 pub(crate) use status::resources;
 
-const UPDATE_INTERVAL: Duration = Duration::from_secs(10);
 /// The shorter interval while the runtime is up but its network is not ready yet.
 const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
-/// An unchanged status is written again after this time.
-const REPORT_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,7 +84,7 @@ pub(crate) fn informer(context: &Context, name: &str) -> Informer<Node> {
 
 impl NodeStatusManager {
     pub async fn run(mut self) {
-        let mut images = Vec::new();
+        let (mut images, timing) = (Vec::new(), self.config.timing);
         let mut range = self.pod_cidr.subscribe();
         let node = self.register(&mut images).await;
         self.events.node_event(EventType::Normal, "Starting", "Starting kubelet.");
@@ -96,7 +93,14 @@ impl NodeStatusManager {
                 (self.context.clone(), self.config.node_name.clone(), node.metadata.uid.clone());
             let shutdown = context.shutdown.clone();
             async move {
-                shutdown.run_until_cancelled(lease::renew(context, name, uid.unwrap_or_default())).await;
+                shutdown
+                    .run_until_cancelled(lease::renew(
+                        context,
+                        name,
+                        uid.unwrap_or_default(),
+                        timing.node_lease,
+                    ))
+                    .await;
             }
         });
         self.wait_for_runtime_if_ready(&node).await;
@@ -112,7 +116,7 @@ impl NodeStatusManager {
                 known = (*view).clone();
             }
             let wanted = self.status(&known, &facts);
-            let due = reported.is_none_or(|at| at.elapsed() > REPORT_INTERVAL);
+            let due = reported.is_none_or(|at| at.elapsed() >= timing.node_status_report);
             if due || status::differs(known.status.as_ref(), &wanted) {
                 match self.write(&known, &wanted).await {
                     Ok(node) => {
@@ -128,7 +132,8 @@ impl NodeStatusManager {
                 }
             }
             let settled = status::is_ready(&wanted) || facts.runtime.is_err();
-            let pause = if settled && reported.is_some() { UPDATE_INTERVAL } else { backoff.next_delay() };
+            let pause =
+                if settled && reported.is_some() { timing.node_status_update } else { backoff.next_delay() };
             tokio::select! {
                 changed = self.health.changed() => if changed.is_err() {
                     return;
@@ -213,7 +218,7 @@ impl NodeStatusManager {
         Ok((version, status))
     }
 
-    /// Creates the Node, or adopts the existing one.
+    /// Creates the Node, or adopts the existing one. With `registerNode: false` it waits until there is one.
     async fn register(&self, images: &mut Vec<Image>) -> Node {
         let mut backoff = RETRY;
         loop {
@@ -231,6 +236,9 @@ impl NodeStatusManager {
 
     async fn try_register(&self, facts: &Facts) -> kube::Result<Node> {
         let api = Api::<Node>::all(self.context.client.clone());
+        if !self.config.register_node {
+            return api.get(&self.config.node_name).await;
+        }
         let labels = status::labels(&self.config, &facts.machine);
         let node = Node {
             metadata: ObjectMeta {

@@ -21,8 +21,6 @@ use crate::config::Config;
 use crate::config::eviction::{Condition, Signal};
 use crate::podspec::NodeResources;
 
-/// The number of images in the status; the largest are listed.
-const MAX_IMAGES: usize = 50;
 const MAX_IMAGE_NAMES: usize = 5;
 
 /// Allocatable resources: capacity less reservations and hard eviction thresholds.
@@ -41,6 +39,7 @@ pub(crate) fn resources(config: &Config, machine: &Machine, disk_total: u64) -> 
         ),
         memory_capacity: signed(machine.memory),
         ephemeral_storage: signed(kept(Signal::NodeFsAvailable, disk_total, reserved.ephemeral_storage)),
+        ..NodeResources::default()
     }
 }
 
@@ -92,7 +91,7 @@ pub(super) fn node_status(
         daemon_endpoints: port.map(|port| NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(port) }),
         }),
-        images: Some(images(facts)),
+        images: Some(images(facts, config.max_status_images)),
         volumes_in_use: volumes(facts, old),
         node_info: Some(node_info(config, facts, old)),
         ..NodeStatus::default()
@@ -172,10 +171,10 @@ fn node_info(config: &Config, facts: &Facts, old: &NodeStatus) -> NodeSystemInfo
     }
 }
 
-fn images(facts: &Facts) -> Vec<ContainerImage> {
+fn images(facts: &Facts, max: usize) -> Vec<ContainerImage> {
     let mut images: Vec<_> = facts.images.iter().collect();
     images.sort_by(|a, b| (b.size, &a.id).cmp(&(a.size, &b.id)));
-    images.truncate(MAX_IMAGES);
+    images.truncate(max);
     let listed = images.into_iter().map(|image| ContainerImage {
         names: Some(
             image.repo_digests.iter().chain(&image.repo_tags).take(MAX_IMAGE_NAMES).cloned().collect(),
@@ -509,7 +508,7 @@ mod tests {
         assert_eq!(amount(&status.allocatable, "pods"), "110");
         assert_eq!(amount(&status.allocatable, "ephemeral-storage"), (90_u64 << 30).to_string());
         let mut config = Config::new("n", "/d");
-        config.reserved = Reserved { cpu_millis: 250, memory: 1 << 30, ephemeral_storage: 10 << 30 };
+        config.reserved = Reserved { cpu_millis: 250, memory: 1 << 30, ephemeral_storage: 10 << 30, pids: 0 };
         let less = told(&config, &facts(), &NodeStatus::default(), 1);
         assert_eq!(less.capacity, status.capacity);
         assert_eq!(amount(&less.allocatable, "memory"), "3043328Ki");

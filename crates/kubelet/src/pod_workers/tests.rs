@@ -124,7 +124,8 @@ impl Node {
                 dns_servers: Vec::new(),
                 groups: PodGroups::new("/k", Driver::Cgroupfs),
                 seccomp_root: "/s".to_owned(),
-                cgroup_v2: false,
+                seccomp_default: false,
+                oom_group: false,
             },
             facts: NodeFacts {
                 addresses: vec!["192.0.2.1".to_owned()],

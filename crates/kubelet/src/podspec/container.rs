@@ -3,10 +3,11 @@
 
 use cri::messages::{
     ContainerConfig, ContainerMetadata, ImageSpec, KeyValue, LinuxContainerConfig, Mount, NamespaceMode,
-    StringMap,
+    ProfileType, SecurityProfile, StringMap,
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use super::security::has_seccomp_profile;
 use super::{ClusterFacts, NodeResources, container_hash, container_resources, expand, security_context};
 use crate::pod::{name, namespace, spec, uid};
 use crate::podspec::stop_signal;
@@ -39,6 +40,10 @@ pub fn container_config(
         detail.iter().flatten().map(|word| expand(word, lookup)).collect()
     };
     let mut context = security_context(pod, container);
+    if cluster.seccomp_default && !has_seccomp_profile(pod, container) {
+        let profile_type = ProfileType::RuntimeDefault.into();
+        context.seccomp = Some(SecurityProfile { profile_type, localhost_ref: String::new() });
+    }
     let local = context.seccomp.as_mut().filter(|profile| !profile.localhost_ref.is_empty());
     if let Some(profile) = local {
         profile.localhost_ref = format!("{}/{}", cluster.seccomp_root, profile.localhost_ref);

@@ -14,6 +14,7 @@ mod resources;
 mod sandbox;
 mod security;
 pub(crate) mod stop_signal;
+mod swap;
 #[cfg(test)]
 mod tests;
 
@@ -34,6 +35,7 @@ pub(crate) use resources::{
 pub(crate) use sandbox::{hostname, sandbox_config};
 pub(crate) use security::{app_armor_profile, selinux_options};
 pub(crate) use security::{runs_as_root, security_context};
+pub(crate) use swap::SwapLimit;
 
 /// A part of the spec that cannot be satisfied. Becomes `CreateContainerConfigError` and is retried.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -52,13 +54,15 @@ pub(crate) struct ClusterFacts {
     pub dns_servers: Vec<String>,
     pub groups: PodGroups,
     pub seccomp_root: String,
-    /// Whether containers get cgroup version 2 settings.
-    pub cgroup_v2: bool,
+    /// `seccompDefault`
+    pub seccomp_default: bool,
+    /// Whether an OOM kill takes all processes of a container, which needs cgroup v2.
+    pub oom_group: bool,
 }
 
 impl ClusterFacts {
     pub(crate) fn oom_scope(&self) -> OomScope {
-        if self.cgroup_v2 { OomScope::Container } else { OomScope::Process }
+        if self.oom_group { OomScope::Container } else { OomScope::Process }
     }
 }
 

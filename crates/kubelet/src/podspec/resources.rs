@@ -8,6 +8,7 @@ use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
+use super::swap::SwapLimit;
 use crate::pod::{CRITICAL_PRIORITY, all_containers, spec};
 
 const CFS_PERIOD: u64 = 100_000;
@@ -27,6 +28,8 @@ pub struct NodeResources {
     pub memory_capacity: i64,
     /// Bytes of local disk.
     pub ephemeral_storage: i64,
+    /// How the swap of containers is limited.
+    pub swap: SwapLimit,
 }
 
 /// What the OOM killer kills.
@@ -84,6 +87,7 @@ pub fn pod_limits(pod: &Pod) -> Limits {
         cpu_quota: most("cpu", Quantity::millis).map(quota),
         cpu_period: CFS_PERIOD,
         memory: most("memory", Quantity::units),
+        pids: None,
     }
 }
 
@@ -122,7 +126,7 @@ pub fn container_resources(
     if scope == OomScope::Container {
         unified.insert("memory.oom.group".to_owned(), "1".to_owned());
     }
-    LinuxContainerResources {
+    let mut resources = LinuxContainerResources {
         cpu_period: i64::try_from(CFS_PERIOD).expect("a small constant"),
         cpu_quota: if cpu > 0 && !node.cpu_quota_disabled { quota(cpu) } else { 0 },
         cpu_shares: shares(requested),
@@ -131,7 +135,10 @@ pub fn container_resources(
         unified,
         hugepage_limits: super::huge_pages::container_limits(pod, container),
         ..LinuxContainerResources::default()
-    }
+    };
+    let memory_request = request(container, "memory").map_or(0, Quantity::units);
+    node.swap.apply(pod, memory_request, node.memory_capacity, &mut resources);
+    resources
 }
 
 fn shares(millis: i64) -> i64 {

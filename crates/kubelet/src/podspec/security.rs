@@ -128,6 +128,12 @@ fn capabilities(own: &SecurityContext) -> Capability {
     }
 }
 
+/// Whether the container or its pod selects a seccomp profile.
+pub(super) fn has_seccomp_profile(pod: &Pod, container: &Container) -> bool {
+    let own = container.security_context.as_ref();
+    own.is_some_and(|own| own.seccomp_profile.is_some()) || pod_context(pod).seccomp_profile.is_some()
+}
+
 /// Unset is unconfined, as upstream's kubelet has it by default.
 fn seccomp(profile: Option<&SeccompProfile>) -> SecurityProfile {
     let kind = match profile.map(|profile| profile.type_.as_str()) {

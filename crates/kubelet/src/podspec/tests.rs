@@ -35,6 +35,7 @@ fn main(pod: &Pod) -> &Container {
 const NODE: NodeResources = NodeResources {
     cpu_millis: 4000,
     cpu_quota_disabled: false,
+    swap: SwapLimit::Unmanaged,
     memory: 8 << 30,
     memory_capacity: 8 << 30,
     ephemeral_storage: 100 << 30,
@@ -46,7 +47,8 @@ fn cluster() -> ClusterFacts {
         dns_servers: vec!["10.43.0.10".into()],
         groups: PodGroups::new("/", Driver::Cgroupfs),
         seccomp_root: "/s".to_owned(),
-        cgroup_v2: false,
+        seccomp_default: false,
+        oom_group: false,
     }
 }
 
@@ -518,4 +520,24 @@ fn log_directory_names_fit_the_length_limit() {
         directory.starts_with("nnn") && directory.contains("_ppp") && directory.ends_with("p_u"),
         "{directory}"
     );
+}
+
+#[test]
+fn seccomp_default_applies_only_without_a_profile() {
+    let profile = |seccomp_default, context: Value| {
+        let pod = pod(&json!({"securityContext": context, "containers": [{"name": "main"}]}));
+        let parts = ContainerParts {
+            env: &[],
+            mounts: Vec::new(),
+            image_ref: String::new(),
+            restart_count: 0,
+            target: None,
+        };
+        let config =
+            container_config(&pod, main(&pod), parts, &ClusterFacts { seccomp_default, ..cluster() }, &NODE);
+        config.linux.and_then(|linux| linux.security_context?.seccomp).expect("a profile").profile_type()
+    };
+    assert_eq!(profile(false, json!({})), ProfileType::Unconfined);
+    assert_eq!(profile(true, json!({})), ProfileType::RuntimeDefault);
+    assert_eq!(profile(true, json!({"seccompProfile": {"type": "Unconfined"}})), ProfileType::Unconfined);
 }

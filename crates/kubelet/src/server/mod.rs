@@ -2,6 +2,7 @@
 //! unauthorized ones 403. There is no read-only port.
 
 pub(crate) mod access;
+mod idle;
 mod kubelet_metrics;
 mod pages;
 pub(crate) mod streams;
@@ -78,6 +79,7 @@ pub(crate) struct ServerState {
     pub endpoints: EnabledEndpoints,
     pub runtime: Arc<dyn Runtime>,
     pub streams: Arc<Semaphore>,
+    pub stream_idle_timeout: Option<Duration>,
     pub stats: Arc<Stats>,
     /// The time of the last node status computation.
     pub beats: watch::Receiver<tokio::time::Instant>,

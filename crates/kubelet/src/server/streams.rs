@@ -20,9 +20,10 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::net::TcpStream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use transport::relay::relay;
 
+use super::idle::{self, Observed};
 use super::{Body, ServerState, text};
 use crate::lifecycle::State;
 use crate::log_reader::form;
@@ -171,12 +172,13 @@ async fn begin(
     let (response, runtime) = dialled.map_err(|error| failed(format!("error dialing backend: {error}")))?;
     if let Some(runtime) = runtime {
         let releasing = release(source.runtime.clone(), written_to);
-        let carrying = async {
+        let idle_timeout = source.stream_idle_timeout;
+        let carrying = async move {
             tokio::select! {
                 // First, so that it subscribes before the process can exit.
                 biased;
                 () = releasing => {}
-                () = carry(client, runtime, place) => {}
+                () = carry(client, runtime, place, idle_timeout) => {}
             }
         };
         drop(source.context.tasks.spawn(source.context.shutdown.clone().run_until_cancelled_owned(carrying)));
@@ -308,16 +310,26 @@ async fn release(runtime: Arc<dyn Runtime>, container: Option<String>) {
     std::future::pending().await
 }
 
-/// Relays bytes both ways until one side closes, then flushes.
-async fn carry(client: OnUpgrade, runtime: Upgraded, place: OwnedSemaphorePermit) {
+/// Relays bytes both ways until one side closes, then flushes. An idle stream is closed.
+async fn carry(
+    client: OnUpgrade,
+    runtime: Upgraded,
+    place: OwnedSemaphorePermit,
+    idle_timeout: Option<Duration>,
+) {
     let client = match client.await {
         Ok(client) => TokioIo::new(client),
         Err(error) => {
             return tracing::debug!(%error, "the client disconnected before the stream was upgraded");
         }
     };
-    if let Err(error) = relay(client, TokioIo::new(runtime)).await {
-        tracing::debug!(%error, "stream closed with an error");
+    let activity = Notify::new();
+    let client = Observed { connection: client, activity: &activity };
+    tokio::select! {
+        outcome = relay(client, TokioIo::new(runtime)) => if let Err(error) = outcome {
+            tracing::debug!(%error, "stream closed with an error");
+        },
+        () = idle::expired(&activity, idle_timeout) => tracing::debug!("closed an idle stream"),
     }
     drop(place);
 }

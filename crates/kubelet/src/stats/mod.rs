@@ -41,8 +41,6 @@ const SAMPLE_TTL: Duration = Duration::from_secs(1);
 const MAX_RATE_WINDOW: Duration = Duration::from_secs(90);
 /// The delay between two samples when there is no recent one: ten CFS periods.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(1);
-/// How long disk usage is cached. Measuring it costs more than everything else together.
-const DISK_USAGE_TTL: Duration = Duration::from_secs(15);
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StatsError {
@@ -73,6 +71,7 @@ pub(crate) struct Stats {
     external: ExternalVolumes,
     samples: Mutex<Option<SamplePair>>,
     disks: Mutex<Option<(tokio::time::Instant, Arc<Disks>)>>,
+    disk_usage_ttl: Duration,
 }
 
 impl Stats {
@@ -98,6 +97,7 @@ impl Stats {
             external: ExternalVolumes::default(),
             samples: Mutex::default(),
             disks: Mutex::default(),
+            disk_usage_ttl: config.timing.volume_stats,
         }
     }
 
@@ -137,7 +137,7 @@ impl Stats {
     pub async fn disks(&self) -> Result<Arc<Disks>, StatsError> {
         let mut disks = self.disks.lock().await;
         if let Some((at, known)) = disks.as_ref()
-            && at.elapsed() < DISK_USAGE_TTL
+            && at.elapsed() < self.disk_usage_ttl
         {
             return Ok(known.clone());
         }

@@ -40,7 +40,7 @@ fn follow(node: &Node) -> (mpsc::UnboundedSender<bool>, watch::Receiver<bool>) {
         Fields { grace: Duration::from_secs(30), critical: Duration::from_secs(10), ..Fields::default() };
     let keeper = ShutdownManager {
         settings: Settings::new(&told).expect("sound"),
-        events: EventRecorder::new(&node.context, "node-1"),
+        events: EventRecorder::new(&node.context, "node-1", None),
         workers: node.workers.clone(),
         ending: node.ending.clone(),
     };

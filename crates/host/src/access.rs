@@ -1,0 +1,63 @@
+//! What this process may use: programs in `PATH`, and directories that it can write to.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+
+/// Searched if `PATH` is not set, as by `execvp`.
+const DEFAULT_PATH: &str = "/bin:/usr/bin";
+/// `CAP_NET_ADMIN`: links, routes and packet rules.
+const CAP_NET_ADMIN: u32 = 12;
+/// `CAP_SYS_ADMIN`: mounts and namespaces.
+const CAP_SYS_ADMIN: u32 = 21;
+
+/// Whether `path` is a file that this process may execute.
+#[must_use]
+pub fn is_executable(path: &Path) -> bool {
+    path.is_file() && accessat(CWD, path, Access::EXEC_OK, AtFlags::EACCESS).is_ok()
+}
+
+/// The file that runs for `program`: a name with a slash is a path, and any other is searched in `PATH`.
+#[must_use]
+pub fn find_program(program: impl AsRef<Path>) -> Option<PathBuf> {
+    let program = program.as_ref();
+    if program.components().count() > 1 {
+        return is_executable(program).then(|| program.to_owned());
+    }
+    let directories = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
+    std::env::split_paths(&directories)
+        .map(|directory| directory.join(program))
+        .find(|path| is_executable(path))
+}
+
+/// Checks that this process could create entries in `directory`, without writing.
+pub fn check_writable(directory: &Path) -> io::Result<()> {
+    Ok(accessat(CWD, directory, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS)?)
+}
+
+/// Whether this process may change the network configuration.
+#[must_use]
+pub fn administers_network() -> bool {
+    crate::system::has_capability(CAP_NET_ADMIN)
+}
+
+/// Whether this process may mount file systems and create namespaces.
+#[must_use]
+pub fn administers_system() -> bool {
+    crate::system::has_capability(CAP_SYS_ADMIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_executable_files_are_programs() {
+        assert!(find_program("sh").is_some_and(|path| path.ends_with("sh")));
+        assert_eq!(find_program("/bin/sh"), Some("/bin/sh".into()));
+        for other in ["no-such-program", "/etc/passwd", "/bin", ""] {
+            assert_eq!(find_program(other), None, "{other}");
+        }
+    }
+}

@@ -29,6 +29,7 @@ mod machine;
 mod mixed;
 mod neighbour;
 mod network_policy;
+mod node_services;
 mod operators;
 mod outages;
 mod pods;

@@ -8,6 +8,7 @@ use apiserver::options::KubeApiserverFlags;
 use clap::{Parser, Subcommand};
 use cloud::options::CloudControllerManagerFlags;
 use controllers::options::KubeControllerManagerFlags;
+use field_support::flags::{CommandLine, Program};
 use installer::install::InstallFlags;
 use installer::service::Service;
 use installer::uninstall::UninstallFlags;
@@ -56,6 +57,25 @@ pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
         words.insert(1, name);
     }
     words
+}
+
+/// The components that read upstream's flags.
+static PROGRAMS: &[&Program] = &[];
+
+/// Rewrites a component's stock flags for clap. Exits if one is refused, and after `--version`.
+pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> CommandLine {
+    let line = field_support::flags::translate(
+        PROGRAMS,
+        <Flags as clap::CommandFactory>::command,
+        command_line(words),
+    );
+    let line = line
+        .unwrap_or_else(|error| clap::Error::raw(clap::error::ErrorKind::InvalidValue, error + "\n").exit());
+    if line.version {
+        println!("Kubernetes {}", api_machinery::VERSION);
+        std::process::exit(0);
+    }
+    line
 }
 
 #[derive(Subcommand)]

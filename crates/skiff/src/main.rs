@@ -32,8 +32,11 @@ use tracing_subscriber::EnvFilter;
 static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 
 fn main() -> ExitCode {
-    let flags = Flags::parse_from(cli::command_line(std::env::args_os()));
+    let line = cli::stock_command_line(std::env::args_os());
+    let flags = Flags::parse_from(line.words);
     log(&flags.log_level);
+    component::options::extend_log_filter(&line.log_directives);
+    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
     host::memory::settle();
     host::nss::without_plugins();
     match run(flags.command) {
@@ -48,11 +51,19 @@ fn main() -> ExitCode {
 fn log(level: &str) {
     let filter =
         EnvFilter::try_new(log_output::with_moved_targets(level)).unwrap_or_else(|_| EnvFilter::new("info"));
-    tracing_subscriber::fmt()
+    let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| log_output::EscapedStderr)
         .with_target(true)
-        .init();
+        .with_filter_reloading();
+    let handle = log.reload_handle();
+    log.init();
+    component::options::on_log_directives(move |directives| {
+        let added = directives.split(',').skip(1).filter_map(|directive| directive.parse().ok());
+        let extend =
+            |filter: &mut EnvFilter| *filter = added.fold(std::mem::take(filter), EnvFilter::add_directive);
+        handle.modify(extend).expect("the subscriber is global");
+    });
 }
 
 fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {

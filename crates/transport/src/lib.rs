@@ -3,3 +3,4 @@
 pub mod accept;
 pub mod cork;
 pub mod relay;
+pub mod tls;

@@ -18,7 +18,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "apiserver",
         &["api-catalog", "api-machinery", "api-protobuf", "cel", "pki", "pod-rules", "store", "streaming"],
     ),
-    ("field-support", &[]),
+    ("field-support", &["api-machinery"]),
     ("pod-rules", &["api-machinery"]),
     ("component", &["api-machinery", "pod-rules"]),
     ("controllers", &["api-catalog", "api-machinery", "component", "pki", "pod-rules"]),

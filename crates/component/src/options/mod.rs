@@ -3,11 +3,13 @@
 mod base;
 mod config_file;
 mod leader_election;
+mod log_filter;
 mod secure_serving;
 mod values;
 
 pub use base::BaseContext;
 pub use config_file::{ClientConnection, ConfigFile};
 pub use leader_election::{LeaderElection, run_as_leader};
+pub use log_filter::{extend_log_filter, on_log_directives};
 pub use secure_serving::SecureServing;
 pub use values::{interval, optional_duration, read, read_text, read_yaml, refuse_url_credentials};

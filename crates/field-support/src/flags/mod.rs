@@ -1,0 +1,238 @@
+//! Classes the flags of upstream's programs as honoured, warned about or refused.
+//!
+//! A flag in a component's clap struct is honoured. The component's [table](table) lists the other stock flags, and drives
+//! the checks at start, `--help` and `docs/reference/stock-flags.md`. `--v`, `--feature-gates` and `--version` are handled here
+//! for all programs. Messages never quote a value, which may be secret.
+
+pub mod gates;
+mod syntax;
+pub mod table;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use clap::{Args, Command, FromArgMatches};
+use table::{FlagClass, FlagEntry};
+
+/// The flags that every program honours without a field in its struct.
+pub const COMMON_FLAGS: [&str; 3] = ["v", "feature-gates", "version"];
+
+/// One of upstream's programs.
+#[derive(Debug)]
+pub struct Program {
+    /// Its name, which is also the subcommand.
+    pub name: &'static str,
+    /// The stock flags that it does not honour, in the format of [`table`].
+    pub table: &'static str,
+    /// The crates whose log level `--v` raises.
+    pub log_targets: &'static [&'static str],
+}
+
+/// A stock command line, rewritten for clap.
+#[derive(Debug, Default)]
+pub struct CommandLine {
+    /// The words for clap.
+    pub words: Vec<OsString>,
+    /// Warnings to log.
+    pub warnings: Vec<String>,
+    /// Text to append to the log filter: empty, or directives that each start with a comma.
+    pub log_directives: String,
+    /// Whether to print the version and exit.
+    pub version: bool,
+}
+
+/// A flag as the user gave it.
+struct Setting {
+    name: String,
+    value: OsString,
+}
+
+impl Program {
+    /// The entries of its table, and those that all programs share.
+    pub fn entries(&self) -> Vec<FlagEntry> {
+        table::parse(self.table)
+    }
+
+    /// Rewrites the arguments of the standalone program for `command`. The error names every refused flag.
+    pub fn translate(&self, command: &Command, words: &[OsString]) -> Result<CommandLine, String> {
+        let mut entries = self.entries();
+        entries.retain(|entry| entry.class != FlagClass::Embedded);
+        self.rewrite(command, &entries, words)
+    }
+
+    /// Parses the `name=value` arguments of a flag such as `--kube-apiserver-arg`. Also returns the warnings to log.
+    pub fn parse_args<T: Args + FromArgMatches>(
+        &self,
+        args: &[impl AsRef<str>],
+    ) -> Result<(T, Vec<String>), String> {
+        let command = T::augment_args(Command::new(self.name).no_binary_name(true).disable_help_flag(true));
+        let entries = self.entries();
+        let mut words = Vec::new();
+        for arg in args {
+            let word = OsString::from(format!("--{}", arg.as_ref().trim_start_matches('-')));
+            let (name, value) = syntax::split(&word).unwrap_or_default();
+            match takes_no_value(&command, &entries, &name) {
+                None if name.contains(char::is_whitespace) => return Err("expected name=value".to_owned()),
+                None => return Err(format!("{} has no flag {name:?}", self.name)),
+                Some(false) if value.is_none() => return Err(format!("{name} needs a value: {name}=VALUE")),
+                Some(_) => words.push(word),
+            }
+        }
+        let line = self.rewrite(&command, &entries, &words)?;
+        if line.version {
+            return Err("--version cannot be set here: use `skiff version`".to_owned());
+        }
+        let parsed = command.try_get_matches_from(line.words).and_then(|found| T::from_arg_matches(&found));
+        let parsed = parsed.map_err(|error| {
+            let text = error.to_string();
+            let problem = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+            problem.split_whitespace().collect::<Vec<_>>().join(" ")
+        })?;
+        Ok((parsed, line.warnings))
+    }
+
+    /// The [`CommandLine::log_directives`] of `name=value` arguments. [`Program::parse_args`] reports an invalid level.
+    pub fn log_directives(&self, args: &[impl AsRef<str>]) -> String {
+        let level = args.iter().rev().find_map(|arg| arg.as_ref().trim_start_matches('-').strip_prefix("v="));
+        level.and_then(|level| self.verbosity(level).ok()).unwrap_or_default()
+    }
+
+    /// The end of the program's `--help`.
+    pub fn help(&self) -> String {
+        let entries = self.entries();
+        let names = |class| {
+            let names = entries.iter().filter(|entry| entry.class == class);
+            let names: Vec<String> = names.map(|entry| format!("--{}", entry.name)).collect();
+            names.chunks(3).map(|line| format!("  {}\n", line.join(" "))).collect::<String>()
+        };
+        format!(
+            "Common options:\n  \
+             -v, --v <LEVEL>              Log verbosity: 4 adds debug records, and 6 trace records\n      \
+             --feature-gates <GATES>  NAME=true|false,...; a gate set against Skiff's behaviour is refused\n      \
+             --version                Print the version and exit\n\n\
+             Accepted with a warning, without effect:\n{}\n\
+             Refused, unless set to what Skiff does anyway (see docs/reference/stock-flags.md):\n{}",
+            names(FlagClass::Warned),
+            names(FlagClass::Refused)
+        )
+    }
+
+    fn verbosity(&self, level: &str) -> Result<String, String> {
+        let level = match level.parse::<u32>().map_err(|_| "must be a number, 0 or greater")? {
+            0..4 => return Ok(String::new()),
+            4..6 => "debug",
+            _ => "trace",
+        };
+        Ok(self.log_targets.iter().map(|target| format!(",{target}={level}")).collect())
+    }
+
+    fn rewrite(
+        &self,
+        command: &Command,
+        entries: &[FlagEntry],
+        words: &[OsString],
+    ) -> Result<CommandLine, String> {
+        let (settings, others) = read(command, entries, words)?;
+        let (mut line, mut errors) = (CommandLine::default(), Vec::new());
+        let mut gates = BTreeMap::new();
+        for (index, Setting { name, value }) in settings.iter().enumerate() {
+            let (flag, text) = (find(command, name), value.to_string_lossy());
+            let entry = entries.iter().find(|entry| entry.name == name);
+            let is_overridden = settings[index + 1..].iter().any(|later| later.name == *name);
+            let outcome = match (name.as_str(), entry, flag) {
+                ("feature-gates", ..) => gates::parse(&text).map(|given| gates.extend(given)),
+                (_, _, flag) if is_overridden && !flag.is_some_and(syntax::is_list) => Ok(()),
+                ("v", ..) => self.verbosity(&text).map(|directives| line.log_directives = directives),
+                ("version", ..) => {
+                    syntax::boolean(&text.replace("raw", "true")).map(|asked| line.version = asked)
+                }
+                (_, Some(entry), _) => {
+                    let FlagEntry { class, reason, .. } = entry;
+                    match class {
+                        _ if entry.accepts(&text) => {}
+                        FlagClass::Warned => line.warnings.push(format!("--{name} has no effect: {reason}")),
+                        FlagClass::Refused => errors.push(format!("--{name} is not supported: {reason}")),
+                        FlagClass::Embedded => errors.push(format!("--{name} cannot be set here: {reason}")),
+                    }
+                    Ok(())
+                }
+                (_, None, flag) => {
+                    line.words.extend(flag.and_then(|flag| syntax::word(flag, name, value)));
+                    Ok(())
+                }
+            };
+            errors.extend(outcome.err().map(|problem| format!("--{name}: {problem}")));
+        }
+        for (gate, enabled) in gates {
+            match gates::check(&gate, enabled) {
+                Ok(warning) => line.warnings.extend(warning.map(|text| format!("--feature-gates: {text}"))),
+                Err(problem) => errors.push(format!("--feature-gates: {problem}")),
+            }
+        }
+        line.words.extend(others);
+        if errors.is_empty() { Ok(line) } else { Err(errors.join("\n")) }
+    }
+}
+
+fn find<'a>(command: &'a Command, name: &str) -> Option<&'a clap::Arg> {
+    command.get_arguments().find(|flag| {
+        flag.get_long() == Some(name) || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
+    })
+}
+
+/// Whether a flag is a boolean; `None` if it is unknown.
+fn takes_no_value(command: &Command, entries: &[FlagEntry], name: &str) -> Option<bool> {
+    let listed = || entries.iter().find(|entry| entry.name == name).map(|entry| entry.is_bool);
+    let common = || COMMON_FLAGS.contains(&name).then_some(name == "version");
+    find(command, name).map(syntax::is_bool).or_else(listed).or_else(common)
+}
+
+/// The known flags with their values, and the remaining words, which are left to clap.
+fn read(
+    command: &Command,
+    entries: &[FlagEntry],
+    words: &[OsString],
+) -> Result<(Vec<Setting>, Vec<OsString>), String> {
+    let (mut settings, mut others) = (Vec::new(), Vec::new());
+    let mut words = words.iter();
+    while let Some(word) = words.next() {
+        let (name, value) = syntax::split(word).unwrap_or_default();
+        let value = match (takes_no_value(command, entries, &name), value) {
+            (None, _) => {
+                others.push(word.clone());
+                continue;
+            }
+            (Some(true), None) => "true".into(),
+            (Some(true), Some(value)) if name != "version" => {
+                let value = syntax::boolean(&value.to_string_lossy());
+                value.map_err(|problem| format!("--{name}: {problem}"))?.to_string().into()
+            }
+            (Some(_), Some(value)) => value,
+            (Some(false), None) => words.next().ok_or_else(|| format!("--{name} needs a value"))?.clone(),
+        };
+        settings.push(Setting { name, value });
+    }
+    Ok((settings, others))
+}
+
+/// Rewrites a whole command line of `root` if its subcommand is one of `programs`. Any other is returned as it is.
+pub fn translate(
+    programs: &[&Program],
+    root: impl FnOnce() -> Command,
+    words: Vec<OsString>,
+) -> Result<CommandLine, String> {
+    // Only `--log-level` can precede the subcommand.
+    let at = match words.get(1).and_then(|word| syntax::split(word)) {
+        Some((_, None)) => 3,
+        Some((_, Some(_))) => 2,
+        None => 1,
+    };
+    let program = programs.iter().find(|program| words.get(at).is_some_and(|word| word == program.name));
+    let Some(program) = program else { return Ok(CommandLine { words, ..CommandLine::default() }) };
+    let root = root();
+    let command = root.find_subcommand(program.name).ok_or_else(|| format!("no command {}", program.name))?;
+    let line = program.translate(command, &words[at + 1..])?;
+    Ok(CommandLine { words: [&words[..=at], &line.words].concat(), ..line })
+}

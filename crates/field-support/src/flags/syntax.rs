@@ -1,0 +1,60 @@
+//! Reads a command line as Go's pflag does, and writes it in the form that clap reads.
+
+use std::any::TypeId;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction};
+
+/// The name of the flag in a word and its attached value, from `--name`, `--name=value`, `-v`, `-v2` or `-v=2`.
+pub(super) fn split(word: &OsStr) -> Option<(String, Option<OsString>)> {
+    let owned = |bytes: &[u8]| OsStr::from_bytes(bytes).to_owned();
+    if let Some(level) = word.as_bytes().strip_prefix(b"-v") {
+        let value = (!level.is_empty()).then(|| owned(level.strip_prefix(b"=").unwrap_or(level)));
+        return Some(("v".to_owned(), value));
+    }
+    let mut parts = word.as_bytes().strip_prefix(b"--")?.splitn(2, |byte| *byte == b'=');
+    let name = str::from_utf8(parts.next()?).ok()?.replace('_', "-");
+    Some((name, parts.next().map(owned)))
+}
+
+/// Parses a boolean in any of Go's spellings.
+pub(super) fn boolean(text: &str) -> Result<bool, String> {
+    match text {
+        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
+        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
+        _ => Err("must be true or false".to_owned()),
+    }
+}
+
+/// Whether a flag of clap's can be given without a value.
+pub(super) fn is_bool(flag: &Arg) -> bool {
+    !flag.get_action().takes_values()
+        || flag.is_require_equals_set()
+        || flag.get_value_parser().type_id() == TypeId::of::<bool>()
+}
+
+/// Whether each occurrence adds to a list. Of any other flag the last occurrence counts.
+pub(super) fn is_list(flag: &Arg) -> bool {
+    matches!(flag.get_action(), ArgAction::Append)
+}
+
+/// The word for clap, or `None` if the value leaves the flag unset. A boolean value is `true` or `false` by now.
+pub(super) fn word(flag: &Arg, name: &str, value: &OsStr) -> Option<OsString> {
+    if !flag.get_action().takes_values() {
+        return (value == "true").then(|| format!("--{name}").into());
+    }
+    if value.is_empty() && (is_list(flag) || is_path_that_cannot_be_empty(flag)) {
+        return None;
+    }
+    let mut word = OsString::from(format!("--{name}="));
+    word.push(value);
+    Some(word)
+}
+
+fn is_path_that_cannot_be_empty(flag: &Arg) -> bool {
+    let parser = flag.get_value_parser();
+    let probe = clap::Command::new("probe").arg(Arg::new("path").long("path").value_parser(parser.clone()));
+    parser.type_id() == TypeId::of::<PathBuf>() && probe.try_get_matches_from(["probe", "--path="]).is_err()
+}

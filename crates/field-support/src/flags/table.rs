@@ -1,0 +1,102 @@
+//! Parses the table of a program's stock flags that have no effect.
+//!
+//! ```text
+//! warned   name name:bool name=value;value | what Skiff does instead
+//! refused  name name=false                 | why
+//! embedded name                            | the flag of `skiff server` to use instead
+//! ```
+//!
+//! Values after `=` describe what Skiff does anyway, and pass without a message, as does an empty value. A flag is a boolean
+//! if it has `:bool`, or if `true` or `false` passes. A line that starts with a space continues the one before.
+
+use api_machinery::duration::nanoseconds;
+
+/// The entries that all programs share.
+const COMMON: &str = "\
+warned vmodule | it names Go source files; use --v, or --log-level with a filter such as info,apiserver=debug
+warned log-flush-frequency log-json-info-buffer-size=0 log-text-info-buffer-size=0 | log records are not buffered
+refused logging-format=text log-json-split-stream=false log-text-split-stream=false | the log is text on standard error
+warned show-hidden-metrics-for-version | there are no hidden metrics
+";
+
+/// What happens when a flag of the table is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FlagClass {
+    /// `warned`: it has no effect, and a warning is logged.
+    Warned,
+    /// `refused`: the component does not start.
+    Refused,
+    /// `embedded`: a standalone component honours it, but `skiff server` and `skiff agent` set it themselves.
+    Embedded,
+}
+
+/// One flag's entry in a table.
+#[derive(Clone, Debug)]
+pub struct FlagEntry {
+    /// Its name, without dashes.
+    pub name: &'static str,
+    /// Its class.
+    pub class: FlagClass,
+    /// Whether it can be given without a value.
+    pub is_bool: bool,
+    /// Values that pass without a message.
+    pub accepted: Vec<&'static str>,
+    /// The explanation for the user.
+    pub reason: &'static str,
+}
+
+impl FlagEntry {
+    /// Whether a value is what Skiff does anyway. Numbers and durations are compared by value, and names ignoring case.
+    pub(super) fn accepts(&self, value: &str) -> bool {
+        let equal = |accepted: &&str| {
+            accepted.eq_ignore_ascii_case(value)
+                || nanoseconds(accepted).is_some_and(|time| nanoseconds(value) == Some(time))
+                || accepted.parse::<f64>().is_ok_and(|number| value.parse() == Ok(number))
+        };
+        value.is_empty() || self.accepted.iter().any(equal)
+    }
+}
+
+/// The entries of `table`, then the common ones. Panics on a malformed table: all are compiled in, and tests parse them.
+pub(super) fn parse(table: &'static str) -> Vec<FlagEntry> {
+    let mut entries = Vec::new();
+    for (class, words, reason) in records(table).chain(records(COMMON)) {
+        let class = match class {
+            "warned" => FlagClass::Warned,
+            "refused" => FlagClass::Refused,
+            "embedded" => FlagClass::Embedded,
+            _ => panic!("unknown class of flags: {class}"),
+        };
+        for word in words {
+            let (name, accepted) = word.split_once('=').unwrap_or((word, ""));
+            let is_bool = name.ends_with(":bool") || ["true", "false"].contains(&accepted);
+            let accepted = accepted.split_terminator(';').collect();
+            entries.push(FlagEntry {
+                name: name.trim_end_matches(":bool"),
+                class,
+                is_bool,
+                accepted,
+                reason,
+            });
+        }
+    }
+    entries
+}
+
+/// Splits a table into records: the class, the further words, and the reason, which ends the record and may be empty.
+pub(super) fn records(
+    table: &'static str,
+) -> impl Iterator<Item = (&'static str, Vec<&'static str>, &'static str)> {
+    let mut lines = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
+    std::iter::from_fn(move || {
+        let (mut words, mut line) = (Vec::new(), lines.next()?);
+        loop {
+            let (names, reason) = line.split_once(" | ").unwrap_or((line, ""));
+            words.extend(names.split_whitespace());
+            match lines.next_if(|next| reason.is_empty() && next.starts_with(' ')) {
+                Some(next) => line = next,
+                None => return Some((words.remove(0), words, reason)),
+            }
+        }
+    })
+}

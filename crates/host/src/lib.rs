@@ -3,6 +3,7 @@
 //! This is the only crate that may use `unsafe` or start a process. It makes no decisions and knows no Kubernetes
 //! object. Whatever callers need to fake is behind a trait.
 
+pub mod access;
 pub mod arp;
 pub mod cgroup;
 pub mod dbus;

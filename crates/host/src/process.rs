@@ -63,6 +63,8 @@ pub struct Command {
     pub env: BTreeMap<OsString, OsString>,
     /// Standard input.
     pub stdin: Vec<u8>,
+    /// A pipe that is the standard input in place of `stdin`.
+    pub stdin_pipe: Option<Arc<io::PipeReader>>,
     /// It is killed after this time.
     pub limit: Duration,
     /// Output beyond this many bytes per stream is discarded.
@@ -78,6 +80,7 @@ impl Command {
             args: Vec::new(),
             env: BTreeMap::new(),
             stdin: Vec::new(),
+            stdin_pipe: None,
             limit: Duration::from_secs(30),
             output_limit: 1 << 20,
         }
@@ -169,19 +172,24 @@ pub async fn run(program: &str, args: &[&str]) -> Result<Output, ProcessError> {
 
 #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
 async fn run_to_end(command: &Command) -> io::Result<Output> {
+    let input = match &command.stdin_pipe {
+        Some(pipe) => Stdio::from(pipe.try_clone()?),
+        None => Stdio::piped(),
+    };
     let mut child = tokio::process::Command::new(&command.program)
         .args(&command.args)
         .env_remove(JOIN_TOKEN_VARIABLE)
         .envs(&command.env)
-        .stdin(Stdio::piped())
+        .stdin(input)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let mut stdin = child.stdin.take().expect("stdin is piped");
+    let stdin = child.stdin.take();
     let mut stdout = child.stdout.take().expect("stdout is piped");
     let mut stderr = child.stderr.take().expect("stderr is piped");
     let feed = async move {
+        let Some(mut stdin) = stdin else { return Ok(()) };
         // A program may exit without reading all its input; its exit code decides.
         match stdin.write_all(&command.stdin).await {
             Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),

@@ -76,6 +76,8 @@ pub struct Config {
     pub runtime_endpoint: Option<PathBuf>,
     /// The containerd executable.
     pub containerd: PathBuf,
+    /// Programs that other components need for pods to work. The node is not Ready without them.
+    pub required_programs: Vec<PathBuf>,
     /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
     /// `clusterDomain`
@@ -164,6 +166,7 @@ impl Config {
             container_log_max_files: 5,
             runtime_endpoint: None,
             containerd: "containerd".into(),
+            required_programs: Vec::new(),
             cni_plugins: "/usr/lib/cni".into(),
             cluster_domain: "cluster.local".to_owned(),
             cluster_dns: vec![IpAddr::from([10, 43, 0, 10])],

@@ -139,6 +139,7 @@ impl Kubelet {
             addresses: addresses.clone(),
             runtime: runtime.clone(),
             health: healthy.clone(),
+            imported: imported.clone(),
             events: self.events.clone(),
             pressure: pressure.clone(),
             ending: ending.clone(),

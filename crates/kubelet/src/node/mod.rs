@@ -4,6 +4,7 @@
 mod allocatable;
 mod cloud;
 mod lease;
+mod prerequisites;
 mod status;
 
 use std::net::IpAddr;
@@ -48,6 +49,8 @@ pub(crate) struct Facts {
     pub ending: bool,
     /// The runtime's version and status, or why they are unavailable.
     pub runtime: Result<(VersionResponse, StatusResponse), String>,
+    /// What else keeps pods from working, such as a missing program.
+    pub unmet: Vec<String>,
     pub devices: Amounts,
     /// Images; the last known ones while the runtime is down.
     pub images: Vec<Image>,
@@ -61,6 +64,8 @@ pub(crate) struct NodeStatusManager {
     pub addresses: Vec<IpAddr>,
     pub runtime: std::sync::Arc<dyn Runtime>,
     pub health: watch::Receiver<RuntimeHealth>,
+    /// Whether Skiff's own containerd has imported its first images.
+    pub imported: Option<watch::Receiver<bool>>,
     pub events: EventRecorder,
     pub pressure: watch::Receiver<Conditions>,
     pub ending: watch::Receiver<bool>,
@@ -201,7 +206,10 @@ impl NodeStatusManager {
         let ending = *self.ending.borrow();
         let volumes = csi::in_use(&self.config.paths().pods_dir());
         let volumes = volumes.map_err(|error| log("the CSI volumes in use", error)).ok();
-        Facts { machine, disk, pressure, ending, devices, runtime, images: images.clone(), volumes }
+        let imported = self.imported.as_ref().is_none_or(|imported| *imported.borrow());
+        let status = runtime.as_ref().ok().map(|(_, status)| status);
+        let unmet = prerequisites::unmet(&self.config, status, images, imported);
+        Facts { machine, disk, pressure, ending, devices, runtime, unmet, images: images.clone(), volumes }
     }
 
     async fn query_runtime(
@@ -213,7 +221,7 @@ impl NodeStatusManager {
         }
         let text = |error: cri::Error| error.to_string();
         let version = self.runtime.version().await.map_err(text)?;
-        let status = self.runtime.status(false).await.map_err(text)?;
+        let status = self.runtime.status(self.imported.is_some()).await.map_err(text)?;
         *images = self.runtime.images().await.map_err(text)?;
         Ok((version, status))
     }

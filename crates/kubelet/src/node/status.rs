@@ -224,6 +224,10 @@ fn ready(facts: &Facts) -> Verdict {
     if facts.ending {
         return no("node is shutting down".to_owned());
     }
+    if !facts.unmet.is_empty() {
+        let down = facts.runtime.as_ref().err().map(|detail| format!("container runtime is down: {detail}"));
+        return no(facts.unmet.iter().cloned().chain(down).collect::<Vec<_>>().join("; "));
+    }
     match &facts.runtime {
         Err(detail) => no(format!("container runtime is down: {detail}")),
         Ok((_, status)) => match trouble(&status.status.clone().unwrap_or_default()) {
@@ -379,6 +383,7 @@ mod tests {
             disk,
             pressure: Conditions::new(),
             ending: false,
+            unmet: Vec::new(),
             devices: crate::devices::Amounts::new(),
             runtime: Ok((version, StatusResponse { status: Some(status), ..StatusResponse::default() })),
             images: Vec::new(),

@@ -1,0 +1,127 @@
+//! What keeps pods from working although the runtime may report that it is ready. containerd looks for its shim, runc and
+//! the CNI plugins only when a pod starts.
+
+use std::path::{Path, PathBuf};
+
+use cri::messages::{Image, StatusResponse};
+use host::access::{find_program, is_executable};
+use host::cgroup::Hierarchy;
+use serde_json::Value;
+
+use crate::archive::PAUSE_IMAGE;
+use crate::config::Config;
+
+const RUNC_SHIM: &str = "containerd-shim-runc-v2";
+
+/// Why the node cannot run pods. `status` is the runtime's verbose status, and `imported` whether the first imports of
+/// Skiff's containerd are done.
+pub(super) fn unmet(
+    config: &Config,
+    status: Option<&StatusResponse>,
+    images: &[Image],
+    imported: bool,
+) -> Vec<String> {
+    let mut programs = config.required_programs.clone();
+    let mut problems = Vec::new();
+    // An external runtime may see other files than the kubelet does.
+    match status {
+        _ if config.runtime_endpoint.is_some() => {}
+        None => programs.push(config.containerd.clone()),
+        Some(status) => {
+            programs.extend(runtime_programs(&info(status, "config"), &config.containerd));
+            problems.extend(missing_plugins(&info(status, "cniconfig"), is_executable));
+            if !imported && !images.iter().any(|image| image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE)) {
+                problems.push("the sandbox image has not been imported yet".to_owned());
+                programs.push("ctr".into());
+            }
+            problems.extend(read_only_cgroups());
+        }
+    }
+    let missing = programs.iter().filter(|program| find_program(program).is_none());
+    missing.map(|program| format!("{} is not installed", program.display())).chain(problems).collect()
+}
+
+/// An entry of the status; null if this containerd does not report it.
+fn info(status: &StatusResponse, key: &str) -> Value {
+    status.info.get(key).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+/// The shim and the OCI runtime of the default handler, if it is of the runc type.
+fn runtime_programs(config: &Value, containerd: &Path) -> Vec<PathBuf> {
+    let config = &config["containerd"];
+    let handler = &config["runtimes"][config["defaultRuntimeName"].as_str().unwrap_or_default()];
+    if handler["runtimeType"] != "io.containerd.runc.v2" {
+        return Vec::new();
+    }
+    let path = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(PathBuf::from);
+    // containerd also looks beside its own file.
+    let beside = find_program(containerd).and_then(|file| file.canonicalize().ok());
+    let beside = beside.map(|file| file.with_file_name(RUNC_SHIM)).filter(|shim| is_executable(shim));
+    vec![
+        path(&handler["runtimePath"]).or(beside).unwrap_or_else(|| RUNC_SHIM.into()),
+        path(&handler["options"]["BinaryName"]).unwrap_or_else(|| "runc".into()),
+    ]
+}
+
+/// The plugins of the loaded CNI networks that are in none of the plugin directories.
+fn missing_plugins(cni: &Value, exists: impl Fn(&Path) -> bool) -> Option<String> {
+    fn list(value: &Value) -> impl Iterator<Item = &Value> {
+        value.as_array().into_iter().flatten()
+    }
+    let directories: Vec<&str> = list(&cni["PluginDirs"]).filter_map(Value::as_str).collect();
+    let plugins = list(&cni["Networks"]).flat_map(|network| list(&network["Config"]["Plugins"]));
+    let names = plugins.flat_map(|plugin| [&plugin["Network"]["type"], &plugin["Network"]["ipam"]["type"]]);
+    let is_missing = |name: &&str| {
+        !name.is_empty() && !directories.iter().any(|directory| exists(&Path::new(directory).join(name)))
+    };
+    let missing: Vec<&str> = names.filter_map(Value::as_str).filter(is_missing).collect();
+    (!missing.is_empty() && !directories.is_empty()).then(|| {
+        format!("CNI plugins are not installed in {}: {}", directories.join(" or "), missing.join(", "))
+    })
+}
+
+fn read_only_cgroups() -> Option<String> {
+    let root = match Hierarchy::detect().ok()? {
+        Hierarchy::V1(mounts) => mounts.into_values().next()?,
+        Hierarchy::V2(root) => root,
+    };
+    let error = host::access::check_writable(&root).err()?;
+    (error.kind() == std::io::ErrorKind::ReadOnlyFilesystem)
+        .then(|| format!("{} is read-only", root.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_programs_are_those_of_the_default_handler() {
+        let programs = |default: &str| {
+            let config = json!({"containerd": {"defaultRuntimeName": default, "runtimes": {
+                "runc": {"runtimeType": "io.containerd.runc.v2", "options": {"BinaryName": ""}},
+                "crun": {"runtimeType": "io.containerd.runc.v2", "options": {"BinaryName": "/opt/crun"}},
+                "kata": {"runtimeType": "io.containerd.kata.v2"},
+            }}});
+            runtime_programs(&config, Path::new("/no/containerd"))
+        };
+        assert_eq!(programs("runc"), [RUNC_SHIM, "runc"].map(PathBuf::from));
+        assert_eq!(programs("crun")[1], Path::new("/opt/crun"));
+        assert!(programs("kata").is_empty());
+    }
+
+    #[test]
+    fn plugins_and_their_ipam_must_be_in_some_directory() {
+        let cni = json!({"PluginDirs": ["/a", "/b"], "Networks": [{"Config": {"Plugins": [
+            {"Network": {"type": "bridge", "ipam": {"type": "host-local"}}},
+            {"Network": {"type": "portmap", "ipam": {}}},
+        ]}}]});
+        assert_eq!(
+            missing_plugins(&cni, |path| path == Path::new("/b/bridge")).as_deref(),
+            Some("CNI plugins are not installed in /a or /b: host-local, portmap")
+        );
+        assert_eq!(missing_plugins(&cni, |_| true), None);
+        assert_eq!(missing_plugins(&Value::Null, |_| false), None);
+    }
+}

@@ -54,7 +54,11 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("datastore", &["apiserver", "component", "data-dir", "store"]),
     ("installer", &["api-machinery", "component", "cri", "data-dir", "host", "join", "kubelet"]),
     ("join", &["api-machinery", "component", "controllers", "data-dir", "pki"]),
-    ("local-cluster", &["api-machinery", "component", "data-dir", "dns", "host", "pki", "pod-network"]),
+    (
+        "local-cluster",
+        &["api-machinery", "component", "data-dir", "dns", "host", "pki", "pod-network", "preflight"],
+    ),
+    ("preflight", &["api-machinery", "host"]),
     ("settings", &["api-machinery", "component", "controllers", "host"]),
     ("skiff", &["*"]),
     ("fuzz", &["*"]),

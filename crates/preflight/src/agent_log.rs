@@ -1,0 +1,139 @@
+//! Repeats the errors of a server's agent in the server's own log. The agent outlives the server and its terminal, so it
+//! logs to a file.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use host::notify::Watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// The most that is read at once. Of a larger burst only the end is repeated.
+const MAX_READ_BYTES: u64 = 256 << 10;
+const MAX_MESSAGE_CHARS: usize = 2000;
+/// An agent that fails in a loop has its error repeated this often.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// The most messages within `REPEAT_INTERVAL`.
+const MAX_MESSAGES: usize = 100;
+
+/// Follows the agent's log from the end that it had when it was opened.
+#[derive(Debug)]
+struct AgentLog {
+    path: PathBuf,
+    watch: Watch,
+    /// The inode that was last read, and the end of its last complete line.
+    position: (u64, u64),
+    recent: VecDeque<(Instant, String)>,
+}
+
+/// Repeats what the agent logs from this call on, until shutdown. A log that cannot be followed does not stop the server.
+pub fn relay(
+    data_dir: &Path,
+    shutdown: CancellationToken,
+) -> impl Future<Output = anyhow::Result<()>> + use<> {
+    let path = data_dir.join("agent/agent.log");
+    let log = AgentLog::open(&path);
+    async move {
+        if let Some(Err(error)) = shutdown.run_until_cancelled(async { log?.follow().await }).await {
+            tracing::warn!(%error, path = %path.display(), "failed to follow the agent's log; its errors appear only there");
+        }
+        shutdown.cancelled().await;
+        Ok(())
+    }
+}
+
+impl AgentLog {
+    fn open(path: &Path) -> io::Result<Self> {
+        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        let found = File::options().create(true).append(true).mode(0o600).open(path)?.metadata()?;
+        let (watch, position) = (Watch::of_log(path)?, (found.ino(), found.len()));
+        Ok(Self { path: path.to_owned(), watch, position, recent: VecDeque::new() })
+    }
+
+    async fn follow(mut self) -> io::Result<()> {
+        loop {
+            self.watch.changed().await?;
+            for message in self.new_errors()? {
+                tracing::error!(target: "skiff", log = %self.path.display(), "agent: {message}");
+            }
+        }
+    }
+
+    fn new_errors(&mut self) -> io::Result<Vec<String>> {
+        let mut file = match File::open(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            file => file?,
+        };
+        let found = file.metadata()?;
+        if found.ino() != self.position.0 {
+            self.watch = Watch::of_log(&self.path)?;
+        }
+        // It was replaced or truncated.
+        if found.ino() != self.position.0 || found.len() < self.position.1 {
+            self.position = (found.ino(), 0);
+        }
+        let start = self.position.1.max(found.len().saturating_sub(MAX_READ_BYTES));
+        file.seek(SeekFrom::Start(start))?;
+        let mut bytes = Vec::new();
+        file.take(MAX_READ_BYTES).read_to_end(&mut bytes)?;
+        bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1));
+        let partial_lines = usize::from(start > self.position.1);
+        self.position.1 = start + bytes.len() as u64;
+        let text = String::from_utf8_lossy(&bytes);
+        let errors = text.lines().skip(partial_lines).filter_map(error_of);
+        let errors = errors.map(|message| message.chars().take(MAX_MESSAGE_CHARS).collect::<String>());
+        Ok(errors.filter(|message| self.is_due(message)).collect())
+    }
+
+    fn is_due(&mut self, message: &str) -> bool {
+        self.recent.retain(|(at, _)| at.elapsed() < REPEAT_INTERVAL);
+        let due = self.recent.len() < MAX_MESSAGES && self.recent.iter().all(|(_, known)| known != message);
+        if due {
+            self.recent.push_back((Instant::now(), message.to_owned()));
+        }
+        due
+    }
+}
+
+/// The message of an ERROR record, or a line that is no record: a panic, a usage error, or the rest of a fatal error.
+fn error_of(line: &str) -> Option<&str> {
+    let record = line.split_once(' ').filter(|(time, _)| time.ends_with('Z'));
+    match record.and_then(|(_, rest)| rest.trim_start().split_once(' ')) {
+        // The server has run the same checks.
+        Some(("ERROR", message)) if message.starts_with("preflight:") => None,
+        Some(("ERROR", message)) => Some(message.strip_prefix("skiff: ").unwrap_or(message)),
+        Some(("WARN" | "INFO" | "DEBUG" | "TRACE", _)) => None,
+        _ => Some(line).filter(|line| !line.trim().is_empty()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn new_errors_are_repeated_once_and_only_when_complete() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("agent.log");
+        let append = |text: &str| {
+            let mut file = File::options().create(true).append(true).open(&path).expect("opened");
+            file.write_all(text.as_bytes()).expect("written");
+        };
+        append("00:00Z ERROR skiff: of an earlier run\n");
+        let mut log = AgentLog::open(&path).expect("opened");
+        append(
+            "00:01Z  INFO kubelet: ERROR in a message\n00:02Z ERROR preflight: known\n00:03Z ERROR skiff: no ",
+        );
+        assert!(log.new_errors().expect("read").is_empty());
+        append("port\n00:04Z ERROR skiff: no port\nthread 'main' panicked\n");
+        assert_eq!(log.new_errors().expect("read"), ["no port", "thread 'main' panicked"]);
+        std::fs::write(&path, "00:05Z ERROR dns: truncated\n").expect("written");
+        assert_eq!(log.new_errors().expect("read"), ["dns: truncated"]);
+    }
+}

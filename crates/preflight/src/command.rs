@@ -1,0 +1,105 @@
+//! Runs the checks: for `skiff check-config`, at a start, and for `skiff cluster`.
+
+use std::ffi::OsString;
+
+use anyhow::{Result, bail};
+use api_machinery::terminal::escape;
+use clap::Args;
+
+use crate::finding::{Finding, Status};
+use crate::setup::{CNI_PLUGINS_DIR, Node, Setup};
+use crate::{cgroups, firewall, kernel, names, ports, privileges, programs, ranges};
+
+/// Flags of `skiff check-config`.
+#[derive(Args, Clone, Debug)]
+pub struct CheckConfigFlags {
+    /// `server` (the default) or `agent`, and the flags of that command; its configuration file is read too
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    command: Vec<OsString>,
+}
+
+impl CheckConfigFlags {
+    /// The command line to check, program first.
+    pub fn command_line(&self) -> Vec<OsString> {
+        let has_role = self.command.first().is_some_and(|word| word == "server" || word == "agent");
+        let start = if has_role { &["skiff"][..] } else { &["skiff", "server"] };
+        start.iter().map(OsString::from).chain(self.command.iter().cloned()).collect()
+    }
+}
+
+/// The findings by topic.
+async fn run(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
+    let (names, firewall) = tokio::join!(names::check(setup), firewall::check(setup));
+    let mut topics = vec![("privileges", privileges::check(setup)), ("programs", programs::check(setup))];
+    if let Some(node) = &setup.node {
+        topics.extend([("kernel", kernel::check(setup, node)), ("cgroups", cgroups::check())]);
+    }
+    topics.extend([("ports", ports::check(setup)), ("names", names), ("firewall", firewall)]);
+    if let Some(node) = &setup.node {
+        topics.push(("ranges", ranges::check(node).await));
+    }
+    topics
+}
+
+/// Prints every finding. `settings` is the result of validating the flags, as a start does.
+///
+/// # Errors
+/// A check failed.
+pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
+    let role = if setup.api_server.is_some() { "server" } else { "agent" };
+    let settings = match settings {
+        Ok(()) => Finding::passed(format!("the settings of skiff {role} are valid")),
+        Err(error) => Finding::failure(format!("{error:#}"), "Correct the flag or the configuration file."),
+    };
+    let mut topics = vec![("settings", vec![settings])];
+    topics.extend(run(setup).await);
+    for (topic, findings) in topics.iter().filter(|(_, findings)| !findings.is_empty()) {
+        println!("{topic}");
+        for finding in findings {
+            let mark = match finding.status {
+                Status::Passed => "ok",
+                Status::Unknown => "unknown",
+                Status::Warning => "WARNING",
+                Status::Failure => "FAILED",
+            };
+            println!("  {mark:<8} {}", escape(&finding.message));
+            finding.remedy.iter().for_each(|remedy| println!("  {:<8} -> {}", "", escape(remedy)));
+        }
+    }
+    let count = |status| topics.iter().flat_map(|(_, all)| all).filter(|one| one.status == status).count();
+    match (count(Status::Failure), count(Status::Warning)) {
+        (0, warnings) => println!("This machine can run skiff {role}. Warnings: {warnings}."),
+        (failures, warnings) => bail!("failed checks: {failures}, warnings: {warnings}"),
+    }
+    Ok(())
+}
+
+/// Logs the warnings and failures. They do not stop the start: a control plane works without its node, and a node becomes
+/// Ready as soon as what it lacks is installed.
+///
+/// # Errors
+/// An agent may not change the network, which is the first thing that it does.
+pub async fn at_start(setup: &Setup) -> Result<()> {
+    if setup.api_server.is_none() && !host::access::administers_network() {
+        bail!("{}", privileges::capabilities(setup));
+    }
+    for (check, findings) in run(setup).await {
+        for finding in findings {
+            match finding.status {
+                Status::Failure => tracing::error!(target: "preflight", check, "{finding}"),
+                Status::Warning => tracing::warn!(target: "preflight", check, "{finding}"),
+                Status::Passed | Status::Unknown => tracing::debug!(target: "preflight", check, "{finding}"),
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The programs that the nodes of `skiff cluster` need. They have their own ports, addresses and rules.
+pub fn check_local_cluster(etcd: bool) -> Vec<Finding> {
+    let node = Node { cni_plugins: Some(CNI_PLUGINS_DIR.into()), kube_proxy: true, ..Node::default() };
+    let mut findings = programs::check(&Setup { etcd, node: Some(node), ..Setup::default() });
+    let tools = ["unshare", "nsenter", "setsid"];
+    findings.extend(tools.map(|name| programs::program(name, "util-linux", true, "no node can start")));
+    findings
+}

@@ -1,0 +1,219 @@
+//! Whether a firewall drops what Skiff needs. Rules are not evaluated: a firewall that drops by default is expected to
+//! name each port and the pods in some rule that accepts.
+
+use std::time::Duration;
+
+use host::process::{Command, LinuxRunner, ProcessError, Runner};
+use serde_json::Value;
+
+use crate::finding::{Finding, or_passed};
+use crate::setup::{Port, Setup};
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_LISTING_BYTES: usize = 4 << 20;
+/// The pods' bridge.
+const BRIDGE: &str = "skiff-pods";
+
+/// What manages a set of rules.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Manager {
+    Ufw,
+    Firewalld,
+    Iptables,
+    /// With the family and name of the table.
+    Nftables(String),
+}
+
+/// A set of rules that is not Skiff's.
+#[derive(Debug)]
+struct Firewall {
+    manager: Manager,
+    drops_input: bool,
+    drops_forwarded: bool,
+    /// Its rules, or at least those that accept.
+    rules: String,
+}
+
+pub async fn check(setup: &Setup) -> Vec<Finding> {
+    if !host::access::administers_network() {
+        return vec![Finding::unknown("only root can read the firewall's rules")];
+    }
+    let (iptables, nftables) = tokio::join!(list("iptables-save", &["-t", "filter"]), read_nftables());
+    let (mut firewalls, mut findings) = (Vec::new(), Vec::new());
+    for read in [iptables.map(|saved| vec![parse_iptables(&saved)]), nftables] {
+        match read {
+            Ok(found) => firewalls.extend(found),
+            Err(error) => findings.push(Finding::unknown(format!("cannot list rules: {error}"))),
+        }
+    }
+    findings.extend(firewalls.iter().flat_map(|firewall| blocked(firewall, setup)));
+    or_passed(findings, "no firewall is known to drop Skiff's traffic")
+}
+
+async fn list(program: &str, arguments: &[&str]) -> Result<String, ProcessError> {
+    let command = Command::new(program).args(arguments.iter().copied()).limit(LIST_TIMEOUT);
+    let output = LinuxRunner.run(&Command { output_limit: MAX_LISTING_BYTES, ..command }).await?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+fn parse_iptables(saved: &str) -> Firewall {
+    let drops = |chain: &str| {
+        let starts =
+            [format!(":{chain} DROP"), format!("-A {chain} -j DROP"), format!("-A {chain} -j REJECT")];
+        saved.lines().any(|line| starts.iter().any(|start| line.starts_with(start)))
+    };
+    Firewall {
+        manager: if saved.contains(":ufw-user-input") { Manager::Ufw } else { Manager::Iptables },
+        drops_input: drops("INPUT"),
+        // Skiff adds its own rules to iptables' FORWARD chain.
+        drops_forwarded: false,
+        rules: saved.lines().filter(|line| line.ends_with("-j ACCEPT")).collect::<Vec<_>>().join("\n"),
+    }
+}
+
+async fn read_nftables() -> Result<Vec<Firewall>, ProcessError> {
+    let chains = list("nft", &["--json", "list", "chains"]).await?;
+    let mut firewalls = Vec::new();
+    for (table, drops_input, drops_forwarded) in
+        dropping_tables(&serde_json::from_str(&chains).unwrap_or_default())
+    {
+        let (family, name) = table.split_once(' ').unwrap_or_default();
+        let rules = list("nft", &["list", "table", family, name]).await?;
+        let manager = if name == "firewalld" { Manager::Firewalld } else { Manager::Nftables(table) };
+        firewalls.push(Firewall { manager, drops_input, drops_forwarded, rules });
+    }
+    Ok(firewalls)
+}
+
+/// The native tables that drop by default, and whether they do so for input and for forwarded packets.
+fn dropping_tables(listing: &Value) -> Vec<(String, bool, bool)> {
+    let mut tables = std::collections::BTreeMap::<String, (bool, bool)>::new();
+    for chain in listing["nftables"].as_array().into_iter().flatten().map(|entry| &entry["chain"]) {
+        let text = |field: &str| chain[field].as_str().unwrap_or_default();
+        let of_iptables = text("family") != "inet" && ["INPUT", "FORWARD"].contains(&text("name"));
+        // The name goes to nft's parser.
+        let is_plain =
+            text("table").chars().all(|letter| letter.is_ascii_alphanumeric() || "_-".contains(letter));
+        let is_ours = text("table").starts_with("skiff") || text("table").starts_with("cluster-");
+        // firewalld's chains accept by policy, and end with a rule that rejects.
+        let drops = text("policy") == "drop" || text("table") == "firewalld";
+        if drops && is_plain && !of_iptables && !is_ours && ["input", "forward"].contains(&text("hook")) {
+            let table = tables.entry(format!("{} {}", text("family"), text("table"))).or_default();
+            *(if text("hook") == "input" { &mut table.0 } else { &mut table.1 }) = true;
+        }
+    }
+    tables.into_iter().map(|(table, (input, forward))| (table, input, forward)).collect()
+}
+
+fn blocked(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
+    let words: Vec<&str> = firewall.rules.split([' ', '\n', '\t', ',', '"']).collect();
+    let name = match &firewall.manager {
+        Manager::Ufw => "ufw".to_owned(),
+        Manager::Firewalld => "firewalld".to_owned(),
+        Manager::Iptables => "iptables".to_owned(),
+        Manager::Nftables(table) => format!("the nftables table {table}"),
+    };
+    let mut findings = Vec::new();
+    let mut closed = setup.ports();
+    closed
+        .retain(|port| !port.address.ip().is_loopback() && !words.iter().any(|word| names_port(word, port)));
+    if firewall.drops_input && !closed.is_empty() {
+        let ports: Vec<String> =
+            closed.iter().map(|port| format!("{}/{}", port.address.port(), port.protocol)).collect();
+        let commands: Vec<String> = closed.iter().map(|port| open_port(&firewall.manager, port)).collect();
+        findings.push(Finding::warning(
+            format!("{name} drops incoming traffic, and has no rule for {}", ports.join(", ")),
+            format!("If other machines join or use the cluster, admit them: {}", commands.join("; ")),
+        ));
+    }
+    let pods = setup.node.iter().flat_map(|node| &node.pod_cidrs).map(ToString::to_string);
+    let mut pods = pods.filter(|cidr| !words.contains(&cidr.as_str()) && !words.contains(&BRIDGE));
+    if let Some(cidr) = pods.next().filter(|_| firewall.drops_input || firewall.drops_forwarded) {
+        let target = if firewall.drops_input { "DNS and the API server" } else { "other pods and networks" };
+        findings.push(Finding::warning(
+            format!("{name} has no rule for the pods ({cidr}), so they may not reach {target}"),
+            format!("Admit them: {}", admit_pods(firewall, &cidr)),
+        ));
+    }
+    findings
+}
+
+/// Whether a word is the port's number, or a range that contains it.
+fn names_port(word: &str, port: &Port) -> bool {
+    let (first, last) = word.split_once([':', '-']).unwrap_or((word, word));
+    let range = first.parse::<u16>().ok().zip(last.parse::<u16>().ok());
+    range.is_some_and(|(first, last)| (first..=last).contains(&port.address.port()))
+}
+
+fn open_port(manager: &Manager, port: &Port) -> String {
+    let (number, protocol) = (port.address.port(), port.protocol);
+    match manager {
+        Manager::Ufw => format!("ufw allow from NETWORK to any port {number} proto {protocol}"),
+        Manager::Firewalld => format!("firewall-cmd --permanent --add-port={number}/{protocol}"),
+        Manager::Iptables => format!("iptables -I INPUT -s NETWORK -p {protocol} --dport {number} -j ACCEPT"),
+        Manager::Nftables(_) => format!("add \"{protocol} dport {number} accept\" to its input chain"),
+    }
+}
+
+fn admit_pods(firewall: &Firewall, cidr: &str) -> String {
+    let (program, family) = if cidr.contains(':') { ("ip6tables", "ip6") } else { ("iptables", "ip") };
+    match firewall.manager {
+        Manager::Ufw => format!("ufw allow from {cidr}"),
+        Manager::Firewalld => {
+            format!("firewall-cmd --permanent --zone=trusted --add-source={cidr}; firewall-cmd --reload")
+        }
+        Manager::Iptables => format!("{program} -I INPUT -s {cidr} -j ACCEPT"),
+        Manager::Nftables(_) => format!(
+            "add \"{family} saddr {cidr} accept\" to its input and forward chains, and \"{family} daddr {cidr} accept\" \
+             to its forward chain"
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::setup::Node;
+
+    fn findings(saved: &str) -> Vec<String> {
+        let node = Node {
+            addresses: vec![[192, 0, 2, 1].into()],
+            pod_cidrs: vec!["10.42.0.0/16".parse().expect("a CIDR")],
+            kube_proxy: true,
+            ..Node::default()
+        };
+        let setup =
+            Setup { api_server: Some(([0, 0, 0, 0], 6443).into()), node: Some(node), ..Setup::default() };
+        blocked(&parse_iptables(saved), &setup).iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn warnings_end_when_the_remedy_is_applied() {
+        assert!(findings(":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n").is_empty());
+        assert_eq!(findings(":INPUT ACCEPT [0:0]\n-A INPUT -j REJECT --reject-with x\n").len(), 2);
+        let ufw =
+            ":INPUT DROP [0:0]\n:ufw-user-input - [0:0]\n-A ufw-user-input -p tcp --dport 6443 -j ACCEPT\n";
+        let found = findings(ufw);
+        assert!(found[0].contains("no rule for 10250/tcp."), "{found:?}");
+        assert!(found[1].ends_with("ufw allow from 10.42.0.0/16"), "{found:?}");
+        let open = format!("{ufw}-A x --dports 22,10000:11000 -j ACCEPT\n-A x -s 10.42.0.0/16 -j ACCEPT\n");
+        assert!(findings(&open).is_empty());
+    }
+
+    #[test]
+    fn tables_of_iptables_and_of_skiff_are_not_native_firewalls() {
+        let chain = |family, table, name, hook, policy| json!({"chain": {"family": family, "table": table, "name": name, "hook": hook, "policy": policy}});
+        let listing = json!({"nftables": [
+            {"metainfo": {}},
+            chain("ip", "filter", "FORWARD", "forward", "drop"),
+            chain("inet", "skiff-policy", "forward", "forward", "drop"),
+            chain("inet", "filter", "input", "input", "accept"),
+            chain("inet", "filter", "forward", "forward", "drop"),
+            chain("inet", "firewalld", "filter_INPUT", "input", "accept"),
+        ]});
+        let expected = [("inet filter".to_owned(), false, true), ("inet firewalld".to_owned(), true, false)];
+        assert_eq!(dropping_tables(&listing), expected);
+    }
+}

@@ -1,0 +1,174 @@
+//! The kernel's version and features, and the file system that holds container images.
+
+use std::io::Read;
+use std::path::Path;
+
+use crate::finding::{Finding, or_passed};
+use crate::setup::{Node, Setup};
+
+/// The oldest kernel on which upstream supports kube-proxy's nftables mode.
+const OLDEST: (u32, u32) = (5, 13);
+/// Limit on the decompressed kernel configuration.
+const MAX_CONFIG_BYTES: u64 = 4 << 20;
+
+/// A build option, and its module if it can be one.
+type Feature = (&'static str, &'static str);
+
+const CONTAINERS: [Feature; 9] = [
+    ("NET_NS", ""),
+    ("PID_NS", ""),
+    ("IPC_NS", ""),
+    ("UTS_NS", ""),
+    ("SECCOMP_FILTER", ""),
+    ("OVERLAY_FS", "overlay"),
+    ("VETH", "veth"),
+    ("BRIDGE", "bridge"),
+    ("BRIDGE_NETFILTER", "br_netfilter"),
+];
+const SERVICES: [Feature; 8] = [
+    ("NF_TABLES", "nf_tables"),
+    ("NF_CONNTRACK", "nf_conntrack"),
+    ("NF_NAT", "nf_nat"),
+    ("NFT_CT", "nft_ct"),
+    ("NFT_NAT", "nft_nat"),
+    ("NFT_MASQ", "nft_masq"),
+    ("NFT_NUMGEN", "nft_numgen"),
+    ("NFT_REJECT", "nft_reject"),
+];
+const VXLAN: Feature = ("VXLAN", "vxlan");
+
+pub fn check(setup: &Setup, node: &Node) -> Vec<Finding> {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let release = release.trim();
+    let mut findings = vec![version(release)];
+    let mut needed = CONTAINERS.to_vec();
+    needed.extend(SERVICES.into_iter().filter(|_| node.kube_proxy));
+    needed.extend(node.vxlan.then_some(VXLAN));
+    match read_config(release) {
+        Some(config) => {
+            let index =
+                std::fs::read_to_string(format!("/lib/modules/{release}/modules.dep")).unwrap_or_default();
+            let has_module = |module: &str| {
+                Path::new("/sys/module").join(module).exists() || index.contains(&format!("/{module}.ko"))
+            };
+            findings.extend(features(&needed, &config, has_module));
+        }
+        None => findings
+            .push(Finding::unknown("features: neither /proc/config.gz nor /boot/config-* is readable")),
+    }
+    if node.addresses.iter().any(|address| address.is_ipv6())
+        || node.pod_cidrs.iter().any(|cidr| !cidr.is_v4())
+    {
+        findings.extend(ipv6());
+    }
+    if node.runtime_endpoint.is_none() {
+        let existing = setup.data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+        findings.extend(host::mount::filesystem_of(existing).ok().and_then(|kind| file_system(&kind)));
+    }
+    findings
+}
+
+fn version(release: &str) -> Finding {
+    let mut numbers =
+        release.split(|letter: char| !letter.is_ascii_digit()).map(|number| number.parse().ok());
+    match numbers.next().flatten().zip(numbers.next().flatten()) {
+        Some(found) if found >= OLDEST => Finding::passed(format!("Linux {release}")),
+        Some(_) => Finding::warning(
+            format!(
+                "Linux {release} is older than {}.{}, and may reject the rules for Services",
+                OLDEST.0, OLDEST.1
+            ),
+            "Upgrade the kernel.",
+        ),
+        None => Finding::unknown(format!("unrecognized kernel version {release:?}")),
+    }
+}
+
+fn read_config(release: &str) -> Option<String> {
+    let compressed = || {
+        let decoder = flate2::read::GzDecoder::new(std::fs::File::open("/proc/config.gz")?);
+        std::io::read_to_string(decoder.take(MAX_CONFIG_BYTES))
+    };
+    let files = [format!("/boot/config-{release}"), format!("/lib/modules/{release}/config")];
+    compressed().ok().or_else(|| files.iter().find_map(|file| std::fs::read_to_string(file).ok()))
+}
+
+fn features(needed: &[Feature], config: &str, has_module: impl Fn(&str) -> bool) -> Vec<Finding> {
+    let (mut absent, mut uninstalled) = (Vec::new(), Vec::new());
+    for (option, module) in needed {
+        let is = |value: &str| config.contains(&format!("\nCONFIG_{option}={value}\n"));
+        if is("y") || (!module.is_empty() && has_module(module)) {
+            continue;
+        }
+        if is("m") { uninstalled.push(*module) } else { absent.push(format!("CONFIG_{option}")) }
+    }
+    let mut findings = Vec::new();
+    if !absent.is_empty() {
+        let message = format!("the kernel was built without {}", absent.join(", "));
+        findings.push(Finding::failure(
+            message,
+            "Boot a kernel that has these options, such as the distribution's.",
+        ));
+    }
+    // In a container the files are absent, and the host may still load the modules.
+    if !uninstalled.is_empty() {
+        findings.push(Finding::warning(
+            format!("the modules {} are neither loaded nor installed for this kernel", uninstalled.join(", ")),
+            "Reboot if the kernel was upgraded, or install its modules (Ubuntu: linux-modules-extra). In a container, \
+             load them on the host.",
+        ));
+    }
+    or_passed(findings, "namespaces, overlayfs, bridges and packet filtering")
+}
+
+fn ipv6() -> Option<Finding> {
+    let disabled = std::fs::read_to_string("/proc/sys/net/ipv6/conf/default/disable_ipv6");
+    (!disabled.is_ok_and(|value| value.trim() == "0")).then(|| {
+        Finding::failure(
+            "IPv6 is disabled, but the node or the cluster has IPv6 addresses",
+            "Set the sysctl net.ipv6.conf.default.disable_ipv6=0, and do not boot with ipv6.disable=1.",
+        )
+    })
+}
+
+fn file_system(kind: &str) -> Option<Finding> {
+    let unsuitable = ["nfs", "cifs", "smb", "fuse", "vfat", "exfat", "ntfs", "9p", "virtiofs", "ecryptfs"];
+    unsuitable.iter().any(|name| kind.starts_with(name)).then(|| {
+        Finding::warning(
+            format!("the data directory is on {kind}, where overlayfs usually cannot hold containers"),
+            "Pass a --data-dir on ext4, XFS or Btrfs.",
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::finding::Status;
+
+    #[test]
+    fn versions_are_compared_by_number() {
+        let table = [
+            ("6.1.0-18-amd64", Status::Passed),
+            ("5.13-rc1", Status::Passed),
+            ("5.4.0", Status::Warning),
+            ("", Status::Unknown),
+        ];
+        for (release, status) in table {
+            assert_eq!(version(release).status, status, "{release}");
+        }
+    }
+
+    #[test]
+    fn an_option_is_built_in_or_has_its_module() {
+        let needed = [("NET_NS", ""), ("VETH", "veth"), VXLAN, ("BRIDGE", "bridge")];
+        let config = "#\nCONFIG_NET_NS=y\nCONFIG_VETH=m\nCONFIG_VXLAN=m\n# CONFIG_BRIDGE is not set\nCONFIG_BRIDGE_X=y\n";
+        let found = features(&needed, config, |module| module == "veth");
+        assert_eq!(found[0].message, "the kernel was built without CONFIG_BRIDGE");
+        assert!(
+            found[1].status == Status::Warning && found[1].message.contains("modules vxlan are"),
+            "{found:?}"
+        );
+        assert_eq!(features(&needed, config, |_| true)[0].status, Status::Passed);
+    }
+}

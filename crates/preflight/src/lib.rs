@@ -1,0 +1,21 @@
+//! Makes failures visible: the checks of `skiff check-config`, which also run at each start, and the errors of a
+//! server's agent.
+//!
+//! Checks change nothing and bind no port. Each module reads the machine, and decides in pure functions.
+
+pub mod agent_log;
+mod cgroups;
+mod command;
+mod finding;
+mod firewall;
+mod kernel;
+mod names;
+mod ports;
+mod privileges;
+mod programs;
+mod ranges;
+mod setup;
+
+pub use command::{CheckConfigFlags, at_start, check_config, check_local_cluster};
+pub use finding::{Finding, Status};
+pub use setup::{CNI_PLUGINS_DIR, Node, Setup};

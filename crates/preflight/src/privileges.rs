@@ -1,0 +1,89 @@
+//! Whether this user may run a node, and write to the data directory.
+
+use std::path::Path;
+
+use host::access;
+
+use crate::finding::Finding;
+use crate::setup::Setup;
+
+pub fn check(setup: &Setup) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if setup.node.is_some() {
+        findings.push(capabilities(setup));
+        findings.extend(sysctls());
+    }
+    findings.extend(setup.api_server.and_then(|address| low_port(address.port())));
+    findings.push(data_dir(&setup.data_dir));
+    findings
+}
+
+pub fn capabilities(setup: &Setup) -> Finding {
+    if access::administers_network() && access::administers_system() {
+        return Finding::passed("CAP_NET_ADMIN and CAP_SYS_ADMIN");
+    }
+    let without =
+        if setup.api_server.is_some() { ", or pass --disable-agent for a control plane alone" } else { "" };
+    Finding::failure(
+        "a node needs root (CAP_NET_ADMIN and CAP_SYS_ADMIN), to set up networks, mounts and containers",
+        format!("Run it with sudo or in a privileged container{without}."),
+    )
+}
+
+/// Container runtimes mount /proc/sys read-only, whatever the capabilities.
+fn sysctls() -> Option<Finding> {
+    let error = access::check_writable(Path::new("/proc/sys")).err()?;
+    (error.kind() == std::io::ErrorKind::ReadOnlyFilesystem).then(|| {
+        Finding::failure(
+            "/proc/sys is read-only, so IP forwarding cannot be enabled",
+            "Run the container as privileged, or remove ProtectKernelTunables from the systemd unit.",
+        )
+    })
+}
+
+fn low_port(port: u16) -> Option<Finding> {
+    const CAP_NET_BIND_SERVICE: u32 = 10;
+    let first = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
+    let privileged = port != 0 && port < first.trim().parse().ok()?;
+    (privileged && !host::system::has_capability(CAP_NET_BIND_SERVICE)).then(|| {
+        Finding::failure(
+            format!("only root may listen on port {port}"),
+            "Run it with sudo, or change --https-listen-port.",
+        )
+    })
+}
+
+fn data_dir(directory: &Path) -> Finding {
+    let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let outcome = match existing.is_dir() {
+        true => access::check_writable(existing),
+        false => Err(std::io::ErrorKind::NotADirectory.into()),
+    };
+    match outcome {
+        Ok(()) => Finding::passed(format!("the data directory {} is writable", directory.display())),
+        Err(error) => Finding::failure(
+            format!("cannot write to {}: {error}", existing.display()),
+            match error.kind() {
+                std::io::ErrorKind::PermissionDenied => {
+                    "Run it as root, or pass a --data-dir that this user owns."
+                }
+                _ => "Pass another --data-dir.",
+            },
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::finding::Status;
+
+    #[test]
+    fn a_data_directory_need_not_exist_but_must_be_possible() {
+        let root = tempfile::tempdir().expect("a directory");
+        assert_eq!(data_dir(&root.path().join("new/data")).status, Status::Passed);
+        std::fs::write(root.path().join("file"), "").expect("written");
+        assert_eq!(data_dir(&root.path().join("file/data")).status, Status::Failure);
+        assert!(!root.path().join("new").exists());
+    }
+}

@@ -1,0 +1,112 @@
+//! The programs that Skiff starts, directly or through containerd.
+
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use host::access::{find_program, is_executable};
+
+use crate::finding::Finding;
+use crate::setup::{Node, Setup};
+
+/// The CNI plugins that every pod needs.
+const CNI_PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
+
+pub fn check(setup: &Setup) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if setup.etcd {
+        findings.push(program("etcd", "etcd-server", true, "the server cannot run its etcd member"));
+    }
+    let Some(node) = &setup.node else { return findings };
+    match &node.runtime_endpoint {
+        Some(socket) => findings.push(external_runtime(socket)),
+        None => findings.extend(own_runtime(node)),
+    }
+    findings.extend([
+        program("nft", "nftables", node.kube_proxy, "Services and NetworkPolicies do not work"),
+        program("iptables", "iptables", false, "pods with a hostPort do not start"),
+        program("conntrack", "conntrack", false, "UDP clients keep sending to deleted pods"),
+    ]);
+    if !Path::new("/proc/sys/net/bridge").exists() {
+        findings.push(program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));
+    }
+    findings
+}
+
+/// `package` is Debian's name.
+pub fn program(name: &str, package: &str, required: bool, consequence: &str) -> Finding {
+    match find_program(name) {
+        Some(path) => Finding::passed(path.display().to_string()),
+        None => Finding::problem(
+            required,
+            format!("{name} is not in PATH, so {consequence}"),
+            format!("Install it: apt-get install {package}"),
+        ),
+    }
+}
+
+fn own_runtime(node: &Node) -> Vec<Finding> {
+    const SHIM: &str = "containerd-shim-runc-v2";
+    const NO_PODS: &str = "no pod can start";
+    // containerd also looks beside its own file.
+    let containerd = find_program("containerd").and_then(|path| path.canonicalize().ok());
+    let shim = containerd.map(|path| path.with_file_name(SHIM)).filter(|path| is_executable(path));
+    let mut findings = vec![
+        program("containerd", "containerd", true, NO_PODS),
+        program(shim.as_deref().and_then(Path::to_str).unwrap_or(SHIM), "containerd", true, NO_PODS),
+        program("ctr", "containerd", true, "the sandbox image and archives cannot be imported"),
+        program("runc", "runc", true, "no pod can start with the default runtime"),
+    ];
+    findings.extend(node.cni_plugins.as_deref().map(cni_plugins));
+    findings
+}
+
+fn cni_plugins(directory: &Path) -> Finding {
+    let missing: Vec<&str> =
+        CNI_PLUGINS.into_iter().filter(|plugin| !is_executable(&directory.join(plugin))).collect();
+    if missing.is_empty() {
+        return Finding::passed(format!("CNI plugins in {}", directory.display()));
+    }
+    Finding::failure(
+        format!(
+            "{} lacks the CNI plugins {}, so pods get no network",
+            directory.display(),
+            missing.join(", ")
+        ),
+        "Install them: apt-get install containernetworking-plugins",
+    )
+}
+
+fn external_runtime(endpoint: &Path) -> Finding {
+    let socket = endpoint.to_str().and_then(|text| text.strip_prefix("unix://")).map_or(endpoint, Path::new);
+    let problem = match socket.metadata() {
+        Ok(found) if found.file_type().is_socket() => {
+            return Finding::passed(format!("the runtime's socket {}", socket.display()));
+        }
+        Ok(_) => "not a socket".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Finding::failure(
+        format!("--container-runtime-endpoint: {}: {problem}", socket.display()),
+        "Start that runtime, or omit the flag to have Skiff run containerd.",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::finding::Status;
+
+    #[test]
+    fn missing_programs_and_plugins_are_named_with_their_package() {
+        let missing = program("no-such-program", "tools", true, "nothing works");
+        assert_eq!(missing.status, Status::Failure);
+        assert_eq!(
+            missing.to_string(),
+            "no-such-program is not in PATH, so nothing works. Install it: apt-get install tools"
+        );
+        let directory = tempfile::tempdir().expect("a directory");
+        std::os::unix::fs::symlink("/bin/sh", directory.path().join("bridge")).expect("linked");
+        let plugins = cni_plugins(directory.path());
+        assert!(plugins.message.contains("plugins host-local, loopback, portmap,"), "{plugins}");
+    }
+}

@@ -1,0 +1,129 @@
+//! Whether the pod and Service CIDRs overlap networks or name servers that this machine uses.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use api_machinery::range::Range;
+
+use crate::finding::{Finding, or_passed};
+use crate::setup::{Node, VXLAN_DEVICE};
+
+/// Route flags in `/proc/net`.
+const GATEWAY: u32 = 0x2;
+const REJECT: u32 = 0x200;
+/// The most overlapping routes that are reported for one CIDR.
+const MAX_REPORTED: usize = 3;
+
+/// A route of this machine.
+#[derive(Debug)]
+struct Route {
+    destination: Range,
+    link: String,
+    flags: u32,
+}
+
+pub async fn check(node: &Node) -> Vec<Finding> {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let (v4, v6) = (read("/proc/net/route"), read("/proc/net/ipv6_route"));
+    let mut routes: Vec<Route> =
+        v4.lines().filter_map(route_v4).chain(v6.lines().filter_map(route_v6)).collect();
+    match host::links::overlay_state(VXLAN_DEVICE, node.route_protocol).await {
+        Ok(own) => {
+            let own: Vec<String> = own.routes.iter().map(|route| route.destination.to_string()).collect();
+            routes.retain(|route| !own.contains(&route.destination.to_string()));
+        }
+        Err(error) => return vec![Finding::unknown(error.to_string())],
+    }
+    let resolver = read("/etc/resolv.conf") + &read("/run/systemd/resolve/resolv.conf");
+    let servers = resolver.lines().filter_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok());
+    overlaps(node, &routes, &servers.collect::<Vec<_>>())
+}
+
+fn overlaps(node: &Node, routes: &[Route], name_servers: &[IpAddr]) -> Vec<Finding> {
+    // A VPN replaces the default route with two of length 1.
+    let foreign = |route: &&Route| {
+        route.destination.prefix() > 1 && route.flags & REJECT == 0 && !route.link.starts_with("skiff-")
+    };
+    let pods = node.pod_cidrs.iter().map(|cidr| ("--cluster-cidr", cidr));
+    let mut findings = Vec::new();
+    for (flag, cidr) in pods.chain(node.service_cidrs.iter().map(|cidr| ("--service-cidr", cidr))) {
+        // Another pod network adds its own links and routes within the CIDRs.
+        let expected = |route: &Route| node.cni_plugins.is_none() && cidr.covers(&route.destination);
+        let remedy = format!("Choose another {flag} before the cluster's first start, or move that network.");
+        let overlapping = routes
+            .iter()
+            .filter(foreign)
+            .filter(|route| route.destination.overlaps(cidr) && !expected(route));
+        findings.extend(overlapping.take(MAX_REPORTED).map(|Route { destination, link, flags }| {
+            // A wider route through a gateway loses only the addresses in the CIDR, which may well be unused.
+            let certain = flags & GATEWAY == 0 || cidr.covers(destination);
+            Finding::problem(
+                certain,
+                format!("{flag} {cidr} overlaps with the route to {destination} on {link}"),
+                &remedy,
+            )
+        }));
+        let hidden = name_servers.iter().find(|server| cidr.contains(**server));
+        findings.extend(hidden.map(|server| {
+            Finding::warning(format!("{flag} {cidr} contains this machine's name server {server}"), &remedy)
+        }));
+    }
+    let all: Vec<String> = node.pod_cidrs.iter().chain(&node.service_cidrs).map(Range::to_string).collect();
+    or_passed(findings, format!("no route of this machine overlaps with {}", all.join(" or ")))
+}
+
+/// `LINK DESTINATION GATEWAY FLAGS REFERENCES USE METRIC MASK ...`, with addresses in the machine's byte order.
+fn route_v4(line: &str) -> Option<Route> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let number = |index: usize| u32::from_str_radix(fields.get(index)?, 16).ok();
+    let destination = format!("{}/{}", Ipv4Addr::from(number(1)?.to_ne_bytes()), number(7)?.count_ones());
+    Some(Route { destination: destination.parse().ok()?, link: fields[0].to_owned(), flags: number(3)? })
+}
+
+/// `DESTINATION LENGTH SOURCE LENGTH GATEWAY METRIC REFERENCES USE FLAGS LINK`.
+fn route_v6(line: &str) -> Option<Route> {
+    let fields: Vec<&str> = line.split_whitespace().collect();
+    let number = |index: usize| u128::from_str_radix(fields.get(index)?, 16).ok();
+    let destination = format!("{}/{}", Ipv6Addr::from(number(0)?), number(1)?).parse().ok()?;
+    Some(Route { destination, link: (*fields.get(9)?).to_owned(), flags: number(8)?.try_into().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::finding::Status;
+
+    #[test]
+    fn only_foreign_routes_overlap() {
+        let range = |text: &str| text.parse::<Range>().expect("a CIDR");
+        let node = Node {
+            pod_cidrs: vec![range("10.42.0.0/16")],
+            service_cidrs: vec![range("10.43.0.0/16")],
+            cni_plugins: Some("/usr/lib/cni".into()),
+            ..Node::default()
+        };
+        let table = [
+            ("0.0.0.0/0", "eth0", GATEWAY, Status::Passed),
+            ("0.0.0.0/1", "tun0", GATEWAY, Status::Passed),
+            ("10.42.0.0/16", "*", REJECT, Status::Passed),
+            ("10.42.0.0/24", "skiff-pods", 0, Status::Passed),
+            ("10.42.0.0/24", "wlan0", 0, Status::Failure),
+            ("10.43.7.0/24", "tun0", GATEWAY, Status::Failure),
+            ("10.0.0.0/8", "tun0", GATEWAY, Status::Warning),
+        ];
+        for (destination, link, flags, status) in table {
+            let routes = [Route { destination: range(destination), link: link.to_owned(), flags }];
+            assert_eq!(overlaps(&node, &routes, &[])[0].status, status, "{destination} on {link}");
+        }
+        assert_eq!(overlaps(&node, &[], &[IpAddr::from([10, 43, 0, 2])])[0].status, Status::Warning);
+    }
+
+    #[test]
+    fn routes_of_both_families_are_read() {
+        let [destination, mask] = [[10, 42, 1, 0], [255, 255, 255, 0]].map(u32::from_ne_bytes);
+        let v4 = route_v4(&format!("eth0\t{destination:08X}\t00000000\t0003\t0\t0\t0\t{mask:08X}\t0\t0\t0"));
+        assert_eq!(v4.expect("a route").destination.to_string(), "10.42.1.0/24");
+        let v6 =
+            route_v6("fd000042000000000000000000000000 40 0 00 0 00000100 00000001 00000000 00000001 eth0");
+        assert_eq!(v6.expect("a route").destination.to_string(), "fd00:42::/64");
+    }
+}

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::create::{self, CreateFlags};
 use crate::layout::{self, Layout};
-use crate::{init, kubeconfig, load, nodes, remove, switch};
+use crate::{init, kubeconfig, load, nodes, remove, requirements, switch};
 
 /// Flags of `skiff cluster`.
 #[derive(Args, Clone, Debug)]
@@ -88,16 +88,32 @@ pub fn run_process(flags: &ClusterFlags) -> Option<Result<()>> {
 
 /// Runs one command.
 pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()> {
+    if !matches!(
+        flags.command,
+        ClusterCommand::List
+            | ClusterCommand::Kubeconfig
+            | ClusterCommand::Kubectl { .. }
+            | ClusterCommand::Delete
+    ) {
+        requirements::check_privileges()?;
+    }
     let root = layout::root(flags.data_dir)?;
     if let ClusterCommand::List = flags.command {
         return list(&root);
     }
     let layout = Layout::new(&root, &flags.name)?;
+    if let ClusterCommand::Create(_) | ClusterCommand::Start(_) = flags.command {
+        requirements::check_owners(&layout.directory)?;
+    }
     if let ClusterCommand::Create(create) = flags.command {
         return create::create(&layout, &create, &shutdown).await;
     }
     if let ClusterCommand::Delete = flags.command {
-        return remove::remove(&layout).await;
+        let removed = remove::remove(&layout).await;
+        return removed.map_err(|error| match requirements::check_privileges() {
+            Ok(()) => error,
+            Err(unprivileged) => error.context(unprivileged),
+        });
     }
     let known = layout.nodes()?;
     match flags.command {
@@ -121,8 +137,10 @@ pub async fn run(flags: ClusterFlags, shutdown: CancellationToken) -> Result<()>
             Ok(())
         }
         ClusterCommand::Start(chosen) => {
-            let switch = switch::ensure(&layout).await?;
             let chosen = chosen.of(&known)?;
+            let _starting =
+                shutdown.run_until_cancelled(layout.lock_start()).await.context("interrupted")??;
+            let switch = switch::ensure(&layout).await?;
             // No server starts before its etcd has a quorum.
             for node in &chosen {
                 nodes::start_store(&layout, switch, &known, node).await?;

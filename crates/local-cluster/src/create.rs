@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::init::{NODE_MOUNTS, RESOLVER};
+use crate::init::RESOLVER;
 use crate::layout::{Description, Layout, TOKEN};
-use crate::{kubeconfig, load, nodes, remove, switch};
+use crate::{kubeconfig, load, nodes, remove, requirements, switch};
 
 /// Flags of `skiff cluster create`.
 #[derive(Args, Clone, Debug)]
@@ -51,7 +51,7 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
             flags.nodes
         );
     }
-    check_visible(&layout.directory)?;
+    requirements::check_programs(flags.servers > 1)?;
     if flags.internet && !Path::new(RESOLVER).exists() {
         bail!("--internet requires {RESOLVER}");
     }
@@ -71,17 +71,8 @@ pub async fn create(layout: &Layout, flags: &CreateFlags, shutdown: &Cancellatio
     Err(error)
 }
 
-fn check_visible(directory: &Path) -> Result<()> {
-    if let Some(mount) = NODE_MOUNTS.into_iter().find(|mount| directory.starts_with(mount)) {
-        bail!(
-            "--data-dir must not be below {mount}: each node mounts its own {mount}, which would hide {}",
-            directory.display()
-        );
-    }
-    Ok(())
-}
-
 async fn make(layout: &Layout, flags: &CreateFlags) -> Result<()> {
+    let _starting = layout.lock_start().await?;
     let names: Vec<String> = (1..=flags.nodes).map(|number| format!("node-{number}")).collect();
     let servers = usize::from(flags.servers);
     let description = Description {
@@ -189,18 +180,5 @@ fn print_log_tails(layout: &Layout) {
         for line in &lines[lines.len().saturating_sub(5)..] {
             eprintln!("{node}: {}", api_machinery::terminal::escape(line));
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_directory_that_nodes_mount_over_is_refused() {
-        let error = check_visible(Path::new("/var/lib/clusters/dev")).expect_err("hidden").to_string();
-        assert!(error.starts_with("--data-dir must not be below /var/lib:"), "{error}");
-        assert!(check_visible(Path::new("/tmp/dev")).is_err());
-        check_visible(Path::new("/var/tmp/dev")).expect("visible");
     }
 }

@@ -16,9 +16,6 @@ pub const RESOLVER: &str = "/etc/resolv.conf";
 /// Reported when the node is set up.
 pub const PREPARED: &str = "prepared";
 
-/// The directories that `prepare` mounts over. A cluster's files below one of them would be hidden from its nodes.
-pub const NODE_MOUNTS: [&str; 4] = ["/var/lib", "/var/log", "/run", "/tmp"];
-
 pub fn run(directory: &Path, node: &str) -> Result<()> {
     let layout = Layout::at(directory)?;
     let own = layout.node(node);
@@ -29,7 +26,7 @@ pub fn run(directory: &Path, node: &str) -> Result<()> {
         Ok(()) => PREPARED.to_owned(),
         Err(error) => format!("{error:#}"),
     };
-    let state = PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd())).join(STATE);
+    let state = path_of(&handle).join(STATE);
     host::files::write_atomic(&state, words.as_bytes(), 0o600)
         .context("cannot write the node's state file")?;
     prepared?;
@@ -42,6 +39,11 @@ pub fn run(directory: &Path, node: &str) -> Result<()> {
             ended.recv().await;
         }
     })
+}
+
+/// A path to an open directory that works after a mount has hidden the directory.
+fn path_of(handle: &File) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd()))
 }
 
 /// Points resolv.conf at the switch, since this machine's name servers may be unreachable from a node.
@@ -61,10 +63,16 @@ fn use_switch_dns(mounts: &LinuxMounts) -> std::io::Result<()> {
 /// Mounts the node's own directories: /var/lib and /var/log persist, /run and /tmp do not.
 fn prepare(layout: &Layout, node: &str) -> Result<()> {
     let mounts = LinuxMounts;
-    for (own, usual) in [(layout.var_lib(node), "/var/lib"), (layout.node(node).join("var-log"), "/var/log")]
-    {
-        std::fs::create_dir_all(&own).with_context(|| format!("cannot create {}", own.display()))?;
-        mounts.bind(&own, Path::new(usual)).with_context(|| format!("cannot mount {usual}"))?;
+    // The cluster's directory may be below any of these mounts, so everything in it is opened first.
+    let internet = layout.description()?.internet;
+    let open = |own: PathBuf| {
+        let opened = std::fs::create_dir_all(&own).and_then(|()| File::open(&own));
+        opened.with_context(|| format!("cannot create {}", own.display()))
+    };
+    let persistent =
+        [(open(layout.var_lib(node))?, "/var/lib"), (open(layout.node(node).join("var-log"))?, "/var/log")];
+    for (own, usual) in persistent {
+        mounts.bind(&path_of(&own), Path::new(usual)).with_context(|| format!("cannot mount {usual}"))?;
     }
     for empty in ["/run", "/tmp"] {
         mounts.tmpfs(Path::new(empty), None).with_context(|| format!("cannot mount {empty}"))?;
@@ -74,7 +82,7 @@ fn prepare(layout: &Layout, node: &str) -> Result<()> {
     File::create(program).with_context(|| format!("cannot create {PROGRAM}"))?;
     // The binary's original path may be hidden by now.
     mounts.bind(Path::new("/proc/self/exe"), program).with_context(|| format!("cannot mount {PROGRAM}"))?;
-    if layout.description()?.internet {
+    if internet {
         use_switch_dns(&mounts).with_context(|| format!("cannot mount {RESOLVER}"))?;
     }
     // For `mountPropagation`. The mounts were private until now, so nothing propagates to the host.

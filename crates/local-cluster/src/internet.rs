@@ -41,7 +41,8 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let links = links::all().await.context("cannot list network interfaces")?;
     // The link is brought up last.
     let own = links.iter().find(|link| link.name == name);
-    if own.is_some_and(|link| link.up) {
+    // The link of a killed switch outlives it for a moment.
+    if own.is_some_and(|link| link.up) && crate::process::has_link(switch, UPLINK)? {
         return Ok(());
     }
     links::apply([Change::DeleteLink(name.clone())]).await?;

@@ -1,7 +1,9 @@
 //! The paths, node names and addresses of a cluster.
 
+use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -120,6 +122,16 @@ impl Layout {
 
     pub fn description_file(&self) -> PathBuf {
         self.directory.join("cluster.json")
+    }
+
+    /// Waits until no other command starts the switch or nodes of this cluster. Two would both find a process missing,
+    /// and both start it.
+    pub async fn lock_start(&self) -> Result<File> {
+        let path = self.directory.join("start.lock");
+        let mut options = File::options();
+        let file = options.create(true).write(true).truncate(false).mode(0o600).open(&path);
+        let locked = tokio::task::spawn_blocking(move || file.and_then(|file| file.lock().map(|()| file)));
+        locked.await?.with_context(|| format!("cannot lock {}", path.display()))
     }
 
     /// The kubeconfig for this machine.

@@ -18,4 +18,5 @@ mod nodes;
 mod process;
 mod remove;
 mod renewal;
+mod requirements;
 mod switch;

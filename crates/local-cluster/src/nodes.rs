@@ -10,7 +10,7 @@ use host::process::Identity;
 
 use crate::init::{PREPARED, STATE};
 use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM, TOKEN};
-use crate::process::{gone, run_daemon};
+use crate::process::{gone, has_link, run_daemon};
 use crate::{etcd, switch};
 
 /// Time between SIGTERM and SIGKILL for a node's processes.
@@ -18,9 +18,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Skiff's log, in a node's data directory.
 pub const LOG: &str = "skiff.log";
 
+fn init_arguments(layout: &Layout, node: &str) -> [String; 4] {
+    ["cluster", "run-node", &layout.directory.to_string_lossy(), node].map(str::to_owned)
+}
+
 pub fn init_process(layout: &Layout, node: &str) -> Result<Option<Identity>> {
-    let directory = layout.directory.to_string_lossy();
-    let wanted = ["cluster", "run-node", &directory, node].map(str::to_owned);
+    let wanted = init_arguments(layout, node);
     let found = host::machines::find(|words| words.get(1..) == Some(&wanted[..]));
     Ok(found.context("cannot read /proc")?.into_iter().next())
 }
@@ -51,13 +54,30 @@ pub async fn start(layout: &Layout, switch: Identity, known: &[String], node: &s
 
 /// Starts a node's init process and connects it to the switch, unless it is running.
 pub async fn power_on(layout: &Layout, switch: Identity, known: &[String], node: &str) -> Result<Identity> {
-    if let Some(first) = init_process(layout, node)? {
-        return Ok(first);
-    }
-    let first = start_machine(layout, node).await?;
-    let internet = layout.description()?.internet;
-    switch::connect(switch, layout::number(known, node)?, first, internet).await?;
+    let number = layout::number(known, node)?;
+    let first = match init_process(layout, node)? {
+        Some(first) if has_link(switch, &switch::link(number))? && has_link(first, switch::NODE_LINK)? => {
+            return Ok(first);
+        }
+        // The switch was restarted, or a start was interrupted.
+        Some(first) => first,
+        None => {
+            wait_for_power_off(layout, node).await?;
+            start_machine(layout, node).await?
+        }
+    };
+    switch::connect(switch, number, first, layout.description()?.internet).await?;
     Ok(first)
+}
+
+/// A killed init process loses its arguments at once, while the node's other processes may still hold their file locks.
+/// Its parent exits after all of them.
+async fn wait_for_power_off(layout: &Layout, node: &str) -> Result<()> {
+    let wanted = init_arguments(layout, node);
+    for parent in host::machines::find(|words| words.ends_with(&wanted)).context("cannot read /proc")? {
+        gone(parent, node).await?;
+    }
+    Ok(())
 }
 
 /// Starts a node's member of the etcd, if it has one that does not run.

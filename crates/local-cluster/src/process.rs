@@ -16,6 +16,12 @@ pub async fn run_daemon(first: Identity, log: &str, words: Vec<String>) -> Resul
     Ok(())
 }
 
+/// Whether the network namespace of a process has this link.
+pub fn has_link(process: Identity, name: &str) -> Result<bool> {
+    let links = host::network::traffic(Some(process.pid.try_into()?));
+    Ok(links.context("cannot list the links of a node or the switch")?.iter().any(|link| link.link == name))
+}
+
 pub async fn gone(process: Identity, what: &str) -> Result<()> {
     let ended = tokio::time::timeout(KILL_TIMEOUT, process.exited()).await;
     ended

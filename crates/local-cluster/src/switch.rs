@@ -22,6 +22,8 @@ use crate::internet;
 use crate::layout::{self, Layout, SERVER_PORT, SWITCH};
 
 pub const BRIDGE: &str = "cluster0";
+/// A node's end of its veth pair.
+pub const NODE_LINK: &str = "eth0";
 /// The file in which the switch publishes its loopback port.
 const PORT: &str = "port";
 
@@ -146,8 +148,11 @@ pub fn link(number: usize) -> String {
 
 pub async fn connect(switch: Identity, number: usize, node: Identity, internet: bool) -> Result<()> {
     let link = link(number);
+    // The kernel removes the links of a killed node or switch in the background, possibly seconds after its last process.
+    links::apply_in(node, [Change::DeleteLink(NODE_LINK.into())]).await.context("cannot unplug the node")?;
     let port = [
-        Change::AddVeth { name: link.clone(), peer: "eth0".into(), peer_pid: node.pid.try_into()? },
+        Change::DeleteLink(link.clone()),
+        Change::AddVeth { name: link.clone(), peer: NODE_LINK.into(), peer_pid: node.pid.try_into()? },
         Change::SetMaster(link.clone(), Some(BRIDGE.into())),
         Change::SetUp(link),
     ];
@@ -155,9 +160,9 @@ pub async fn connect(switch: Identity, number: usize, node: Identity, internet: 
     let address = IpNet::new(layout::address(number).into(), 24)?;
     let mut changes = vec![
         Change::SetUp("lo".into()),
-        Change::ReplaceAddress("eth0".into(), address),
-        Change::SetUp("eth0".into()),
+        Change::ReplaceAddress(NODE_LINK.into(), address),
+        Change::SetUp(NODE_LINK.into()),
     ];
-    changes.extend(internet.then(|| internet::default_route("eth0", SWITCH)));
+    changes.extend(internet.then(|| internet::default_route(NODE_LINK, SWITCH)));
     links::apply_in(node, changes).await.context("cannot configure the node's address")
 }

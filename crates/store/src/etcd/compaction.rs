@@ -41,7 +41,7 @@ impl Inner {
     /// Advances the logical clock, unless another server has.
     async fn our_turn(&self, until: Revision) -> Result<bool, StoreError> {
         let known = self.compaction.0.load(Ordering::Acquire);
-        let put = PutRequest { key: COMPACTION_KEY.into(), value: until.to_string().into() };
+        let put = PutRequest { key: COMPACTION_KEY.into(), value: until.to_string().into(), lease: 0 };
         let request = TxnRequest {
             compare: vec![messages::Compare {
                 result: CompareResult::Equal.into(),

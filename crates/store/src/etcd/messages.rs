@@ -63,6 +63,9 @@ pub(crate) struct PutRequest {
     pub(crate) key: Vec<u8>,
     #[prost(bytes = "bytes", tag = "2")]
     pub(crate) value: bytes::Bytes,
+    /// The lease with which the key expires; 0 for none.
+    #[prost(uint64, tag = "3")]
+    pub(crate) lease: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]

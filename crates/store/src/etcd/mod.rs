@@ -4,6 +4,7 @@
 //! response is lost is looked up, never repeated, and watches resume on another member. Servers that share an etcd need
 //! no leader, because every write is conditional.
 
+mod admin;
 mod cluster;
 mod compaction;
 mod failure;
@@ -22,6 +23,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+pub use self::admin::{EtcdAdmin, EtcdMember, MemberStatus};
 pub use self::options::{EtcdOptions, EtcdTls, Translate};
 
 use self::cluster::{Attempts, CALL_TIMEOUT, Cluster};

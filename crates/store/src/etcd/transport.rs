@@ -40,7 +40,7 @@ pub(crate) struct Member {
 impl Member {
     /// Creates a member without connecting to it.
     pub(crate) fn new(address: &str, tls: Option<&EtcdTls>) -> Result<Member, StoreError> {
-        let bad = |why: &str| StoreError::InvalidOptions(format!("datastore endpoint {address:?}: {why}"));
+        let bad = |why: &str| StoreError::InvalidOptions(format!("etcd endpoint {address:?}: {why}"));
         let uri: Uri = address.parse().map_err(|_| bad("not a URL such as https://10.0.0.1:2379"))?;
         let tls = match (uri.scheme_str(), tls) {
             (Some("http"), _) => None,

@@ -46,7 +46,7 @@ pub(crate) fn request(txn: &Txn, cipher: &Cipher, name: &Bytes) -> Result<messag
 }
 
 fn put(key: &str, value: Bytes) -> messages::RequestOp {
-    Request::Put(messages::PutRequest { key: key.into(), value }).into()
+    Request::Put(messages::PutRequest { key: key.into(), value, lease: 0 }).into()
 }
 
 fn condition(key: &str, compare: Compare) -> messages::Compare {

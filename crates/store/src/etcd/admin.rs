@@ -1,0 +1,216 @@
+//! A client for the administration of one etcd member: membership, leadership, and a lock that serializes changes.
+//!
+//! Nothing is retried, and no other member is tried.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::failure::classify;
+use super::messages::{
+    Compare, CompareResult, CompareTarget, PutRequest, RangeResponse, Request, ResponseHeader, Target,
+    TxnRequest, TxnResponse,
+};
+use super::options::EtcdTls;
+use super::transport::Member;
+use super::{RANGE, TXN, txn};
+use crate::error::StoreError;
+
+/// Longer than an election.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A member of an etcd cluster.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct EtcdMember {
+    /// Its ID, which is never reused.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Its name; empty until it has started.
+    #[prost(string, tag = "2")]
+    pub name: String,
+    /// Where other members reach it.
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: Vec<String>,
+    /// Where clients reach it; empty until it has started.
+    #[prost(string, repeated, tag = "4")]
+    pub client_urls: Vec<String>,
+    /// Whether it receives data without voting.
+    #[prost(bool, tag = "5")]
+    pub is_learner: bool,
+}
+
+/// What a member reports about itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// Its ID.
+    pub id: u64,
+    /// The leader's ID.
+    pub leader: u64,
+    /// Its etcd version.
+    pub version: String,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct StatusResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+    #[prost(string, tag = "2")]
+    version: String,
+    #[prost(uint64, tag = "4")]
+    leader: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct MemberListResponse {
+    #[prost(message, repeated, tag = "2")]
+    members: Vec<EtcdMember>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct MemberAddRequest {
+    #[prost(string, repeated, tag = "1")]
+    peer_urls: Vec<String>,
+    #[prost(bool, tag = "2")]
+    is_learner: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct MemberAddResponse {
+    #[prost(message, repeated, tag = "3")]
+    members: Vec<EtcdMember>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+struct MemberUpdateRequest {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+    #[prost(string, repeated, tag = "2")]
+    peer_urls: Vec<String>,
+}
+
+/// The requests whose only field is the ID of a member or a lease.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct IdRequest {
+    #[prost(uint64, tag = "1")]
+    id: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct LeaseGrantRequest {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+struct LeaseGrantResponse {
+    #[prost(uint64, tag = "2")]
+    id: u64,
+}
+
+/// A connection to one member. Every error is [`StoreError::Unavailable`], with etcd's message.
+#[derive(Clone, Debug)]
+pub struct EtcdAdmin(Member);
+
+impl EtcdAdmin {
+    /// A client of the member at this URL. It connects on first use.
+    pub fn new(url: &str, tls: &EtcdTls) -> Result<EtcdAdmin, StoreError> {
+        Member::new(url, Some(tls)).map(EtcdAdmin)
+    }
+
+    async fn call<Q, A>(&self, path: &'static str, request: Q) -> Result<A, StoreError>
+    where
+        Q: prost::Message + 'static,
+        A: prost::Message + Default + 'static,
+    {
+        let why = match tokio::time::timeout(CALL_TIMEOUT, self.0.unary(path, request)).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(status)) => classify(&status).message(),
+            Err(_) => format!("no response within {CALL_TIMEOUT:.0?}"),
+        };
+        Err(StoreError::Unavailable(format!("{}: {why}", self.0.address)))
+    }
+
+    /// The member's status. A learner responds too.
+    pub async fn status(&self) -> Result<MemberStatus, StoreError> {
+        let StatusResponse { header, version, leader } =
+            self.call("/etcdserverpb.Maintenance/Status", ()).await?;
+        Ok(MemberStatus { id: header.map_or(0, |header| header.member_id), leader, version })
+    }
+
+    /// Succeeds if the member votes, has a quorum and has applied all that was committed.
+    pub async fn check(&self) -> Result<(), StoreError> {
+        self.get(txn::TXN_ID_KEY).await.map(drop)
+    }
+
+    /// The current members. Fails without a quorum.
+    pub async fn members(&self) -> Result<Vec<EtcdMember>, StoreError> {
+        // The list is read from the member's own state, which the check brings up to date.
+        self.check().await?;
+        let response: MemberListResponse = self.call("/etcdserverpb.Cluster/MemberList", ()).await?;
+        Ok(response.members)
+    }
+
+    /// Adds a learner, and returns all members.
+    pub async fn add_learner(&self, peer_url: &str) -> Result<Vec<EtcdMember>, StoreError> {
+        let request = MemberAddRequest { peer_urls: vec![peer_url.to_owned()], is_learner: true };
+        let response: MemberAddResponse = self.call("/etcdserverpb.Cluster/MemberAdd", request).await?;
+        Ok(response.members)
+    }
+
+    /// Lets a learner vote. Fails until it has caught up.
+    pub async fn promote(&self, id: u64) -> Result<(), StoreError> {
+        self.call("/etcdserverpb.Cluster/MemberPromote", IdRequest { id }).await
+    }
+
+    /// Removes a member.
+    pub async fn remove(&self, id: u64) -> Result<(), StoreError> {
+        self.call("/etcdserverpb.Cluster/MemberRemove", IdRequest { id }).await
+    }
+
+    /// Changes the URL at which the others reach a member.
+    pub async fn set_peer_url(&self, id: u64, peer_url: &str) -> Result<(), StoreError> {
+        let request = MemberUpdateRequest { id, peer_urls: vec![peer_url.to_owned()] };
+        self.call("/etcdserverpb.Cluster/MemberUpdate", request).await
+    }
+
+    /// Transfers the leadership, which this member must have.
+    pub async fn move_leader(&self, id: u64) -> Result<(), StoreError> {
+        self.call("/etcdserverpb.Maintenance/MoveLeader", IdRequest { id }).await
+    }
+
+    /// Reads a key, without decrypting it.
+    pub async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
+        let response: RangeResponse = self.call(RANGE, txn::get(key)).await?;
+        Ok(response.kvs.into_iter().next().map(|found| found.value))
+    }
+
+    /// Writes a key, without encrypting it.
+    pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<(), StoreError> {
+        let request = PutRequest { key: key.into(), value: value.into(), lease: 0 };
+        self.call("/etcdserverpb.KV/Put", request).await
+    }
+
+    /// Takes the lock `key` for at most `duration`. Returns its lease, or `None` if another client holds it.
+    pub async fn try_lock(&self, key: &str, duration: Duration) -> Result<Option<u64>, StoreError> {
+        let request = LeaseGrantRequest { seconds: duration.as_secs() };
+        let LeaseGrantResponse { id } = self.call("/etcdserverpb.Lease/LeaseGrant", request).await?;
+        let absent = Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Version.into(),
+            key: key.into(),
+            target_union: Some(Target::Version(0)),
+        };
+        let put = Request::Put(PutRequest { key: key.into(), value: Bytes::new(), lease: id });
+        let request = TxnRequest { compare: vec![absent], success: vec![put.into()], failure: Vec::new() };
+        match self.call::<_, TxnResponse>(TXN, request).await {
+            Ok(response) if response.succeeded => Ok(Some(id)),
+            // After an error the lock may have been taken all the same.
+            outcome => self.unlock(id).await.and(outcome).map(|_| None),
+        }
+    }
+
+    /// Releases a lock.
+    pub async fn unlock(&self, lease: u64) -> Result<(), StoreError> {
+        self.call("/etcdserverpb.Lease/LeaseRevoke", IdRequest { id: lease }).await
+    }
+}

@@ -1,0 +1,203 @@
+//! A store whose revisions continue those of the store that its data was copied from.
+//!
+//! etcd cannot be given a starting revision. So the copy records the last revision of the original as an offset, which is
+//! added to every revision of the copy. Revisions of the original count as compacted.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use futures::stream;
+
+use crate::api::{Compare, Item, ListOptions, Listing, Outcome, Store, Txn, Watch};
+use crate::error::StoreError;
+use crate::revision::Revision;
+
+/// Holds the offset, in decimal.
+const OFFSET_KEY: &str = "/skiff/revision-offset";
+/// The most keys of one transaction; etcd allows 128 operations.
+const BATCH_KEYS: usize = 100;
+/// A transaction takes no further key beyond this size.
+const BATCH_BYTES: usize = 512 << 10;
+
+/// Copies all keys to an empty store that nothing else uses, compares them, and records the offset. Returns their number.
+pub async fn copy(from: &dyn Store, to: &dyn Store) -> Result<usize, StoreError> {
+    let (mut copied, mut after) = (0, None::<Arc<str>>);
+    loop {
+        let options = ListOptions { at: None, limit: BATCH_KEYS, after: after.as_deref() };
+        let mut items = from.list("", options).await?.items;
+        let mut bytes = 0;
+        let fitting = items.iter().take_while(|item| {
+            bytes += item.value.len();
+            bytes <= BATCH_BYTES
+        });
+        let fitting = fitting.count();
+        items.truncate(fitting.max(1));
+        let Some(last) = items.last() else { break };
+        let put = |txn: Txn, item: &Item| txn.put(item.key.clone(), item.value.clone());
+        create(to, &last.key, items.iter().fold(Txn::new(), put)).await?;
+        for item in &items {
+            if to.get(&item.key).await?.is_none_or(|copy| copy.value != item.value) {
+                return Err(StoreError::Unsuitable(format!("the copy of {:?} differs", item.key)));
+            }
+        }
+        (copied, after) = (copied + items.len(), Some(last.key.clone()));
+    }
+    create(to, OFFSET_KEY, Txn::new().put(OFFSET_KEY, from.current_revision().to_string())).await?;
+    Ok(copied)
+}
+
+/// Commits a transaction that creates `key`. The condition makes it safe to retry.
+async fn create(store: &dyn Store, key: &str, txn: Txn) -> Result<(), StoreError> {
+    match store.commit(txn.when(key, Compare::Absent)).await? {
+        Outcome::Committed { .. } => Ok(()),
+        Outcome::Conflict { key, .. } => Err(StoreError::Unsuitable(format!("{key:?} exists already"))),
+    }
+}
+
+/// Applies the offset that [`copy`] recorded in this store, if there is one.
+pub async fn apply(store: Arc<dyn Store>) -> Result<Arc<dyn Store>, StoreError> {
+    let Some(recorded) = store.get(OFFSET_KEY).await? else { return Ok(store) };
+    let offset = std::str::from_utf8(&recorded.value).ok().and_then(|text| text.parse::<i64>().ok());
+    let offset = offset.and_then(|offset| Revision::try_from(offset).ok());
+    let offset = offset.ok_or_else(|| StoreError::Unsuitable(format!("{OFFSET_KEY} is not a revision")))?;
+    Ok(Arc::new(OffsetStore { store, offset: Offset(offset) }))
+}
+
+#[derive(Clone, Copy)]
+struct Offset(Revision);
+
+impl Offset {
+    /// The copy's revision for a read.
+    fn inner(self, asked: Revision) -> Result<Revision, StoreError> {
+        let inner = asked.checked_sub(self.0).filter(|inner| *inner > 0);
+        inner.ok_or(StoreError::Compacted { asked, oldest: self.0 + 1 })
+    }
+
+    fn item(self, item: Item) -> Item {
+        Item { mod_revision: item.mod_revision + self.0, ..item }
+    }
+
+    fn error(self, error: StoreError) -> StoreError {
+        match error {
+            StoreError::Compacted { asked, oldest } => {
+                StoreError::Compacted { asked: asked + self.0, oldest: oldest + self.0 }
+            }
+            StoreError::Future { asked, current } => {
+                StoreError::Future { asked: asked + self.0, current: current + self.0 }
+            }
+            other => other,
+        }
+    }
+}
+
+struct OffsetStore {
+    store: Arc<dyn Store>,
+    offset: Offset,
+}
+
+#[async_trait]
+impl Store for OffsetStore {
+    async fn get(&self, key: &str) -> Result<Option<Item>, StoreError> {
+        Ok(self.store.get(key).await?.map(|item| self.offset.item(item)))
+    }
+
+    async fn list(&self, prefix: &str, options: ListOptions<'_>) -> Result<Listing, StoreError> {
+        let offset = self.offset;
+        let at = options.at.map(|at| offset.inner(at)).transpose()?;
+        let listing = self.store.list(prefix, ListOptions { at, ..options }).await;
+        let mut listing = listing.map_err(|error| offset.error(error))?;
+        listing.revision += offset.0;
+        listing.items.iter_mut().for_each(|item| item.mod_revision += offset.0);
+        Ok(listing)
+    }
+
+    async fn commit(&self, mut txn: Txn) -> Result<Outcome, StoreError> {
+        let offset = self.offset;
+        for (_, compare) in &mut txn.compares {
+            if let Compare::ModRevision(revision) = compare {
+                // A revision of the original matches no key.
+                *revision = offset.inner(*revision).unwrap_or(i64::MAX.unsigned_abs());
+            }
+        }
+        Ok(match self.store.commit(txn).await.map_err(|error| offset.error(error))? {
+            Outcome::Committed { revision } => Outcome::Committed { revision: revision + offset.0 },
+            Outcome::Conflict { key, current } => {
+                Outcome::Conflict { key, current: current.map(|item| offset.item(item)) }
+            }
+        })
+    }
+
+    async fn watch(&self, prefix: &str, after: Revision) -> Result<Watch, StoreError> {
+        let offset = self.offset;
+        let watch =
+            self.store.watch(prefix, offset.inner(after)?).await.map_err(|error| offset.error(error))?;
+        Ok(Watch::new(stream::unfold(watch, move |mut watch| async move {
+            let mut next = watch.next_batch().await?.map_err(|error| offset.error(error));
+            if let Ok(batch) = &mut next {
+                batch.revision += offset.0;
+                batch.events.iter_mut().for_each(|event| event.revision += offset.0);
+            }
+            Some((next, watch))
+        })))
+    }
+
+    async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
+        let Ok(inner) = self.offset.inner(revision) else { return Ok(()) };
+        self.store.compact(inner).await.map_err(|error| self.offset.error(error))
+    }
+
+    fn current_revision(&self) -> Revision {
+        self.store.current_revision() + self.offset.0
+    }
+
+    async fn newest_revision(&self) -> Result<Revision, StoreError> {
+        Ok(self.store.newest_revision().await? + self.offset.0)
+    }
+
+    async fn check(&self) -> Result<(), StoreError> {
+        self.store.check().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{EmbeddedStore, FileDisk, Options};
+
+    fn open(directory: &std::path::Path) -> Arc<dyn Store> {
+        let disk = Arc::new(FileDisk::new(directory).expect("a disk"));
+        Arc::new(EmbeddedStore::open(disk, Options::default()).expect("a store"))
+    }
+
+    #[tokio::test]
+    async fn a_copy_has_all_keys_and_continues_the_revisions() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (old, new) = (open(&root.path().join("old")), open(&root.path().join("new")));
+        let many = (0..250).fold(Txn::new(), |txn, number| txn.put(format!("/k/{number}"), "v"));
+        old.commit(many.put("/k/large", vec![7; 2 * BATCH_BYTES])).await.expect("written");
+        for _ in 0..20 {
+            old.commit(Txn::new().put("/k/0", "newest")).await.expect("written");
+        }
+        let last = old.current_revision();
+        assert_eq!(copy(&*old, &*new).await, Ok(251));
+        let new = apply(new).await.expect("an offset");
+
+        let listing = new.list("/k/", ListOptions::default()).await.expect("a list");
+        assert_eq!((listing.items.len(), listing.revision), (251, new.current_revision()));
+        assert!(listing.items.iter().all(|item| item.mod_revision > last));
+        assert!(matches!(new.watch("/k/", last).await, Err(StoreError::Compacted { .. })));
+        let earlier = ListOptions { at: Some(last), ..ListOptions::default() };
+        assert!(matches!(new.list("/k/", earlier).await, Err(StoreError::Compacted { .. })));
+
+        let item = new.get("/k/0").await.expect("read").expect("copied");
+        let update = |revision| Txn::new().when("/k/0", Compare::ModRevision(revision)).put("/k/0", "next");
+        for stale in [last, item.mod_revision - last] {
+            let conflict = Outcome::Conflict { key: "/k/0".into(), current: Some(item.clone()) };
+            assert_eq!(new.commit(update(stale)).await, Ok(conflict));
+        }
+        let (mut watch, revision) =
+            (new.watch("/k/", listing.revision).await.expect("a watch"), listing.revision + 1);
+        assert_eq!(new.commit(update(item.mod_revision)).await, Ok(Outcome::Committed { revision }));
+        assert_eq!(watch.next().await.expect("an event").expect("no error").revision, revision);
+    }
+}

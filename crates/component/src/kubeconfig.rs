@@ -46,10 +46,13 @@ pub struct Endpoint {
     pub tls_server_name: Option<String>,
     /// The proxy to connect through. It may hold a password.
     pub proxy_url: Option<String>,
+    /// Further servers of the cluster.
+    pub failover: Option<std::sync::Arc<crate::connect::Failover>>,
 }
 
 impl Endpoint {
-    pub(crate) fn new(server: &str, authority: &[u8]) -> Self {
+    /// A server that is reached directly, and verified against this CA bundle.
+    pub fn new(server: &str, authority: &[u8]) -> Self {
         Self { server: server.to_owned(), authority: authority.to_vec(), ..Self::default() }
     }
 }
@@ -124,6 +127,7 @@ impl Kubeconfig {
             authority: data_or_file(path, data, file, "certificate-authority")?,
             tls_server_name: cluster.tls_server_name,
             proxy_url: cluster.proxy_url,
+            failover: None,
         };
         if let Some(exec) = &mut user.exec {
             // As in client-go, a bare command is looked up in PATH.

@@ -1,5 +1,6 @@
 //! Opens connections to an API server: TCP, then the kubeconfig's proxy if it has one, then TLS.
 
+use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -24,8 +25,12 @@ use tokio_util::either::Either;
 use tower::{BoxError, Service, ServiceExt as _};
 use transport::cork::Corked;
 
+use super::failover::{API_SERVER_NAME, Failover};
+
 /// Timeout of each step of connecting: TCP, the proxy's handshake, TLS.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The head start of each server over the next one, when there are several.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 
 /// A connection to the API server before TLS: plain TCP, or a tunnel through an HTTPS proxy.
 type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -37,6 +42,7 @@ pub(super) struct Connector {
     pub(super) tls: TlsConnector,
     /// The name that the server's certificate must have.
     pub(super) name: ServerName<'static>,
+    pub(super) failover: Option<Arc<Failover>>,
 }
 
 impl Service<Uri> for Connector {
@@ -49,19 +55,60 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, server: Uri) -> Self::Future {
-        let Self { proxy, tls, name } = self.clone();
+        let connector = self.clone();
         Box::pin(async move {
-            let socket = match proxy {
-                Some(proxy) => tokio::time::timeout(2 * CONNECT_TIMEOUT, proxy.tunnel(server)).await??,
-                None => dial(server, None).await?,
+            let (stream, handle) = match connector.failover.clone() {
+                Some(failover) => connector.connect_to_any(server, &failover).await?,
+                None => (connector.connect(server).await?, None),
             };
-            let stream =
-                tokio::time::timeout(CONNECT_TIMEOUT, tls.connect(name, socket.into_inner())).await??;
-            Ok(TokioIo::new(NegotiatedStream(match stream.get_ref().1.alpn_protocol() {
+            let stream = match stream.get_ref().1.alpn_protocol() {
                 Some(b"h2") => Either::Left(Corked::new(stream)),
                 _ => Either::Right(stream),
-            })))
+            };
+            Ok(TokioIo::new(NegotiatedStream(stream, handle)))
         })
+    }
+}
+
+impl Connector {
+    async fn connect(self, server: Uri) -> Result<TlsStream<Socket>, BoxError> {
+        let socket = match self.proxy {
+            Some(proxy) => tokio::time::timeout(2 * CONNECT_TIMEOUT, proxy.tunnel(server)).await??,
+            None => dial(server, None).await?,
+        };
+        Ok(tokio::time::timeout(CONNECT_TIMEOUT, self.tls.connect(self.name, socket.into_inner())).await??)
+    }
+
+    /// Connects to the first server that completes the handshake. Also returns a handle to the socket, with which
+    /// `failover` closes it.
+    async fn connect_to_any(
+        self,
+        own: Uri,
+        failover: &Failover,
+    ) -> Result<(TlsStream<Socket>, Option<Arc<std::net::TcpStream>>), BoxError> {
+        let mut attempts = Vec::new();
+        for (position, target) in (0_u32..).zip(failover.targets()) {
+            let (connector, url) = match target {
+                None => (self.clone(), own.clone()),
+                Some(address) => {
+                    let name = ServerName::try_from(API_SERVER_NAME)?;
+                    (Self { name, ..self.clone() }, format!("https://{address}").parse::<Uri>()?)
+                }
+            };
+            let attempt = async move {
+                tokio::time::sleep(ATTEMPT_DELAY * position).await;
+                connector.connect(url).await.map(|stream| (target, stream))
+            };
+            attempts.push(attempt.boxed());
+        }
+        let (target, stream) = futures::future::select_ok(attempts).await?.0;
+        let tcp = match stream.get_ref().0 {
+            Either::Left(tcp) => tcp,
+            Either::Right(proxied) => proxied.get_ref().0,
+        };
+        let handle = Arc::new(std::net::TcpStream::from(tcp.as_fd().try_clone_to_owned()?));
+        failover.connected(target, &handle);
+        Ok((stream, Some(handle)))
     }
 }
 
@@ -137,7 +184,11 @@ impl Proxy {
 }
 
 /// A TLS connection that reports to hyper whether ALPN selected HTTP/2.
-pub(super) struct NegotiatedStream(Either<Corked<TlsStream<Socket>>, TlsStream<Socket>>);
+pub(super) struct NegotiatedStream(
+    Either<Corked<TlsStream<Socket>>, TlsStream<Socket>>,
+    #[expect(dead_code, reason = "keeps the handle that a failover refers to open")]
+    Option<Arc<std::net::TcpStream>>,
+);
 
 impl Connection for NegotiatedStream {
     fn connected(&self) -> Connected {

@@ -2,6 +2,7 @@
 //! detect a peer that has vanished.
 
 mod connector;
+mod failover;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +29,7 @@ use tokio_rustls::client::TlsStream;
 use tower::{BoxError, Layer as _, ServiceExt as _};
 
 use self::connector::{CONNECT_TIMEOUT, Connector, NoCertificateVerification, Proxy, server_name};
+pub use self::failover::{API_SERVER_NAME, Failover};
 use crate::identity::Identity;
 use crate::kubeconfig::{Credentials, Endpoint, Kubeconfig, KubeconfigError};
 use crate::reload::Reloading;
@@ -65,6 +67,14 @@ pub enum ConnectError {
 /// When the kubeconfig or a file that it names changes, later requests use new connections with the new credentials.
 /// Running requests, watches included, finish on the old ones.
 pub fn from_kubeconfig(path: &Path) -> Result<kube::Client, ConnectError> {
+    from_kubeconfig_with_failover(path, None)
+}
+
+/// Like [`from_kubeconfig`], and uses the servers of `failover` while the kubeconfig's is unavailable.
+pub fn from_kubeconfig_with_failover(
+    path: &Path,
+    failover: Option<Arc<Failover>>,
+) -> Result<kube::Client, ConnectError> {
     let file = path.to_owned();
     let read = move || {
         let config = Kubeconfig::read(&file)?;
@@ -75,7 +85,7 @@ pub fn from_kubeconfig(path: &Path) -> Result<kube::Client, ConnectError> {
         for field in ignored {
             tracing::warn!(kubeconfig = %name.display(), field, "ignoring unsupported kubeconfig field");
         }
-        let sender = sender(endpoint, credentials);
+        let sender = sender(&Endpoint { failover: failover.clone(), ..endpoint.clone() }, credentials);
         sender.map_err(|error| KubeconfigError::new(&name, error).into())
     };
     let sender = match path.is_file() {
@@ -238,6 +248,12 @@ pub fn with_token(server: &str, authority: &[u8], token: &str) -> Result<kube::C
     Ok(client(move |request| sender(request)))
 }
 
+/// A client without credentials.
+pub fn anonymous(endpoint: &Endpoint) -> Result<kube::Client, ConnectError> {
+    let pool = ConnectionPool::anonymous(endpoint)?;
+    Ok(client(move |request| pool.send(request)))
+}
+
 /// A client that does not verify the server, for discovery. It must send no secret, and its responses must be verified.
 pub fn unverified(server: &str) -> Result<kube::Client, ConnectError> {
     let pool = ConnectionPool::new(&Endpoint::new(server, &[]), any_certificate()?)?;
@@ -305,7 +321,12 @@ impl ConnectionPool {
             .http2_keep_alive_timeout(PING_INTERVAL)
             .http2_initial_stream_window_size(STREAM_WINDOW)
             .http2_initial_connection_window_size(CONNECTION_WINDOW)
-            .build(Connector { proxy, tls: TlsConnector::from(Arc::new(tls)), name });
+            .build(Connector {
+                proxy,
+                tls: TlsConnector::from(Arc::new(tls)),
+                name,
+                failover: endpoint.failover.clone(),
+            });
         Ok(Self { http, authority: server.authority().cloned() })
     }
 

@@ -1,10 +1,10 @@
 //! The endpoint reconciler: maintains the endpoints of the `kubernetes` Service when several servers share a store.
 //!
-//! Each server renews a Lease that holds its address, and the endpoints are built from the Leases. Any server deletes a
+//! Each server renews a Lease that holds its address and port, and the endpoints are built from the Leases. Any server deletes a
 //! Lease that is no longer renewed, measured by its own clock and not by the timestamps in the Lease.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,10 +28,14 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
 /// The label of API server Leases, as upstream.
 const LABEL: (&str, &str) = ("apiserver.kubernetes.io/identity", "kube-apiserver");
+/// The annotation that holds the server's port.
+const PORT_ANNOTATION: &str = "skiff.dev/port";
+const DEFAULT_PORT: u16 = 6443;
+const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ObservedLease {
-    address: IpAddr,
+    address: SocketAddr,
     revision: String,
     /// When this server first saw this revision.
     since: Instant,
@@ -43,7 +47,7 @@ struct Servers(BTreeMap<String, ObservedLease>);
 
 impl Servers {
     /// Records the current name, address and revision of each Lease.
-    fn observe(&mut self, leases: Vec<(String, IpAddr, String)>, now: Instant) {
+    fn observe(&mut self, leases: Vec<(String, SocketAddr, String)>, now: Instant) {
         let mut before = std::mem::take(&mut self.0);
         for (name, address, revision) in leases {
             let known = before.remove(&name).filter(|seen| seen.revision == revision);
@@ -69,8 +73,8 @@ impl Servers {
     }
 
     /// The addresses of all servers, including `own` even if its Lease was not seen yet.
-    fn addresses(&self, own: IpAddr) -> Vec<IpAddr> {
-        let mut all: Vec<IpAddr> = self.0.values().map(|seen| seen.address).chain([own]).collect();
+    fn addresses(&self, own: SocketAddr) -> Vec<SocketAddr> {
+        let mut all: Vec<SocketAddr> = self.0.values().map(|seen| seen.address).chain([own]).collect();
         all.sort();
         all.dedup();
         all
@@ -80,12 +84,13 @@ impl Servers {
 /// Renews this server's Lease and reconciles the endpoints.
 pub(crate) struct EndpointReconciler {
     bootstrap: Bootstrap,
-    port: u16,
     leases: Arc<ResourceCache>,
     endpoint_caches: [Arc<ResourceCache>; 2],
     name: String,
-    address: IpAddr,
+    address: SocketAddr,
     servers: Servers,
+    /// The names of the EndpointSlices when unused ones were last deleted.
+    slices: Vec<String>,
     /// When this server's Lease is due for renewal.
     renew: Instant,
     failing: bool,
@@ -103,13 +108,13 @@ impl EndpointReconciler {
         Ok(EndpointReconciler {
             leases: cache(&json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"}))?,
             endpoint_caches: [cache(&endpoints)?, cache(&slice)?],
-            name: name(address),
-            address,
+            name: if port == DEFAULT_PORT { name(address) } else { format!("{}-{port}", name(address)) },
+            address: SocketAddr::new(address, port),
+            slices: Vec::new(),
             servers: Servers::default(),
             renew: Instant::now(),
             failing: false,
             bootstrap,
-            port,
         })
     }
 
@@ -132,7 +137,7 @@ impl EndpointReconciler {
             let [(_, mut endpoints), (_, mut slices)] =
                 self.endpoint_caches.each_ref().map(|cache| cache.list_and_subscribe(&one));
             let values = leases.iter().filter_map(|lease| lease.content());
-            let known = values.filter_map(|lease| entry(&lease)).collect();
+            let known = values.filter_map(|lease| entry(&lease, self.address.port())).collect();
             self.servers.observe(known, Instant::now());
             let again = match self.reconcile().await {
                 Ok(()) => None,
@@ -189,9 +194,12 @@ impl EndpointReconciler {
     fn lease(&self) -> Value {
         json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
-            "metadata": {"name": self.name, "namespace": "kube-system", "labels": {LABEL.0: LABEL.1}},
+            "metadata": {
+                "name": self.name, "namespace": "kube-system", "labels": {LABEL.0: LABEL.1},
+                "annotations": {PORT_ANNOTATION: self.address.port().to_string()},
+            },
             "spec": {
-                "holderIdentity": self.address.to_string(),
+                "holderIdentity": self.address.ip().to_string(),
                 "leaseDurationSeconds": LEASE_DURATION.as_secs(),
                 "renewTime": rfc3339_micro(self.bootstrap.context.clock.now()),
             },
@@ -207,10 +215,28 @@ impl EndpointReconciler {
         }
     }
 
-    async fn write_endpoints(&self, addresses: Vec<IpAddr>) -> Result<(), StartError> {
-        for object in servers_at(&addresses, self.port) {
-            ensure(&self.bootstrap, &object).await?;
+    async fn write_endpoints(&mut self, addresses: Vec<SocketAddr>) -> Result<(), StartError> {
+        let (endpoints, slices) = endpoints_by_port(&addresses);
+        for object in slices.iter().chain([&endpoints]) {
+            ensure(&self.bootstrap, object).await?;
         }
+        let wanted: Vec<String> = slices.iter().map(|slice| meta::name(slice).to_owned()).collect();
+        if wanted == self.slices {
+            return Ok(());
+        }
+        let existing = self.endpoint_caches[1].list(&Selection::all("default"));
+        let existing = existing.iter().filter_map(|slice| slice.content());
+        let existing = existing
+            .filter(|slice| slice["metadata"]["labels"]["kubernetes.io/service-name"] == "kubernetes");
+        let mut names: Vec<String> = existing.map(|slice| meta::name(&slice).to_owned()).collect();
+        names.extend(self.slices.iter().cloned());
+        let is_ours =
+            |name: &str| name.strip_prefix("kubernetes-").is_some_and(|port| port.parse::<u16>().is_ok());
+        names.retain(|name| is_ours(name) && !wanted.contains(name));
+        for name in names {
+            self.write(send("DELETE", &format!("{SLICES}/{name}"), &json!({})), &[404]).await?;
+        }
+        self.slices = wanted;
         Ok(())
     }
 
@@ -227,6 +253,27 @@ impl EndpointReconciler {
     }
 }
 
+/// The Endpoints and the EndpointSlices of these servers. A subset or a slice stands for every combination of its addresses
+/// and ports, so each port gets its own.
+fn endpoints_by_port(servers: &[SocketAddr]) -> (Value, Vec<Value>) {
+    let mut by_port: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
+    for server in servers {
+        by_port.entry(server.port()).or_default().push(server.ip());
+    }
+    let (mut endpoints, mut subsets, mut slices) = (json!({}), Vec::new(), Vec::new());
+    for (port, addresses) in by_port {
+        let [own, mut slice] = servers_at(&addresses, port);
+        if !slices.is_empty() {
+            slice["metadata"]["name"] = format!("kubernetes-{port}").into();
+        }
+        subsets.push(own["subsets"][0].clone());
+        slices.push(slice);
+        endpoints = own;
+    }
+    endpoints["subsets"] = subsets.into();
+    (endpoints, slices)
+}
+
 fn name(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("apiserver-{address}"),
@@ -237,12 +284,14 @@ fn name(address: IpAddr) -> String {
     }
 }
 
-/// Name, address and revision of a server's Lease; `None` for other Leases.
-fn entry(lease: &Value) -> Option<(String, IpAddr, String)> {
+/// Name, address and revision of a server's Lease; `None` for other Leases. Older versions record no port.
+fn entry(lease: &Value, own_port: u16) -> Option<(String, SocketAddr, String)> {
     if lease["metadata"]["labels"][LABEL.0] != LABEL.1 {
         return None;
     }
-    let address = lease["spec"]["holderIdentity"].as_str()?.parse().ok()?;
+    let port = lease["metadata"]["annotations"][PORT_ANNOTATION].as_str().and_then(|port| port.parse().ok());
+    let port = port.filter(|port| *port > 0).unwrap_or(own_port);
+    let address = SocketAddr::new(lease["spec"]["holderIdentity"].as_str()?.parse().ok()?, port);
     Some((meta::name(lease).to_owned(), address, meta::resource_version(lease).to_owned()))
 }
 
@@ -250,9 +299,30 @@ fn entry(lease: &Value) -> Option<(String, IpAddr, String)> {
 mod tests {
     use super::*;
 
-    fn lease(last: u8, revision: u64) -> (String, IpAddr, String) {
+    fn lease(last: u8, revision: u64) -> (String, SocketAddr, String) {
         let address = IpAddr::from([192, 0, 2, last]);
-        (name(address), address, revision.to_string())
+        (name(address), SocketAddr::new(address, DEFAULT_PORT), revision.to_string())
+    }
+
+    #[test]
+    fn each_address_is_listed_with_its_own_port_only() {
+        let servers = ["192.0.2.1:7443", "192.0.2.2:6443", "192.0.2.3:6443"];
+        let (endpoints, slices) =
+            endpoints_by_port(&servers.map(|server| server.parse().expect("an address")));
+        let listed = |slice: &Value| {
+            let endpoints = slice["endpoints"].as_array().expect("endpoints").iter();
+            let addresses: Vec<&Value> = endpoints.map(|endpoint| &endpoint["addresses"][0]).collect();
+            json!([meta::name(slice), slice["ports"][0]["port"], addresses])
+        };
+        assert_eq!(
+            slices.iter().map(listed).collect::<Vec<_>>(),
+            [
+                json!(["kubernetes", 6443, ["192.0.2.2", "192.0.2.3"]]),
+                json!(["kubernetes-7443", 7443, ["192.0.2.1"]])
+            ]
+        );
+        assert_eq!(endpoints["subsets"][1]["addresses"], json!([{"ip": "192.0.2.1"}]));
+        assert_eq!(endpoints["subsets"][1]["ports"][0]["port"], 7443);
     }
 
     #[test]
@@ -276,8 +346,11 @@ mod tests {
     #[test]
     fn leases_of_others_do_not_count() {
         let of = |label: &str, holder: &str| {
-            entry(&json!({"metadata": {"name": "n", "resourceVersion": "7", "labels": {LABEL.0: label}},
-                "spec": {"holderIdentity": holder}}))
+            entry(
+                &json!({"metadata": {"name": "n", "resourceVersion": "7", "labels": {LABEL.0: label}},
+                "spec": {"holderIdentity": holder}}),
+                DEFAULT_PORT,
+            )
         };
         assert_eq!(of("kube-apiserver", "192.0.2.1").map(|(_, _, revision)| revision).as_deref(), Some("7"));
         assert_eq!(of("kube-apiserver", "somebody"), None);

@@ -12,6 +12,7 @@ use crate::aggregation::ProxyClient;
 use crate::authn::front_proxy::RequestHeader;
 use crate::computed::Explain;
 use crate::egress::Mode;
+use crate::join::JoinHandler;
 
 /// Settings of the API server.
 #[derive(Clone, Debug)]
@@ -62,6 +63,8 @@ pub struct Config {
     pub proxy_client: Option<ProxyClient>,
     /// Serves `why.skiff.dev`, which returns 404 without it.
     pub explain: Option<Arc<dyn Explain>>,
+    /// Lets machines join with the server token.
+    pub join: Option<Arc<dyn JoinHandler>>,
     /// The authentication settings that are published for aggregated servers.
     pub authentication: Authentication,
 }
@@ -101,6 +104,7 @@ impl Default for Config {
             egress: Mode::default(),
             proxy_client: None,
             explain: None,
+            join: None,
             authentication: Authentication::default(),
         }
     }

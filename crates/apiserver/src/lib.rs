@@ -37,6 +37,7 @@ mod error;
 pub mod exchange;
 mod foreign;
 pub mod gate;
+pub mod join;
 pub mod kubelets;
 mod lifecycle;
 pub mod limits;

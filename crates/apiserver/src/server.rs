@@ -283,6 +283,7 @@ fn handler(config: &Config, registry: Arc<Registry>, kubelets: Arc<KubeletClient
             clock: clock.clone(),
             lifecycle: lifecycle.clone(),
         },
+        join: config.join.clone(),
         max_body: config.max_body,
         request_timeout: config.request_timeout,
         aggregation,

@@ -24,6 +24,7 @@ use crate::call::query::Query;
 use crate::call::{ResourceCall, negotiate};
 use crate::computed::{self, ComputedResources};
 use crate::egress::connect::{self, TunnelAcceptor};
+use crate::join::{self, JOIN_PATH, JoinHandler};
 use crate::lifecycle::Lifecycle;
 use crate::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
@@ -36,6 +37,7 @@ use crate::{authz, decode};
 pub struct RequestHandler {
     pub gate: Arc<dyn Gate>,
     pub tunnels: TunnelAcceptor,
+    pub join: Option<Arc<dyn JoinHandler>>,
     pub aggregation: Arc<ApiServiceIndex>,
     pub backends: Arc<BackendClient>,
     pub non_resource: NonResourceHandler,
@@ -83,6 +85,10 @@ impl RequestHandler {
         body: RequestBody,
         deprecation: &mut Option<String>,
     ) -> Result<Response<Body>, ApiError> {
+        if let Some(handler) = self.join.as_deref().filter(|_| parts.uri.path().starts_with(JOIN_PATH)) {
+            return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
+                .await;
+        }
         let query = match path::is_passed_on(parts.uri.path()) {
             true => Query::default(),
             false => Query::parse(parts.uri.query().unwrap_or_default())?,

@@ -95,6 +95,15 @@ pub fn from_kubeconfig_with_failover(
     Ok(client(move |request| sender.get()(request)))
 }
 
+/// A client for a kubeconfig that is not a single file. Its credentials are not reloaded.
+pub fn from_parsed(config: &Kubeconfig) -> Result<kube::Client, ConnectError> {
+    for field in &config.ignored {
+        tracing::warn!(field, "ignoring unsupported kubeconfig field");
+    }
+    let sender = sender(&config.endpoint, &config.credentials()?)?;
+    Ok(client(move |request| sender(request)))
+}
+
 type ResponseFuture = BoxFuture<'static, Result<Response<Incoming>, BoxError>>;
 /// Authenticates and sends a request.
 type Sender = Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>;

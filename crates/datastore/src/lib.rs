@@ -11,7 +11,7 @@ use clap::Args;
 use component::identity::Identity;
 use component::options::refuse_url_credentials;
 use data_dir::checks::{self, StoreKind};
-use data_dir::layout::{EMBEDDED_STORE, ENCRYPTION_KEYS};
+use data_dir::layout::{CA, EMBEDDED_STORE, ENCRYPTION_KEYS};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use sha2::{Digest as _, Sha256};
@@ -42,9 +42,37 @@ pub struct DatastoreFlags {
     /// Whether to take over an etcd that a stock API server left.
     #[arg(skip)]
     pub adopt: bool,
+    /// Where these settings come from.
+    #[arg(skip)]
+    pub origin: Origin,
     /// While etcd has no quorum, serve reads from the last known state with a warning instead of failing
     #[arg(long)]
     pub stale_reads_without_quorum: bool,
+}
+
+/// The flags that selected an etcd, for error messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Origin {
+    /// `--datastore-*` of `skiff server`.
+    #[default]
+    Datastore,
+    /// `--etcd-*` of `skiff kube-apiserver`.
+    KubeApiserver,
+    /// The member that `skiff server` runs itself.
+    Managed,
+}
+
+impl Origin {
+    /// The names of the endpoints, the CA, the certificate and the key.
+    fn names(self) -> [&'static str; 4] {
+        match self {
+            Origin::Datastore => {
+                ["--datastore-endpoint", "--datastore-cafile", "--datastore-certfile", "--datastore-keyfile"]
+            }
+            Origin::KubeApiserver => ["--etcd-servers", "--etcd-cafile", "--etcd-certfile", "--etcd-keyfile"],
+            Origin::Managed => ["this server", "etcd's CA", "etcd's client certificate", "etcd's client key"],
+        }
+    }
 }
 
 /// An open store.
@@ -52,7 +80,7 @@ pub enum Datastore {
     /// In the data directory, for one server.
     Embedded(Arc<EmbeddedStore>),
     /// Shared with other servers.
-    Etcd(Arc<EtcdStore>),
+    Etcd(Arc<dyn Store>),
 }
 
 impl Datastore {
@@ -110,12 +138,13 @@ impl DatastoreFlags {
         data_dir: Option<&'a Path>,
         keys: &[&str],
     ) -> Result<CheckedDatastore<'a>> {
-        refuse_url_credentials(&self.datastore_endpoint).context("--datastore-endpoint")?;
+        let [endpoints, cafile, certfile, _] = self.origin.names();
+        refuse_url_credentials(&self.datastore_endpoint).context(endpoints)?;
         let kind = if self.datastore_endpoint.is_empty() { StoreKind::Embedded } else { StoreKind::Etcd };
         if kind == StoreKind::Embedded
             && (self.datastore_cafile.is_some() || self.datastore_certfile.is_some())
         {
-            bail!("--datastore-cafile and --datastore-certfile require --datastore-endpoint");
+            bail!("{cafile} and {certfile} require {endpoints}");
         }
         let checked = CheckedDatastore { flags: self, data_dir, kind, tls: self.tls()? };
         let Some(directory) = data_dir else { return Ok(checked) };
@@ -130,8 +159,9 @@ impl DatastoreFlags {
                 patience: ETCD_STARTUP_TIMEOUT,
                 ..EtcdOptions::new(self.datastore_endpoint.clone(), "")
             };
-            let owner =
-                EtcdStore::owner(&options).await.context("cannot use the etcd of --datastore-endpoint")?;
+            let owner = EtcdStore::owner(&options)
+                .await
+                .with_context(|| format!("cannot use the etcd of {endpoints}"))?;
             exists = owner.is_some();
             if let Some(owner) = owner {
                 checks::require_keys(directory, &keys, &format!("this etcd belongs to cluster {owner:?}"))?;
@@ -148,17 +178,37 @@ impl DatastoreFlags {
         Ok(checked)
     }
 
+    /// Copies the data directory's embedded store, which stays as it is, to this empty etcd. Returns the number of keys.
+    pub async fn import_embedded(&self, data_dir: &Path) -> Result<usize> {
+        let path = data_dir.join(CA);
+        let ca = std::fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        let options = EtcdOptions {
+            tls: self.tls()?,
+            encryption: encryption(data_dir)?,
+            patience: ETCD_STARTUP_TIMEOUT,
+            ..EtcdOptions::new(self.datastore_endpoint.clone(), identity(&ca)?)
+        };
+        let etcd = EtcdStore::open(options).await?;
+        let embedded = embedded_store(data_dir)?;
+        let copied = store::offset::copy(&*embedded, &etcd).await;
+        embedded.close().await.context("cannot close the store")?;
+        Ok(copied?)
+    }
+
     async fn connect(&self, data_dir: Option<&Path>, ca: &str, tls: Option<EtcdTls>) -> Result<Datastore> {
+        let [endpoints, ..] = self.origin.names();
         if self.datastore_endpoint.is_empty() {
             let data_dir = data_dir.context("the embedded store requires --data-dir")?;
             return match embedded_store(data_dir) {
-                Err(error) => Err(with_advice(error, data_dir)),
+                Err(error) => Err(with_advice(error, data_dir, endpoints)),
                 Ok(store) => Ok(Datastore::Embedded(store)),
             };
         }
         let (encryption, shared) = match data_dir {
             Some(data_dir) => {
-                warn_of_unused_store(data_dir);
+                if self.origin != Origin::Managed {
+                    warn_of_unused_store(data_dir);
+                }
                 let directory = data_dir.join("server");
                 (
                     encryption(data_dir)?,
@@ -180,28 +230,29 @@ impl DatastoreFlags {
             ..EtcdOptions::new(self.datastore_endpoint.clone(), identity(ca)?)
         };
         let store = EtcdStore::open(options).await;
-        let store =
-            store.with_context(|| format!("cannot use the etcd of --datastore-endpoint ({shared})"))?;
-        Ok(Datastore::Etcd(Arc::new(store)))
+        let store = store.with_context(|| format!("cannot use the etcd of {endpoints} ({shared})"))?;
+        Ok(Datastore::Etcd(store::offset::apply(Arc::new(store)).await?))
     }
 
-    fn tls(&self) -> Result<Option<EtcdTls>> {
+    /// The TLS settings for etcd, with a client certificate that is reloaded when its files change.
+    pub fn tls(&self) -> Result<Option<EtcdTls>> {
+        let [_, cafile, certfile, keyfile] = self.origin.names();
         let read = |flag: &str, path: &Path| {
             std::fs::read(path).with_context(|| format!("{flag}: cannot read {}", path.display()))
         };
         let Some(ca) = &self.datastore_cafile else {
             if self.datastore_certfile.is_some() {
-                bail!("--datastore-certfile needs --datastore-cafile");
+                bail!("{certfile} needs {cafile}");
             }
             return Ok(None);
         };
-        let ca = read("--datastore-cafile", ca)?;
-        let tls = EtcdTls::from_pem(&ca, None).context("--datastore-cafile: invalid CA bundle")?;
+        let ca = read(cafile, ca)?;
+        let tls = EtcdTls::from_pem(&ca, None).with_context(|| format!("{cafile}: invalid CA bundle"))?;
         let (Some(certificate), Some(key)) = (&self.datastore_certfile, &self.datastore_keyfile) else {
             return Ok(Some(tls));
         };
         let identity =
-            Identity::from_files(certificate, key).context("--datastore-certfile, --datastore-keyfile")?;
+            Identity::from_files(certificate, key).with_context(|| format!("{certfile}, {keyfile}"))?;
         Ok(Some(tls.with_certificate_resolver(identity)))
     }
 }
@@ -232,14 +283,14 @@ fn identity(ca: &str) -> Result<String> {
     Ok(format!("{:x}", Sha256::digest(&certificate)))
 }
 
-fn with_advice(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
+fn with_advice(error: anyhow::Error, data_dir: &Path, endpoints: &str) -> anyhow::Error {
     let taken = error.chain().any(|cause| matches!(cause.downcast_ref(), Some(StoreError::InUse(_))));
     if !taken {
         return error;
     }
     error.context(format!(
         "another server runs on {}; stop it first, or give this one a --data-dir of its own, or let several servers share an \
-         etcd with --datastore-endpoint",
+         etcd with {endpoints}",
         data_dir.display()
     ))
 }
@@ -274,6 +325,27 @@ mod tests {
         }
         first.close().await.expect("closed");
         flags.open(Some(directory.path()), "").await.expect("free again");
+    }
+
+    #[tokio::test]
+    async fn errors_of_kube_apiserver_name_its_own_flags() {
+        let flags = |endpoint: &str, ca: Option<&str>| DatastoreFlags {
+            datastore_endpoint: endpoint.split_terminator(',').map(str::to_owned).collect(),
+            datastore_cafile: ca.map(PathBuf::from),
+            origin: Origin::KubeApiserver,
+            ..DatastoreFlags::default()
+        };
+        let directory = tempfile::tempdir().expect("a directory");
+        for (flags, expected) in [
+            (flags("https://user:password@etcd", None), "--etcd-servers"),
+            (flags("ftp://etcd", None), "--etcd-servers"),
+            (flags("", Some("/ca")), "require --etcd-servers"),
+            (flags("https://etcd", Some("/ca")), "--etcd-cafile: cannot read /ca"),
+        ] {
+            let Err(error) = flags.open(Some(directory.path()), "").await else { panic!("{expected}") };
+            let error = format!("{error:#}");
+            assert!(error.contains(expected) && !error.contains("datastore"), "{error}");
+        }
     }
 
     #[tokio::test]

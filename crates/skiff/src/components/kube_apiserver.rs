@@ -61,6 +61,7 @@ fn datastore_flags(flags: &KubeApiserverFlags) -> DatastoreFlags {
         datastore_certfile: flags.etcd_certfile.clone(),
         datastore_keyfile: flags.etcd_keyfile.clone(),
         adopt: flags.adopt_etcd,
+        origin: datastore::Origin::KubeApiserver,
         stale_reads_without_quorum: flags.stale_reads_without_quorum,
     }
 }

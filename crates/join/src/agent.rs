@@ -11,11 +11,15 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Args, ValueEnum};
 use component::Api;
 use component::identity::Identity;
+use component::kubeconfig::Endpoint;
 use component::options::{BaseContext, refuse_url_credentials};
 use k8s_openapi::api::core::v1::Node;
 
 use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose};
 use crate::discovery;
+use crate::failover::KnownServers;
+use crate::server_token::ServerToken;
+use crate::session::{AGENT_TOKEN, Session};
 use crate::skew::{self, Skew};
 use crate::token::JoinToken;
 
@@ -31,7 +35,7 @@ pub struct JoinFlags {
     /// URL of the server to join, such as https://192.0.2.1:6443
     #[arg(long, short = 's', env = "SKIFF_URL", hide_env_values = true)]
     pub server: Option<String>,
-    /// Join token, from DATA_DIR/server/node-token or `skiff token create`; not needed once the node has joined
+    /// Join token: the server's --token, its DATA_DIR/server/node-token, or one from `skiff token create`; not needed once the node has joined
     #[arg(long, short = 't', env = "SKIFF_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// File that contains the join token
@@ -48,8 +52,13 @@ pub struct JoinFlags {
 impl JoinFlags {
     /// A client with the join token, if there still is one. A node that has joined runs without it.
     fn bootstrap_client(&self, server: &str, authority: &str) -> Option<kube::Client> {
-        let connect =
-            |token: JoinToken| component::connect::with_token(server, authority.as_bytes(), &token.bearer());
+        let connect = |token: AgentToken| {
+            let bearer = match token {
+                AgentToken::Bootstrap(token) => token.bearer(),
+                AgentToken::Server(token) => token.key(authority).agent_token(),
+            };
+            component::connect::with_token(server, authority.as_bytes(), &bearer)
+        };
         let client = self.token().and_then(|token| Ok(token.map(connect).transpose()?));
         client.unwrap_or_else(|error| {
             tracing::info!(
@@ -60,7 +69,7 @@ impl JoinFlags {
         })
     }
 
-    fn token(&self) -> Result<Option<JoinToken>> {
+    fn token(&self) -> Result<Option<AgentToken>> {
         let text = match (&self.token, &self.token_file) {
             (Some(token), _) => token.clone(),
             (None, Some(path)) => {
@@ -68,7 +77,32 @@ impl JoinFlags {
             }
             (None, None) => return Ok(None),
         };
-        JoinToken::parse(&text, self.ca_cert_hash.as_deref()).context("--token").map(Some)
+        let hash = self.ca_cert_hash.as_deref();
+        Ok(Some(match ServerToken::parse(&text, hash).context("--token")? {
+            Some(token) => AgentToken::Server(token),
+            None => AgentToken::Bootstrap(JoinToken::parse(&text, hash).context("--token")?),
+        }))
+    }
+}
+
+/// The kinds of token that an agent can join with.
+enum AgentToken {
+    Bootstrap(JoinToken),
+    Server(ServerToken),
+}
+
+impl AgentToken {
+    /// The bootstrap token. A server token is exchanged for one, which verifies the server. `None` if shutdown comes first.
+    async fn resolve(self, server: &str, base: &BaseContext) -> Result<Option<JoinToken>> {
+        let token = match self {
+            AgentToken::Bootstrap(token) => return Ok(Some(token)),
+            AgentToken::Server(token) => token,
+        };
+        let Some(session) = Session::open(server, &token, base).await? else { return Ok(None) };
+        let enabled =
+            base.shutdown.run_until_cancelled(session.call(AGENT_TOKEN, &serde_json::Value::Null)).await;
+        let full = JoinToken::full(&session.key.agent_token(), &session.authority);
+        enabled.transpose()?.map(|_| JoinToken::parse(&full, None)).transpose()
     }
 }
 
@@ -96,6 +130,8 @@ pub struct Joined {
     pub serving: Arc<Identity>,
     /// The cluster's CA, in PEM.
     pub authority: String,
+    /// The servers that are running.
+    pub servers: tokio::sync::watch::Receiver<Vec<std::net::SocketAddr>>,
 }
 
 /// Joins, or resumes with the stored certificates, and starts their rotation. `None` if shutdown comes first.
@@ -115,6 +151,7 @@ pub async fn join(
         (Some(found), None) => found,
         (_, why) => {
             let token = flags.token()?.with_context(|| why.unwrap_or_default())?;
+            let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
             let Some((pair, authority)) = bootstrap(server, &token, &name, base).await? else {
                 return Ok(None);
             };
@@ -124,8 +161,8 @@ pub async fn join(
         }
     };
     let identity = pair.identity()?;
-    let client = component::connect::with_identity(server, authority.as_bytes(), identity.clone())
-        .context("--server")?;
+    let known = KnownServers::load(&node.data_dir);
+    let client = connect(server, authority.as_bytes(), &known, identity.clone())?;
     let network_path = directory.join("network.pem");
     let network_pair = match CertificatePair::read(&network_path)?.filter(|pair| is_valid(pair, base)) {
         Some(pair) => pair,
@@ -138,8 +175,8 @@ pub async fn join(
         }
     };
     let network_identity = network_pair.identity()?;
-    let network = component::connect::with_identity(server, authority.as_bytes(), network_identity.clone())
-        .context("--server")?;
+    let network = connect(server, authority.as_bytes(), &known, network_identity.clone())?;
+    let servers = known.start(base.context(network.clone()));
     let serving_path = directory.join("kubelet-serving.pem");
     let serving = Arc::new(Identity::default());
     if let Some(pair) = CertificatePair::read(&serving_path)? {
@@ -161,7 +198,18 @@ pub async fn join(
         context.tasks.spawn(rotator.rotate(context.clone()));
     }
 
-    Ok(Some(Joined { server: server.to_owned(), identity, client, network, serving, authority }))
+    Ok(Some(Joined { server: server.to_owned(), identity, client, network, serving, authority, servers }))
+}
+
+/// A client that fails over from `server` to the known ones.
+fn connect(
+    server: &str,
+    authority: &[u8],
+    known: &KnownServers,
+    identity: Arc<Identity>,
+) -> Result<kube::Client> {
+    let endpoint = Endpoint { failover: Some(known.failover.clone()), ..Endpoint::new(server, authority) };
+    component::connect::endpoint_with_identity(&endpoint, identity).context("--server")
 }
 
 /// A client with the node certificate in this data directory.
@@ -170,7 +218,7 @@ pub fn as_node(server: &str, data_dir: &Path) -> Result<kube::Client> {
     let pair = CertificatePair::read(&path)?.with_context(|| format!("{} does not exist", path.display()))?;
     let authority =
         std::fs::read(&authority).with_context(|| format!("cannot read {}", authority.display()))?;
-    component::connect::with_identity(server, &authority, pair.identity()?).context("--server")
+    connect(server, &authority, &KnownServers::load(data_dir), pair.identity()?)
 }
 
 /// The error of a node that has neither a certificate nor a token.

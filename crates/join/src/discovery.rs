@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use retry::Backoff;
 use tokio_util::sync::CancellationToken;
 
-use crate::token::JoinToken;
+use crate::token::{CaPin, JoinToken};
 
 const CLUSTER_INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
 /// Certificates are backdated by five minutes, so a larger clock skew makes them unusable.
@@ -54,6 +54,16 @@ pub async fn discover(
     now: impl Fn() -> Timestamp,
     shutdown: &CancellationToken,
 ) -> Result<Option<DiscoveredCluster>> {
+    let found = cluster_info(server, now, shutdown).await?;
+    found.map(|(kubeconfig, info)| verify(server, token, &kubeconfig, &info)).transpose()
+}
+
+/// The unverified kubeconfig and its ConfigMap. Retries until the server responds. `None` if shutdown comes first.
+pub async fn cluster_info(
+    server: &str,
+    now: impl Fn() -> Timestamp,
+    shutdown: &CancellationToken,
+) -> Result<Option<(String, ConfigMap)>> {
     let client = component::connect::unverified(server).context("--server")?;
     let mut backoff = RETRY;
     let mut told = String::new();
@@ -62,9 +72,7 @@ pub async fn discover(
             return Ok(None);
         };
         match attempt? {
-            Attempt::Answered { kubeconfig, info } => {
-                return verify(server, token, &kubeconfig, &info).map(Some);
-            }
+            Attempt::Answered { kubeconfig, info } => return Ok(Some((kubeconfig, info))),
             Attempt::NotYet(why) => {
                 if why != told {
                     tracing::info!(server, why, "cannot read cluster-info yet; retrying");
@@ -131,7 +139,8 @@ fn compare_clocks(server: &str, ours: Timestamp, theirs: Timestamp) -> Result<()
     )
 }
 
-fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -> Result<DiscoveredCluster> {
+/// The CA in the kubeconfig of `cluster-info`, which must match the pin if there is one.
+pub fn authority(server: &str, pin: Option<&CaPin>, kubeconfig: &str) -> Result<String> {
     // The server is not verified yet, so its YAML is read with the limits for untrusted input.
     let parsed =
         decode::yaml(kubeconfig.as_bytes(), None).context("cannot parse the kubeconfig in cluster-info")?;
@@ -140,14 +149,18 @@ fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -
         STANDARD.decode(data.context("the kubeconfig in cluster-info has no cluster CA")?.trim()).ok();
     let authority = authority.and_then(|bytes| String::from_utf8(bytes).ok());
     let authority = authority.context("the CA in cluster-info is not base64-encoded PEM")?;
-    let authority = match token.pin.choose(&authority) {
-        Ok(authority) => authority,
+    let Some(pin) = pin else { return Ok(authority) };
+    match pin.choose(&authority) {
+        Ok(authority) => Ok(authority),
         Err(found) => bail!(
-            "the CA of {server} does not match the token: its hash is {found}, expected {}; this is a different \
-             cluster, or the connection is being intercepted",
-            token.pin
+            "the CA of {server} does not match the token: its hash is {found}, expected {pin}; this is a different \
+             cluster, or the connection is being intercepted"
         ),
-    };
+    }
+}
+
+fn verify(server: &str, token: &JoinToken, kubeconfig: &str, info: &ConfigMap) -> Result<DiscoveredCluster> {
+    let authority = authority(server, Some(&token.pin), kubeconfig)?;
     let key = format!("jws-kubeconfig-{}", token.id);
     let signed = info.data.as_ref().and_then(|data| data.get(&key));
     let state = match signed {
@@ -187,7 +200,7 @@ pub fn causes(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::token::{CaPin, sha256};
+    use crate::token::sha256;
 
     #[test]
     fn clocks() {

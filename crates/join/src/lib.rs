@@ -1,9 +1,12 @@
-//! How a node joins a cluster and stays connected: bootstrap tokens, cluster discovery, certificates by CSR, version skew
-//! and the agent's tunnels. Talks only to the API.
+//! How a node joins a cluster and stays connected: tokens, cluster discovery, certificates by CSR, version skew,
+//! failover between servers and the agent's tunnels. Talks only to the API.
 
 pub mod agent;
 mod certificates;
 mod discovery;
+pub mod failover;
+pub mod server_token;
+pub mod session;
 pub mod skew;
 pub mod tls_bootstrap;
 pub mod token;

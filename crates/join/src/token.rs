@@ -8,7 +8,7 @@ use std::fmt;
 use anyhow::{Context as _, Result, bail};
 use sha2::{Digest as _, Sha256};
 
-const PREFIX: &str = "K10";
+pub(crate) const PREFIX: &str = "K10";
 
 /// The hash that identifies the cluster's CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,21 +49,24 @@ pub fn sha256(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn is_hash(text: &str) -> bool {
+pub(crate) fn is_hash(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Parses `--ca-cert-hash`.
+pub(crate) fn public_key_pin(hash: Option<&str>) -> Result<Option<CaPin>> {
+    let Some(hash) = hash else { return Ok(None) };
+    match hash.trim().strip_prefix("sha256:").filter(|hash| is_hash(hash)) {
+        Some(hash) => Ok(Some(CaPin::PublicKey(hash.to_lowercase()))),
+        None => bail!("--ca-cert-hash: must be sha256: and 64 hexadecimal digits"),
+    }
 }
 
 impl JoinToken {
     /// Parses `--token` and `--ca-cert-hash`.
     pub fn parse(token: &str, hash: Option<&str>) -> Result<JoinToken> {
         let token = token.trim();
-        let hash = match hash.map(str::trim) {
-            Some(hash) => match hash.strip_prefix("sha256:").filter(|hash| is_hash(hash)) {
-                Some(hash) => Some(hash.to_lowercase()),
-                None => bail!("--ca-cert-hash: must be sha256: and 64 hexadecimal digits"),
-            },
-            None => None,
-        };
+        let hash = public_key_pin(hash)?;
         let (pin, short) = match token.strip_prefix(PREFIX) {
             Some(rest) => {
                 let parts = rest.split_once("::").filter(|(hash, _)| is_hash(hash));
@@ -74,7 +77,7 @@ impl JoinToken {
             None => (None, token),
         };
         let (id, secret) = split(short)?;
-        let pin = hash.map(CaPin::PublicKey).or(pin);
+        let pin = hash.or(pin);
         let pin = pin.context(
             "a token of the form ID.SECRET requires --ca-cert-hash sha256:HEX to identify the cluster",
         )?;

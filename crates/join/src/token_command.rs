@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, ListParams, PostParams};
 
+use crate::server_token::TokenKey;
 use crate::token::{JoinToken, split};
 
 const ALPHABET: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyz";
@@ -206,6 +207,22 @@ pub async fn create_node_token(
     secrets.create(&PostParams::default(), &secret).await.context("cannot create the node token")?;
     let text = format!("{}\n", JoinToken::full(&token, authority));
     pki::write_private(&path, text.as_bytes()).context("cannot create the node token")
+}
+
+/// Creates or updates the bootstrap token of agents that join with the server token. It does not sign `cluster-info`, which
+/// is public and would allow guessing the server token offline.
+pub async fn enable_agent_token(client: &kube::Client, key: &TokenKey) -> Result<()> {
+    let mut wanted = secret(&key.agent_token(), None, "for agents that join with the server token")?;
+    wanted.string_data.get_or_insert_default().remove("usage-bootstrap-signing");
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
+    match secrets.create(&PostParams::default(), &wanted).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => {
+            let name = wanted.metadata.name.clone().unwrap_or_default();
+            secrets.replace(&name, &PostParams::default(), &wanted).await?
+        }
+        created => created?,
+    };
+    Ok(())
 }
 
 #[cfg(test)]

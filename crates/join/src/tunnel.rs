@@ -12,10 +12,10 @@ use component::tunnel::targets::Targets;
 use component::tunnel::{self, Config};
 use component::{Api, Context};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::agent::{EgressSelectorMode, Joined};
+use crate::failover::each;
 
 /// Keeps tunnels open to all servers, in tasks of the context. Fails if the Service CIDR is invalid.
 pub fn start(
@@ -42,12 +42,8 @@ pub fn start(
         targets: targets.clone(),
     };
     context.tasks.spawn(tunnel::keep(context.clone(), config, servers.subscribe()));
-    context.tasks.spawn(follow_servers(
-        context.clone(),
-        joined.network.clone(),
-        joined.server.clone(),
-        servers,
-    ));
+    let following = follow_servers(joined.server.clone(), joined.servers.clone(), servers);
+    context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(following));
     if mode >= EgressSelectorMode::Pod {
         context.tasks.spawn(follow_ranges(context.clone(), node.to_owned(), targets.clone()));
         context.tasks.spawn(follow_host_network(context.clone(), node.to_owned(), kubelet.ip(), targets));
@@ -55,29 +51,24 @@ pub fn start(
     Ok(())
 }
 
-/// Publishes the server that the node joined, and the endpoints of the Service `kubernetes`.
+/// Publishes the server that the node joined, and the running ones.
 async fn follow_servers(
-    context: Context,
-    client: kube::Client,
     first: String,
+    mut running: watch::Receiver<Vec<SocketAddr>>,
     servers: watch::Sender<BTreeSet<String>>,
 ) {
-    let slices: Informer<EndpointSlice> = Informer::start(
-        &context.tasks,
-        context.shutdown.clone(),
-        Api::namespaced(client, "default"),
-        Selection { labels: Some("kubernetes.io/service-name=kubernetes".to_owned()), fields: None },
-    );
-    each(&context, &slices, || {
-        let mut found: BTreeSet<String> = slices.list().iter().flat_map(|slice| addresses(slice)).collect();
+    loop {
+        let mut found: BTreeSet<String> = running.borrow_and_update().iter().map(url).collect();
         found.insert(first.clone());
-        servers.send_if_modified(|known| {
-            let changed = *known != found;
-            *known = found;
-            changed
-        });
-    })
-    .await;
+        servers.send_replace(found);
+        if running.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn url(server: &SocketAddr) -> String {
+    format!("https://{server}")
 }
 
 /// Allows the Node's pod CIDRs as targets.
@@ -108,32 +99,6 @@ async fn follow_host_network(context: Context, node: String, address: IpAddr, ta
     .await;
 }
 
-/// Calls `act` once the informer has synced and after each change, until shutdown.
-async fn each<K: component::api::Object>(context: &Context, informer: &Informer<K>, mut act: impl FnMut()) {
-    let changed = Arc::new(Notify::new());
-    let notify = changed.clone();
-    informer.on_change(move |_| notify.notify_one());
-    if context.shutdown.run_until_cancelled(informer.synced()).await.is_none() {
-        return;
-    }
-    loop {
-        act();
-        if context.shutdown.run_until_cancelled(changed.notified()).await.is_none() {
-            return;
-        }
-    }
-}
-
-/// `https://192.0.2.1:6443` for every address of a slice.
-fn addresses(slice: &EndpointSlice) -> Vec<String> {
-    let ports = slice.ports.iter().flatten();
-    let port = ports.filter_map(|port| port.port).find_map(|port| u16::try_from(port).ok());
-    let Some(port) = port else { return Vec::new() };
-    let texts = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
-    let literal = texts.filter_map(|address| address.parse().ok());
-    literal.map(|address| format!("https://{}", SocketAddr::new(address, port))).collect()
-}
-
 fn pod_ranges(node: &Node) -> Vec<Range> {
     let Some(spec) = &node.spec else { return Vec::new() };
     let texts = spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr);
@@ -148,7 +113,13 @@ fn uses_host_network(pod: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::api::discovery::v1::EndpointSlice;
+
     use super::*;
+
+    fn addresses(slice: &EndpointSlice) -> Vec<String> {
+        crate::failover::endpoints(slice).iter().map(url).collect()
+    }
 
     #[test]
     fn servers_are_literal_addresses_with_the_slices_port() {

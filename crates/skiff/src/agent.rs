@@ -132,9 +132,10 @@ async fn credentials(flags: &AgentFlags, base: &BaseContext) -> Result<Option<Cr
     let client_ca = read(&files.client_ca)?;
     let identity = Identity::from_files(&files.serving_certificate, &files.serving_key)
         .context("cannot load the kubelet's serving certificate")?;
+    let (kubelet, proxy) = join::failover::local_clients(&flags.node.data_dir, base)?;
     Ok(Some(Credentials {
-        kubelet: component::connect::from_kubeconfig(&files.kubelet_kubeconfig)?,
-        proxy: component::connect::from_kubeconfig(&files.proxy_kubeconfig)?,
+        kubelet,
+        proxy,
         tls: ServerTls { identity, client_ca, client_ca_file: Some(files.client_ca), clients },
     }))
 }

@@ -1,0 +1,176 @@
+//! Lets an agent use any server of its cluster. The servers come from the EndpointSlices of the Service `kubernetes`, and
+//! are kept in `DATA_DIR/agent/servers` for a restart while the first one is down.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use component::connect::{Failover, from_kubeconfig_with_failover};
+use component::informer::{Informer, Selection};
+use component::options::BaseContext;
+use component::{Api, Context};
+use data_dir::layout::AgentFiles;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use tokio::sync::{Notify, watch};
+
+/// One `ADDRESS:PORT` per line, below the data directory.
+const SERVERS_FILE: &str = "agent/servers";
+/// The most servers that are remembered.
+const MAX_SERVERS: usize = 16;
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
+/// A server is left after this many failed probes in a row.
+const FAILURE_THRESHOLD: u32 = 2;
+
+/// The servers that an agent knows, current and former.
+pub(crate) struct KnownServers {
+    path: PathBuf,
+    known: Vec<SocketAddr>,
+    pub(crate) failover: Arc<Failover>,
+}
+
+impl KnownServers {
+    /// Reads the servers of an earlier run. The file is only a cache, so damage to it is logged.
+    pub(crate) fn load(data_dir: &Path) -> KnownServers {
+        let path = data_dir.join(SERVERS_FILE);
+        let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
+            if error.kind() != std::io::ErrorKind::NotFound {
+                tracing::warn!(%error, path = %path.display(), "ignoring the list of servers");
+            }
+            String::new()
+        });
+        let known = text.lines().take(MAX_SERVERS).map(str::parse).collect::<Result<_, _>>();
+        let known = known.unwrap_or_else(|error| {
+            tracing::warn!(%error, path = %path.display(), "ignoring the list of servers");
+            Vec::new()
+        });
+        let servers = KnownServers { path, known, failover: Arc::default() };
+        servers.apply();
+        servers
+    }
+
+    /// The only server of a cluster is the one of the agent's URL.
+    fn has_alternatives(&self) -> bool {
+        self.known.len() > 1
+    }
+
+    fn apply(&self) {
+        self.failover.set_servers(if self.has_alternatives() { self.known.clone() } else { Vec::new() });
+    }
+
+    /// Puts the running servers first. The others stay: a stopped server may be the first to come back.
+    fn update(&mut self, running: &[SocketAddr]) {
+        let stopped = self.known.iter().filter(|server| !running.contains(server));
+        let known: Vec<SocketAddr> = running.iter().chain(stopped).copied().take(MAX_SERVERS).collect();
+        if known == self.known {
+            return;
+        }
+        self.known = known;
+        self.apply();
+        let text: String = self.known.iter().map(|server| format!("{server}\n")).collect();
+        if let Err(error) = pki::write_if_changed(&self.path, &text) {
+            tracing::warn!(%error, "failed to save the list of servers");
+        }
+    }
+
+    /// Follows the servers and probes the current one, until shutdown. Returns the running servers.
+    pub(crate) fn start(mut self, context: Context) -> watch::Receiver<Vec<SocketAddr>> {
+        let (running, receiver) = watch::channel(Vec::new());
+        let (several, probing) = watch::channel(self.has_alternatives());
+        let probes = probe(context.client.clone(), self.failover.clone(), probing);
+        context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(probes));
+        context.tasks.clone().spawn(async move {
+            let slices: Informer<EndpointSlice> = Informer::start(
+                &context.tasks,
+                context.shutdown.clone(),
+                Api::namespaced(context.client.clone(), "default"),
+                Selection { labels: Some("kubernetes.io/service-name=kubernetes".to_owned()), fields: None },
+            );
+            each(&context, &slices, || {
+                let found: Vec<SocketAddr> =
+                    slices.list().iter().flat_map(|slice| endpoints(slice)).collect();
+                self.update(&found);
+                several.send_replace(self.has_alternatives());
+                running.send_replace(found);
+            })
+            .await;
+        });
+        receiver
+    }
+}
+
+/// The kubelet's and kube-proxy's clients for the agent of a server. They outlast that server if there are others.
+pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Client, kube::Client)> {
+    let (files, servers) = (AgentFiles::below(data_dir), KnownServers::load(data_dir));
+    let connect = |path: &Path| from_kubeconfig_with_failover(path, Some(servers.failover.clone()));
+    let (kubelet, proxy) = (connect(&files.kubelet_kubeconfig)?, connect(&files.proxy_kubeconfig)?);
+    servers.start(base.context(proxy.clone()));
+    Ok((kubelet, proxy))
+}
+
+/// Leaves a server that accepts connections but is not ready, such as one that is cut off from etcd's quorum.
+async fn probe(client: kube::Client, failover: Arc<Failover>, mut several: watch::Receiver<bool>) {
+    let mut failures = 0;
+    while several.wait_for(|several| *several).await.is_ok() {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let mut request = http::Request::new(kube::client::Body::empty());
+        *request.uri_mut() = http::Uri::from_static("/readyz");
+        let response = tokio::time::timeout(PROBE_TIMEOUT, client.send(request)).await;
+        let is_ready = matches!(response, Ok(Ok(response)) if !response.status().is_server_error());
+        failures = if is_ready { 0 } else { failures + 1 };
+        if failures == FAILURE_THRESHOLD {
+            failures = 0;
+            failover.switch_to_next();
+        }
+    }
+}
+
+/// Calls `act` once the informer has synced and after each change, until shutdown.
+pub(crate) async fn each<K: component::api::Object>(
+    context: &Context,
+    informer: &Informer<K>,
+    mut act: impl FnMut(),
+) {
+    let changed = Arc::new(Notify::new());
+    let notify = changed.clone();
+    informer.on_change(move |_| notify.notify_one());
+    if context.shutdown.run_until_cancelled(informer.synced()).await.is_none() {
+        return;
+    }
+    loop {
+        act();
+        if context.shutdown.run_until_cancelled(changed.notified()).await.is_none() {
+            return;
+        }
+    }
+}
+
+/// The addresses of a slice, with its port.
+pub(crate) fn endpoints(slice: &EndpointSlice) -> Vec<SocketAddr> {
+    let ports = slice.ports.iter().flatten();
+    let port = ports.filter_map(|port| port.port).find_map(|port| u16::try_from(port).ok());
+    let Some(port) = port else { return Vec::new() };
+    let texts = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses);
+    texts.filter_map(|address| Some(SocketAddr::new(address.parse().ok()?, port))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stopped_servers_are_remembered_across_restarts() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let [a, b, c] = [1, 2, 3].map(|last| SocketAddr::from(([192, 0, 2, last], 6443)));
+        let mut servers = KnownServers::load(directory.path());
+        servers.update(&[a]);
+        assert!(!servers.has_alternatives());
+        servers.update(&[a, b, c]);
+        servers.update(&[c]);
+        assert_eq!(KnownServers::load(directory.path()).known, [c, a, b]);
+        std::fs::write(directory.path().join(SERVERS_FILE), "damaged").expect("written");
+        assert!(KnownServers::load(directory.path()).known.is_empty());
+    }
+}

@@ -1,0 +1,147 @@
+//! Requests that are authenticated with the server token, in both directions.
+//!
+//! A request is `{nonce, proof, body}` and its response `{proof, body}`, over TLS with the CA that the proofs are bound to.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use api_machinery::entropy::Entropy;
+use api_machinery::terminal::escape;
+use component::connect::API_SERVER_NAME;
+use component::kubeconfig::Endpoint;
+use component::options::BaseContext;
+use http::StatusCode;
+use http_body_util::{BodyExt as _, Limited};
+use retry::Backoff;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::discovery;
+use crate::server_token::{Prover, ServerToken, TokenKey, random_hex};
+
+/// The operation that enables the bootstrap token of [`TokenKey::agent_token`].
+pub const AGENT_TOKEN: &str = "agent-token";
+const PATH: &str = "/v1-skiff/join/";
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request is retried while the server is unavailable.
+const RETRY_TIMEOUT: Duration = Duration::from_mins(10);
+const RETRY: Backoff = Backoff::from_millis(250, 1_000);
+
+/// A connection to a server. Its CA is trustworthy only once a call has succeeded.
+pub struct Session {
+    /// The server's URL.
+    pub server: String,
+    /// The server's CA, in PEM.
+    pub authority: String,
+    /// The key for that CA.
+    pub key: TokenKey,
+    client: kube::Client,
+    entropy: Entropy,
+}
+
+impl Session {
+    /// Reads the server's CA, and checks it if the token pins one. Retries until the server responds; `None` at shutdown.
+    pub async fn open(server: &str, token: &ServerToken, base: &BaseContext) -> Result<Option<Session>> {
+        let found = discovery::cluster_info(server, || base.clock.now(), &base.shutdown).await?;
+        let Some((kubeconfig, _)) = found else { return Ok(None) };
+        let authority = discovery::authority(server, token.pin.as_ref(), &kubeconfig)?;
+        // Nodes have serving certificates of the same CA, but not for this name.
+        let endpoint = Endpoint {
+            tls_server_name: Some(API_SERVER_NAME.to_owned()),
+            ..Endpoint::new(server, authority.as_bytes())
+        };
+        let client = component::connect::anonymous(&endpoint).context("--server")?;
+        let (key, entropy) = (token.key(&authority), base.entropy.clone());
+        Ok(Some(Session { server: server.to_owned(), authority, key, client, entropy }))
+    }
+
+    /// Sends a request, and retries it while the server is unavailable.
+    pub async fn call(&self, operation: &str, body: &Value) -> Result<Value> {
+        let (deadline, mut backoff, mut logged) = (Instant::now() + RETRY_TIMEOUT, RETRY, String::new());
+        let server = self.server.as_str();
+        loop {
+            let nonce = random_hex(&self.entropy);
+            let request =
+                json!({"nonce": nonce, "proof": self.key.prove(Prover::Client, &nonce), "body": body});
+            let sent = tokio::time::timeout(REQUEST_TIMEOUT, self.send(operation, &request)).await;
+            let why = match sent.unwrap_or_else(|_| Err(anyhow!("the request timed out"))) {
+                Err(error) => format!("{error:#}"),
+                Ok((status, response))
+                    if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS =>
+                {
+                    message(status, &response)
+                }
+                Ok((status, response)) => return self.accept(&nonce, status, response),
+            };
+            ensure!(Instant::now() < deadline, "cannot join {server}: {why}");
+            if why != logged {
+                tracing::info!(server, why, "cannot join yet; retrying");
+                logged = why;
+            }
+            backoff.wait().await;
+        }
+    }
+
+    async fn send(&self, operation: &str, body: &Value) -> Result<(StatusCode, Value)> {
+        let request =
+            http::Request::post(format!("{PATH}{operation}")).header("content-type", "application/json");
+        let response = self.client.send(request.body(body.to_string().into_bytes().into())?).await;
+        let response = response.map_err(|error| anyhow!(discovery::causes(&error)))?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let body = body.map_err(|error| anyhow!("cannot read the response: {error}"))?.to_bytes();
+        Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
+    }
+
+    fn accept(&self, nonce: &str, status: StatusCode, mut response: Value) -> Result<Value> {
+        let server = &self.server;
+        match status {
+            StatusCode::OK => {}
+            StatusCode::UNAUTHORIZED => bail!(
+                "{server} rejected the token. It must be that server's --token or the contents of its \
+                 DATA_DIR/server/token; an agent can also use a token from `skiff token create`"
+            ),
+            StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
+                bail!(
+                    "{server} does not support server tokens; upgrade it, or use a token from `skiff token create`"
+                )
+            }
+            _ => bail!("cannot join {server}: {}", message(status, &response)),
+        }
+        ensure!(
+            self.key.verify(Prover::Server, nonce, response["proof"].as_str().unwrap_or_default()),
+            "{server} could not prove that it has the token; the connection may be intercepted"
+        );
+        Ok(response["body"].take())
+    }
+}
+
+fn message(status: StatusCode, response: &Value) -> String {
+    response["message"].as_str().map_or_else(|| format!("HTTP {status}"), escape)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_response_without_the_servers_proof_is_refused() {
+        let key =
+            |secret| ServerToken::parse(secret, None).expect("valid").expect("a server token").key("CA");
+        let session = Session {
+            server: "https://192.0.2.1:6443".to_owned(),
+            authority: "CA".to_owned(),
+            key: key("right"),
+            client: component::connect::unverified("https://192.0.2.1:6443").expect("a client"),
+            entropy: Entropy::seeded(1),
+        };
+        let accept = |proof: &str| session.accept("n", StatusCode::OK, json!({"proof": proof, "body": 7}));
+        assert_eq!(accept(&session.key.prove(Prover::Server, "n")).expect("proven"), 7);
+        for proof in
+            [String::new(), session.key.prove(Prover::Client, "n"), key("wrong").prove(Prover::Server, "n")]
+        {
+            assert!(accept(&proof).expect_err("unproven").to_string().contains("could not prove"));
+        }
+    }
+}

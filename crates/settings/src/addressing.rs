@@ -21,10 +21,10 @@ pub struct AddressingFlags {
     #[arg(long, short = 'i', value_delimiter = ',')]
     node_ip: Vec<IpAddr>,
     /// CIDRs of pod IPs, one per IP family; defaults to 10.42.0.0/16 for IPv4 and fd00:42::/56 for IPv6
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', value_parser = cidr("--cluster-cidr"))]
     cluster_cidr: Vec<Range>,
     /// CIDRs of Service cluster IPs, one per IP family; defaults to 10.43.0.0/16 for IPv4 and fd00:43::/112 for IPv6
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', value_parser = cidr("--service-cidr"))]
     service_cidr: Vec<Range>,
     /// IP addresses of the cluster DNS, one per IP family; defaults to the tenth address of each Service CIDR
     #[arg(long, value_delimiter = ',')]
@@ -91,6 +91,10 @@ impl AddressingFlags {
         }
         Ok(())
     }
+}
+
+fn cidr(flag: &'static str) -> impl Fn(&str) -> Result<Range, String> + Clone + Send + Sync + 'static {
+    move |text| text.trim().parse().map_err(|error| format!("{flag}: {error}"))
 }
 
 fn one_per_family(flag: &str, is_v4: impl Iterator<Item = bool>) -> Result<()> {

@@ -1,5 +1,11 @@
 //! The settings of `skiff server` and `skiff agent`: where they come from, and what is derived from them.
 
 pub mod addressing;
+pub mod cluster;
+pub mod command_line;
+pub mod config_file;
 pub mod packaged;
 pub mod recorded;
+pub mod registration;
+pub mod serving;
+pub mod supervised;

@@ -1,5 +1,6 @@
 //! Flags that remember how they were given, so that they can be passed to another process.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::ops::{Deref, DerefMut};
 
@@ -11,6 +12,8 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 pub struct Recorded<T> {
     flags: T,
     given: Vec<GivenFlag>,
+    /// The value of each flag that has one, even by default.
+    values: BTreeMap<String, String>,
 }
 
 /// A flag that was set on the command line, in a configuration file or in the environment.
@@ -30,6 +33,26 @@ impl<T> Recorded<T> {
     /// Whether the flag with this long name was set, even if to its default.
     pub fn is_given(&self, name: &str) -> bool {
         self.given.iter().any(|flag| flag.name == name)
+    }
+
+    /// The value of a flag as text. A list is separated by commas, and a switch is `true` or `false`.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        self.values.get(name).map(String::as_str)
+    }
+}
+
+impl<T: Args> Recorded<T> {
+    /// Parses arguments.
+    pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> anyhow::Result<Self> {
+        let matches =
+            T::augment_args(Command::new("skiff").no_binary_name(true)).try_get_matches_from(arguments);
+        let parsed = matches.and_then(|matches| Self::from_arg_matches(&matches));
+        parsed.map_err(|error| anyhow::anyhow!("{}", error.to_string().lines().next().unwrap_or_default()))
+    }
+
+    /// These flags and further ones.
+    pub fn with(&self, more: Vec<OsString>) -> anyhow::Result<Self> {
+        Self::parse(self.arguments_except(&[]).into_iter().chain(more))
     }
 }
 
@@ -66,7 +89,12 @@ impl<T: Args> FromArgMatches for Recorded<T> {
             (source != ValueSource::DefaultValue)
                 .then(|| GivenFlag { name: name.to_owned(), words: words(flag, name, matches) })
         });
-        Ok(Self { given: given.collect(), flags: T::from_arg_matches(matches)? })
+        let values = command.get_arguments().filter_map(|flag| {
+            let values: Vec<_> =
+                matches.get_raw(flag.get_id().as_str())?.map(OsStr::to_string_lossy).collect();
+            Some((flag.get_long()?.to_owned(), values.join(",")))
+        });
+        Ok(Self { given: given.collect(), values: values.collect(), flags: T::from_arg_matches(matches)? })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

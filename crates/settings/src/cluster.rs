@@ -1,0 +1,312 @@
+//! The settings that all nodes of a cluster share. A server publishes them in a ConfigMap, by the names of their flags.
+//! An agent adopts those that it was not given, and keeps a copy so that it can start while the server is down.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use clap::Args;
+use component::{Api, Context};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::api::PostParams;
+use retry::Backoff;
+use serde_json::{Value, json};
+
+use crate::addressing::AddressingFlags;
+use crate::recorded::Recorded;
+
+const NAMESPACE: &str = "kube-system";
+const NAME: &str = "skiff-cluster-settings";
+/// The agent's copy, below the data directory.
+const COPY: &str = "agent/cluster-settings.json";
+const COPY_FORMAT: u64 = 1;
+/// The shared flags. The flags in one group are alternatives. Nothing else is ever taken from the ConfigMap.
+const SHARED: [&[&str]; 7] = [
+    &["cluster-cidr"],
+    &["service-cidr"],
+    &["cluster-dns"],
+    &["cluster-domain"],
+    &["pod-network", "flannel-backend"],
+    &["disable-kube-proxy"],
+    &[STORAGE_PATH],
+];
+/// May differ between nodes without harm.
+const STORAGE_PATH: &str = "default-local-storage-path";
+/// How long a start waits for the server, with and without a copy of the settings.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY: Backoff = Backoff::from_millis(500, 30_000);
+
+/// Values by flag name. A list is separated by commas.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClusterSettings(BTreeMap<String, String>);
+
+impl ClusterSettings {
+    /// The settings of a server with these flags.
+    pub fn of<T>(flags: &Recorded<T>, addressing: &AddressingFlags) -> Self {
+        fn list(values: &[impl ToString]) -> String {
+            values.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+        }
+        let names = SHARED.into_iter().flatten();
+        let mut values: BTreeMap<String, String> =
+            names.filter_map(|name| Some(((*name).to_owned(), flags.value(name)?.to_owned()))).collect();
+        values.insert("cluster-cidr".to_owned(), list(&addressing.cluster_cidrs()));
+        values.insert("service-cidr".to_owned(), list(&addressing.service_cidrs()));
+        values.insert("cluster-dns".to_owned(), list(&addressing.cluster_dns()));
+        Self(values)
+    }
+
+    /// The value of a flag.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// Reads the ConfigMap. `None` if the server publishes none, as an older or a stock one.
+    pub async fn fetch(client: &kube::Client) -> Result<Option<Self>> {
+        let found = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(NAME).await;
+        match found {
+            Ok(map) => Ok(Some(Self(map.data.unwrap_or_default()))),
+            Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => Ok(None),
+            Err(error) => Err(error).context("cannot read the cluster's settings"),
+        }
+    }
+
+    /// The copy in an agent's data directory. A damaged one is replaced from the server.
+    pub fn read_copy(data_dir: &Path) -> Option<Self> {
+        let path = data_dir.join(COPY);
+        let copy = serde_json::from_slice::<Value>(&std::fs::read(&path).ok()?).ok();
+        let copy = copy.filter(|copy| copy["format"] == COPY_FORMAT);
+        let values = copy.and_then(|mut copy| serde_json::from_value(copy["settings"].take()).ok());
+        if values.is_none() {
+            tracing::warn!(path = %path.display(), "ignoring an invalid copy of the cluster's settings");
+        }
+        values.map(Self)
+    }
+
+    fn write_copy(&self, data_dir: &Path) -> Result<()> {
+        let (path, text) =
+            (data_dir.join(COPY), json!({"format": COPY_FORMAT, "settings": self.0}).to_string());
+        host::files::write_atomic(&path, text.as_bytes(), 0o600)
+            .with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Publishes the settings. Waits briefly for the first attempt, so that agents find them once they can join. The
+    /// returned future retries until shutdown: an admission webhook may refuse the write until this server has started its pod.
+    pub async fn publish(self, context: Context) -> impl Future<Output = Result<()>> + use<> {
+        let api = Api::<ConfigMap>::namespaced(context.client.clone(), NAMESPACE);
+        let first = tokio::time::timeout(REFRESH_TIMEOUT, self.write(&api)).await;
+        let done = matches!(first, Ok(Ok(())));
+        let retry = async move {
+            let mut backoff = RETRY;
+            while !done && let Err(error) = self.write(&api).await {
+                tracing::warn!(%error, "failed to publish the cluster's settings; retrying");
+                backoff.wait().await;
+            }
+        };
+        async move {
+            tokio::join!(context.shutdown.run_until_cancelled(retry), context.shutdown.cancelled());
+            Ok(())
+        }
+    }
+
+    async fn write(&self, api: &Api<ConfigMap>) -> kube::Result<()> {
+        let Some(mut map) = api.get_opt(NAME).await? else {
+            let mut map = ConfigMap { data: Some(self.0.clone()), ..ConfigMap::default() };
+            map.metadata.name = Some(NAME.to_owned());
+            return api.create(&PostParams::default(), &map).await.map(drop);
+        };
+        let earlier = map.data.replace(self.0.clone()).unwrap_or_default();
+        if earlier == self.0 {
+            return Ok(());
+        }
+        tracing::warn!(?earlier, current = ?self.0, "the cluster's settings changed; all servers need the same flags");
+        api.replace(NAME, &PostParams::default(), &map).await.map(drop)
+    }
+
+    /// The arguments that give `own` these settings, and a warning for each flag that contradicts them.
+    fn missing_from<T>(&self, own: &Recorded<T>) -> (Vec<OsString>, Vec<String>) {
+        let (mut arguments, mut conflicts) = (Vec::new(), Vec::new());
+        for group in SHARED {
+            let is_given = group.iter().any(|name| own.is_given(name));
+            for name in group.iter().copied() {
+                let theirs = self.get(name);
+                if theirs == own.value(name) {
+                    continue;
+                }
+                match theirs {
+                    _ if is_given && name == STORAGE_PATH => {}
+                    _ if own.is_given(name) => conflicts.push(format!(
+                        "--{name} is {} on this node, but {} on the server; remove the flag to use the server's setting",
+                        own.value(name).unwrap_or_default(),
+                        theirs.unwrap_or("not set").escape_debug(),
+                    )),
+                    Some("true") if !is_given && own.value(name) == Some("false") => arguments.push(format!("--{name}").into()),
+                    Some(value) if !is_given => arguments.push(format!("--{name}={value}").into()),
+                    _ => {}
+                }
+            }
+        }
+        (arguments, conflicts)
+    }
+}
+
+/// An agent's own flags, and what it knows of the cluster's settings.
+pub struct Adoption<T> {
+    own: Recorded<T>,
+    data_dir: PathBuf,
+    known: Option<ClusterSettings>,
+    /// Whether the server has responded since the start.
+    is_current: bool,
+}
+
+impl<T: Args + Clone> Adoption<T> {
+    /// Starts from the copy in the data directory.
+    pub fn resume(own: Recorded<T>, data_dir: &Path) -> Self {
+        Self {
+            own,
+            data_dir: data_dir.to_owned(),
+            known: ClusterSettings::read_copy(data_dir),
+            is_current: false,
+        }
+    }
+
+    /// Whether the CIDRs can be validated before the server is asked: they were given, or are remembered.
+    pub fn knows_cidrs(&self) -> bool {
+        self.known.is_some() || self.own.is_given("cluster-cidr") || self.own.is_given("service-cidr")
+    }
+
+    /// The agent's flags, completed by the cluster's settings.
+    pub fn flags(&self) -> Result<Recorded<T>> {
+        let Some(known) = &self.known else { return Ok(self.own.clone()) };
+        self.own
+            .with(known.missing_from(&self.own).0)
+            .context("this version cannot use the server's settings")
+    }
+
+    /// Fetches the settings, unless the server is down, and warns of flags that contradict them.
+    pub async fn refresh(&mut self, client: &kube::Client) -> Result<()> {
+        let timeout = if self.known.is_some() { REFRESH_TIMEOUT } else { FIRST_TIMEOUT };
+        match fetch_within(client, timeout).await {
+            Ok(found) => self.accept(found)?,
+            Err(error) => tracing::warn!("{error:#}; starting with the last known ones"),
+        }
+        for conflict in self.known.iter().flat_map(|known| known.missing_from(&self.own).1) {
+            tracing::warn!("{conflict}");
+        }
+        Ok(())
+    }
+
+    fn accept(&mut self, found: Option<ClusterSettings>) -> Result<()> {
+        self.is_current = true;
+        if let Some(found) = found.filter(|found| Some(found) != self.known.as_ref()) {
+            self.own
+                .with(found.missing_from(&self.own).0)
+                .context("this version cannot use the server's settings")?;
+            found.write_copy(&self.data_dir)?;
+            self.known = Some(found);
+        }
+        Ok(())
+    }
+
+    /// Until shutdown, restarts this process in place when the server's settings change its flags. Containers keep running.
+    pub async fn follow(self, context: Context) -> Result<()> {
+        context.shutdown.run_until_cancelled(self.poll(&context.client)).await.map_or(Ok(()), Err)
+    }
+
+    async fn poll(mut self, client: &kube::Client) -> anyhow::Error {
+        let running = self.known.as_ref().map(|known| known.missing_from(&self.own).0).unwrap_or_default();
+        let mut backoff = RETRY;
+        loop {
+            tokio::time::sleep(if self.is_current { POLL_INTERVAL } else { backoff.next_delay() }).await;
+            // The kubelet reports a server that is down.
+            let Ok(found) = fetch_within(client, FIRST_TIMEOUT).await else { continue };
+            if let Err(error) = self.accept(found) {
+                tracing::warn!("{error:#}");
+            } else if self.known.as_ref().is_some_and(|known| known.missing_from(&self.own).0 != running) {
+                tracing::info!("the cluster's settings changed; restarting");
+                return restart();
+            }
+        }
+    }
+}
+
+async fn fetch_within(client: &kube::Client, timeout: Duration) -> Result<Option<ClusterSettings>> {
+    match tokio::time::timeout(timeout, ClusterSettings::fetch(client)).await {
+        Ok(found) => found,
+        Err(_) => bail!("cannot read the cluster's settings within {timeout:?}"),
+    }
+}
+
+/// Returns only if the program cannot be run.
+fn restart() -> anyhow::Error {
+    let mut words = std::env::args_os();
+    let program = PathBuf::from(words.next().unwrap_or_default());
+    let token: Vec<_> =
+        std::env::var_os("SKIFF_TOKEN").map(|token| ("SKIFF_TOKEN", token)).into_iter().collect();
+    let error = host::process::exec(&program, &words.collect::<Vec<_>>(), &token);
+    anyhow::Error::new(error).context("cannot restart with the cluster's new settings")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Args, Clone, Debug)]
+    struct Node {
+        #[command(flatten)]
+        addressing: AddressingFlags,
+        #[arg(long, default_value = "cluster.local")]
+        cluster_domain: String,
+        #[arg(long)]
+        disable_kube_proxy: bool,
+        #[arg(long)]
+        node_name: Option<String>,
+    }
+
+    fn flags(line: &str) -> Recorded<Node> {
+        Recorded::parse(line.split_whitespace().map(OsString::from)).expect(line)
+    }
+
+    fn server(line: &str) -> ClusterSettings {
+        ClusterSettings::of(&flags(line), &flags(line).addressing)
+    }
+
+    #[test]
+    fn an_agent_adopts_what_it_was_not_given_and_remembers_it() {
+        let data = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir(data.path().join("agent")).expect("created");
+        let mut settings =
+            server("--service-cidr 10.61.0.0/16 --cluster-domain shop.test --disable-kube-proxy");
+        settings.0.insert("node-name".to_owned(), "not-shared".to_owned());
+        let own = flags("--cluster-domain own.test --cluster-cidr 10.42.0.0/16");
+        Adoption::resume(own.clone(), data.path()).accept(Some(settings.clone())).expect("accepted");
+
+        let adopted = Adoption::resume(own.clone(), data.path()).flags().expect("flags");
+        assert_eq!(adopted.addressing.service_cidrs()[0].to_string(), "10.61.0.0/16");
+        assert_eq!(adopted.addressing.cluster_dns()[0].to_string(), "10.61.0.10");
+        assert_eq!((adopted.cluster_domain.as_str(), adopted.disable_kube_proxy), ("own.test", true));
+        assert_eq!(adopted.node_name, None);
+        let conflicts = settings.missing_from(&own).1;
+        assert_eq!(conflicts.len(), 1, "{conflicts:?}");
+        assert!(
+            conflicts[0]
+                .starts_with("--cluster-domain is own.test on this node, but shop.test on the server")
+        );
+    }
+
+    #[test]
+    fn format_1_of_the_copy_is_read() {
+        let data = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir(data.path().join("agent")).expect("created");
+        let read = |text: &str| {
+            std::fs::write(data.path().join(COPY), text).expect("written");
+            ClusterSettings::read_copy(data.path())
+        };
+        let copy = read(r#"{"format":1,"settings":{"cluster-domain":"a"}}"#).expect("a copy");
+        assert_eq!(copy.get("cluster-domain"), Some("a"));
+        assert_eq!(read(r#"{"format":2,"settings":{}}"#).or(read("")), None);
+    }
+}

@@ -1,0 +1,130 @@
+//! Turns the keys of configuration files into flags, and validates each value where it is written.
+
+use std::collections::BTreeMap;
+use std::error::Error as _;
+
+use anyhow::{Result, anyhow, bail};
+use api_machinery::decode::yaml::{Setting, SettingValue};
+use clap::error::{ContextKind, ErrorKind};
+use clap::{Arg, ArgAction, Command};
+
+use crate::config_file::ConfigFile;
+
+/// The most values of one flag.
+const MAX_VALUES: usize = 1000;
+
+/// The flag with this name, alias or letter.
+pub(super) fn find<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
+    command.get_arguments().find(|flag| {
+        flag.get_long() == Some(name)
+            || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
+            || flag.get_short().is_some_and(|letter| name.chars().eq([letter]))
+    })
+}
+
+/// The values of each flag by its long name, after all files. `skip` returns whether an unknown key is tolerated.
+pub(super) fn merge(
+    command: &Command,
+    files: &[ConfigFile],
+    mut skip: impl FnMut(&str, &str) -> bool,
+) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut merged: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut parser = command.clone().no_binary_name(true);
+    for (file, setting) in files.iter().flat_map(|file| file.settings.iter().map(move |one| (file, one))) {
+        let key = setting.key.strip_suffix('+').unwrap_or(&setting.key);
+        let place = |line: usize| format!("{}: line {line}: {}", file.path.display(), key.escape_debug());
+        let known = find(command, key).and_then(|flag| Some((flag, flag.get_long()?)));
+        let Some((flag, name)) = known.filter(|(_, name)| !["config", "help", "version"].contains(name))
+        else {
+            if skip(key, &place(setting.line)) {
+                continue;
+            }
+            bail!("{}: {}", place(setting.line), unknown(&mut parser, key));
+        };
+        let values = merged.entry(name.to_owned()).or_default();
+        if !setting.key.ends_with('+') {
+            values.clear();
+        }
+        if let Some(problem) = too_many(flag, values.len(), setting) {
+            bail!("{}: {problem}", place(setting.line));
+        }
+        // As in k3s, an empty string leaves a flag unset.
+        for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
+            let text = validate(&mut parser, flag, name, value);
+            values.push(text.map_err(|problem| anyhow!("{}: {problem}", place(value.line)))?);
+        }
+    }
+    Ok(merged)
+}
+
+fn too_many(flag: &Arg, earlier: usize, setting: &Setting) -> Option<String> {
+    let count = earlier + setting.values.len();
+    if count > 1 && !matches!(flag.get_action(), ArgAction::Append) && flag.get_value_delimiter().is_none() {
+        return Some("takes a single value".to_owned());
+    }
+    (count > MAX_VALUES).then(|| format!("takes at most {MAX_VALUES} values"))
+}
+
+fn unknown(parser: &mut Command, key: &str) -> String {
+    let spelled = key.trim_start_matches('-').replace('_', "-");
+    let similar = match parser.try_get_matches_from_mut([format!("--{spelled}")]) {
+        Err(error) if error.kind() == ErrorKind::UnknownArgument => {
+            error.get(ContextKind::SuggestedArg).map(ToString::to_string)
+        }
+        _ => (spelled != key).then_some(spelled),
+    };
+    match similar {
+        Some(name) => format!("unknown setting; did you mean {}?", name.trim_start_matches('-')),
+        None => format!("unknown setting; `skiff {} --help` lists the flags", parser.get_name()),
+    }
+}
+
+/// The value as the flag takes it. The error quotes a value only if the flag's own parser does.
+fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &SettingValue) -> Result<String, String> {
+    if !flag.get_action().takes_values() {
+        return value
+            .boolean
+            .map(|value| value.to_string())
+            .ok_or_else(|| "must be true or false".to_owned());
+    }
+    let choices = flag.get_possible_values();
+    let text = match value.boolean {
+        Some(boolean) if choices.iter().any(|choice| choice.get_name() == "true") => boolean.to_string(),
+        // A block scalar ends with a line break.
+        _ => value.text.trim_end_matches('\n').to_owned(),
+    };
+    if text.contains('\0') {
+        return Err("must not contain a NUL character".to_owned());
+    }
+    let Err(error) = parser.try_get_matches_from_mut([format!("--{name}={text}")]) else { return Ok(text) };
+    let culprit = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let is_ours = culprit.split([' ', '=', '[']).next() == Some(format!("--{name}").as_str());
+    match (error.kind(), error.source()) {
+        (ErrorKind::ValueValidation, Some(cause)) if is_ours => {
+            let cause = cause.to_string();
+            Err(cause.strip_prefix(&format!("--{name}: ")).unwrap_or(&cause).to_owned())
+        }
+        (ErrorKind::InvalidValue, _) if is_ours && !choices.is_empty() => {
+            let names: Vec<&str> = choices.iter().map(|choice| choice.get_name()).collect();
+            Err(format!("must be one of {}", names.join(", ")))
+        }
+        (ErrorKind::InvalidValue | ErrorKind::ValueValidation, _) if is_ours => {
+            Err("invalid value".to_owned())
+        }
+        // The rest concerns several flags, and is reported when all are parsed together.
+        _ => Ok(text),
+    }
+}
+
+/// The arguments for a flag with these values.
+pub(super) fn arguments(flag: &Arg, name: &str, values: &[String]) -> Vec<(String, Option<String>)> {
+    let with = |value: &String| (name.to_owned(), Some(value.clone()));
+    match (flag.get_action(), flag.get_value_delimiter()) {
+        _ if values.is_empty() => Vec::new(),
+        (action, _) if !action.takes_values() => {
+            vec![(name.to_owned(), None); usize::from(values[0] == "true")]
+        }
+        (ArgAction::Set, Some(delimiter)) => vec![with(&values.join(&delimiter.to_string()))],
+        _ => values.iter().map(with).collect(),
+    }
+}

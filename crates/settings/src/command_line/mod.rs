@@ -1,0 +1,275 @@
+//! Completes a command line before it is parsed: adds the flags from `config.yaml`, and makes paths absolute. Works on
+//! the definitions of the flags, so it covers any flag that a command has.
+//!
+//! The command line takes precedence over the environment, and that over the files.
+
+mod file_flags;
+mod paths;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Result;
+use clap::{Arg, Command};
+
+use crate::config_file::{self, ConfigFile, DEFAULT_FILE};
+use crate::supervised;
+
+/// Commands that act on an installation, and the settings that they take from its files.
+const COMPANIONS: [&str; 3] = ["token", "uninstall", "why"];
+const COMPANION_KEYS: [&str; 3] = ["cgroup-root", "cluster-cidr", "data-dir"];
+/// Commands without a configuration file that pass paths to other processes.
+const STANDALONE: [&str; 1] = ["kubelet"];
+
+/// Where a command line was typed.
+#[derive(Clone, Debug)]
+pub struct Origin {
+    /// The environment variables.
+    pub environment: BTreeMap<OsString, OsString>,
+    /// The working directory.
+    pub directory: PathBuf,
+    /// The directory below which configuration files are looked up first.
+    pub root: PathBuf,
+}
+
+impl Origin {
+    /// That of this process.
+    pub fn own() -> Self {
+        // Without a working directory, relative paths stay as they are and fail where they are used.
+        let directory = std::env::current_dir().unwrap_or_default();
+        Self { environment: std::env::vars_os().collect(), directory, root: "/".into() }
+    }
+
+    /// That of a running process.
+    pub fn of_process(pid: i32) -> std::io::Result<Self> {
+        let variables = std::fs::read(format!("/proc/{pid}/environ"))?;
+        let environment = variables.split(|byte| *byte == 0).filter_map(|variable| {
+            let (name, value) = split_at_equals(OsStr::from_bytes(variable));
+            Some((name.to_owned(), value?.to_owned()))
+        });
+        let directory = std::fs::read_link(format!("/proc/{pid}/cwd"))?;
+        Ok(Self { environment: environment.collect(), directory, root: "/".into() })
+    }
+
+    /// A variable, unless it is empty.
+    pub fn variable(&self, name: impl AsRef<OsStr>) -> Option<&OsStr> {
+        self.environment.get(name.as_ref()).map(OsString::as_os_str).filter(|value| !value.is_empty())
+    }
+}
+
+/// A command line in three parts, all with absolute paths.
+#[derive(Debug, Default)]
+pub struct CommandLine {
+    /// What was typed, from the program's name on.
+    pub typed: Vec<OsString>,
+    /// The flags that environment variables set.
+    pub from_environment: Vec<OsString>,
+    /// The flags that configuration files set.
+    pub from_files: Vec<OsString>,
+    /// The variables behind `from_environment`.
+    pub variables: BTreeMap<OsString, OsString>,
+    /// Settings that do not apply to this command.
+    pub warnings: Vec<String>,
+    /// The last value of each flag that was typed or is set in the environment, by its long name.
+    given: BTreeMap<String, OsString>,
+    /// The index in `typed` after the subcommand.
+    flags_start: usize,
+}
+
+impl CommandLine {
+    /// Completes `words`, a command line of `program`. What is wrong with the words themselves is left to the parser.
+    pub fn complete(program: Command, words: Vec<OsString>, origin: &Origin) -> Result<Self> {
+        let mut line = Self { typed: words, ..Self::default() };
+        let Some((start, mut command)) = subcommand(&program, &line.typed) else { return Ok(line) };
+        let name = command.get_name().to_owned();
+        let is_node = command.get_arguments().any(|flag| flag.get_id() == "config_file");
+        if !is_node && !COMPANIONS.iter().chain(&STANDALONE).any(|known| *known == name) {
+            return Ok(line);
+        }
+        command = command.args(program.get_arguments().filter(|flag| flag.is_global_set()).cloned());
+        command.build();
+        line.flags_start = start;
+        let mut given = line.resolve_typed(&command, &origin.directory);
+        if given.contains_key("help") || STANDALONE.contains(&name.as_str()) {
+            return Ok(line);
+        }
+        line.add_environment(&command, origin, &mut given);
+        if is_node {
+            // A server has applied the files for its agent.
+            if origin.variable(supervised::VARIABLE).is_none() {
+                let files = read_files(given.get("config").map(OsString::as_os_str), origin)?;
+                line.add_files(&program, &command, &files, &given, origin)?;
+            }
+        } else if !given.contains_key("root") {
+            line.add_companion_settings(&command, &given, origin)?;
+        }
+        Ok(Self { given, ..line })
+    }
+
+    /// The value of a flag that was typed or is set in the environment, and not in a file.
+    pub fn given(&self, name: &str) -> Option<&str> {
+        self.given.get(name)?.to_str()
+    }
+
+    /// The whole command line.
+    pub fn words(&self) -> Vec<OsString> {
+        let (command, flags) = self.typed.split_at(self.flags_start);
+        [command, &self.from_files, &self.from_environment, flags].concat()
+    }
+
+    /// Makes the typed paths absolute, and returns the last value of each typed flag by its long name.
+    fn resolve_typed(&mut self, command: &Command, base: &Path) -> BTreeMap<String, OsString> {
+        let mut given = BTreeMap::new();
+        let mut words = self.typed.iter_mut().skip(1).take_while(|word| word.as_os_str() != "--");
+        while let Some(word) = words.next() {
+            let Some((flag, value_start)) = flag_of(command, word) else { continue };
+            let mut value = OsString::new();
+            if let Some(start) = value_start {
+                let (name, inline) = word.as_bytes().split_at(start);
+                value = paths::absolute(flag, OsStr::from_bytes(inline), base);
+                *word = [OsStr::from_bytes(name), &value].join(OsStr::new(""));
+            } else if flag.get_action().takes_values()
+                && !flag.is_require_equals_set()
+                && let Some(next) = words.next()
+            {
+                if !next.as_bytes().starts_with(b"-") || flag.is_allow_hyphen_values_set() {
+                    *next = paths::absolute(flag, next, base);
+                }
+                value = next.clone();
+            }
+            given.insert(flag.get_long().unwrap_or_default().to_owned(), value);
+        }
+        given
+    }
+
+    fn add_environment(
+        &mut self,
+        command: &Command,
+        origin: &Origin,
+        given: &mut BTreeMap<String, OsString>,
+    ) {
+        for flag in command.get_arguments() {
+            let Some((name, variable)) = flag.get_long().zip(flag.get_env()) else { continue };
+            let Some(value) = origin.variable(variable).filter(|_| !given.contains_key(name)) else {
+                continue;
+            };
+            let value = paths::absolute(flag, value, &origin.directory);
+            // The parser reads switches and global flags from the environment itself.
+            if flag.get_action().takes_values() && !flag.is_global_set() {
+                self.from_environment.push(argument(name, Some(&value)));
+            }
+            self.variables.insert(variable.to_owned(), value.clone());
+            given.insert(name.to_owned(), value);
+        }
+    }
+
+    fn add_files(
+        &mut self,
+        program: &Command,
+        command: &Command,
+        files: &[ConfigFile],
+        given: &BTreeMap<String, OsString>,
+        origin: &Origin,
+    ) -> Result<()> {
+        // One file may serve all machines of a cluster.
+        let merged = file_flags::merge(command, files, |key, place| {
+            let mut roles = ["server", "agent"].into_iter().filter(|role| *role != command.get_name());
+            let has_key = |role: &&str| {
+                program.find_subcommand(role).is_some_and(|other| file_flags::find(other, key).is_some())
+            };
+            let Some(role) = roles.find(has_key).filter(|_| key != "config") else { return false };
+            if ["server", "agent"].contains(&command.get_name()) {
+                self.warnings.push(format!("{place}: skipped, since only `skiff {role}` has this flag"));
+            }
+            true
+        })?;
+        let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find(command, name)).collect();
+        for (name, values) in &merged {
+            let Some(flag) = file_flags::find(command, name) else { continue };
+            let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
+            if typed.iter().any(|other| *other == flag || excludes(flag, other) || excludes(other, flag)) {
+                continue;
+            }
+            for (name, value) in file_flags::arguments(flag, name, values) {
+                let value = value.map(|value| paths::absolute(flag, value.as_ref(), &origin.directory));
+                self.from_files.push(argument(&name, value.as_deref()));
+            }
+        }
+        Ok(())
+    }
+
+    fn add_companion_settings(
+        &mut self,
+        command: &Command,
+        given: &BTreeMap<String, OsString>,
+        origin: &Origin,
+    ) -> Result<()> {
+        // With another data directory, the command is about another installation.
+        if given.contains_key("data-dir") && origin.variable(config_file::VARIABLE).is_none() {
+            let configured = config_file::value(None, "data-dir").unwrap_or_default();
+            if configured.as_deref().map(Path::new) != given.get("data-dir").map(Path::new) {
+                return Ok(());
+            }
+        }
+        let named = origin.variable(config_file::VARIABLE);
+        let files = match read_files(named, origin) {
+            Err(error) if named.is_none() && config_file::is_forbidden(&error) => return Ok(()),
+            files => files?,
+        };
+        for key in COMPANION_KEYS.into_iter().filter(|key| !given.contains_key(*key)) {
+            let last = files.iter().flat_map(|file| &file.settings).rfind(|setting| setting.key == key);
+            let values: Vec<&str> =
+                last.iter().flat_map(|last| &last.values).map(|one| one.text.as_str()).collect();
+            let value = values.join(",");
+            if !value.is_empty() && file_flags::find(command, key).is_some() {
+                self.from_files.push(argument(key, Some(value.as_ref())));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read_files(named: Option<&OsStr>, origin: &Origin) -> Result<Vec<ConfigFile>> {
+    let path = Path::new(named.unwrap_or(DEFAULT_FILE.as_ref()));
+    let below_root = origin.root.join(path.strip_prefix("/").unwrap_or(path));
+    let use_root = named.is_none() || (path.is_absolute() && below_root.exists());
+    config_file::read_all(if use_root { &below_root } else { path }, named.is_none())
+}
+
+/// The subcommand, and the index of the word after it.
+fn subcommand(program: &Command, words: &[OsString]) -> Option<(usize, Command)> {
+    let mut index = 1;
+    while let Some((_, value_start)) = flag_of(program, words.get(index)?) {
+        index += if value_start.is_some() { 1 } else { 2 };
+    }
+    Some((index + 1, program.find_subcommand(&words[index])?.clone()))
+}
+
+/// The flag that a word names, and where in the word its value starts.
+fn flag_of<'a>(command: &'a Command, word: &OsStr) -> Option<(&'a Arg, Option<usize>)> {
+    let (name, value) = split_at_equals(word);
+    if let Some(long) = name.as_bytes().strip_prefix(b"--") {
+        return Some((file_flags::find(command, str::from_utf8(long).ok()?)?, value.map(|_| name.len() + 1)));
+    }
+    let [b'-', letter, rest @ ..] = word.as_bytes() else { return None };
+    let flag = command.get_arguments().find(|flag| flag.get_short() == Some(char::from(*letter)))?;
+    Some((flag, rest.first().map(|next| if *next == b'=' { 3 } else { 2 })))
+}
+
+fn split_at_equals(word: &OsStr) -> (&OsStr, Option<&OsStr>) {
+    let mut parts = word.as_bytes().splitn(2, |byte| *byte == b'=').map(OsStr::from_bytes);
+    (parts.next().unwrap_or_default(), parts.next())
+}
+
+fn argument(name: &str, value: Option<&OsStr>) -> OsString {
+    let mut word = OsString::from(format!("--{name}"));
+    if let Some(value) = value {
+        word.push("=");
+        word.push(value);
+    }
+    word
+}

@@ -1,0 +1,97 @@
+//! Finds and reads `config.yaml` and the drop-ins in `config.yaml.d`. Knows no flags.
+
+use std::io::{ErrorKind, Read as _};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use api_machinery::decode::MAX_BYTES;
+use api_machinery::decode::yaml::{self, Setting};
+use clap::Args;
+
+/// The file that is read unless another is named.
+pub const DEFAULT_FILE: &str = "/etc/skiff/config.yaml";
+/// The environment variable that names the file.
+pub const VARIABLE: &str = "SKIFF_CONFIG_FILE";
+/// The most drop-ins in one directory.
+const MAX_DROP_INS: usize = 256;
+
+/// `--config`. [`crate::command_line`] applies it before the other flags are parsed.
+#[derive(Args, Clone, Debug)]
+pub struct ConfigFileFlags {
+    /// YAML file with further flags, followed by the drop-ins in FILE.d
+    #[arg(id = "config_file", long = "config", short = 'c', env = VARIABLE, default_value = DEFAULT_FILE, value_name = "FILE")]
+    file: PathBuf,
+}
+
+/// One file's settings.
+pub(crate) struct ConfigFile {
+    pub path: PathBuf,
+    pub settings: Vec<Setting>,
+}
+
+/// Reads the file and then its drop-ins. Only the default file may be missing together with its drop-ins.
+pub(crate) fn read_all(path: &Path, may_be_missing: bool) -> Result<Vec<ConfigFile>> {
+    let drop_ins = drop_ins(path)?;
+    let is_missing = matches!(path.symlink_metadata(), Err(error) if error.kind() == ErrorKind::NotFound);
+    let main = (!is_missing || (drop_ins.is_empty() && !may_be_missing)).then(|| path.to_owned());
+    main.into_iter().chain(drop_ins).map(read).collect()
+}
+
+fn read(path: PathBuf) -> Result<ConfigFile> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(&path)
+        .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    let settings = yaml::settings(&bytes).with_context(|| path.display().to_string())?;
+    Ok(ConfigFile { path, settings })
+}
+
+/// The `.yaml` and `.yml` files in `FILE.d`, in the order of their names. Hidden files, such as editors' locks, are skipped.
+fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
+    let directory = file.with_added_extension("d");
+    let failed = || format!("cannot read {}", directory.display());
+    let entries = match std::fs::read_dir(&directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(failed)?,
+    };
+    let mut files = Vec::new();
+    for entry in entries {
+        let entry = entry.with_context(failed)?;
+        let name = entry.file_name().to_string_lossy().to_lowercase();
+        let is_yaml = name.ends_with(".yaml") || name.ends_with(".yml");
+        if is_yaml && !name.starts_with('.') && !entry.path().is_dir() {
+            files.push(entry.path());
+        }
+        ensure!(files.len() <= MAX_DROP_INS, "{} has more than {MAX_DROP_INS} drop-ins", directory.display());
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// The value of one key in the named file, or in the default one.
+pub fn value(file: Option<&Path>, key: &str) -> Result<Option<String>> {
+    let files = read_all(file.unwrap_or(Path::new(DEFAULT_FILE)), file.is_none())?;
+    let last = files.into_iter().flat_map(|file| file.settings).rfind(|setting| setting.key == key);
+    Ok(last
+        .and_then(|mut setting| setting.values.pop())
+        .map(|value| value.text)
+        .filter(|text| !text.is_empty()))
+}
+
+/// The data directory for commands that run beside a server or agent: from `SKIFF_DATA_DIR`, `config.yaml` or the default.
+pub fn data_dir() -> Result<PathBuf> {
+    if let Some(directory) = std::env::var_os("SKIFF_DATA_DIR").filter(|value| !value.is_empty()) {
+        return Ok(directory.into());
+    }
+    let file = std::env::var_os(VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let configured = match value(file.as_deref(), "data-dir") {
+        Err(error) if file.is_none() && is_forbidden(&error) => None,
+        configured => configured?,
+    };
+    Ok(configured.unwrap_or_else(|| "/var/lib/skiff".to_owned()).into())
+}
+
+/// Whether only root may read the file. Other users still run client commands.
+pub(crate) fn is_forbidden(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == ErrorKind::PermissionDenied)
+}

@@ -1,0 +1,164 @@
+//! Where a server listens, and the addresses and names under which clients reach it.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+
+use api_machinery::names::is_dns1123_subdomain;
+use clap::Args;
+
+/// Where `--write-kubeconfig-mode` alone puts a kubeconfig, since other users cannot enter the data directory.
+pub const SHARED_KUBECONFIG: &str = "/etc/skiff/skiff.yaml";
+
+/// Flags for reaching the API server.
+#[derive(Args, Clone, Debug)]
+pub struct ServingFlags {
+    /// IP address that the API server listens on; defaults to 0.0.0.0, or to :: if the node has an IPv6 address
+    #[arg(long)]
+    bind_address: Option<IpAddr>,
+    /// Port that the API server listens on
+    #[arg(long, default_value_t = 6443)]
+    pub https_listen_port: u16,
+    /// IP address at which pods and nodes reach this server; defaults to --bind-address, or to the node's address
+    #[arg(long, value_parser = advertised)]
+    advertise_address: Option<IpAddr>,
+    /// Further host names and IP addresses for the API server's certificate
+    #[arg(long, value_delimiter = ',', value_parser = subject_name)]
+    tls_san: Vec<String>,
+    /// Permissions of the --write-kubeconfig file, in octal; that file then defaults to /etc/skiff/skiff.yaml
+    #[arg(long, env = "SKIFF_KUBECONFIG_MODE", value_parser = file_mode, value_name = "MODE")]
+    pub write_kubeconfig_mode: Option<u32>,
+    /// Port range of NodePort Services
+    #[arg(long, default_value = "30000-32767", value_parser = port_range)]
+    pub service_node_port_range: RangeInclusive<u16>,
+}
+
+impl ServingFlags {
+    /// The address to listen on, for a node with these addresses.
+    pub fn listen(&self, node_ips: &[IpAddr]) -> SocketAddr {
+        let has_ipv6 = node_ips.iter().chain(&self.advertise_address).any(IpAddr::is_ipv6);
+        let any = if has_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+        SocketAddr::new(self.bind_address.unwrap_or(any), self.https_listen_port)
+    }
+
+    fn only_address(&self) -> Option<IpAddr> {
+        self.bind_address.filter(|address| !address.is_unspecified())
+    }
+
+    /// The kubeconfig that is written without `--write-kubeconfig`. A second server on the machine must not replace it.
+    pub fn default_kubeconfig(&self, data_dir: &Path) -> Option<PathBuf> {
+        let is_default = data_dir == Path::new("/var/lib/skiff");
+        (is_default && self.write_kubeconfig_mode.is_some()).then(|| SHARED_KUBECONFIG.into())
+    }
+
+    /// The URL for clients on this machine.
+    pub fn local_url(&self) -> String {
+        let address = self.only_address().unwrap_or(Ipv4Addr::LOCALHOST.into());
+        format!("https://{}", SocketAddr::new(address, self.https_listen_port))
+    }
+
+    /// The endpoint of the `kubernetes` Service. `node` is the node's address in that Service's family.
+    pub fn advertise_address(&self, node: IpAddr) -> IpAddr {
+        self.advertise_address
+            .or(self.only_address().filter(|address| !address.is_loopback()))
+            .unwrap_or(node)
+    }
+
+    /// Whether only this machine's own processes can connect, so that pods cannot.
+    pub fn is_local_only(&self) -> bool {
+        self.advertise_address.is_none() && self.only_address().is_some_and(|address| address.is_loopback())
+    }
+
+    /// The names and addresses that these flags add to the API server's certificate.
+    pub fn certificate_names(&self, external_ips: &[IpAddr]) -> Vec<String> {
+        let addresses =
+            self.only_address().into_iter().chain(self.advertise_address).chain(external_ips.iter().copied());
+        addresses.map(|address| address.to_string()).chain(self.tls_san.iter().cloned()).collect()
+    }
+}
+
+fn advertised(text: &str) -> Result<IpAddr, String> {
+    let address: IpAddr = text.parse().map_err(|_| "must be an IP address")?;
+    if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+        return Err("must be an address that pods and other nodes can connect to".to_owned());
+    }
+    Ok(address)
+}
+
+fn subject_name(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        return Ok(address.to_string());
+    }
+    let name = text.trim_end_matches('.').to_ascii_lowercase();
+    if !is_dns1123_subdomain(name.strip_prefix("*.").unwrap_or(&name)).is_empty() {
+        return Err("must be an IP address or a host name, without a scheme or port".to_owned());
+    }
+    Ok(name)
+}
+
+fn file_mode(text: &str) -> Result<u32, String> {
+    let mode =
+        u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8).ok().filter(|mode| *mode <= 0o777);
+    mode.ok_or_else(|| "must be an octal mode such as 0644".to_owned())
+}
+
+/// `FIRST-LAST`, or `FIRST+COUNT` as upstream.
+fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let numbers = |sign: char| {
+        let (first, second) = text.split_once(sign)?;
+        first.trim().parse::<u16>().ok().zip(second.trim().parse::<u16>().ok())
+    };
+    let ends = numbers('-')
+        .or_else(|| numbers('+').and_then(|(first, more)| Some((first, first.checked_add(more)?))));
+    let ends = ends.filter(|(first, last)| 0 < *first && first <= last);
+    ends.map(|(first, last)| first..=last).ok_or_else(|| "must be a range such as 30000-32767".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recorded::Recorded;
+
+    fn flags(line: &str) -> anyhow::Result<Recorded<ServingFlags>> {
+        Recorded::parse(line.split_whitespace().map(Into::into))
+    }
+
+    #[test]
+    fn addresses_follow_the_bind_address() {
+        for (line, node, expected) in [
+            ("", "192.0.2.1", "0.0.0.0:6443 https://127.0.0.1:6443 192.0.2.1"),
+            ("", "2001:db8::1", "[::]:6443 https://127.0.0.1:6443 2001:db8::1"),
+            ("--bind-address 192.0.2.2", "192.0.2.1", "192.0.2.2:6443 https://192.0.2.2:6443 192.0.2.2"),
+            ("--bind-address ::1", "192.0.2.1", "[::1]:6443 https://[::1]:6443 192.0.2.1"),
+            ("--advertise-address 192.0.2.3", "192.0.2.1", "0.0.0.0:6443 https://127.0.0.1:6443 192.0.2.3"),
+        ] {
+            let (flags, node) = (flags(line).expect(line), node.parse().expect(node));
+            let found =
+                format!("{} {} {}", flags.listen(&[node]), flags.local_url(), flags.advertise_address(node));
+            assert_eq!(found, expected);
+        }
+    }
+
+    #[test]
+    fn values_are_normalised_or_refused() {
+        let good = "--tls-san API.example.,*.a.example,[2001:DB8::0:1] --write-kubeconfig-mode 644 --service-node-port-range 80+2";
+        let good = flags(good).expect(good);
+        assert_eq!(good.certificate_names(&[]), ["api.example", "*.a.example", "2001:db8::1"]);
+        assert_eq!(
+            (good.write_kubeconfig_mode, good.service_node_port_range.clone()),
+            (Some(0o644), 80..=82)
+        );
+        for bad in [
+            "--tls-san https://a",
+            "--tls-san a:6443",
+            "--write-kubeconfig-mode 4755",
+            "--write-kubeconfig-mode 9",
+            "--service-node-port-range 2-1",
+            "--service-node-port-range 65535+1",
+            "--advertise-address 0.0.0.0",
+        ] {
+            assert!(flags(bad).is_err(), "{bad}");
+        }
+    }
+}

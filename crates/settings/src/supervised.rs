@@ -1,0 +1,137 @@
+//! Tells whether a server's running agent has the configuration that a new one would get.
+//!
+//! The server puts a fingerprint of that configuration into the agent's environment, where the next server finds it.
+
+use std::ffi::{OsStr, OsString};
+use std::io::Read as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use sha2::{Digest as _, Sha256};
+
+/// The variable with the fingerprint. An agent that has it reads no configuration file and joins no other server.
+pub const VARIABLE: &str = "SKIFF_AGENT_FINGERPRINT";
+/// What an agent reads without a flag. `config.yaml` and its drop-ins count through the flags that they set.
+const IMPLICIT_FILES: [&str; 2] = ["/etc/skiff", "/etc/resolv.conf"];
+/// Flags that name a directory of configuration files. Other directories hold state.
+const CONFIG_DIRECTORY_KEYS: [&str; 1] = ["config-dir"];
+/// Variables that only a server uses.
+const SERVER_VARIABLES: [&str; 8] = [
+    "SKIFF_CONFIG_FILE",
+    "SKIFF_CONTROL_PLANE_ENDPOINT",
+    "SKIFF_KUBECONFIG",
+    "SKIFF_LOAD_BALANCER_POOL",
+    "SKIFF_LOG",
+    "SKIFF_TOKEN",
+    "SKIFF_TOKEN_FILE",
+    "SKIFF_URL",
+];
+/// Limits on what is hashed: bytes of a file, entries of a directory, and levels of directories.
+const MAX_FILE_BYTES: u64 = 4 << 20;
+const MAX_ENTRIES: usize = 256;
+const MAX_DEPTH: usize = 3;
+
+/// Whether this process is the agent of a server.
+pub fn is_supervised() -> bool {
+    std::env::var_os(VARIABLE).is_some_and(|value| !value.is_empty())
+}
+
+/// Whether a variable configures Skiff, or the proxy for its image pulls.
+pub fn is_setting(name: &str) -> bool {
+    let proxy = name.strip_prefix("CONTAINERD_").unwrap_or(name).to_uppercase();
+    ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"].contains(&proxy.as_str())
+        || (name.starts_with("SKIFF_") && name != VARIABLE)
+}
+
+/// A hash of everything that an agent reads only at its start. `derived` is what it gets from the machine or the server.
+pub fn fingerprint(program: &Path, arguments: &[OsString], derived: &[String]) -> String {
+    let mut hash = Fingerprint(Sha256::new());
+    let binary =
+        program.metadata().ok().map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
+    hash.add(format!("{binary:?}"));
+    derived.iter().for_each(|value| hash.add(value));
+    for argument in arguments {
+        hash.add(argument);
+        let text = argument.to_string_lossy();
+        let (key, path) =
+            text.split_once("=/").map_or(("", text.to_string()), |(key, path)| (key, format!("/{path}")));
+        if path.starts_with('/') {
+            let is_config = CONFIG_DIRECTORY_KEYS.iter().any(|known| key.ends_with(known));
+            hash.add_files(Path::new(&path), if is_config { MAX_DEPTH } else { 0 });
+        }
+    }
+    IMPLICIT_FILES.iter().for_each(|path| hash.add_files(Path::new(path), MAX_DEPTH));
+    let mut variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
+    variables.sort();
+    for (name, value) in variables {
+        if name
+            .to_str()
+            .is_some_and(|name| name == "PATH" || (is_setting(name) && !SERVER_VARIABLES.contains(&name)))
+        {
+            hash.add(name);
+            hash.add(value);
+        }
+    }
+    hash.0.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+struct Fingerprint(Sha256);
+
+impl Fingerprint {
+    fn add(&mut self, value: impl AsRef<OsStr>) {
+        self.0.update(value.as_ref().len().to_le_bytes());
+        self.0.update(value.as_ref().as_bytes());
+    }
+
+    /// A file that cannot be read counts as missing; the agent reports it if it needs it.
+    fn add_files(&mut self, path: &Path, depth: usize) {
+        if path.is_file() {
+            let mut bytes = Vec::new();
+            if std::fs::File::open(path)
+                .and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes))
+                .is_ok()
+            {
+                self.add(path);
+                self.add(OsStr::from_bytes(&bytes));
+            }
+        } else if depth > 0 {
+            let entries = std::fs::read_dir(path).into_iter().flatten().flatten().take(MAX_ENTRIES);
+            let entries = entries.filter(|entry| !entry.file_name().as_bytes().starts_with(b"config.yaml"));
+            let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
+            paths.sort();
+            // A kubeconfig is what the server writes here, and renews.
+            paths.retain(|path| !is_kubeconfig(path));
+            paths.iter().for_each(|path| self.add_files(path, depth - 1));
+        }
+    }
+}
+
+fn is_kubeconfig(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name == "skiff.yaml" || name.as_bytes().ends_with(b"kubeconfig"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_named_files_and_the_binary_count_and_state_does_not() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| directory.path().join(name);
+        let write = |name: &str, text: &str| std::fs::write(path(name), text).expect("written");
+        let config = OsString::from(format!("config={}", path("kubelet.yaml").display()));
+        let arguments = [directory.path().into(), config];
+        let current = |address: &str| fingerprint(&path("skiff"), &arguments, &[address.to_owned()]);
+        let first = current("a");
+        write("state", "1");
+        assert_eq!(current("a"), first);
+        let mut seen = vec![first, current("b"), fingerprint(&path("skiff"), &[], &["a".to_owned()])];
+        for (name, text) in [("kubelet.yaml", "1"), ("kubelet.yaml", "2"), ("skiff", "1"), ("skiff", "22")] {
+            write(name, text);
+            assert!(!seen.contains(&current("a")), "{name}: {text}");
+            seen.push(current("a"));
+        }
+        assert!(seen[0] != seen[1] && seen[0] != seen[2]);
+    }
+}

@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use clap::Args;
 use component::options::refuse_url_credentials;
+use settings::command_line::Origin;
 
-use crate::secrets;
 use crate::service::{
     BINARY, ParseService, Service, UNITS, install_binary, systemctl, systemd_runs, unit_name,
 };
+use crate::{environment, secrets};
 
 /// Flags of `skiff install`.
 #[derive(Args, Clone, Debug)]
@@ -28,7 +29,15 @@ pub struct InstallFlags {
 /// Writes the files, and starts the unit where systemd runs.
 pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
-    let Service { role, token, .. } = parse(&flags.command)?;
+    let mut origin = Origin { root: flags.root.clone(), ..Origin::own() };
+    let Service { role, token, line, .. } = parse(&flags.command, &origin)?;
+    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    // The service has another working directory, so it gets absolute paths.
+    let typed = line.typed.iter().skip(1).map(|word| word.to_str().map(str::to_owned));
+    let typed: Vec<String> =
+        typed.collect::<Option<_>>().context("the working directory is not valid UTF-8")?;
+    origin.environment.extend(line.variables);
+    let variables = environment::kept(&origin.environment)?;
     let binary = flags.root.join(BINARY);
     let own = std::env::current_exe().context("cannot find the running executable")?;
     if binary.canonicalize().ok().as_ref() != Some(&own) {
@@ -38,16 +47,16 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let path = flags.root.join(UNITS).join(&name);
     secrets::migrate_unit(&flags.root).await?;
     let command = match token {
-        Some(token) => secrets::move_token(&flags.root, &flags.command, &token)?,
-        None => flags.command,
+        Some(token) => secrets::move_token(&flags.root, role, &typed, &token)?,
+        None => typed,
     };
     let text = unit(role, &Path::new("/").join(BINARY), &command);
     let directory = path.parent().context("the unit's path has no parent directory")?;
     std::fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
+    environment::write(&flags.root, role, &variables)?;
     host::files::write_atomic(&path, text.as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", path.display()))?;
     println!("wrote {} and {}", binary.display(), path.display());
-    warn_of_unused_environment(&name);
     if flags.root == Path::new("/") && systemd_runs() {
         systemctl(&["daemon-reload"]).await?;
         systemctl(&["enable", &name]).await?;
@@ -61,16 +70,6 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     Ok(())
 }
 
-/// Names the variables that affect Skiff in this shell and that the service does not get. Their values may be secret.
-fn warn_of_unused_environment(unit: &str) {
-    for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()) {
-        let is_proxy = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].contains(&name.to_uppercase().as_str());
-        if is_proxy || (name.starts_with("SKIFF_") && name != "SKIFF_TOKEN") {
-            eprintln!("warning: {name} is not passed to the service; use a flag, or `systemctl edit {unit}`");
-        }
-    }
-}
-
 /// The unit's text. `KillMode=process` lets containers outlive Skiff, and `Delegate=yes` lets it manage their cgroups.
 fn unit(role: &str, binary: &Path, command: &[String]) -> String {
     let what = if role == "server" { "Kubernetes control plane and node" } else { "Kubernetes node" };
@@ -78,6 +77,8 @@ fn unit(role: &str, binary: &Path, command: &[String]) -> String {
     for word in command {
         write!(line, " {}", quoted(&OsString::from(word))).expect("writing to a string");
     }
+    let variables = environment::file(role);
+    let variables = variables.display();
     format!(
         "[Unit]\n\
          Description=Skiff: {what}\n\
@@ -86,6 +87,7 @@ fn unit(role: &str, binary: &Path, command: &[String]) -> String {
          \n\
          [Service]\n\
          Type=exec\n\
+         EnvironmentFile=-/{variables}\n\
          ExecStart={line}\n\
          KillMode=process\n\
          Delegate=yes\n\
@@ -121,10 +123,12 @@ fn quoted(word: &OsString) -> String {
 mod tests {
     use super::*;
 
-    fn parse(command: &[String]) -> Result<Service> {
+    fn parse(command: &[String], _: &Origin) -> Result<Service> {
         let role = if command[0] == "agent" { "agent" } else { "server" };
         let token = command.iter().skip_while(|word| *word != "--token").nth(1).cloned();
-        Ok(Service { role, token, ..Service::default() })
+        let mut service = Service { role, token, ..Service::default() };
+        service.line.typed = std::iter::once("skiff".into()).chain(command.iter().map(Into::into)).collect();
+        Ok(service)
     }
 
     fn words(text: &str) -> Vec<String> {

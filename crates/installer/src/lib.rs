@@ -1,5 +1,6 @@
 //! `skiff install`, `skiff upgrade` and `skiff uninstall`: the binary and its systemd unit on one machine.
 
+mod environment;
 pub mod install;
 pub mod processes;
 pub mod secrets;

@@ -1,10 +1,13 @@
 //! Finds and terminates the Skiff processes of a data directory.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use host::process::Identity;
+use settings::command_line::Origin;
+use settings::{config_file, supervised};
 
 /// Time between SIGTERM and SIGKILL.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -17,15 +20,36 @@ pub fn is_skiff(process: &Identity, data_dir: &Path, role: &str) -> bool {
     if Path::new(program).file_name().is_none_or(|name| name != "skiff") {
         return false;
     }
-    let named = data_dir_of(rest).unwrap_or_else(|| DATA_DIR.into());
+    let named = data_dir_of(rest)
+        .or_else(|| configured_data_dir(process, command, rest))
+        .unwrap_or_else(|| DATA_DIR.into());
     let in_role = if role.is_empty() { command != "uninstall" } else { command == role };
     let named = Path::new(&format!("/proc/{}/cwd", process.pid)).join(named);
     let resolved = named.canonicalize().ok().zip(data_dir.canonicalize().ok());
     in_role && (named == data_dir || resolved.is_some_and(|(named, ours)| named == ours))
 }
 
+/// The data directory that a server or agent has from its environment or its configuration file.
+fn configured_data_dir(process: &Identity, command: &str, arguments: &[String]) -> Option<PathBuf> {
+    let origin = Origin::of_process(process.pid).ok().filter(|_| ["server", "agent"].contains(&command))?;
+    if let Some(directory) = origin.variable("SKIFF_DATA_DIR") {
+        return Some(directory.into());
+    }
+    let file = path_of(arguments, &["--config", "-c"])
+        .or_else(|| origin.variable(config_file::VARIABLE).map(Into::into));
+    let file = file.map(|file| origin.directory.join(file));
+    match config_file::value(file.as_deref(), "data-dir") {
+        Ok(directory) => directory.map(PathBuf::from),
+        // Its directory is unknown, so it matches none.
+        Err(_) => Some("/proc/unknown".into()),
+    }
+}
+
 fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
-    let flags = ["--data-dir", "-d", "--root-dir"];
+    path_of(arguments, &["--data-dir", "-d", "--root-dir"])
+}
+
+fn path_of(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
     let separate =
         arguments.windows(2).find(|pair| flags.contains(&pair[0].as_str())).map(|pair| pair[1].as_str());
     let joined = || {
@@ -35,6 +59,28 @@ fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
         arguments.iter().find_map(after)
     };
     separate.map(str::to_owned).or_else(joined).map(PathBuf::from)
+}
+
+/// Stops the agent that has `lock` as its standard input, unless it was started with this fingerprint. Its containers keep
+/// running.
+pub async fn stop_outdated_agent(lock: &Path, fingerprint: &str) -> Result<()> {
+    let file_id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    let Some(lock) = file_id(lock) else { return Ok(()) };
+    terminate_all(|process| {
+        let is_current =
+            |origin: Origin| origin.variable(supervised::VARIABLE).is_some_and(|found| found == fingerprint);
+        let is_outdated = process.arguments().get(1).is_some_and(|command| command == "agent")
+            && file_id(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(lock)
+            && !Origin::of_process(process.pid).is_ok_and(is_current);
+        if is_outdated {
+            tracing::info!(
+                pid = process.pid,
+                "replacing the agent, whose configuration or binary has changed"
+            );
+        }
+        is_outdated
+    })
+    .await
 }
 
 /// Sends SIGTERM to the matching processes, and SIGKILL to those that outlast the timeout.

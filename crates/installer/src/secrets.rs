@@ -11,13 +11,18 @@ use crate::service::{BINARY, UNITS, systemctl, systemd_runs, unit_name};
 /// The join token of the installed agent, below the root directory.
 pub const TOKEN_FILE: &str = "etc/skiff-agent.token";
 
+/// The file with the token of a role's service, below the root directory.
+pub fn token_file(role: &str) -> &'static str {
+    if role == "server" { "etc/skiff-server.token" } else { TOKEN_FILE }
+}
+
 /// Stores the token, which came from `command` or the environment, and returns the command that reads it from its file.
-pub fn move_token(root: &Path, command: &[String], token: &str) -> Result<Vec<String>> {
-    write_token(root, token)?;
+pub fn move_token(root: &Path, role: &str, command: &[String], token: &str) -> Result<Vec<String>> {
+    write_token(root, role, token)?;
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
     let place = find_token(&words).map_or(words.len()..words.len(), |(place, _)| place);
     let mut command = command.to_vec();
-    command.splice(place, ["--token-file".to_owned(), format!("/{TOKEN_FILE}")]);
+    command.splice(place, ["--token-file".to_owned(), format!("/{}", token_file(role))]);
     Ok(command)
 }
 
@@ -32,8 +37,8 @@ fn find_token<'a>(words: &[&'a str]) -> Option<(std::ops::Range<usize>, &'a str)
     })
 }
 
-fn write_token(root: &Path, token: &str) -> Result<()> {
-    let path = root.join(TOKEN_FILE);
+fn write_token(root: &Path, role: &str, token: &str) -> Result<()> {
+    let path = root.join(token_file(role));
     let written = std::fs::create_dir_all(path.parent().unwrap_or(root))
         .and_then(|()| host::files::write_atomic(&path, format!("{}\n", token.trim()).as_bytes(), 0o600));
     written.with_context(|| format!("cannot write {}", path.display()))
@@ -54,7 +59,7 @@ pub async fn migrate_unit(root: &Path) -> Result<()> {
         return Ok(());
     };
     let command: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
-    let command = move_token(root, &command, &token.replace("\\n", ""))?;
+    let command = move_token(root, "agent", &command, &token.replace("\\n", ""))?;
     host::files::write_atomic(&path, unit.replace(line, &command.join("\" \"")).as_bytes(), 0o644)
         .with_context(|| format!("cannot write {}", path.display()))?;
     tracing::warn!(

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use settings::command_line::{CommandLine, Origin};
 
 /// The installed binary, relative to the root directory.
 pub const BINARY: &str = "usr/local/bin/skiff";
@@ -26,12 +27,14 @@ pub struct Service {
     pub data_dir: PathBuf,
     /// The server that an agent joins.
     pub server: Option<String>,
-    /// The token that an agent joins with.
+    /// The join token, unless it is in a file.
     pub token: Option<String>,
+    /// The command line with absolute paths.
+    pub line: CommandLine,
 }
 
 /// Parses a command line without the program's name. The binary provides this, since it defines the flags.
-pub type ParseService = fn(&[String]) -> Result<Service>;
+pub type ParseService = fn(&[String], &Origin) -> Result<Service>;
 
 /// The unit that runs `role`.
 pub fn unit_name(role: &str) -> String {

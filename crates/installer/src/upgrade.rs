@@ -12,6 +12,7 @@ use data_dir::layout::ADMIN_KUBECONFIG;
 use host::process::ProcessError;
 use join::skew::{self, Skew};
 use serde_json::Value;
+use settings::command_line::Origin;
 
 use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
@@ -117,12 +118,14 @@ impl InstalledService {
                 let words = process.arguments();
                 let ours = words.first().is_some_and(|program| Path::new(program) == binary)
                     && words.get(1).is_some_and(|word| word == role);
-                ours.then_some(words)
+                ours.then_some((process.pid, words))
             });
         let unit = unit_name(role);
-        let running = running.with_context(|| format!("{unit} is not running; start it first"))?;
-        let Service { node, data_dir, server, .. } =
-            parse(&running[1..]).with_context(|| format!("cannot parse the command line of {unit}"))?;
+        let (pid, running) = running.with_context(|| format!("{unit} is not running; start it first"))?;
+        let origin =
+            Origin::of_process(pid).with_context(|| format!("cannot read the environment of {unit}"))?;
+        let Service { node, data_dir, server, .. } = parse(&running[1..], &origin)
+            .with_context(|| format!("cannot parse the command line of {unit}"))?;
         if role == "agent" && server.is_none() {
             bail!("the agent was started without --server; upgrade the server that runs it");
         }

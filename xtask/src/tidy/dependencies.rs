@@ -52,7 +52,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("cli-tools", &["api-machinery", "data-dir", "host", "kubelet"]),
     ("data-dir", &["api-machinery", "host", "pki"]),
     ("datastore", &["apiserver", "component", "data-dir", "store"]),
-    ("installer", &["api-machinery", "component", "cri", "data-dir", "host", "join", "kubelet"]),
+    ("installer", &["api-machinery", "component", "cri", "data-dir", "host", "join", "kubelet", "settings"]),
     ("join", &["api-machinery", "component", "controllers", "data-dir", "pki"]),
     (
         "local-cluster",

@@ -20,8 +20,11 @@ use kubelet::containerd::{Containerd, Layout};
 use kubelet::log_links::{self, POD_LOGS};
 use kubelet::podspec::PodGroups;
 use serde_json::Value;
+use settings::serving::SHARED_KUBECONFIG;
 
+use crate::environment;
 use crate::processes::{DATA_DIR, is_skiff, terminate_all};
+use crate::secrets::token_file;
 use crate::service::{BINARY, PREVIOUS, ROLES, UNITS, systemctl, systemd_runs, unit_name};
 
 /// The prefix of Skiff's links and nftables tables.
@@ -87,8 +90,10 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
 fn files(root: &Path) -> Result<()> {
     let units = ROLES.iter().map(|role| root.join(UNITS).join(unit_name(role)));
     let binary = root.join(BINARY);
-    let token = root.join(crate::secrets::TOKEN_FILE);
-    for path in units.chain([token, binary.with_file_name(PREVIOUS), binary]) {
+    let secrets =
+        ROLES.iter().flat_map(|role| [root.join(token_file(role)), root.join(environment::file(role))]);
+    let kubeconfig = root.join(SHARED_KUBECONFIG.trim_start_matches('/'));
+    for path in units.chain(secrets).chain([kubeconfig, binary.with_file_name(PREVIOUS), binary]) {
         match std::fs::remove_file(&path) {
             Ok(()) => println!("removed {}", path.display()),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}

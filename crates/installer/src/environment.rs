@@ -1,0 +1,86 @@
+//! The environment file of an installed unit. Proxy URLs may hold passwords, so only root can read it.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result};
+use settings::supervised::is_setting;
+
+use crate::service::{UNITS, unit_name};
+
+/// The file of a role's unit, relative to the root directory.
+pub fn file(role: &str) -> PathBuf {
+    Path::new(UNITS).join(format!("{}.env", unit_name(role)))
+}
+
+/// The variables that the service gets. The token has a file of its own.
+pub fn kept(all: &BTreeMap<OsString, OsString>) -> Result<BTreeMap<String, String>> {
+    let mut kept = BTreeMap::new();
+    for (name, value) in all.iter().filter(|(_, value)| !value.is_empty()) {
+        let is_name = |name: &&str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+        if let Some(name) =
+            name.to_str().filter(is_name).filter(|name| is_setting(name) && *name != "SKIFF_TOKEN")
+        {
+            let value = value.to_str().filter(|value| !value.contains(char::is_control));
+            let value = value.with_context(|| format!("{name} must be a single line of UTF-8 text"))?;
+            kept.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    Ok(kept)
+}
+
+/// Writes the file. Without variables an existing one is left alone, since `sudo` drops them by default.
+pub fn write(root: &Path, role: &str, variables: &BTreeMap<String, String>) -> Result<()> {
+    let path = root.join(file(role));
+    let earlier = std::fs::read_to_string(&path).unwrap_or_default();
+    let names = earlier.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
+    for (name, _) in names.filter(|(name, _)| !variables.contains_key(*name)) {
+        let fate = if variables.is_empty() { "stays in" } else { "is not set now, and is removed from" };
+        eprintln!("warning: {} {fate} {}", name.escape_debug(), path.display());
+    }
+    if variables.is_empty() {
+        return Ok(());
+    }
+    let text: String = variables.iter().map(|(name, value)| format!("{name}={}\n", quoted(value))).collect();
+    host::files::write_atomic(&path, text.as_bytes(), 0o600)
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    println!("wrote {} with {}", path.display(), variables.keys().cloned().collect::<Vec<_>>().join(", "));
+    Ok(())
+}
+
+/// Quotes a value so that systemd and a shell read it as it is.
+fn quoted(value: &str) -> String {
+    if value.chars().all(|letter| letter.is_ascii_alphanumeric() || "%+,-./:=@_".contains(letter)) {
+        return value.to_owned();
+    }
+    let escape = |letter: char| "\"\\$`".contains(letter).then_some('\\').into_iter().chain([letter]);
+    format!("\"{}\"", value.chars().flat_map(escape).collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use super::*;
+
+    #[test]
+    fn proxy_and_skiff_variables_go_into_a_private_file() {
+        let root = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(root.path().join(UNITS)).expect("created");
+        let all = [
+            ("HOME", "/root"),
+            ("SKIFF_TOKEN", "secret"),
+            ("SKIFF_URL", "https://a:6443"),
+            ("https_proxy", "u:$\"@p"),
+        ];
+        let all = all.map(|(name, value)| (name.into(), value.into())).into();
+        write(root.path(), "agent", &kept(&all).expect("valid")).expect("written");
+        write(root.path(), "agent", &BTreeMap::new()).expect("left alone");
+        let path = root.path().join(file("agent"));
+        let text = std::fs::read_to_string(&path).expect("a file");
+        assert_eq!(text, "SKIFF_URL=https://a:6443\nhttps_proxy=\"u:\\$\\\"@p\"\n");
+        assert_eq!(path.metadata().expect("metadata").mode() & 0o777, 0o600);
+        assert!(kept(&[("NO_PROXY".into(), "a\nB=c".into())].into()).is_err());
+    }
+}

@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
@@ -22,6 +22,34 @@ pub fn check_writable(path: &Path, text: &str) -> Result<()> {
     let probe = directory.join(format!(".skiff-{}", std::process::id()));
     let probed = fs::File::create_new(&probe).and_then(|_| fs::remove_file(&probe));
     probed.with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Applies `--write-kubeconfig-mode`. When the flag is dropped the file becomes private again, once: a mode that the user
+/// has set is otherwise kept.
+pub fn set_mode(data_dir: &Path, path: &Path, mode: Option<u32>) -> Result<()> {
+    let marker = data_dir.join("server/cred/kubeconfig-mode");
+    // The marker names the file whose mode was set.
+    let earlier = fs::read_link(&marker).ok();
+    if let Some(earlier) = earlier.as_deref().filter(|earlier| mode.is_none() || *earlier != path) {
+        if earlier.exists() {
+            chmod(earlier, 0o600)?;
+        }
+        fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))?;
+    }
+    let Some(mode) = mode else { return Ok(()) };
+    if earlier.as_deref() != Some(path) {
+        std::os::unix::fs::symlink(path, &marker)
+            .with_context(|| format!("cannot create {}", marker.display()))?;
+    }
+    chmod(path, mode)
+}
+
+/// Never follows a symlink out of the directory, which may be a user's.
+fn chmod(path: &Path, mode: u32) -> Result<()> {
+    let (directory, name) = path.parent().zip(path.file_name()).context("the kubeconfig has no file name")?;
+    host::files::read_regular_beneath(directory, name.as_ref())
+        .and_then(|file| file.set_permissions(fs::Permissions::from_mode(mode)))
+        .with_context(|| format!("cannot set the mode of {}", path.display()))
 }
 
 /// Puts the credentials of the kubeconfig `current` into the file. Returns false if the file is gone, or no longer has this
@@ -78,6 +106,20 @@ fn with_credentials(text: &str, current: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mode_lasts_as_long_as_its_flag() {
+        let data = tempfile::tempdir().expect("a directory");
+        let path = data.path().join("server/cred/copy");
+        pki::write_private(&path, b"text").expect("written");
+        let mode_with = |mode: Option<u32>| {
+            set_mode(data.path(), &path, mode).expect("set");
+            fs::metadata(&path).expect("metadata").mode() & 0o777
+        };
+        assert_eq!([Some(0o644), Some(0o640), None].map(mode_with), [0o644, 0o640, 0o600]);
+        chmod(&path, 0o660).expect("changed by the user");
+        assert_eq!(mode_with(None), 0o660);
+    }
 
     #[test]
     fn a_refresh_keeps_edits_and_leaves_other_clusters_alone() {

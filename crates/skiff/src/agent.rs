@@ -16,6 +16,8 @@ use kube_proxy::plan::Ranges;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
 use kubelet::options::KubeletConfiguration;
+use settings::cluster::Adoption;
+use settings::registration::Writer;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -27,9 +29,8 @@ use crate::tasks::supervise;
 const KUBELET_PORT: u16 = 10250;
 
 /// Runs until shutdown. If a component fails, the whole process exits, to be restarted.
-pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
-    flags.node.addressing.check()?;
-    let (pods, services, dns_address) = flags.node.single_stack()?;
+pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
+    let mut adoption = preflight_settings(&mut flags)?;
     let kubelet = SocketAddr::new(flags.node.address(), KUBELET_PORT);
     // The kubelet listens only after the join. Report a port conflict before any CSR is created.
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
@@ -37,12 +38,13 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     check_kubelet_flags(&flags.node)?;
     let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
+    let Some(credentials) = credentials(&mut flags, &mut adoption, &base).await? else { return Ok(()) };
+    lock.create()?;
+    let (pods, services, dns_address) = flags.node.single_stack()?;
     let held = NodeRanges { pods: pods.clone(), services: services.clone(), local: vec![dns_address] };
-    // Before anything uses the network, so that no untranslated pod or Service packet leaves the node.
+    // Before any component starts, so that no untranslated pod or Service packet leaves the node.
     host::network::hold(&held).await.context("cannot install the routes for the pod and Service CIDRs")?;
 
-    let Some(credentials) = credentials(&flags, &base).await? else { return Ok(()) };
-    lock.create()?;
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let network = network_config(&flags.node).await?;
     let mtu = pod_network::pod_mtu(network.mode, &network.underlay);
@@ -55,6 +57,14 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     };
     let (kubelet_context, proxy_context) =
         (base.context(credentials.kubelet), base.context(credentials.proxy));
+    if flags.join.server.is_some() {
+        components.spawn(adoption.follow(kubelet_context.clone()));
+        components.spawn(flags.node.registration.clone().apply(
+            kubelet_context.clone(),
+            flags.node.name()?,
+            Writer::Agent,
+        ));
+    }
     let marker = Some(flags.node.data_dir.join("agent/network-policy-active"));
     kubelet.network_gate = flags
         .node
@@ -89,6 +99,20 @@ pub async fn run(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     outcome
 }
 
+/// Applies what is known of the cluster's settings before the server is asked, and validates the result.
+fn preflight_settings(flags: &mut AgentFlags) -> Result<Adoption<NodeFlags>> {
+    if settings::supervised::is_supervised() {
+        // SKIFF_URL was meant for the server.
+        flags.join = Default::default();
+    }
+    let adoption = Adoption::resume(flags.node.clone(), &flags.node.data_dir);
+    if flags.join.server.is_none() || adoption.knows_cidrs() {
+        flags.node = if flags.join.server.is_some() { adoption.flags()? } else { flags.node.clone() };
+        flags.node.addressing.check()?;
+    }
+    Ok(adoption)
+}
+
 /// The clients and the serving certificate of the agent's components.
 struct Credentials {
     kubelet: kube::Client,
@@ -97,7 +121,11 @@ struct Credentials {
 }
 
 /// Joins `--server`, or reads the files that a local server wrote. `None` if shutdown comes first.
-async fn credentials(flags: &AgentFlags, base: &BaseContext) -> Result<Option<Credentials>> {
+async fn credentials(
+    flags: &mut AgentFlags,
+    adoption: &mut Adoption<NodeFlags>,
+    base: &BaseContext,
+) -> Result<Option<Credentials>> {
     let clients = vec![pki::KUBELET_CLIENT.to_owned()];
     if let Some(server) = &flags.join.server {
         let node = LocalNode {
@@ -108,6 +136,9 @@ async fn credentials(flags: &AgentFlags, base: &BaseContext) -> Result<Option<Cr
         let Some(joined) = join::agent::join(server, &flags.join, &node, base).await? else {
             return Ok(None);
         };
+        adoption.refresh(&joined.client).await?;
+        flags.node = adoption.flags()?;
+        flags.node.addressing.check()?;
         if flags.join.token.is_some() {
             installer::secrets::migrate_own_unit().await;
         }
@@ -176,6 +207,9 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));
     config.resolv_conf = node.resolver.resolv_conf.clone().unwrap_or(config.resolv_conf);
     node.cloud.apply(&mut config);
+    node.registration.add_to(&mut config.labels, &mut config.taints);
+    config.external_ips = node.registration.node_external_ip.clone();
+    config.storage_dir = node.default_local_storage_path.clone();
     config.credential_providers = node.credentials.providers()?;
     config.server = Some((SocketAddr::new(address, KUBELET_PORT), tls));
     Ok(config)

@@ -18,6 +18,7 @@ use kube_proxy::options::KubeProxyFlags;
 use kubelet::options::KubeletFlags;
 use local_cluster::commands::ClusterFlags;
 use scheduler::options::KubeSchedulerFlags;
+use settings::command_line::{self, Origin};
 
 use crate::bench::BenchFlags;
 use crate::components::announcer::AnnouncerFlags;
@@ -62,7 +63,7 @@ pub fn command_line(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
 /// The components that read upstream's flags.
 static PROGRAMS: &[&Program] = &[];
 
-/// Rewrites a component's stock flags for clap. Exits if one is refused, and after `--version`.
+/// Rewrites a component's stock flags for clap, and adds those of config.yaml. Exits if one is refused, and after `--version`.
 pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> CommandLine {
     let line = field_support::flags::translate(
         PROGRAMS,
@@ -75,7 +76,16 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> CommandLine 
         println!("Kubernetes {}", api_machinery::VERSION);
         std::process::exit(0);
     }
-    line
+    let complete = command_line::CommandLine::complete(
+        <Flags as clap::CommandFactory>::command(),
+        line.words,
+        &Origin::own(),
+    );
+    let complete = complete.unwrap_or_else(|error| {
+        let message = api_machinery::terminal::escape(&format!("{error:#}"));
+        clap::Error::raw(clap::error::ErrorKind::InvalidValue, message + "\n").exit()
+    });
+    CommandLine { words: complete.words(), warnings: [line.warnings, complete.warnings].concat(), ..line }
 }
 
 #[derive(Subcommand)]
@@ -121,8 +131,14 @@ pub enum Command {
 }
 
 /// Parses the command line of a systemd unit, for `install` and `upgrade`.
-pub fn parse_service(command: &[String]) -> Result<Service> {
-    let flags = Flags::try_parse_from(std::iter::once("skiff").chain(command.iter().map(String::as_str)));
+pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
+    let words = std::iter::once("skiff").chain(command.iter().map(String::as_str)).map(OsString::from);
+    let line = command_line::CommandLine::complete(
+        <Flags as clap::CommandFactory>::command(),
+        words.collect(),
+        origin,
+    )?;
+    let flags = Flags::try_parse_from(line.words());
     let (role, has_node, node, join) =
         match flags.map_err(|error| anyhow!("{}", error.to_string().trim_end()))?.command {
             Command::Server(flags) => ("server", !flags.disable_agent, flags.node, Default::default()),
@@ -130,7 +146,8 @@ pub fn parse_service(command: &[String]) -> Result<Service> {
             _ => bail!("only `server` and `agent` can be installed"),
         };
     let name = has_node.then(|| node.name()).transpose()?;
-    Ok(Service { role, node: name, data_dir: node.data_dir.clone(), server: join.server, token: join.token })
+    let token = line.given("token").map(str::to_owned);
+    Ok(Service { role, node: name, data_dir: node.data_dir.clone(), server: join.server, token, line })
 }
 
 #[cfg(test)]
@@ -154,7 +171,9 @@ mod tests {
 
     #[test]
     fn a_command_that_could_not_run_is_not_installed() {
-        let parse = |line: &str| parse_service(&line.split(' ').map(str::to_owned).collect::<Vec<_>>());
+        let parse = |line: &str| {
+            parse_service(&line.split(' ').map(str::to_owned).collect::<Vec<_>>(), &Origin::own())
+        };
         let server = parse("server --data-dir /d").expect("a server");
         assert_eq!((server.role, server.token), ("server", None));
         assert_eq!(parse("agent -t id.secret").expect("an agent").token.as_deref(), Some("id.secret"));

@@ -20,12 +20,10 @@ use crate::policy_enforcement::NetworkPolicyFlags;
 /// Flags of `skiff server`.
 #[derive(Args, Clone, Debug)]
 pub struct ServerFlags {
-    /// IP address that the API server listens on
-    #[arg(long, default_value_t = IpAddr::V4(Ipv4Addr::UNSPECIFIED))]
-    pub bind_address: IpAddr,
-    /// Port that the API server listens on
-    #[arg(long, default_value_t = 6443)]
-    pub https_listen_port: u16,
+    #[arg(from_global)]
+    pub log_level: String,
+    #[command(flatten)]
+    pub serving: settings::serving::ServingFlags,
     /// Also write the admin kubeconfig to this file
     #[arg(long, env = "SKIFF_KUBECONFIG")]
     pub write_kubeconfig: Option<PathBuf>,
@@ -93,6 +91,8 @@ fn endpoint(text: &str) -> Result<Endpoint, String> {
 /// Flags of a node. A server passes them on to its agent.
 #[derive(Args, Clone, Debug)]
 pub struct NodeFlags {
+    #[command(flatten)]
+    pub config: settings::config_file::ConfigFileFlags,
     /// Directory for all of Skiff's state
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
     pub data_dir: PathBuf,
@@ -116,6 +116,14 @@ pub struct NodeFlags {
     /// Pass a KubeletConfiguration file to the kubelet
     #[arg(long, value_name = "config=FILE", value_parser = config_file)]
     pub kubelet_arg: Option<PathBuf>,
+    /// Do not run kube-proxy, so that another implementation can handle Services
+    #[arg(long)]
+    pub disable_kube_proxy: bool,
+    /// Directory for the volumes of the local-path StorageClass; defaults to DATA_DIR/storage
+    #[arg(long, value_name = "DIRECTORY")]
+    pub default_local_storage_path: Option<PathBuf>,
+    #[command(flatten)]
+    pub registration: settings::registration::RegistrationFlags,
     #[command(flatten)]
     pub cloud: CloudNodeFlags,
     #[command(flatten)]
@@ -162,7 +170,7 @@ impl AgentFlags {
     /// The command line that reproduces these flags, except the join flags.
     pub fn to_arguments(&self) -> Vec<std::ffi::OsString> {
         let mut arguments = vec!["agent".into(), "--data-dir".into(), self.node.data_dir.clone().into()];
-        arguments.extend(self.node.arguments_except(&["data-dir"]));
+        arguments.extend(self.node.arguments_except(&["data-dir", "config"]));
         arguments
     }
 }

@@ -40,7 +40,7 @@ pub fn service_lb(flags: &ServerFlags) -> Settings {
     ];
     let mode =
         reasons.into_iter().find(|(applies, _)| *applies).map_or(Mode::Default, |(_, flag)| Mode::Off(flag));
-    Settings::new(mode, flags.https_listen_port)
+    Settings::new(mode, flags.serving.https_listen_port)
 }
 
 /// Answers ARP on `link` for the addresses that this node is elected for, until shutdown.

@@ -84,7 +84,7 @@ fn runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> {
 
 fn run(command: Command) -> Result<()> {
     if let Command::Tool(tool) = command {
-        return tool.run(Flags::command(), || Ok("/var/lib/skiff".into()));
+        return tool.run(Flags::command(), settings::config_file::data_dir);
     }
     // These change namespaces, which must happen before any thread starts.
     if let Command::Cluster(flags) = &command

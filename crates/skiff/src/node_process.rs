@@ -1,5 +1,5 @@
 //! Supervises the agent of `skiff server`. The agent has its own session and outlives the server; a restarted server
-//! adopts it.
+//! adopts it, unless its configuration has changed.
 //!
 //! The server locks a file and passes it to the agent as its standard input. The kernel then holds the lock exactly as
 //! long as the agent lives, so any server can wait for the agent's exit without polling.
@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use host::process::Daemon;
 use retry::Backoff;
+use settings::supervised;
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::AgentFlags;
@@ -19,17 +20,32 @@ use crate::flags::AgentFlags;
 const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
 
+/// What an agent gets from its server besides flags.
+pub struct AgentContext {
+    pub log_level: String,
+    /// The URL in its kubeconfigs, and their CA.
+    pub connection: String,
+}
+
+impl AgentContext {
+    fn fingerprint(&self, flags: &AgentFlags) -> Result<String> {
+        let node = format!("{} {:?}", flags.node.name()?, flags.node.addressing.node_ips());
+        let derived = [node, self.log_level.clone(), self.connection.clone()];
+        Ok(supervised::fingerprint(&program_file()?, &flags.to_arguments(), &derived))
+    }
+}
+
 /// Keeps one agent running until shutdown, which the agent survives.
-pub async fn supervise(flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
+pub async fn supervise(flags: AgentFlags, server: AgentContext, shutdown: CancellationToken) -> Result<()> {
     let directory = flags.node.data_dir.join("agent");
     std::fs::create_dir_all(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
     let lock = directory.join("agent.lock");
-    flags.node.network_policy.stop_outdated_agent(&lock).await?;
+    installer::processes::stop_outdated_agent(&lock, &server.fingerprint(&flags)?).await?;
     let mut backoff = Backoff::new(MIN_RESTART_BACKOFF, MAX_RESTART_BACKOFF);
     loop {
         let Some(held) = shutdown.run_until_cancelled(locked(lock.clone())).await else { return Ok(()) };
         let held = held?;
-        start(&flags, held, &directory)?;
+        start(&flags, &server, held, &directory)?;
         if shutdown.run_until_cancelled(backoff.wait()).await.is_none() {
             return Ok(());
         }
@@ -56,9 +72,11 @@ fn open(path: &Path) -> Result<File> {
         .with_context(|| format!("cannot open {}", path.display()))
 }
 
-fn start(flags: &AgentFlags, lock: File, directory: &Path) -> Result<()> {
+fn start(flags: &AgentFlags, server: &AgentContext, lock: File, directory: &Path) -> Result<()> {
     let program = program_file()?;
     let daemon = Daemon::new(program, directory.join("agent.log")).args(flags.to_arguments()).stdin(lock);
+    let daemon =
+        daemon.env(supervised::VARIABLE, server.fingerprint(flags)?).env("SKIFF_LOG", &server.log_level);
     let identity = daemon.spawn().context("cannot start the agent")?;
     tracing::info!(pid = identity.pid, "started the agent");
     Ok(())

@@ -1,7 +1,6 @@
 //! Wires NetworkPolicy enforcement into the agent, `skiff pod-network` and the kubelet.
 
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,6 @@ use kubelet::network_gate::NetworkGate;
 use network_policy::{BRIDGE_SYSCTLS, Config, Controller, StartGate};
 use tokio::task::JoinSet;
 
-pub const DISABLE_FLAG: &str = "--disable-network-policy";
 /// How long a container waits for its pod's rules before its status reports the wait.
 const GATE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -44,7 +42,7 @@ impl NetworkPolicyFlags {
         let mut controller =
             Controller::new(context, config).await.context("failed to read NetworkPolicy rules")?;
         if self.disable_network_policy {
-            tracing::warn!("{DISABLE_FLAG}: NetworkPolicy is not enforced on this node");
+            tracing::warn!("--disable-network-policy: NetworkPolicy is not enforced on this node");
             controller.remove_rules().await.context("failed to remove NetworkPolicy rules")?;
             return Ok(None);
         }
@@ -54,20 +52,6 @@ impl NetworkPolicyFlags {
             Ok(())
         });
         Ok(Some(Arc::new(gate)))
-    }
-
-    /// A restarted server adopts its running agent, which has `lock` as its standard input. Stops that agent if it was
-    /// started with the opposite setting, so that the server replaces it.
-    pub async fn stop_outdated_agent(&self, lock: &Path) -> Result<()> {
-        let file_id = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
-        let Some(lock) = file_id(lock) else { return Ok(()) };
-        installer::processes::terminate_all(|process| {
-            let arguments = process.arguments();
-            arguments.get(1).is_some_and(|command| command == "agent")
-                && arguments.iter().any(|argument| argument == DISABLE_FLAG) != self.disable_network_policy
-                && file_id(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(lock)
-        })
-        .await
     }
 }
 

@@ -18,7 +18,7 @@ use apiserver::{ApiServer, Dependencies, ProxyClient, RequestHeader};
 use cloud::bare_metal::BareMetal;
 use cloud::service_lb;
 use component::Context;
-use component::options::{ConfigFile as _, refuse_url_credentials};
+use component::options::{BaseContext, ConfigFile as _, refuse_url_credentials};
 use component::reload::Reloading;
 use controllers::certificates::{ApiServers, Authority};
 use controllers::node_ipam::{Allocations, NODE_PREFIXES};
@@ -30,6 +30,8 @@ use join::agent::{EgressSelectorMode, JoinFlags};
 use kubelet::options::KubeletConfiguration;
 use pki::{Names, Pki};
 use scheduler::options::KubeSchedulerConfiguration;
+use settings::cluster::ClusterSettings;
+use settings::registration::Writer;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -64,6 +66,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut components)?;
     let own = server.client(apiserver::loopback::identity());
+    let context = BaseContext::new(&shutdown).context(own.clone());
+    components.spawn(ClusterSettings::of(&flags.node, &flags.node.addressing).publish(context.clone()).await);
+    let connection = certificates.agent_connection();
     join::token_command::create_node_token(&own, &plan.directory, pki.ca_certificate(), &plan.entropy)
         .await?;
     components.spawn(certificates.run(plan.clock.clone(), plan.entropy.clone(), shutdown.clone()));
@@ -72,7 +77,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
     if !flags.disable_agent {
         let agent = AgentFlags { join: JoinFlags::default(), node: flags.node.clone() };
-        components.spawn(node_process::supervise(agent, shutdown.clone()));
+        let server = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
+        components.spawn(node_process::supervise(agent, server, shutdown.clone()));
+        components.spawn(flags.node.registration.clone().apply(context, flags.node.name()?, Writer::Server));
     }
     let outcome = supervise(components, &shutdown).await;
     server.stop().await;
@@ -122,12 +129,16 @@ impl ServerConfig {
             Some(path) => KubeletConfiguration::check_for_agent(path)?,
             None => {}
         }
+        if flags.serving.is_local_only() && !flags.disable_agent {
+            tracing::warn!("--bind-address: pods and other nodes cannot reach a loopback address");
+        }
         let address = flags.node.address();
         let elects = !flags.datastore.datastore_endpoint.is_empty();
         let config = apiserver::Config {
             service_cidr,
-            advertise_address: address,
-            port: flags.https_listen_port,
+            advertise_address: flags.serving.advertise_address(address),
+            node_ports: flags.serving.service_node_port_range.clone(),
+            port: flags.serving.https_listen_port,
             dns_addresses: flags.node.addressing.cluster_dns(),
             dns_service: !flags.packaged.is_disabled("coredns"),
             new_cluster_annotations: [service_lb::ENABLED_ANNOTATION]
@@ -145,12 +156,17 @@ impl ServerConfig {
             addresses: vec![address],
             service_address: service_cidr.nth(1),
             cluster_domain: flags.node.cluster_domain.clone(),
-            extra: flags.control_plane_endpoint.iter().map(|endpoint| endpoint.host.clone()).collect(),
+            extra: flags
+                .control_plane_endpoint
+                .iter()
+                .map(|endpoint| endpoint.host.clone())
+                .chain(flags.serving.certificate_names(&flags.node.registration.node_external_ip))
+                .collect(),
         };
         Ok(ServerConfig {
             directory: flags.node.data_dir.clone(),
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
-            listen: SocketAddr::new(flags.bind_address, flags.https_listen_port),
+            listen: flags.serving.listen(&flags.node.addressing.node_ips()),
             names,
             config,
             node_ranges: node_ranges(flags)?,

@@ -34,6 +34,8 @@ pub struct ServerCertificates {
     pub front_proxy: Arc<Identity>,
     url: String,
     user_kubeconfig: Option<PathBuf>,
+    kubeconfig_mode: Option<u32>,
+    data_dir: PathBuf,
     /// The files of the server's own node, and the URL that it connects to.
     agent: Option<(AgentFiles, String)>,
     interval: Duration,
@@ -44,8 +46,11 @@ pub struct ServerCertificates {
 impl ServerCertificates {
     /// Validates the certificates and their destinations. Writes nothing.
     pub fn new(pki: Pki, flags: &ServerFlags) -> Result<Self> {
-        let url = format!("https://127.0.0.1:{}", flags.https_listen_port);
-        if let Some(path) = &flags.write_kubeconfig {
+        let url = flags.serving.local_url();
+        let data_dir = flags.node.data_dir.clone();
+        let user_kubeconfig =
+            flags.write_kubeconfig.clone().or_else(|| flags.serving.default_kubeconfig(&data_dir));
+        if let Some(path) = &user_kubeconfig {
             admin_kubeconfig::check_writable(path, &pki.kubeconfig(Client::Admin, &url))
                 .context("--write-kubeconfig")?;
         }
@@ -57,7 +62,9 @@ impl ServerCertificates {
             kubelet_client: Arc::default(),
             front_proxy: Arc::default(),
             url,
-            user_kubeconfig: flags.write_kubeconfig.clone(),
+            user_kubeconfig,
+            kubeconfig_mode: flags.serving.write_kubeconfig_mode,
+            data_dir,
             agent: (!flags.disable_agent).then(|| (AgentFiles::below(&flags.node.data_dir), agent_url)),
             interval: CHECK_INTERVAL.min(flags.certificate_lifetime / 20),
             unsaved: false,
@@ -70,9 +77,22 @@ impl ServerCertificates {
     pub fn write_files(&mut self) -> Result<()> {
         self.write_data_dir()?;
         if let Some(path) = &self.user_kubeconfig {
+            if let Some(directory) = path.parent().filter(|_| self.kubeconfig_mode.is_some()) {
+                host::files::make_dir_if_missing(directory, 0o755).context("--write-kubeconfig")?;
+            }
             write_if_changed(path, &self.pki.kubeconfig(Client::Admin, &self.url))?;
+        } else if self.kubeconfig_mode.is_some() {
+            tracing::warn!(
+                "--write-kubeconfig-mode: only root can enter the data directory; add --write-kubeconfig"
+            );
         }
-        Ok(())
+        let path = self.user_kubeconfig.clone().unwrap_or_else(|| self.pki.kubeconfig_path(Client::Admin));
+        admin_kubeconfig::set_mode(&self.data_dir, &path, self.kubeconfig_mode)
+    }
+
+    /// What the agent reads from its kubeconfigs only when it starts.
+    pub fn agent_connection(&self) -> String {
+        self.agent.iter().map(|(_, url)| format!("{url} {}", self.pki.ca_certificate())).collect()
     }
 
     /// Renews certificates when they are due, until shutdown. What fails is repeated at the next check.

@@ -75,7 +75,7 @@ pub async fn stop_outdated_agent(lock: &Path, fingerprint: &str) -> Result<()> {
         if is_outdated {
             tracing::info!(
                 pid = process.pid,
-                "replacing the agent, whose configuration or binary has changed"
+                "stopping the agent, whose configuration or binary has changed"
             );
         }
         is_outdated

@@ -139,6 +139,9 @@ async fn run_skiff(
     let network = network.map(|value| value.get_name().to_owned()).unwrap_or_default();
     let (address, cgroup) = (layout::address(number).to_string(), format!("{}/{node}", layout.cgroup()));
     let usual = [
+        // The host's config.yaml is not meant for these nodes.
+        "--config",
+        "/dev/null",
         "--data-dir",
         DATA_DIR,
         "--node-name",

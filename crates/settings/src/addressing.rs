@@ -13,6 +13,8 @@ const POD_CIDRS: [&str; 2] = ["10.42.0.0/16", "fd00:42::/56"];
 const SERVICE_CIDRS: [&str; 2] = ["10.43.0.0/16", "fd00:43::/112"];
 /// The offset of the cluster DNS address in a Service CIDR.
 const DNS_OFFSET: u128 = 10;
+/// Used in any Service CIDR that contains it, since existing clusters with such a CIDR have it.
+const USUAL_DNS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 43, 0, 10));
 
 /// Flags for addresses and CIDRs. No accessor returns an empty list.
 #[derive(Args, Clone, Debug, Default)]
@@ -52,7 +54,10 @@ impl AddressingFlags {
         if !self.cluster_dns.is_empty() {
             return self.cluster_dns.clone();
         }
-        let derive = |range: &Range| range.nth(DNS_OFFSET.min(range.size().saturating_sub(2)));
+        let derive = |range: &Range| match range.contains(USUAL_DNS) {
+            true => Some(USUAL_DNS),
+            false => range.nth(DNS_OFFSET.min(range.size().saturating_sub(2))),
+        };
         self.service_cidrs().iter().filter_map(derive).collect()
     }
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::range::Range;
 use clap::Args;
 use component::{Api, Context};
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -95,7 +96,13 @@ impl ClusterSettings {
 
     /// Publishes the settings. Waits briefly for the first attempt, so that agents find them once they can join. The
     /// returned future retries until shutdown: an admission webhook may refuse the write until this server has started its pod.
-    pub async fn publish(self, context: Context) -> impl Future<Output = Result<()>> + use<> {
+    ///
+    /// Fails if the cluster has addresses that these settings would strand.
+    pub async fn publish(self, context: Context) -> Result<impl Future<Output = Result<()>> + use<>> {
+        // A store that does not respond must not keep the server from starting.
+        if let Ok(Some(earlier)) = fetch_within(&context.client, REFRESH_TIMEOUT).await {
+            self.check_change(&earlier)?;
+        }
         let api = Api::<ConfigMap>::namespaced(context.client.clone(), NAMESPACE);
         let first = tokio::time::timeout(REFRESH_TIMEOUT, self.write(&api)).await;
         let done = matches!(first, Ok(Ok(())));
@@ -106,10 +113,36 @@ impl ClusterSettings {
                 backoff.wait().await;
             }
         };
-        async move {
+        Ok(async move {
             tokio::join!(context.shutdown.run_until_cancelled(retry), context.shutdown.cancelled());
             Ok(())
+        })
+    }
+
+    /// Nodes keep their pod CIDRs and Services their cluster IPs, so a CIDR can be added but not replaced.
+    fn check_change(&self, earlier: &Self) -> Result<()> {
+        let covers: fn(&Range, &Range) -> bool = Range::covers;
+        for (name, keeps) in [("cluster-cidr", covers), ("service-cidr", Range::eq)] {
+            let ranges = |settings: &Self| -> Vec<Range> {
+                settings
+                    .get(name)
+                    .unwrap_or_default()
+                    .split(',')
+                    .filter_map(|text| text.parse().ok())
+                    .collect()
+            };
+            let current = ranges(self);
+            let is_kept =
+                |(index, old): &(usize, Range)| current.get(*index).is_some_and(|new| keeps(new, old));
+            if let Some((_, old)) = ranges(earlier).into_iter().enumerate().find(|old| !is_kept(old)) {
+                bail!(
+                    "--{name}: this cluster uses {old}, which cannot be replaced while it has addresses from it; pass \
+                     --{name} {}. To renumber the cluster by hand, first delete the ConfigMap {NAMESPACE}/{NAME}",
+                    earlier.get(name).unwrap_or_default().escape_debug()
+                );
+            }
         }
+        Ok(())
     }
 
     async fn write(&self, api: &Api<ConfigMap>) -> kube::Result<()> {
@@ -295,6 +328,28 @@ mod tests {
             conflicts[0]
                 .starts_with("--cluster-domain is own.test on this node, but shop.test on the server")
         );
+    }
+
+    #[test]
+    fn cidrs_may_grow_but_not_move() {
+        let allowed = |line: &str| server(line).check_change(&server("--node-ip 192.0.2.1")).is_ok();
+        assert!(allowed("--cluster-cidr 10.42.0.0/15 --service-cidr 10.43.0.0/16,fd00:43::/112"));
+        for line in [
+            "--cluster-cidr 10.42.0.0/17",
+            "--service-cidr 10.96.0.0/16",
+            "--service-cidr fd00:43::/112,10.43.0.0/16",
+        ] {
+            assert!(!allowed(line), "{line}");
+        }
+    }
+
+    #[test]
+    fn the_dns_address_follows_the_service_cidr() {
+        for (cidr, dns) in
+            [("10.96.0.0/12", "10.96.0.10"), ("10.40.0.0/13", "10.43.0.10"), ("10.96.0.0/29", "10.96.0.6")]
+        {
+            assert_eq!(server(&format!("--service-cidr {cidr}")).get("cluster-dns"), Some(dns));
+        }
     }
 
     #[test]

@@ -89,6 +89,7 @@ pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> CommandLine 
 }
 
 #[derive(Subcommand)]
+#[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub enum Command {
     /// Run a control plane and an agent on this machine
     Server(ServerFlags),

@@ -67,7 +67,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut components)?;
     let own = server.client(apiserver::loopback::identity());
     let context = BaseContext::new(&shutdown).context(own.clone());
-    components.spawn(ClusterSettings::of(&flags.node, &flags.node.addressing).publish(context.clone()).await);
+    components
+        .spawn(ClusterSettings::of(&flags.node, &flags.node.addressing).publish(context.clone()).await?);
     let connection = certificates.agent_connection();
     join::token_command::create_node_token(&own, &plan.directory, pki.ca_certificate(), &plan.entropy)
         .await?;
@@ -80,6 +81,8 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         let server = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
         components.spawn(node_process::supervise(agent, server, shutdown.clone()));
         components.spawn(flags.node.registration.clone().apply(context, flags.node.name()?, Writer::Server));
+    } else {
+        installer::processes::stop_outdated_agent(&plan.directory.join("agent/agent.lock"), "none").await?;
     }
     let outcome = supervise(components, &shutdown).await;
     server.stop().await;

@@ -1,9 +1,10 @@
 //! Makes the paths in flag values absolute, since the agent, containerd and systemd have other working directories.
 
 use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use clap::{Arg, value_parser};
+use clap::Arg;
+use clap::builder::ValueParser;
 
 /// The endings of component flags that name a file or directory, as in `--kubelet-arg config=FILE`.
 const PATH_KEYS: [&str; 5] = ["config", "-conf", "-dir", "-file", "-path"];
@@ -18,8 +19,7 @@ pub(super) fn absolute(flag: &Arg, value: &OsStr, base: &Path) -> OsString {
             _ => value.to_owned(),
         };
     }
-    if flag.get_value_parser().type_id() != clap::builder::ValueParser::from(value_parser!(PathBuf)).type_id()
-    {
+    if flag.get_value_parser().type_id() != ValueParser::path_buf().type_id() {
         return value.to_owned();
     }
     match flag.get_value_delimiter().zip(value.to_str()) {

@@ -10,6 +10,7 @@ mod cloud;
 mod cluster;
 mod compatibility;
 mod components;
+mod configuration;
 mod custom;
 mod dra;
 mod driver;

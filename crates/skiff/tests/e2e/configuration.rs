@@ -96,12 +96,12 @@ fn configuration_files_take_effect_and_follow_restarts() {
 fn server_flags_apply(cluster: &Cluster) {
     let resolver = cluster.kubectl("exec web -- cat /etc/resolv.conf");
     assert!(resolver.contains("svc.shop.test") && resolver.contains("10.61.0.10"), "{resolver}");
-    let labels = r"{.metadata.labels.disk} {.metadata.labels.a} {.metadata.labels.node-role\.kubernetes\.io/control-plane}";
+    let labels = r".metadata.labels.disk} {.metadata.labels.a} {.metadata.labels.node-role\.kubernetes\.io/control-plane";
     expect(cluster, OWN_NODE, labels, "ssd b true");
-    expect(cluster, OWN_NODE, "{.spec.taints[*].key}", "a");
-    expect(cluster, OWN_NODE, r#"{.status.addresses[?(@.type=="ExternalIP")].address}"#, "192.0.2.9");
+    expect(cluster, OWN_NODE, ".spec.taints[*].key", "a");
+    expect(cluster, OWN_NODE, r#".status.addresses[?(@.type=="ExternalIP")].address"#, "192.0.2.9");
     let volumes = cluster.state().join("volumes").display().to_string();
-    expect(cluster, OWN_NODE, r"{.metadata.annotations.local-path\.skiff\.dev/folder}", &volumes);
+    expect(cluster, OWN_NODE, r".metadata.annotations.local-path\.skiff\.dev/folder", &volumes);
     for name in ["api.shop.test", "192.0.2.9"] {
         assert_eq!(cluster.kubectl(&format!("--tls-server-name {name} get --raw /livez")), "ok");
     }
@@ -135,8 +135,8 @@ fn a_restart_applies_changes(cluster: &Cluster) {
     write(cluster, DROP_IN, "node-taint: [b:PreferNoSchedule]\ndisable-kube-proxy: true");
     start(cluster);
     cluster.wait_for_successor(AGENT, &agent);
-    expect(cluster, OWN_NODE, "{.status.capacity.pods} {.metadata.labels.a}{.spec.taints[*].key}", "42 b");
-    expect(cluster, OWN_NODE, "{.status.addresses[*].type}", "InternalIP Hostname");
+    expect(cluster, OWN_NODE, ".status.capacity.pods} {.metadata.labels.a}{.spec.taints[*].key", "42 b");
+    expect(cluster, OWN_NODE, ".status.addresses[*].type", "InternalIP Hostname");
     let service = cluster.kubectl("get service kubernetes -o jsonpath='{.spec.clusterIP}'");
     until(60, "no Service rules", || !cluster.inside("nft list ruleset").contains(&format!("{service} ")));
     assert!(cluster.inside("nft list ruleset").contains("masquerade"), "pods still reach other networks");

@@ -5,7 +5,7 @@
 //!
 //! A module imports only from its own layer and those before it:
 //!
-//! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`.
+//! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`.
 //! 2. Foundations: `config`, `paths`, `files`, `keyed_lock`, `api`, `events`, `runtime`, `network`, `network_gate`,
 //!    `log_links`, `log_reader`, `tokens`, `credentials`, and `worker_registry`, through which managers reach pod workers
 //!    without importing them.
@@ -25,6 +25,7 @@ pub mod archive;
 mod cgroups;
 pub mod config;
 pub mod containerd;
+pub mod containerd_config;
 pub mod credentials;
 pub mod csi;
 pub mod devices;

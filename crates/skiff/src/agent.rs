@@ -36,6 +36,11 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
     let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
     check_kubelet_flags(&flags.node)?;
+    flags
+        .node
+        .registries
+        .check(&flags.node.data_dir, flags.node.container_runtime_endpoint.is_some())
+        .await?;
     let base = BaseContext::new(&shutdown);
     let tasks = &base.tasks;
     let Some(credentials) = credentials(&mut flags, &mut adoption, &base).await? else { return Ok(()) };
@@ -211,6 +216,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
     config.external_ips = node.registration.node_external_ip.clone();
     config.storage_dir = node.default_local_storage_path.clone();
     config.credential_providers = node.credentials.providers()?;
+    config.containerd_additions = node.registries.read(&node.data_dir)?;
     config.server = Some((SocketAddr::new(address, KUBELET_PORT), tls));
     Ok(config)
 }

@@ -129,6 +129,8 @@ pub struct NodeFlags {
     #[command(flatten)]
     pub credentials: CredentialFlags,
     #[command(flatten)]
+    pub registries: kubelet::options::RegistryFlags,
+    #[command(flatten)]
     pub network_policy: NetworkPolicyFlags,
     #[command(flatten)]
     pub resolver: dns::options::ResolverFlags,

@@ -30,7 +30,8 @@ pub struct AgentContext {
 impl AgentContext {
     fn fingerprint(&self, flags: &AgentFlags) -> Result<String> {
         let node = format!("{} {:?}", flags.node.name()?, flags.node.addressing.node_ips());
-        let derived = [node, self.log_level.clone(), self.connection.clone()];
+        let drop_ins = kubelet::options::RegistryFlags::drop_in_digest(&flags.node.data_dir);
+        let derived = [node, drop_ins, self.log_level.clone(), self.connection.clone()];
         Ok(supervised::fingerprint(&program_file()?, &flags.to_arguments(), &derived))
     }
 }

@@ -50,6 +50,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     // The agent has a different working directory.
     flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
     let plan = ServerConfig::of(&flags)?;
+    if !flags.disable_agent {
+        flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
+    }
     // Bound first, so that a port conflict is reported at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;

@@ -133,7 +133,7 @@ async fn containers(data_dir: &Path) -> Result<()> {
     }
     let usual = kubelet::Config::new("", data_dir);
     let containerd = Containerd::new(data_dir, usual.containerd, usual.cni_plugins)?;
-    let containerd = containerd.with_cgroups_by(layout.cgroup_driver());
+    let containerd = containerd.with_cgroups_by(layout.cgroup_driver()).with_existing_configuration();
     let running = containerd.ensure().await.context("cannot start containerd to remove its containers")?;
     let client = cri::Client::new(&layout.socket);
     let pods = client

@@ -76,6 +76,8 @@ pub struct Config {
     pub runtime_endpoint: Option<PathBuf>,
     /// The containerd executable.
     pub containerd: PathBuf,
+    /// Registry settings and drop-ins for that containerd.
+    pub containerd_additions: crate::containerd_config::ContainerdAdditions,
     /// Programs that other components need for pods to work. The node is not Ready without them.
     pub required_programs: Vec<PathBuf>,
     /// The directory of CNI plugins.
@@ -166,6 +168,7 @@ impl Config {
             container_log_max_files: 5,
             runtime_endpoint: None,
             containerd: "containerd".into(),
+            containerd_additions: Default::default(),
             required_programs: Vec::new(),
             cni_plugins: "/usr/lib/cni".into(),
             cluster_domain: "cluster.local".to_owned(),

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
 
+use crate::containerd_config::quote;
+
 /// The limit of a Unix socket path, less the terminating zero and the `.ttrpc` that containerd appends.
 const MAX_SOCKET_PATH: usize = 108 - ".ttrpc".len() - 1;
 
@@ -42,6 +44,12 @@ impl Layout {
     #[must_use]
     pub fn config(&self) -> PathBuf {
         self.directory.join("config.toml")
+    }
+
+    /// The directory with a `hosts.toml` for each configured registry.
+    #[must_use]
+    pub fn registry_hosts(&self) -> PathBuf {
+        self.directory.join("certs.d")
     }
 
     /// The cgroup driver in its configuration file.
@@ -145,25 +153,6 @@ const DISABLED_PLUGINS: [&str; 5] = [
     "io.containerd.snapshotter.v1.zfs",
     "io.containerd.internal.v1.opt",
 ];
-
-/// A TOML basic string.
-fn quote(text: &str) -> String {
-    let mut quoted = String::from("\"");
-    for letter in text.chars() {
-        match letter {
-            '"' | '\\' => {
-                quoted.push('\\');
-                quoted.push(letter);
-            }
-            control if control.is_control() => {
-                write!(quoted, "\\u{:04X}", u32::from(control)).expect("writing to a string");
-            }
-            plain => quoted.push(plain),
-        }
-    }
-    quoted.push('"');
-    quoted
-}
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,12 @@
 //! The containerd that Skiff runs, with its configuration, root, state and socket under the data directory. It outlives
 //! every Skiff process and is adopted by the next one. The system's own containerd is never touched.
 
+mod archives;
 mod config;
+mod decompress;
 mod leaks;
 pub(crate) mod manager;
+mod proxy;
 
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -22,6 +25,7 @@ use tracing::{info, warn};
 pub use config::{Facts, Layout};
 
 use crate::archive::{PAUSE_IMAGE, pause_image};
+use crate::containerd_config::ContainerdAdditions;
 
 /// How long containerd may take from its start to its first response.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,6 +75,8 @@ pub struct Containerd {
     layout: Layout,
     facts: Facts,
     program: PathBuf,
+    additions: ContainerdAdditions,
+    keeps_configuration: bool,
 }
 
 impl Containerd {
@@ -105,13 +111,33 @@ impl Containerd {
             selinux,
             huge_pages,
         };
-        Ok(Self { layout, facts, program })
+        Ok(Self {
+            layout,
+            facts,
+            program,
+            additions: ContainerdAdditions::default(),
+            keeps_configuration: false,
+        })
     }
 
     /// Sets the cgroup driver.
     #[must_use]
     pub fn with_cgroups_by(mut self, driver: Driver) -> Self {
         self.facts.cgroup_driver = driver;
+        self
+    }
+
+    /// Adds the user's registry settings and drop-ins.
+    #[must_use]
+    pub fn with_additions(mut self, additions: ContainerdAdditions) -> Self {
+        self.additions = additions;
+        self
+    }
+
+    /// Keeps the configuration of the last start, if there is one. It defines the runtimes of the existing containers.
+    #[must_use]
+    pub fn with_existing_configuration(mut self) -> Self {
+        self.keeps_configuration = self.layout.config().is_file();
         self
     }
 
@@ -123,10 +149,15 @@ impl Containerd {
 
     /// Adopts the running containerd if its configuration is current, or starts one. Returns when it responds.
     pub async fn ensure(&self) -> Result<Identity, ContainerdError> {
-        let wanted = config::render(&self.layout, &self.facts);
         let current = std::fs::read_to_string(self.layout.config()).unwrap_or_default();
+        let wanted = if self.keeps_configuration {
+            current.clone()
+        } else {
+            self.write_registry_hosts()?;
+            self.additions.merge(config::render(&self.layout, &self.facts), &self.layout.registry_hosts())
+        };
         if let Some(running) = self.running().await? {
-            if current == wanted {
+            if current == wanted && (self.keeps_configuration || proxy::is_current(running.pid)) {
                 info!(pid = running.pid, "adopted the running containerd");
                 self.remember(running)?;
                 self.answering(running).await?;
@@ -138,6 +169,22 @@ impl Containerd {
         }
         self.write(&self.layout.config(), wanted.as_bytes())?;
         self.start().await
+    }
+
+    /// containerd reads these files at each pull, so each is replaced atomically.
+    fn write_registry_hosts(&self) -> Result<(), ContainerdError> {
+        let (root, hosts) = (self.layout.registry_hosts(), self.additions.hosts());
+        let fail = |cause| ContainerdError::File { path: root.clone(), cause };
+        for (name, text) in hosts {
+            host::files::make_dir(&root.join(name), 0o700).map_err(fail)?;
+            self.write(&root.join(name).join("hosts.toml"), text.as_bytes())?;
+        }
+        for directory in crate::files::list(&root).map_err(fail)? {
+            if !hosts.keys().any(|name| directory.ends_with(name)) {
+                host::remove::remove_tree(&directory).map_err(fail)?;
+            }
+        }
+        Ok(())
     }
 
     /// Restarts containerd whenever it exits, until `shutdown`. It is then left running.
@@ -183,6 +230,8 @@ impl Containerd {
         let daemon = Daemon::new(&self.program, self.layout.log())
             .args(["--config".into(), self.layout.config().into_os_string()])
             .args(["--log-level", "warn"]);
+        let daemon =
+            proxy::wanted().into_iter().fold(daemon, |daemon, (name, value)| daemon.env(name, value));
         let identity = daemon.spawn()?;
         self.remember(identity)?;
         info!(pid = identity.pid, socket = %self.layout.socket.display(), "started containerd");
@@ -269,13 +318,6 @@ impl Containerd {
         let archive = pause_image(&architecture)
             .map_err(|cause| ContainerdError::File { path: PAUSE_IMAGE.into(), cause })?;
         runner.run(&self.import("-").stdin(archive)).await?;
-        Ok(())
-    }
-
-    /// Imports an image archive from a file.
-    pub async fn import_file(&self, path: &Path, runner: &dyn Runner) -> Result<(), ContainerdError> {
-        let command = self.import(&path.to_string_lossy()).limit(Duration::from_secs(600));
-        runner.run(&command).await?;
         Ok(())
     }
 

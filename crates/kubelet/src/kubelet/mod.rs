@@ -88,6 +88,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
         None => {
             let (program, plugins) = (config.containerd.clone(), config.cni_plugins.clone());
             let containerd = Containerd::new(&config.configured_data_dir, program, plugins)?;
+            let containerd = containerd.with_additions(config.containerd_additions.clone());
             (containerd.layout().socket.clone(), Some(containerd.with_cgroups_by(config.cgroup_driver)))
         }
     };
@@ -191,7 +192,8 @@ impl Kubelet {
     ) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
         let (paths, pod_mtu, workers) = (self.config.paths(), self.config.pod_mtu, self.workers.clone());
-        let manager = ContainerdManager { containerd, paths, pod_mtu, workers, range, ready };
+        let events = self.events.clone();
+        let manager = ContainerdManager { containerd, events, paths, pod_mtu, workers, range, ready };
         self.spawn(manager.run(self.context.shutdown.clone()));
         imported
     }

@@ -1,0 +1,188 @@
+//! Imports the archives in the images directory, at the start and whenever one is added or changed.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use component::events::EventType;
+use host::notify::Watch;
+use host::process::{LinuxRunner, Runner as _};
+use retry::Backoff;
+use tokio::time::Instant;
+
+use super::Containerd;
+use super::decompress::Compression;
+use crate::events::EventRecorder;
+use crate::files;
+
+const SUPPORTED: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst"];
+/// What k3s or users might expect to work. These are reported; other files, such as partial downloads, are ignored.
+const UNSUPPORTED: [&str; 8] = [".lz4", ".bz2", ".tbz", ".xz", ".txz", ".txt", ".gz", ".zst"];
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(600);
+/// An unchanged archive is retried a few times, because the cause may be a restart of containerd or a full disk.
+const RETRY: Backoff = Backoff::from_millis(10_000, 600_000);
+const MAX_ATTEMPTS: u32 = 6;
+
+/// An archive that could not be imported.
+struct Failure {
+    mark: String,
+    attempts: u32,
+    retry_at: Option<Instant>,
+}
+
+pub(super) struct ArchiveImporter {
+    containerd: Containerd,
+    directory: PathBuf,
+    events: EventRecorder,
+    /// For files that are completely written or moved in, and for new entries, since links cause no other event.
+    watches: Option<(Watch, Watch)>,
+    failures: BTreeMap<PathBuf, Failure>,
+}
+
+impl ArchiveImporter {
+    pub fn new(containerd: Containerd, directory: PathBuf, events: EventRecorder) -> Self {
+        let watches =
+            Watch::new(&directory).and_then(|written| Ok((written, Watch::of_sockets(&directory)?)));
+        let watches = watches.inspect_err(warn_not_watching).ok();
+        Self { containerd, directory, events, watches, failures: BTreeMap::new() }
+    }
+
+    /// Waits until an archive is added or due for a retry, and imports it. Returns whether any was imported.
+    pub async fn import_next(&mut self) -> bool {
+        let retry_at = self.failures.values().filter_map(|failure| failure.retry_at).min();
+        let changed = async {
+            let Some((written, created)) = &mut self.watches else { return std::future::pending().await };
+            tokio::select! {
+                result = written.changed() => result.map(|()| false),
+                result = created.changed() => result.map(|()| true),
+            }
+        };
+        let woken = match retry_at {
+            Some(deadline) => tokio::time::timeout_at(deadline, changed).await.unwrap_or(Ok(false)),
+            None => changed.await,
+        };
+        match woken {
+            // A regular file that was just created is still being written.
+            Ok(only_links) => self.import(only_links).await,
+            Err(error) => {
+                warn_not_watching(&error);
+                self.watches = None;
+                false
+            }
+        }
+    }
+
+    /// Imports new and changed archives. Returns whether there were any.
+    pub async fn import(&mut self, only_links: bool) -> bool {
+        let marks = self.containerd.layout().directory.join("imported");
+        let mut known = read_marks(&marks);
+        let found = files::list(&self.directory).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read the images directory");
+            Vec::new()
+        });
+        self.failures.retain(|path, _| found.contains(path));
+        let mut any = false;
+        for path in found {
+            let is_archive = has_suffix(&path, &SUPPORTED) || has_suffix(&path, &UNSUPPORTED);
+            if !is_archive || (only_links && !is_link(&path)) {
+                continue;
+            }
+            let mark = mark_of(&path);
+            let previous = self.failures.remove(&path).filter(|failure| failure.mark == mark);
+            if known.get(&path) == Some(&mark) {
+                continue;
+            }
+            let attempts = match previous {
+                Some(failure) if failure.retry_at.is_none_or(|at| at > Instant::now()) => {
+                    self.failures.insert(path, failure);
+                    continue;
+                }
+                previous => previous.map_or(0, |failure| failure.attempts),
+            };
+            match import_file(&self.containerd, &path).await {
+                Ok(()) => {
+                    tracing::info!(archive = ?path, "imported an image archive");
+                    known.insert(path, mark);
+                    any = true;
+                }
+                Err(error) => self.report(path, mark, attempts + 1, &error),
+            }
+        }
+        if any && let Err(error) = write_marks(&marks, &known) {
+            tracing::warn!(%error, "failed to record imported archives; they are imported again at the next start");
+        }
+        any
+    }
+
+    fn report(&mut self, path: PathBuf, mark: String, attempts: u32, error: &anyhow::Error) {
+        if mark_of(&path) == mark {
+            let error = format!("{error:#}");
+            tracing::error!(error, archive = ?path, "failed to import an image archive");
+            let note = format!("Failed to import the image archive {path:?}: {error}");
+            self.events.node_event(EventType::Warning, "ImageImportFailed", note);
+        } else {
+            tracing::info!(archive = ?path, "an image archive is still being written");
+        }
+        let is_retried = attempts < MAX_ATTEMPTS && has_suffix(&path, &SUPPORTED);
+        let retry_at = is_retried.then(|| Instant::now() + RETRY.delay(attempts - 1));
+        self.failures.insert(path, Failure { mark, attempts, retry_at });
+    }
+}
+
+fn warn_not_watching(error: &io::Error) {
+    tracing::warn!(%error, "cannot watch the images directory; new archives are imported at the next start");
+}
+
+/// Whether the name has one of the suffixes and is not hidden.
+fn has_suffix(path: &Path, suffixes: &[&str]) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    !name.starts_with('.') && suffixes.iter().any(|suffix| name.ends_with(suffix))
+}
+
+fn is_link(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| found.is_symlink() || found.nlink() > 1)
+}
+
+/// Changes whenever the file does.
+fn mark_of(path: &Path) -> String {
+    let mark = path.metadata().and_then(|found| Ok(format!("{} {:?}", found.len(), found.modified()?)));
+    mark.unwrap_or_else(|error| error.to_string())
+}
+
+async fn import_file(containerd: &Containerd, path: &Path) -> Result<()> {
+    ensure!(
+        has_suffix(path, &SUPPORTED),
+        "unsupported format; the name must end in {}",
+        SUPPORTED.join(", ")
+    );
+    ensure!(path.metadata()?.is_file(), "not a regular file");
+    let Some(compression) = Compression::of(path)? else {
+        LinuxRunner.run(&containerd.import(&path.to_string_lossy()).limit(IMPORT_TIMEOUT)).await?;
+        return Ok(());
+    };
+    let (input, (reader, writer)) = (std::fs::File::open(path)?, io::pipe()?);
+    let mut command = containerd.import("-").limit(IMPORT_TIMEOUT);
+    command.stdin_pipe = Some(Arc::new(reader));
+    let decompressed = tokio::task::spawn_blocking(move || compression.decompress(input, writer));
+    let imported = LinuxRunner.run(&command).await;
+    // Closes the pipe, which stops the thread if ctr did not read everything.
+    drop(command);
+    match decompressed.await.context("decompression failed")? {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => bail!("damaged or incomplete: {error}"),
+        _ => Ok(imported.map(drop)?),
+    }
+}
+
+/// The archives that were imported. The file is beside containerd's data, so both are removed together.
+fn read_marks(path: &Path) -> BTreeMap<PathBuf, String> {
+    let text = std::fs::read(path).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
+fn write_marks(path: &Path, marks: &BTreeMap<PathBuf, String>) -> io::Result<()> {
+    host::files::write_atomic(path, &serde_json::to_vec(marks).map_err(io::Error::other)?, 0o600)
+}

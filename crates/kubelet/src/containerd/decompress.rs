@@ -1,0 +1,134 @@
+//! Decompresses image archives, which `ctr` only reads as plain tar.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
+
+use flate2::bufread::MultiGzDecoder;
+use ruzstd::decoding::StreamingDecoder;
+use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
+
+/// The end of the output that is written only after the checksums have passed, so that the reader never sees a damaged
+/// archive as complete. It is far more than tar's end marker and padding.
+const HELD_BACK_BYTES: usize = 1 << 20;
+
+/// A compression format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Compression {
+    Gzip,
+    Zstd,
+}
+
+impl Compression {
+    /// The format of a file, by its first bytes; `None` if it is not compressed.
+    pub fn of(path: &Path) -> io::Result<Option<Self>> {
+        let mut magic = Vec::new();
+        File::open(path)?.take(4).read_to_end(&mut magic)?;
+        Ok(match magic[..] {
+            [0x1f, 0x8b, ..] => Some(Self::Gzip),
+            [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Some(Self::Zstd),
+            _ => None,
+        })
+    }
+
+    /// Writes the decompressed `input` to `output`.
+    pub fn decompress(self, input: impl Read, output: impl Write) -> io::Result<()> {
+        let input = BufReader::with_capacity(1 << 16, input);
+        let mut output = HoldBack { output, held: Vec::new() };
+        match self {
+            Self::Gzip => drop(io::copy(&mut MultiGzDecoder::new(input), &mut output)?),
+            Self::Zstd => zstd(input, &mut output)?,
+        }
+        output.output.write_all(&output.held)
+    }
+}
+
+/// Decodes all frames. The decoder's limit on the window, 128 MiB, bounds the memory.
+fn zstd(mut input: impl BufRead, output: &mut impl Write) -> io::Result<()> {
+    while !input.fill_buf()?.is_empty() {
+        let skipped = match StreamingDecoder::new(&mut input) {
+            Ok(mut frame) => {
+                io::copy(&mut frame, output)?;
+                let stored = frame.decoder.get_checksum_from_data();
+                if stored.is_some() && stored != frame.decoder.get_calculated_checksum() {
+                    return Err(io::Error::other("zstd checksum mismatch"));
+                }
+                0
+            }
+            Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame {
+                length, ..
+            })) => length,
+            Err(error) => return Err(io::Error::other(error.to_string())),
+        };
+        if io::copy(&mut (&mut input).take(skipped.into()), &mut io::sink())? < skipped.into() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(())
+}
+
+/// Keeps at least the last [`HELD_BACK_BYTES`] from its output.
+struct HoldBack<W> {
+    output: W,
+    held: Vec<u8>,
+}
+
+impl<W: Write> Write for HoldBack<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.held.extend_from_slice(bytes);
+        if self.held.len() >= 2 * HELD_BACK_BYTES {
+            let released = self.held.len() - HELD_BACK_BYTES;
+            self.output.write_all(&self.held[..released])?;
+            self.held.drain(..released);
+        }
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+
+    use super::*;
+
+    fn compress(format: Compression, bytes: &[u8]) -> Vec<u8> {
+        match format {
+            Compression::Zstd => compress_to_vec(bytes, CompressionLevel::Uncompressed),
+            Compression::Gzip => {
+                let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
+                encoder.write_all(bytes).expect("written");
+                encoder.finish().expect("finished")
+            }
+        }
+    }
+
+    #[test]
+    fn all_members_and_frames_are_read() {
+        let long = vec![7; 3 * HELD_BACK_BYTES];
+        let skippable = [0x50, 0x2a, 0x4d, 0x18, 2, 0, 0, 0, 9, 9];
+        for (format, between) in [(Compression::Gzip, &[][..]), (Compression::Zstd, &skippable[..])] {
+            let input = [compress(format, &long), between.to_vec(), compress(format, b"end")].concat();
+            let mut output = Vec::new();
+            format.decompress(&input[..], &mut output).expect("valid");
+            assert!(output == [&long[..], &b"end"[..]].concat(), "{format:?}");
+        }
+    }
+
+    #[test]
+    fn the_end_of_a_damaged_archive_is_never_written() {
+        for format in [Compression::Gzip, Compression::Zstd] {
+            let whole = compress(format, &[7; 1000]);
+            let mut flipped = whole.clone();
+            flipped[500] ^= 1;
+            for damaged in [&whole[..whole.len() - 1], &whole[..500], &flipped[..]] {
+                let mut output = Vec::new();
+                assert!(format.decompress(damaged, &mut output).is_err(), "{format:?}");
+                assert!(output.is_empty(), "{format:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The proxy variables of containerd, which it reads only at its start.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+
+const VARIABLES: [&str; 6] =
+    ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"];
+
+type Variables = BTreeMap<&'static str, OsString>;
+
+/// What containerd should get. As in k3s, `CONTAINERD_NAME` sets `NAME` for containerd alone.
+pub(super) fn wanted() -> Variables {
+    select(|name| std::env::var_os(format!("CONTAINERD_{name}")).or_else(|| std::env::var_os(name)))
+}
+
+/// Whether the process has the wanted variables; also true if its environment cannot be read.
+pub(super) fn is_current(pid: i32) -> bool {
+    let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    environment.is_empty() || parse(&environment) == wanted()
+}
+
+fn parse(environment: &[u8]) -> Variables {
+    select(|name| {
+        let mut entries = environment.split(|byte| *byte == 0);
+        let value = entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
+        Some(OsStr::from_bytes(value).to_owned())
+    })
+}
+
+fn select(value: impl Fn(&str) -> Option<OsString>) -> Variables {
+    VARIABLES.into_iter().filter_map(|name| Some((name, value(name)?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_proxy_variables_are_compared() {
+        let found = parse(b"PATH=/bin\0HTTP_PROXY_X=a\0HTTP_PROXY=http://p:1/?a=b\0no_proxy=\0");
+        assert_eq!(found, [("HTTP_PROXY", "http://p:1/?a=b".into()), ("no_proxy", "".into())].into());
+    }
+}

@@ -1,0 +1,109 @@
+//! The user's additions to the configuration of Skiff's containerd: `registries.yaml` and drop-in files.
+
+mod drop_ins;
+mod hosts;
+mod input;
+mod registries;
+#[cfg(test)]
+mod tests;
+mod toml_text;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+use sha2::{Digest as _, Sha256};
+
+use self::drop_ins::{DropInSetting, SYSTEMD_CGROUP};
+use self::registries::Registries;
+pub(crate) use self::toml_text::quote;
+use self::toml_text::{CRI, Document};
+
+/// Registry settings and drop-ins, validated. The default adds nothing.
+#[derive(Clone, Default)]
+pub struct ContainerdAdditions {
+    /// The text of each `hosts.toml`, by the name of its directory.
+    hosts: BTreeMap<String, String>,
+    credentials: Document,
+    /// In the order in which they override each other.
+    drop_ins: Vec<DropInSetting>,
+}
+
+/// Shows no values, because they include passwords.
+impl fmt::Debug for ContainerdAdditions {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("ContainerdAdditions")
+            .field("hosts", &self.hosts.keys())
+            .finish_non_exhaustive()
+    }
+}
+
+impl ContainerdAdditions {
+    /// Reads `registries.yaml`, if there is one, and the drop-ins below `data_dir`. With `mirrors_only`, a registry that
+    /// has mirrors is never contacted itself.
+    pub fn read(registries: Option<&Path>, mirrors_only: bool, data_dir: &Path) -> Result<Self> {
+        let mut additions = Self { drop_ins: drop_ins::read(data_dir)?, ..Self::default() };
+        if let Some(path) = registries {
+            let registries = Registries::read(path).with_context(|| path.display().to_string())?;
+            additions.hosts = hosts::render(&registries, mirrors_only);
+            additions.credentials = hosts::credentials(&registries);
+        }
+        let conflict = additions.drop_ins.iter().find(|setting| setting.is_cri(&["registry", "config_path"]));
+        if let Some(setting) = conflict.filter(|_| !additions.hosts.is_empty()) {
+            bail!("{setting}: cannot be combined with the mirrors and TLS settings of registries.yaml");
+        }
+        Ok(additions)
+    }
+
+    /// A digest of the drop-ins below `data_dir`, or of the error in reading them.
+    pub fn drop_in_digest(data_dir: &Path) -> String {
+        let settings = drop_ins::read(data_dir).map_err(|error| error.to_string());
+        let settings =
+            settings.map(|all| all.into_iter().map(|one| (one.key, one.value)).collect::<Document>());
+        format!("{:x}", Sha256::digest(format!("{settings:?}")))
+    }
+
+    /// Whether there is nothing to add.
+    pub fn is_empty(&self) -> bool {
+        self.hosts.is_empty() && self.credentials.is_empty() && self.drop_ins.is_empty()
+    }
+
+    /// Has the containerd executable `program` decode the drop-ins. Returns warnings about settings without effect.
+    pub async fn verify(&self, program: &Path) -> Result<Vec<String>> {
+        drop_ins::verify(&self.drop_ins, program).await
+    }
+
+    /// The text of each `hosts.toml`, by the name of its directory.
+    pub(crate) fn hosts(&self) -> &BTreeMap<String, String> {
+        &self.hosts
+    }
+
+    /// Merges the additions into Skiff's own configuration. containerd's `imports` cannot do this: before 2.0, an
+    /// imported file replaces a plugin's whole section.
+    pub(crate) fn merge(&self, base: String, hosts_directory: &Path) -> String {
+        if self.is_empty() {
+            return base;
+        }
+        let settings = toml_text::parse(&base).expect("Skiff's own configuration is valid TOML");
+        let mut merged: Document = settings.into_iter().map(|setting| (setting.key, setting.value)).collect();
+        let runc_cgroups = drop_ins::runtime_key("runc", &["options", SYSTEMD_CGROUP]);
+        let systemd = merged.get(&runc_cgroups).cloned().unwrap_or_else(|| "false".to_owned());
+        merged.extend(self.drop_ins.iter().map(|setting| (setting.key.clone(), setting.value.clone())));
+        // Every runtime gets the kubelet's cgroup paths, so all must use its driver.
+        for key in drop_ins::cgroup_driver_keys(&merged) {
+            let previous = merged.insert(key.clone(), systemd.clone());
+            if previous.is_some_and(|previous| previous != systemd) {
+                let key = toml_text::dotted(&key);
+                tracing::warn!(key, "overriding a containerd drop-in to match the kubelet's cgroupDriver");
+            }
+        }
+        merged.extend(self.credentials.clone());
+        if !self.hosts.is_empty() {
+            let key = ["plugins", CRI, "registry", "config_path"].map(str::to_owned).to_vec();
+            merged.insert(key, quote(&hosts_directory.to_string_lossy()));
+        }
+        format!("{}\n{}", base.lines().next().unwrap_or_default(), toml_text::render(&merged))
+    }
+}

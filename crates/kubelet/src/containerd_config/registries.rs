@@ -1,0 +1,267 @@
+//! The format of k3s's `registries.yaml`, and its validation. Values are validated while they are decoded, so that errors
+//! have their line.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use api_machinery::decode::yaml;
+use base64::Engine as _;
+use serde::de::{Error as _, IgnoredAny};
+use serde::{Deserialize, Deserializer};
+
+use super::input::read_text;
+
+/// The key for all registries that have no entry of their own.
+pub(super) const WILDCARD: &str = "*";
+pub(super) const DOCKER_HUB: &str = "docker.io";
+/// The host that serves [`DOCKER_HUB`].
+const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Registries {
+    /// By the registry in image names.
+    pub mirrors: BTreeMap<Host, Mirror>,
+    /// By the host that is contacted.
+    pub configs: BTreeMap<Host, HostConfig>,
+}
+
+/// `HOST`, `HOST:PORT` or the wildcard. Docker Hub's names are one host.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Host(pub String);
+
+impl TryFrom<String> for Host {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        if ["index.docker.io", DOCKER_HUB_HOST].contains(&text.as_str()) {
+            return Ok(Self(DOCKER_HUB.to_owned()));
+        }
+        if text.contains('@') {
+            return Err("a registry name must not contain credentials; use configs.HOST.auth".to_owned());
+        }
+        let host = Self(text);
+        let (name, port) = host.split();
+        let is_label = |label: &str| {
+            !label.is_empty()
+                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+        };
+        let is_name = match name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+            Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
+            None => name.len() <= 240 && !name.starts_with('_') && name.split('.').all(is_label),
+        };
+        let is_port = |port: &str| !port.starts_with('+') && port.parse::<std::num::NonZeroU16>().is_ok();
+        if host.0 == WILDCARD || (is_name && port.is_none_or(is_port)) {
+            return Ok(host);
+        }
+        Err(format!(
+            "invalid registry {:?}: must be HOST, HOST:PORT or \"*\", without a scheme or path",
+            host.0
+        ))
+    }
+}
+
+impl Host {
+    fn split(&self) -> (&str, Option<&str>) {
+        match self.0.rsplit_once(':') {
+            Some((name, port)) if !self.0.ends_with(']') => (name, Some(port)),
+            _ => (&self.0, None),
+        }
+    }
+
+    /// The host and port that containerd connects to.
+    pub fn authority(&self) -> &str {
+        if self.0 == DOCKER_HUB { DOCKER_HUB_HOST } else { &self.0 }
+    }
+
+    /// Whether it is a loopback address with a port other than 443, for which containerd defaults to plain HTTP.
+    pub fn defaults_to_http(&self) -> bool {
+        let (name, port) = self.split();
+        let address = name.trim_matches(['[', ']']).parse::<std::net::IpAddr>();
+        (name == "localhost" || address.is_ok_and(|address| address.is_loopback()))
+            && port.is_some_and(|port| port != "443")
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Mirror {
+    pub endpoint: Vec<Endpoint>,
+    #[serde(rename = "rewrite", deserialize_with = "refuse_rewrite")]
+    _rewrite: (),
+}
+
+fn refuse_rewrite<'de, D: Deserializer<'de>>(input: D) -> Result<(), D::Error> {
+    if BTreeMap::<String, IgnoredAny>::deserialize(input)?.is_empty() {
+        return Ok(());
+    }
+    Err(D::Error::custom(
+        "not supported: only k3s's fork of containerd rewrites image names; to add a prefix, use an endpoint such as \
+         https://HOST/v2/PREFIX",
+    ))
+}
+
+/// The URL of a mirror.
+#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Endpoint {
+    pub is_https: bool,
+    pub host: Host,
+    /// The root of the registry API if it is not `/v2`; otherwise empty.
+    pub path: String,
+}
+
+impl TryFrom<String> for Endpoint {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        if text.contains('@') {
+            return Err("a URL must not contain credentials; use configs.HOST.auth".to_owned());
+        }
+        let invalid = || format!("invalid URL {text:?}: must be http[s]://HOST[:PORT][/PATH]");
+        let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
+        let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let host =
+            Host::try_from(host.to_owned()).ok().filter(|host| host.0 != WILDCARD).ok_or_else(invalid)?;
+        let is_https = match scheme.to_ascii_lowercase().as_str() {
+            "" => !host.defaults_to_http(),
+            "https" => true,
+            "http" => false,
+            _ => return Err(invalid()),
+        };
+        if !path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte)) {
+            return Err(invalid());
+        }
+        let path = Some(path.trim_end_matches('/')).filter(|path| *path != "/v2").unwrap_or_default();
+        Ok(Self { is_https, host, path: path.to_owned() })
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct HostConfig {
+    #[serde(deserialize_with = "valid_auth")]
+    pub auth: Option<Auth>,
+    #[serde(deserialize_with = "valid_tls")]
+    pub tls: Option<Tls>,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Auth {
+    pub username: String,
+    pub password: String,
+    /// `USERNAME:PASSWORD` in base64.
+    pub auth: String,
+    #[serde(alias = "identitytoken")]
+    pub identity_token: String,
+}
+
+fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Error> {
+    let mut auth = Auth::deserialize(input)?;
+    auth.auth.retain(|letter| !letter.is_ascii_whitespace());
+    let methods = [&auth.username, &auth.auth, &auth.identity_token];
+    if methods.iter().filter(|value| !value.is_empty()).count() > 1 {
+        return Err(D::Error::custom("only one of username, auth and identity_token may be set"));
+    }
+    if auth.username.is_empty() != auth.password.is_empty() {
+        return Err(D::Error::custom("username and password must be set together"));
+    }
+    let decoded = base64::engine::general_purpose::STANDARD.decode(&auth.auth);
+    if !auth.auth.is_empty() && !decoded.is_ok_and(|pair| pair.contains(&b':')) {
+        return Err(D::Error::custom("auth must be USERNAME:PASSWORD in base64"));
+    }
+    Ok(Some(auth).filter(|auth| *auth != Auth::default()))
+}
+
+/// An empty path is unset.
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Tls {
+    pub ca_file: PathBuf,
+    pub cert_file: PathBuf,
+    pub key_file: PathBuf,
+    pub insecure_skip_verify: bool,
+}
+
+impl Tls {
+    pub fn has_ca(&self) -> bool {
+        !self.ca_file.as_os_str().is_empty()
+    }
+
+    pub fn has_client_certificate(&self) -> bool {
+        !self.cert_file.as_os_str().is_empty()
+    }
+}
+
+fn valid_tls<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Tls>, D::Error> {
+    let tls = Tls::deserialize(input)?;
+    if tls.has_client_certificate() == tls.key_file.as_os_str().is_empty() {
+        return Err(D::Error::custom("cert_file and key_file must be set together"));
+    }
+    Ok(Some(tls).filter(|tls| *tls != Tls::default()))
+}
+
+impl Registries {
+    /// Reads and validates the file, and the certificates that it names. Relative paths start at its directory.
+    pub fn read(path: &Path) -> Result<Self> {
+        let text = read_text(path)?;
+        let mut registries: Self =
+            yaml::from_str(&text).map_err(|error| anyhow!(without_value(&error.to_string())))?;
+        let path = std::path::absolute(path)?;
+        let directory = path.parent().unwrap_or(&path);
+        for (host, config) in &mut registries.configs {
+            if host.0 == WILDCARD && config.auth.is_some() {
+                bail!(
+                    "line {}: configs.\"*\".auth: not supported: containerd needs the name of each host that gets \
+                     credentials",
+                    line_of(&text, &["configs", WILDCARD, "auth"])
+                );
+            }
+            let Some(tls) = &mut config.tls else { continue };
+            for (field, file, label) in [
+                ("ca_file", &mut tls.ca_file, "CERTIFICATE"),
+                ("cert_file", &mut tls.cert_file, "CERTIFICATE"),
+                ("key_file", &mut tls.key_file, "PRIVATE KEY"),
+            ] {
+                if file.as_os_str().is_empty() {
+                    continue;
+                }
+                *file = directory.join(&*file);
+                check_pem(file, label).with_context(|| {
+                    let line = line_of(&text, &["configs", &host.0, field]);
+                    format!("line {line}: configs.{:?}.tls.{field}: {file:?}", host.0)
+                })?;
+            }
+        }
+        Ok(registries)
+    }
+}
+
+fn check_pem(path: &Path, label: &str) -> Result<()> {
+    let blocks = pem::parse_many(read_text(path)?).map_err(|_| anyhow!("invalid PEM"))?;
+    let is_usable = |block: &pem::Pem| block.tag().ends_with(label) && !block.tag().starts_with("ENCRYPTED");
+    ensure!(blocks.iter().any(is_usable), "the file has no unencrypted {label} in PEM format");
+    Ok(())
+}
+
+/// The line of the last of `keys`, each of which is searched for from the line of the one before.
+fn line_of(text: &str, keys: &[&str]) -> usize {
+    let has = |line: &str, key: &str| !line.trim_start().starts_with('#') && line.contains(key);
+    let next =
+        |from: usize, key: &&str| from + text.lines().skip(from).position(|line| has(line, key)).unwrap_or(0);
+    keys.iter().fold(0, next) + 1
+}
+
+/// Removes the value from a type error: a misplaced value may be a password.
+fn without_value(message: &str) -> String {
+    match (message.split_once("invalid type: "), message.rsplit_once(", expected ")) {
+        (Some((location, _)), Some((_, expected))) => {
+            let expected = if expected.starts_with("struct ") { "a map" } else { expected };
+            format!("{location}invalid type, expected {expected}")
+        }
+        _ => message.to_owned(),
+    }
+}

@@ -1,0 +1,136 @@
+//! From the user's files to containerd's.
+
+use super::*;
+
+const BASE: &str = "# comment\nversion = 2\nroot = \"/r\"\n\
+    [plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.runc.options]\nSystemdCgroup = true\n";
+const RUNTIMES: &str = "plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes";
+const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+
+/// The additions for these files. The directory is `DIR` in errors and `hosts.toml`.
+fn read(registries: &str, drop_ins: &[&str], mirrors_only: bool) -> Result<ContainerdAdditions, String> {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let root = directory.path();
+    let write = |name: &str, text: &str| std::fs::write(root.join(name), text).expect("written");
+    std::fs::create_dir_all(root.join("agent/etc/containerd/config.toml.d")).expect("created");
+    write("registries.yaml", registries);
+    write("ca.pem", CERTIFICATE);
+    write("key.pem", &CERTIFICATE.replace("CERTIFICATE", "EC PRIVATE KEY"));
+    for (number, text) in drop_ins.iter().enumerate() {
+        write(&format!("agent/etc/containerd/config.toml.d/{number}.toml"), text);
+    }
+    let relative = |text: &str| text.replace(&*root.to_string_lossy(), "DIR");
+    let mut additions = ContainerdAdditions::read(Some(&root.join("registries.yaml")), mirrors_only, root)
+        .map_err(|error| relative(&format!("{error:#}")))?;
+    additions.hosts.values_mut().for_each(|text| *text = relative(text));
+    Ok(additions)
+}
+
+fn hosts(registries: &str, mirrors_only: bool, registry: &str) -> String {
+    let additions = read(registries, &[], mirrors_only).expect("valid");
+    let lines = additions.hosts[registry].lines().skip(1).filter(|line| !line.starts_with("capabilities"));
+    lines.collect::<Vec<_>>().join("; ")
+}
+
+#[test]
+fn nothing_to_add_leaves_the_configuration_unchanged() {
+    for text in ["", "# none\n", "mirrors:\nconfigs: {}\n"] {
+        assert_eq!(read(text, &[], false).expect("valid").merge(BASE.to_owned(), Path::new("/h")), BASE);
+    }
+}
+
+#[test]
+fn mirrors_are_tried_in_order_with_the_tls_settings_of_their_hosts() {
+    let file = "mirrors:\n  docker.io: {endpoint: ['b.example/v2/hub/', 'http://a.example:80/v2', b.example/v2/hub]}\n  \
+        plain.example: {endpoint: ['http://plain.example']}\n  '*': {endpoint: ['localhost:5000']}\n\
+        configs:\n  b.example: {tls: {ca_file: ca.pem, cert_file: ca.pem, key_file: key.pem}}\n  \
+        '*': {tls: {insecure_skip_verify: true}}\n";
+    let tls = r#"ca = ["DIR/ca.pem"]; client = [["DIR/ca.pem", "DIR/key.pem"]]"#;
+    let first = format!(r#"[host]; [host."https://b.example/v2/hub"]; override_path = true; {tls}"#);
+    assert_eq!(
+        hosts(file, false, "docker.io"),
+        format!(r#"skip_verify = true; {first}; [host."http://a.example:80"]"#)
+    );
+    assert_eq!(hosts(file, true, "docker.io"), format!(r#"server = "http://a.example:80"; {first}"#));
+    assert_eq!(hosts(file, false, "plain.example"), r#"server = "http://plain.example"; [host]"#);
+    let wildcard = r#"[host]; [host."http://localhost:5000"]"#;
+    assert_eq!(hosts(file, false, "_default"), format!("skip_verify = true; {wildcard}"));
+    assert_eq!(hosts(file, false, "b.example"), format!("{tls}; {wildcard}"));
+}
+
+#[test]
+fn credentials_stay_text_and_go_to_the_host_that_is_contacted() {
+    let file = "configs:\n  docker.io: {auth: {username: 007, password: \"a\\\"\\n[b]\"}}\n";
+    let additions = read(file, &[], false).expect("valid");
+    let text = additions.merge(BASE.to_owned(), Path::new("/h"));
+    let expected =
+        ".configs.\"registry-1.docker.io\".auth]\npassword = \"a\\\"\\u000A[b]\"\nusername = \"007\"\n";
+    assert!(text.ends_with(expected) && !text.contains("config_path"), "{text}");
+    assert!(!format!("{additions:?}").contains("007"));
+}
+
+#[test]
+fn invalid_registries_are_refused_with_line_and_field() {
+    let cases = [
+        ("mirror: {}", "line 1: unknown field `mirror`"),
+        ("mirrors:\n  a:\n    endpoints: [b]", "line 3: a: unknown field `endpoints`"),
+        ("mirrors:\n  a:\n    rewrite: {b: c}", "line 3: rewrite: not supported"),
+        ("mirrors:\n  ../a: {}", "line 2: mirrors: invalid registry \"../a\""),
+        ("mirrors:\n  a:\n    endpoint: ['ftp://b']", "line 3: endpoint: invalid URL"),
+        ("mirrors:\n  a:\n    endpoint: ['https://u:hunter2@b']", "must not contain credentials"),
+        ("configs:\n  https://a: {}", "without a scheme or path"),
+        ("configs:\n  a:\n    auth: u:hunter2", "line 3: auth: invalid type, expected a map"),
+        ("configs:\n  a:\n    auth: {password: hunter2}", "line 3: auth: username and password must"),
+        ("configs:\n  a:\n    auth: {auth: hunter2}", "in base64"),
+        (
+            "configs:\n  '*':\n    auth: {identity_token: hunter2}",
+            "line 3: configs.\"*\".auth: not supported",
+        ),
+        ("configs:\n  a:\n    tls: {cert_file: ca.pem}", "cert_file and key_file must"),
+        (
+            "configs:\n  a:\n    tls:\n      ca_file: none",
+            "line 4: configs.\"a\".tls.ca_file: \"DIR/none\": No such",
+        ),
+        ("configs:\n  a:\n    tls:\n      ca_file: key.pem", "no unencrypted CERTIFICATE"),
+    ];
+    for (file, expected) in cases {
+        let error = read(file, &[], false).expect_err(file);
+        assert!(error.starts_with("DIR/registries.yaml: ") && error.contains(expected), "{error}");
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn drop_ins_merge_by_key_and_follow_the_cgroup_driver() {
+    let first =
+        format!("[{RUNTIMES}.crun]\nruntime_type = 'io.containerd.runc.v2'\noptions.BinaryName = 'old'\n");
+    let second = "version = 3\n[plugins.'io.containerd.cri.v1.runtime'.containerd.runtimes.crun]\n\
+        pod_annotations = ['a/*']\noptions = {BinaryName = 'crun', SystemdCgroup = false}\n";
+    let text = read("", &[&first, second], false).expect("valid").merge(BASE.to_owned(), Path::new("/h"));
+    let expected = format!(
+        "# comment\nroot = \"/r\"\nversion = 2\n[{RUNTIMES}.crun]\npod_annotations = [\"a/*\"]\n\
+         runtime_type = \"io.containerd.runc.v2\"\n[{RUNTIMES}.crun.options]\nBinaryName = \"crun\"\n\
+         SystemdCgroup = true\n[{RUNTIMES}.runc.options]\nSystemdCgroup = true\n"
+    );
+    assert_eq!(text, expected);
+}
+
+#[test]
+fn invalid_drop_ins_are_refused_with_line_and_key() {
+    let cri = |text: &str| format!("[plugins.'io.containerd.grpc.v1.cri']\n{text}");
+    let cases = [
+        ("\n[a".to_owned(), "0.toml: line 2: "),
+        ("\nroot = '/x'".to_owned(), "0.toml: line 2: root: Skiff manages this setting"),
+        ("version = 1".to_owned(), "must be 2 or 3"),
+        ("[plugins.cri]\na = 1".to_owned(), "full name"),
+        (cri("cni = 1"), "Skiff manages"),
+        (cri("registry.mirrors.a.endpoint = []"), "set this in registries.yaml"),
+        (cri("registry.config_path = '/c'"), "cannot be combined"),
+        (cri("containerd.default_runtime_name = 'x'"), "no drop-in defines the runtime \"x\""),
+        (cri("containerd.runtimes.x.options.BinaryName = 'x'"), "has no runtime_type"),
+    ];
+    for (text, expected) in cases {
+        let error = read("mirrors: {a: {endpoint: [b]}}", &[&text], false).expect_err(&text);
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -1,0 +1,104 @@
+//! TOML as a flat map from full keys to the text of their values, in which merging is insertion.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use toml::de::{DeTable, DeValue};
+
+/// The CRI plugin's name in version 2 of containerd's configuration, which containerd 1.6 to 2 all read.
+pub(super) const CRI: &str = "io.containerd.grpc.v1.cri";
+
+/// The names of the enclosing tables, then the setting's own name.
+pub(super) type Key = Vec<String>;
+pub(super) type Document = BTreeMap<Key, String>;
+
+/// A value other than a table.
+pub(super) struct Setting {
+    pub key: Key,
+    pub value: String,
+    pub line: usize,
+}
+
+/// The settings of a file. An error begins with its line.
+pub(super) fn parse(text: &str) -> Result<Vec<Setting>, String> {
+    let newlines: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
+    let line = |offset: usize| newlines.partition_point(|newline| *newline < offset) + 1;
+    let root = DeTable::parse(text).map_err(|error| {
+        format!("line {}: {}", error.span().map_or(1, |span| line(span.start)), error.message())
+    })?;
+    let (mut settings, mut tables) = (Vec::new(), vec![(Key::new(), root.get_ref())]);
+    while let Some((parent, table)) = tables.pop() {
+        for (name, value) in table.iter() {
+            let mut key = parent.clone();
+            key.push(name.get_ref().to_string());
+            match value.get_ref() {
+                DeValue::Table(table) => tables.push((key, table)),
+                value => settings.push(Setting { key, value: inline(value), line: line(name.span().start) }),
+            }
+        }
+    }
+    settings.sort_by_key(|setting| setting.line);
+    Ok(settings)
+}
+
+fn inline(value: &DeValue<'_>) -> String {
+    match value {
+        DeValue::String(text) => quote(text),
+        DeValue::Integer(number) => number.to_string(),
+        DeValue::Float(number) => number.to_string(),
+        DeValue::Boolean(value) => value.to_string(),
+        DeValue::Datetime(time) => time.to_string(),
+        DeValue::Array(items) => {
+            let items: Vec<_> = items.iter().map(|item| inline(item.get_ref())).collect();
+            format!("[{}]", items.join(", "))
+        }
+        DeValue::Table(table) => {
+            let entries = table.iter().map(|(key, value)| (name(key.get_ref()), inline(value.get_ref())));
+            let entries: Vec<_> = entries.map(|(key, value)| format!("{key} = {value}")).collect();
+            format!("{{{}}}", entries.join(", "))
+        }
+    }
+}
+
+/// The text of a document, with each table before its subtables.
+pub(super) fn render(document: &Document) -> String {
+    let mut tables: BTreeMap<&[String], String> = BTreeMap::new();
+    for (key, value) in document {
+        let Some((last, table)) = key.split_last() else { continue };
+        writeln!(tables.entry(table).or_default(), "{} = {value}", name(last)).expect("writing to a string");
+    }
+    let section = |(table, lines): (&[String], String)| match table {
+        [] => lines,
+        _ => format!("[{}]\n{lines}", dotted(table)),
+    };
+    tables.into_iter().map(section).collect()
+}
+
+/// A key as it is written in a table header.
+pub(super) fn dotted(key: &[String]) -> String {
+    key.iter().map(|part| name(part)).collect::<Vec<_>>().join(".")
+}
+
+fn name(text: &str) -> String {
+    let is_bare = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
+    if is_bare && !text.is_empty() { text.to_owned() } else { quote(text) }
+}
+
+/// A TOML basic string.
+pub(crate) fn quote(text: &str) -> String {
+    let mut quoted = String::from("\"");
+    for letter in text.chars() {
+        match letter {
+            '"' | '\\' => {
+                quoted.push('\\');
+                quoted.push(letter);
+            }
+            control if control.is_control() => {
+                write!(quoted, "\\u{:04X}", u32::from(control)).expect("writing to a string");
+            }
+            plain => quoted.push(plain),
+        }
+    }
+    quoted.push('"');
+    quoted
+}

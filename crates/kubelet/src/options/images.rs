@@ -1,0 +1,61 @@
+//! The flags for registries, and the drop-ins of Skiff's containerd.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, bail};
+use clap::Args;
+
+use crate::containerd_config::ContainerdAdditions;
+
+const DEFAULT_REGISTRIES: &str = "/etc/skiff/registries.yaml";
+
+/// The registry flags of a node.
+#[derive(Args, Clone, Debug)]
+pub struct RegistryFlags {
+    /// File with registry mirrors, credentials and TLS settings, in the format of k3s's registries.yaml
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_REGISTRIES)]
+    pub private_registry: PathBuf,
+    /// Do not fall back to a registry itself when its mirrors fail
+    #[arg(long)]
+    pub disable_default_registry_endpoint: bool,
+}
+
+impl RegistryFlags {
+    /// Reads `registries.yaml` and the drop-ins. Only the default file may be missing.
+    pub fn read(&self, data_dir: &Path) -> Result<ContainerdAdditions> {
+        let path = self.private_registry.as_path();
+        let is_absent = path == Path::new(DEFAULT_REGISTRIES)
+            && path.symlink_metadata().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
+        if is_absent && self.disable_default_registry_endpoint {
+            bail!(
+                "--disable-default-registry-endpoint needs mirrors, but {DEFAULT_REGISTRIES} does not exist"
+            );
+        }
+        ContainerdAdditions::read(
+            (!is_absent).then_some(path),
+            self.disable_default_registry_endpoint,
+            data_dir,
+        )
+    }
+
+    /// Validates the files, with containerd's help, and logs the settings that have no effect.
+    pub async fn check(&self, data_dir: &Path, external_runtime: bool) -> Result<()> {
+        let additions = self.read(data_dir)?;
+        if external_runtime && !additions.is_empty() {
+            bail!(
+                "{} and containerd drop-ins only apply to Skiff's own containerd; with --container-runtime-endpoint, \
+                 configure that runtime instead",
+                self.private_registry.display()
+            );
+        }
+        for warning in additions.verify(&crate::Config::new("", data_dir).containerd).await? {
+            tracing::warn!("{warning}");
+        }
+        Ok(())
+    }
+
+    /// A digest that changes with the drop-ins, which no flag names.
+    pub fn drop_in_digest(data_dir: &Path) -> String {
+        ContainerdAdditions::drop_in_digest(data_dir)
+    }
+}

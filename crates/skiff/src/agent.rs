@@ -15,7 +15,6 @@ use join::agent::LocalNode;
 use kube_proxy::plan::Ranges;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
-use kubelet::options::KubeletConfiguration;
 use settings::cluster::Adoption;
 use settings::registration::Writer;
 use tokio::net::TcpListener;
@@ -184,7 +183,7 @@ async fn network_config(node: &NodeFlags) -> Result<pod_network::Config> {
 }
 
 /// Refuses an invalid kubelet configuration before the node joins and writes its certificates.
-fn check_kubelet_flags(node: &NodeFlags) -> Result<()> {
+pub fn check_kubelet_flags(node: &NodeFlags) -> Result<()> {
     let tls = ServerTls {
         identity: Arc::default(),
         client_ca: Vec::new(),
@@ -205,10 +204,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
     config.cgroup_root = node.cgroup_root.clone();
     config.pod_mtu = Some(pod_mtu);
     config.pod_logs_dir = Some(POD_LOGS.into());
-    if let Some(file) = &node.kubelet_arg {
-        let told = KubeletConfiguration::of_file("--kubelet-arg", file)?;
-        told.apply_inside(&mut config).with_context(|| format!("--kubelet-arg: {}", file.display()))?;
-    }
+    node.kubelet.apply(&mut config)?;
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));
     config.resolv_conf = node.resolver.resolv_conf.clone().unwrap_or(config.resolv_conf);
     node.cloud.apply(&mut config);

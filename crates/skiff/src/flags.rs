@@ -113,15 +113,8 @@ pub struct NodeFlags {
     /// Pod network backend
     #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
     pub pod_network: PodNetwork,
-    /// Pass a KubeletConfiguration file to the kubelet
-    #[arg(long, value_name = "config=FILE", value_parser = config_file)]
-    pub kubelet_arg: Option<PathBuf>,
-    /// Do not run kube-proxy, so that another implementation can handle Services
-    #[arg(long)]
-    pub disable_kube_proxy: bool,
-    /// Directory for the volumes of the local-path StorageClass; defaults to DATA_DIR/storage
-    #[arg(long, value_name = "DIRECTORY")]
-    pub default_local_storage_path: Option<PathBuf>,
+    #[command(flatten)]
+    pub kubelet: kubelet::options::KubeletArgs,
     #[command(flatten)]
     pub registration: settings::registration::RegistrationFlags,
     #[command(flatten)]

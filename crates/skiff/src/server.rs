@@ -27,7 +27,6 @@ use data_dir::lock::RoleLock;
 use datastore::Datastore;
 use jiff::SignedDuration;
 use join::agent::{EgressSelectorMode, JoinFlags};
-use kubelet::options::KubeletConfiguration;
 use pki::{Names, Pki};
 use scheduler::options::KubeSchedulerConfiguration;
 use settings::cluster::ClusterSettings;
@@ -128,12 +127,10 @@ impl ServerConfig {
         let service_cidr = flags.node.addressing.service_cidrs()[0];
         refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
             .context("--control-plane-endpoint")?;
-        match &flags.node.kubelet_arg {
-            Some(_) if flags.disable_agent => {
-                tracing::warn!("--kubelet-arg has no effect with --disable-agent")
-            }
-            Some(path) => KubeletConfiguration::check_for_agent(path)?,
-            None => {}
+        if !flags.disable_agent {
+            crate::agent::check_kubelet_flags(&flags.node)?;
+        } else if !flags.node.kubelet.kubelet_arg.is_empty() {
+            tracing::warn!("--kubelet-arg has no effect with --disable-agent");
         }
         if flags.serving.is_local_only() && !flags.disable_agent {
             tracing::warn!("--bind-address: pods and other nodes cannot reach a loopback address");

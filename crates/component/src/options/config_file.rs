@@ -28,7 +28,10 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
         if (is_version, is_kind) != Self::TYPE_META {
             bail!("found {is_version} {is_kind}, expected {version} {kind}");
         }
-        for warning in field_support::config::check(kind, &document).map_err(anyhow::Error::msg)? {
+        for warning in
+            field_support::config::check_with_lines(kind, &document, &|path| yaml::line_of(text, path))
+                .map_err(anyhow::Error::msg)?
+        {
             tracing::warn!("{kind}: {warning}");
         }
         // Decoded from the text, so that errors have line numbers and `cpu: 1` can be read as a string.
@@ -40,6 +43,14 @@ pub trait ConfigFile: serde::de::DeserializeOwned {
         let text = read_yaml("--config", path)?;
         Self::parse(&text).with_context(|| format!("--config: {}", path.display()))
     }
+}
+
+/// The `logging` section.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Logging {
+    /// As `--v`.
+    pub verbosity: u32,
 }
 
 /// The `clientConnection` section.

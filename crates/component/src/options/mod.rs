@@ -8,7 +8,7 @@ mod secure_serving;
 mod values;
 
 pub use base::BaseContext;
-pub use config_file::{ClientConnection, ConfigFile};
+pub use config_file::{ClientConnection, ConfigFile, Logging};
 pub use leader_election::{LeaderElection, run_as_leader};
 pub use log_filter::{extend_log_filter, on_log_directives};
 pub use secure_serving::SecureServing;

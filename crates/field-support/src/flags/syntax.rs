@@ -45,6 +45,10 @@ pub(super) fn word(flag: &Arg, name: &str, value: &OsStr) -> Option<OsString> {
     if !flag.get_action().takes_values() {
         return (value == "true").then(|| format!("--{name}").into());
     }
+    // A list that may be empty is then set, and replaces that of a configuration file.
+    if value.is_empty() && is_list(flag) && flag.get_num_args().is_some_and(|range| range.min_values() == 0) {
+        return Some(format!("--{name}").into());
+    }
     if value.is_empty() && (is_list(flag) || is_path_that_cannot_be_empty(flag)) {
         return None;
     }

@@ -46,8 +46,8 @@ fn zero_values_that_mean_something_upstream_are_reported() {
     let plugin = json!({"name": "NodeResourcesBalancedAllocation", "args": {"resources": [{"weight": 2}]}});
     for (kind, document, path) in [
         (kubelet, json!({"cgroupsPerQOS": false}), "cgroupsPerQOS"),
-        (kubelet, json!({"nodeStatusMaxImages": 0}), "nodeStatusMaxImages"),
-        (kubelet, json!({"enforceNodeAllocatable": []}), "enforceNodeAllocatable"),
+        (kubelet, json!({"iptablesDropBit": 0}), "iptablesDropBit"),
+        (kubelet, json!({"localStorageCapacityIsolation": false}), "localStorageCapacityIsolation"),
         (kubelet, json!({"featureGates": {"ImageVolume": false}}), "featureGates.ImageVolume"),
         (kubelet, json!({"typo\n": false}), "typo\\n"),
         (proxy, json!({"iptables": {"masqueradeBit": 0}}), "iptables.masqueradeBit"),
@@ -70,11 +70,17 @@ fn zero_values_that_mean_something_upstream_are_reported() {
 fn unsupported_security_settings_are_refused_together() {
     let document = json!({
         "authentication": {"webhook": {"enabled": false}, "anonymous": true},
-        "seccompDefault": true, "podPidsLimit": 100, "tlsMinVersion": "VersionTLS13",
+        "readOnlyPort": 10255, "authorization": {"mode": "AlwaysAllow"}, "imagePullCredentialsVerificationPolicy": "AlwaysVerify",
         "staticPodURLHeader": {"Authorization": ["hunter2"]},
     });
     let error = config::check("KubeletConfiguration", &document).expect_err("refused");
-    for path in ["webhook.enabled", "anonymous", "seccompDefault", "podPidsLimit", "tlsMinVersion"] {
+    for path in [
+        "webhook.enabled",
+        "anonymous",
+        "readOnlyPort",
+        "authorization.mode",
+        "imagePullCredentialsVerificationPolicy",
+    ] {
         assert!(error.contains(&format!("{path}: ")), "{path}: {error}");
     }
     assert!(!error.contains("hunter2"), "{error}");

@@ -22,7 +22,7 @@ pub struct HostSettings {
 }
 
 /// `memorySwap.swapBehavior`
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize, serde::Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 pub enum SwapBehavior {
     /// Containers do not swap.
     NoSwap,

@@ -92,6 +92,8 @@ pub struct Config {
     pub cgroup_driver: Driver,
     /// Where the kubelet's server listens, and its certificates. Without it there is no server.
     pub server: Option<(SocketAddr, ServerTls)>,
+    /// `tlsMinVersion` and `tlsCipherSuites` of that server.
+    pub tls: transport::tls::TlsOptions,
     /// Which endpoints of that server are enabled.
     pub endpoints: EnabledEndpoints,
     /// `cpuCFSQuota`: whether CPU limits are enforced.
@@ -176,6 +178,7 @@ impl Config {
             cgroup_root: "/".to_owned(),
             cgroup_driver: Driver::default(),
             server: None,
+            tls: transport::tls::TlsOptions::default(),
             endpoints: EnabledEndpoints { server: true, debugging: true, system_logs: true },
             cpu_cfs_quota: true,
             resolv_conf: "/etc/resolv.conf".into(),

@@ -80,7 +80,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
         host::files::make_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
     }
     let bound = match config.server.as_ref().filter(|_| config.endpoints.server) {
-        Some((address, tls)) => Some((server::bind(*address, tls).await?, tls.clients.clone())),
+        Some((address, tls)) => Some((server::bind(*address, tls, &config.tls).await?, tls.clients.clone())),
         None => None,
     };
     let (socket, containerd) = match &config.runtime_endpoint {

@@ -1,44 +1,73 @@
-//! The configuration file of the kubelet inside `skiff agent`, given by `--kubelet-arg`.
+//! `--kubelet-arg`: flags and configuration files for the kubelet inside `skiff agent`.
 
-use std::path::Path;
-
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow};
+use clap::Args;
 
 use super::config_file::KubeletConfiguration;
-use super::eviction::EvictionFlags;
+use super::shared::{PROGRAM, SharedFlags};
+use super::values::socket;
+
+/// The kubelet's arguments in `skiff server` and `skiff agent`.
+#[derive(Args, Clone, Debug, Default)]
+pub struct KubeletArgs {
+    /// Pass a flag to the kubelet, such as max-pods=200 or config=FILE; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub kubelet_arg: Vec<String>,
+}
+
+impl KubeletArgs {
+    /// Applies the arguments over the agent's own settings.
+    pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
+        let mut apply = || -> Result<()> {
+            let (flags, warnings) =
+                PROGRAM.parse_args::<SharedFlags>(&self.kubelet_arg).map_err(anyhow::Error::msg)?;
+            warnings.iter().for_each(|warning| tracing::warn!("--kubelet-arg: {warning}"));
+            component::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
+            let file = flags.configuration()?;
+            file.apply_inside(config)?;
+            flags.apply(&file, config)
+        };
+        apply().context("--kubelet-arg")
+    }
+}
 
 impl KubeletConfiguration {
-    /// Checks the file of `--kubelet-arg`, so that a server reports errors and warnings before it starts its agent.
-    pub fn check_for_agent(path: &Path) -> Result<()> {
-        let file = Self::of_file("--kubelet-arg", path)?;
-        file.apply_inside(&mut crate::Config::new("", ""))
-            .with_context(|| format!("--kubelet-arg: {}", path.display()))
-    }
-
-    /// Applies the file to an agent's kubelet, and refuses the fields that the agent sets itself.
-    pub fn apply_inside(&self, config: &mut crate::Config) -> Result<()> {
-        let alone = [
-            ("address", self.address.is_some()),
-            ("port", self.port.is_some()),
-            ("healthzBindAddress", self.healthz_bind_address.is_some()),
-            ("healthzPort", self.healthz_port.is_some()),
-            ("clusterDNS", self.cluster_dns.is_some()),
-            ("clusterDomain", self.cluster_domain.is_some()),
-            ("containerRuntimeEndpoint", self.container_runtime_endpoint.is_some()),
-            ("podCIDR", self.pod_cidr.is_some()),
-            ("providerID", self.provider_id.is_some()),
-            ("cgroupRoot", self.cgroup_root.is_some()),
-            ("tlsCertFile", self.tls_cert_file.is_some()),
-            ("tlsPrivateKeyFile", self.tls_private_key_file.is_some()),
-            ("rotateCertificates", self.rotate_certificates.is_some()),
-            ("serverTLSBootstrap", self.server_tls_bootstrap),
-            ("authentication.x509.clientCAFile", self.authentication.x509.client_ca_file.is_some()),
-        ];
-        if let Some((field, _)) = alone.iter().find(|(_, is_said)| *is_said) {
-            bail!("{field}: only supported by a standalone kubelet");
+    /// Applies the file to an agent's kubelet. A field that the agent sets itself is refused unless it has the agent's value.
+    fn apply_inside(&self, config: &mut crate::Config) -> Result<()> {
+        fn differs<T: PartialEq>(field: &Option<T>, own: &T) -> bool {
+            field.as_ref().is_some_and(|value| value != own)
         }
-        self.apply(config)?;
-        EvictionFlags::default().apply(self, config)
+        const CERTIFICATES: &str = "the agent obtains its certificates from the server, and renews them";
+        const HEALTH: &str = "the agent's kubelet serves /healthz on port 10250 only";
+        let endpoint = self.container_runtime_endpoint.as_deref().map(socket).transpose()?;
+        let owned = [
+            ("address", self.address.is_some_and(|ip| config.node_ips.first() != Some(&ip)), "use --node-ip"),
+            ("port", differs(&self.port, &10250), "the agent's kubelet listens on port 10250"),
+            ("healthzBindAddress", self.healthz_bind_address.is_some(), HEALTH),
+            ("healthzPort", differs(&self.healthz_port, &0), HEALTH),
+            ("clusterDNS", differs(&self.cluster_dns, &config.cluster_dns), "use --cluster-dns"),
+            ("clusterDomain", differs(&self.cluster_domain, &config.cluster_domain), "use --cluster-domain"),
+            (
+                "containerRuntimeEndpoint",
+                endpoint.is_some() && endpoint != config.runtime_endpoint,
+                "use --container-runtime-endpoint",
+            ),
+            ("podCIDR", self.pod_cidr.is_some(), "use --cluster-cidr"),
+            ("providerID", self.provider_id.is_some(), "use --provider-id"),
+            ("cgroupRoot", differs(&self.cgroup_root, &config.cgroup_root), "use --cgroup-root"),
+            ("tlsCertFile", self.tls_cert_file.is_some(), CERTIFICATES),
+            ("tlsPrivateKeyFile", self.tls_private_key_file.is_some(), CERTIFICATES),
+            ("rotateCertificates", differs(&self.rotate_certificates, &true), CERTIFICATES),
+            (
+                "authentication.x509.clientCAFile",
+                self.authentication.x509.client_ca_file.is_some(),
+                CERTIFICATES,
+            ),
+        ];
+        if let Some((field, _, remedy)) = owned.into_iter().find(|(_, conflicts, _)| *conflicts) {
+            return Err(anyhow!(remedy).context(format!("{field}: only supported by a standalone kubelet")));
+        }
+        self.apply(config)
     }
 }
 
@@ -52,7 +81,9 @@ mod tests {
         let tell = |text: &str| {
             let mut config = crate::Config::new("n", "/d");
             let file = KubeletConfiguration::parse(&format!("{head}{text}")).expect("sound");
-            file.apply_inside(&mut config).map(|()| config)
+            file.apply_inside(&mut config)
+                .and_then(|()| SharedFlags::default().apply(&file, &mut config))
+                .map(|()| config)
         };
         let usual = crate::Config::new("n", "/d");
         let config =

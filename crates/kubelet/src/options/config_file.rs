@@ -2,23 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail};
 use api_machinery::duration::parse_setting;
-use component::options::{ConfigFile, read_text, read_yaml};
+use component::options::{ConfigFile, Logging, read_text};
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 use serde::Deserialize;
 
-use super::values::{set, size, socket};
+use super::values::{Bounded, CgroupName, Interval, set, size, socket};
+use crate::config::SwapBehavior;
 use crate::config::shutdown::{Fields, Period, Settings};
 use crate::log_links::POD_LOGS;
 
 /// The honoured fields of KubeletConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(default, rename_all = "camelCase")]
 pub struct KubeletConfiguration {
     pub(super) address: Option<IpAddr>,
     pub(super) port: Option<u16>,
@@ -52,18 +53,13 @@ pub struct KubeletConfiguration {
     /// Whether to renew the client certificate.
     pub rotate_certificates: Option<bool>,
     /// Whether to request the serving certificate from the API server.
-    #[serde(rename = "serverTLSBootstrap", default)]
+    #[serde(rename = "serverTLSBootstrap")]
     pub server_tls_bootstrap: bool,
-    #[serde(default)]
     pub(super) authentication: Authentication,
     pub(super) eviction_hard: Option<BTreeMap<String, String>>,
-    #[serde(default)]
     pub(super) eviction_soft: BTreeMap<String, String>,
-    #[serde(default)]
     pub(super) eviction_soft_grace_period: BTreeMap<String, String>,
-    #[serde(default)]
     pub(super) eviction_minimum_reclaim: BTreeMap<String, String>,
-    #[serde(default)]
     pub(super) merge_default_eviction_settings: bool,
     pub(super) eviction_pressure_transition_period: Option<String>,
     pub(super) eviction_max_pod_grace_period: Option<u32>,
@@ -79,12 +75,72 @@ pub struct KubeletConfiguration {
     max_parallel_image_pulls: Option<usize>,
     shutdown_grace_period: Option<String>,
     shutdown_grace_period_critical_pods: Option<String>,
-    #[serde(default)]
     shutdown_grace_period_by_pod_priority: Vec<ShutdownPeriod>,
-    #[serde(default)]
     pub(super) kube_reserved: BTreeMap<String, String>,
-    #[serde(default)]
     pub(super) system_reserved: BTreeMap<String, String>,
+    pub(super) kube_reserved_cgroup: CgroupName,
+    pub(super) system_reserved_cgroup: CgroupName,
+    pub(super) enforce_node_allocatable: Option<Vec<String>>,
+    #[serde(rename = "reservedSystemCPUs")]
+    pub(super) reserved_system_cpus: String,
+    pub(super) kubelet_cgroups: CgroupName,
+    pub(super) protect_kernel_defaults: bool,
+    pub(super) fail_swap_on: bool,
+    pub(super) fail_cgroup_v1: bool,
+    #[serde(rename = "makeIPTablesUtilChains")]
+    pub(super) make_iptables_util_chains: bool,
+    pub(super) oom_score_adj: Option<Bounded<{ -1000 }, 1000>>,
+    pub(super) max_open_files: Option<u64>,
+    pub(super) pod_pids_limit: Option<i64>,
+    pub(super) pods_per_core: u32,
+    pub(super) seccomp_default: bool,
+    #[serde(rename = "singleProcessOOMKill")]
+    pub(super) single_process_oom_kill: Option<bool>,
+    pub(super) memory_swap: MemorySwap,
+    pub(super) register_node: Option<bool>,
+    pub(super) node_status_max_images: Option<Bounded<{ -1 }, { i32::MAX }>>,
+    pub(super) tls_min_version: String,
+    pub(super) tls_cipher_suites: Vec<String>,
+    pub(super) image_service_endpoint: String,
+    pub(super) node_status_update_frequency: Interval,
+    pub(super) node_status_report_frequency: Interval,
+    pub(super) node_lease_duration_seconds: u32,
+    pub(super) streaming_connection_idle_timeout: Interval,
+    pub(super) runtime_request_timeout: Interval,
+    pub(super) container_log_monitor_interval: Interval,
+    pub(super) volume_stats_agg_period: Interval,
+    pub(super) crash_loop_back_off: CrashLoopBackOff,
+    #[serde(rename = "eventRecordQPS")]
+    pub(super) event_record_qps: u32,
+    pub(super) event_burst: u32,
+    #[serde(rename = "registryPullQPS")]
+    pub(super) registry_pull_qps: u32,
+    pub(super) registry_burst: u32,
+    pub(super) logging: Logging,
+}
+
+/// The `memorySwap` section.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct MemorySwap {
+    #[serde(deserialize_with = "swap_behavior")]
+    pub swap_behavior: Option<SwapBehavior>,
+}
+
+fn swap_behavior<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Option<SwapBehavior>, D::Error> {
+    match String::deserialize(input)?.as_str() {
+        "" => Ok(None),
+        "NoSwap" => Ok(Some(SwapBehavior::NoSwap)),
+        "LimitedSwap" => Ok(Some(SwapBehavior::LimitedSwap)),
+        _ => Err(serde::de::Error::custom("must be NoSwap or LimitedSwap")),
+    }
+}
+
+/// The `crashLoopBackOff` section.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct CrashLoopBackOff {
+    pub max_container_restart_period: Interval,
 }
 
 /// The `cgroupDriver` field.
@@ -132,14 +188,26 @@ impl ConfigFile for KubeletConfiguration {
 }
 
 impl KubeletConfiguration {
-    /// Reads the file that a flag names.
-    pub fn of_file(flag: &str, path: &Path) -> Result<KubeletConfiguration> {
-        Self::parse(&read_yaml(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
-    }
-
     /// Reads YAML or JSON.
     pub fn parse(text: &str) -> Result<KubeletConfiguration> {
-        let mut found = <KubeletConfiguration as ConfigFile>::parse(text)?;
+        <KubeletConfiguration as ConfigFile>::parse(text)?.validated()
+    }
+
+    /// Checks the fields that depend on each other, and unsets those that upstream reads as unset.
+    pub(super) fn validated(self) -> Result<KubeletConfiguration> {
+        let mut found = self;
+        for path in [
+            &mut found.static_pod_path,
+            &mut found.pod_logs_dir,
+            &mut found.tls_cert_file,
+            &mut found.tls_private_key_file,
+            &mut found.authentication.x509.client_ca_file,
+        ] {
+            path.take_if(|path| path.as_os_str().is_empty());
+        }
+        for text in [&mut found.cgroup_root, &mut found.pod_cidr, &mut found.provider_id] {
+            text.take_if(|text| text.is_empty());
+        }
         if found.pod_logs_dir.as_ref().is_some_and(|path| !path.is_absolute()) {
             bail!("podLogsDir: must be an absolute path");
         }
@@ -215,7 +283,7 @@ impl KubeletConfiguration {
         config.pod_cidr.clone_from(&self.pod_cidr);
         set(&mut config.parallel_pulls, &self.parallel_pulls()?);
         config.shutdown = self.shutdown()?;
-        Ok(())
+        super::node_settings::apply(self, config)
     }
 
     /// `containerLogMaxSize` in bytes.
@@ -241,9 +309,9 @@ mod tests {
         let found = KubeletConfiguration::parse(&format!("{head}{usual}")).expect("as kubeadm writes it");
         assert!(found.shutdown().expect("sound").is_empty(), "no machine waits unless told to");
         for (text, words) in [
-            ("protectKernelDefaults: true", "protectKernelDefaults"),
-            ("syncFrequency: 1m", "syncFrequency: not supported"),
-            ("failSwapOn: true", "failSwapOn"),
+            ("cpuManagerPolicy: static", "cpuManagerPolicy"),
+            ("runOnce: true", "runOnce: not supported"),
+            ("featureGates: {MemoryQoS: true}", "featureGates.MemoryQoS"),
             ("podLogsDir: logs", "podLogsDir: must be an absolute path"),
             ("containerLogMaxFiles: 1", "containerLogMaxFiles"),
             ("containerLogMaxSize: big", "containerLogMaxSize"),

@@ -6,11 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use api_machinery::duration::parse_setting;
-use api_machinery::quantity::Quantity;
 use clap::Args;
 
 use super::config_file::KubeletConfiguration;
-use crate::config::Reserved;
 use crate::config::eviction::{Fields, Settings};
 use crate::config::image_gc::ImageSettings;
 
@@ -21,16 +19,16 @@ type Pair = (String, String);
 #[derive(Args, Clone, Debug, Default)]
 pub struct EvictionFlags {
     /// Thresholds that evict pods at once, such as memory.available<100Mi,nodefs.available<10%
-    #[arg(long, value_delimiter = ',', value_parser = below)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = below)]
     pub eviction_hard: Option<Vec<Pair>>,
     /// Thresholds that evict pods after a grace period
-    #[arg(long, value_delimiter = ',', value_parser = below)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = below)]
     pub eviction_soft: Option<Vec<Pair>>,
     /// Grace periods of the soft thresholds, such as memory.available=1m30s
-    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
     pub eviction_soft_grace_period: Option<Vec<Pair>>,
     /// Amounts to reclaim beyond a threshold once it is met, such as nodefs.available=500Mi
-    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
     pub eviction_minimum_reclaim: Option<Vec<Pair>>,
     /// How long a pressure condition stays after its threshold is no longer met
     #[arg(long, value_parser = parse_setting)]
@@ -50,11 +48,11 @@ pub struct EvictionFlags {
     /// Sandbox image to exclude from garbage collection; the runtime's configuration selects the one in use
     #[arg(long)]
     pub pod_infra_container_image: Option<String>,
-    /// Resources reserved for the kubelet and the runtime, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi
-    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    /// Resources reserved for the kubelet and the runtime, such as cpu=200m,memory=500Mi,ephemeral-storage=1Gi,pid=1000
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
     pub kube_reserved: Option<Vec<Pair>>,
     /// Resources reserved for the rest of the system
-    #[arg(long, value_delimiter = ',', value_parser = equal)]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = equal)]
     pub system_reserved: Option<Vec<Pair>>,
 }
 
@@ -63,13 +61,8 @@ impl EvictionFlags {
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
         config.pressure = self.pressure(file)?;
         config.images = self.images(file)?;
-        for (field, flag, told) in [
-            ("kubeReserved", &self.kube_reserved, &file.kube_reserved),
-            ("systemReserved", &self.system_reserved, &file.system_reserved),
-        ] {
-            reserve(field, &either(flag, told), &mut config.reserved)?;
-        }
-        Ok(())
+        let kube = either(&self.kube_reserved, &file.kube_reserved);
+        super::reservations::apply(file, &kube, &either(&self.system_reserved, &file.system_reserved), config)
     }
 
     fn pressure(&self, file: &KubeletConfiguration) -> Result<Settings> {
@@ -128,23 +121,6 @@ fn either(flag: &Option<Vec<Pair>>, file: &BTreeMap<String, String>) -> BTreeMap
 
 fn time(field: &str, text: &str) -> Result<Duration> {
     parse_setting(text).map_err(|words| anyhow::anyhow!("{field}: {words}"))
-}
-
-fn reserve(field: &str, amounts: &BTreeMap<String, String>, reserved: &mut Reserved) -> Result<()> {
-    for (name, text) in amounts {
-        let quantity = Quantity::parse(text).map_err(|error| anyhow::anyhow!("{field}: {name}: {error}"))?;
-        let (slot, amount) = match name.as_str() {
-            "cpu" => (&mut reserved.cpu_millis, quantity.millis()),
-            "memory" => (&mut reserved.memory, quantity.units()),
-            "ephemeral-storage" => (&mut reserved.ephemeral_storage, quantity.units()),
-            _ => bail!("{field}: cannot reserve {name:?} resource"),
-        };
-        match u64::try_from(amount) {
-            Ok(amount) => *slot += amount,
-            Err(_) => bail!("{field}: resource quantity for {name:?} cannot be negative: {text}"),
-        }
-    }
-    Ok(())
 }
 
 /// `signal<amount`

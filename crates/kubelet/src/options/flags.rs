@@ -1,24 +1,24 @@
 //! Flags of `skiff kubelet`. They override the configuration file.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
+use clap::builder::PossibleValue;
 use component::identity::Identity;
 use component::options::read;
-use k8s_openapi::api::core::v1::Taint;
 
 use super::config_file::KubeletConfiguration;
 use super::credential_providers::CredentialFlags;
-use super::eviction::EvictionFlags;
 use super::self_signed;
-use super::values::{node_name, set, size, socket};
+use super::shared::SharedFlags;
+use super::values::{node_name, set, socket};
 
 /// Flags of `skiff kubelet`.
 #[derive(Args, Clone, Debug)]
+#[command(after_help = super::shared::PROGRAM.help())]
 pub struct KubeletFlags {
     /// Kubeconfig for the API server
     #[arg(long)]
@@ -29,9 +29,6 @@ pub struct KubeletFlags {
     /// Directory of the kubelet's certificates
     #[arg(long, default_value = "/var/lib/kubelet/pki")]
     pub cert_dir: PathBuf,
-    /// KubeletConfiguration file; flags override it
-    #[arg(long)]
-    pub config: Option<PathBuf>,
     /// CRI socket, such as unix:///run/containerd/containerd.sock; by default the kubelet runs containerd
     #[arg(long)]
     pub container_runtime_endpoint: Option<String>,
@@ -45,7 +42,7 @@ pub struct KubeletFlags {
     #[arg(long, default_value = "/var/lib/kubelet")]
     pub root_dir: PathBuf,
     /// IP addresses of the cluster DNS
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, value_delimiter = ',', num_args = 0..=1)]
     pub cluster_dns: Option<Vec<IpAddr>>,
     /// Cluster DNS domain
     #[arg(long)]
@@ -72,30 +69,9 @@ pub struct KubeletFlags {
     /// CA bundle for verifying clients of the kubelet's API
     #[arg(long)]
     pub client_ca_file: Option<PathBuf>,
-    /// Taints to register the node with, such as key=value:NoSchedule
-    #[arg(long, value_delimiter = ',', value_parser = taint)]
-    pub register_with_taints: Option<Vec<Taint>>,
-    /// Labels to register the node with, such as key=value
-    #[arg(long, value_delimiter = ',', value_parser = label)]
-    pub node_labels: Vec<(String, String)>,
-    /// Maximum number of pods on the node
-    #[arg(long)]
-    pub max_pods: Option<u32>,
     /// CIDR of this node's pod IPs, if no controller allocates one
     #[arg(long)]
     pub pod_cidr: Option<String>,
-    /// Directory of static pod manifests
-    #[arg(long)]
-    pub pod_manifest_path: Option<PathBuf>,
-    /// Size at which a container's log is rotated, such as 10Mi
-    #[arg(long, value_parser = size)]
-    pub container_log_max_size: Option<u64>,
-    /// Maximum number of log files of a container; at least 2
-    #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
-    pub container_log_max_files: Option<u16>,
-    /// Unsafe sysctls or patterns that pods may set, such as `kernel.msg*`
-    #[arg(long, value_delimiter = ',')]
-    pub allowed_unsafe_sysctls: Option<Vec<String>>,
     /// Parent cgroup of the pods' cgroups
     #[arg(long)]
     pub cgroup_root: Option<String>,
@@ -103,7 +79,7 @@ pub struct KubeletFlags {
     #[arg(long)]
     pub network_plugin_mtu: Option<u32>,
     #[command(flatten)]
-    eviction: EvictionFlags,
+    shared: SharedFlags,
     #[command(flatten)]
     cloud: CloudNodeFlags,
     #[command(flatten)]
@@ -114,7 +90,7 @@ pub struct KubeletFlags {
 #[derive(Args, Clone, Debug, Default)]
 pub struct CloudNodeFlags {
     /// Wait for a cloud controller manager to initialize the node; there are no in-tree providers
-    #[arg(long, value_parser = ["external"])]
+    #[arg(long, value_parser = clap::builder::PossibleValuesParser::new(["external".into(), PossibleValue::new("").hide(true)]))]
     pub cloud_provider: Option<String>,
     /// The node's ID at the cloud provider; by default the provider determines it
     #[arg(long)]
@@ -124,12 +100,17 @@ pub struct CloudNodeFlags {
 impl CloudNodeFlags {
     /// Applies the flags.
     pub fn apply(&self, config: &mut crate::Config) {
-        config.external_cloud = self.cloud_provider.is_some();
-        config.provider_id.clone_from(&self.provider_id);
+        config.external_cloud = self.cloud_provider.as_deref() == Some("external");
+        config.provider_id = self.provider_id.clone().filter(|id| !id.is_empty());
     }
 }
 
 impl KubeletFlags {
+    /// The KubeletConfiguration of `--config`, `--config-dir` and the flags that stand for a field.
+    pub fn configuration(&self) -> Result<KubeletConfiguration> {
+        self.shared.configuration()
+    }
+
     /// The configuration, from the flags and the file.
     pub fn merged(
         &self,
@@ -147,18 +128,9 @@ impl KubeletFlags {
         set(&mut config.cluster_dns, &self.cluster_dns);
         set(&mut config.cluster_domain, &self.cluster_domain);
         set(&mut config.cgroup_root, &self.cgroup_root);
-        set(&mut config.max_pods, &self.max_pods);
-        set(&mut config.container_log_max_size, &self.container_log_max_size);
-        set(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
-        set(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
-        set(&mut config.taints, &self.register_with_taints);
-        config.static_pod_path = self.pod_manifest_path.clone().or(config.static_pod_path);
-        config.pod_cidr = self.pod_cidr.clone().or(config.pod_cidr);
-
+        config.pod_cidr = self.pod_cidr.clone().or(config.pod_cidr).filter(|cidr| !cidr.is_empty());
         config.pod_mtu = self.network_plugin_mtu;
-
-        config.labels = self.node_labels.iter().cloned().collect::<BTreeMap<_, _>>();
-        self.eviction.apply(file, &mut config)?;
+        self.shared.apply(file, &mut config)?;
         self.cloud.apply(&mut config);
         config.provider_id = config.provider_id.or_else(|| file.provider_id.clone());
         config.credential_providers = self.credentials.providers()?;
@@ -228,29 +200,6 @@ impl KubeletFlags {
     }
 }
 
-/// `key=value`
-fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) =
-        text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form key=value"))?;
-    Ok((key.to_owned(), value.to_owned()))
-}
-
-/// `key=value:Effect` or `key:Effect`
-fn taint(text: &str) -> Result<Taint, String> {
-    let bad = || format!("{text:?} is not of the form key=value:NoSchedule");
-    let (what, effect) = text.rsplit_once(':').ok_or_else(bad)?;
-    let (key, value) = what.split_once('=').map_or((what, None), |(key, value)| (key, Some(value)));
-    if key.is_empty() || !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
-        return Err(bad());
-    }
-    Ok(Taint {
-        key: key.to_owned(),
-        value: value.filter(|value| !value.is_empty()).map(str::to_owned),
-        effect: effect.to_owned(),
-        time_added: None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use clap::Parser;
@@ -317,8 +266,8 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
 
     #[test]
     fn invalid_flags_are_refused_by_name() {
-        let unknown = flags("--seccomp-default").expect_err("not supported").to_string();
-        assert!(unknown.contains("--seccomp-default"), "{unknown}");
+        let unknown = flags("--manifest-url").expect_err("not supported").to_string();
+        assert!(unknown.contains("--manifest-url"), "{unknown}");
         for bad in [
             "--register-with-taints a=b:Sometimes",
             "--register-with-taints x",
@@ -329,8 +278,10 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
         ] {
             assert!(flags(bad).is_err(), "{bad}");
         }
-        let taints =
-            flags("--register-with-taints a=b:NoExecute,c:NoSchedule").expect("taints").register_with_taints;
+        let taints = flags("--register-with-taints a=b:NoExecute,c:NoSchedule")
+            .expect("taints")
+            .shared
+            .register_with_taints;
         let taints = taints.expect("taints");
         assert_eq!((taints[0].value.as_deref(), taints[1].value.as_deref()), (Some("b"), None));
     }

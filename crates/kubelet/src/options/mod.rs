@@ -4,13 +4,22 @@ mod agent;
 mod config_file;
 mod credential_providers;
 mod eviction;
+mod field_flags;
 mod flags;
 mod images;
+mod layers;
+mod node_settings;
+mod reservations;
 mod self_signed;
+mod shared;
+#[cfg(test)]
+mod tests;
 mod values;
 
+pub use agent::KubeletArgs;
 pub use config_file::KubeletConfiguration;
 pub use credential_providers::CredentialFlags;
 pub use flags::{CloudNodeFlags, KubeletFlags};
 pub use images::RegistryFlags;
+pub use shared::PROGRAM;
 pub use values::node_name;

@@ -1,14 +1,63 @@
 //! Parsers and helpers that the flags and the configuration file share.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use api_machinery::quantity::Quantity;
+use serde::Deserialize;
 
 /// Overwrites the field if there is a value.
 pub(super) fn set<T: Clone>(field: &mut T, told: &Option<T>) {
     if let Some(told) = told {
         field.clone_from(told);
+    }
+}
+
+/// The text, unless it is empty, which upstream reads as unset.
+pub(super) fn non_empty(text: &str) -> Option<String> {
+    (!text.is_empty()).then(|| text.to_owned())
+}
+
+/// A duration field in which zero selects the default, as upstream.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct Interval(pub Option<Duration>);
+
+impl TryFrom<String> for Interval {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        Ok(Self(Some(api_machinery::duration::parse_setting(&text)?).filter(|time| !time.is_zero())))
+    }
+}
+
+/// An integer field with inclusive bounds.
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(try_from = "i32")]
+pub(super) struct Bounded<const MIN: i32, const MAX: i32>(pub i32);
+
+impl<const MIN: i32, const MAX: i32> TryFrom<i32> for Bounded<MIN, MAX> {
+    type Error = String;
+
+    fn try_from(number: i32) -> Result<Self, String> {
+        if (MIN..=MAX).contains(&number) { Ok(Self(number)) } else { Err(format!("must be between {MIN} and {MAX}")) }
+    }
+}
+
+/// A field that names a cgroup below the root, or is empty.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct CgroupName(pub String);
+
+impl TryFrom<String> for CgroupName {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        if name.is_empty() || name.trim_matches('/').split('/').all(|part| !["", ".", ".."].contains(&part)) {
+            return Ok(Self(name.trim_end_matches('/').to_owned()));
+        }
+        Err(format!("{name:?} is not a cgroup such as /system.slice"))
     }
 }
 
@@ -31,7 +80,7 @@ pub(super) fn socket(text: &str) -> Result<PathBuf> {
 
 /// `--hostname-override` or the hostname, in lower case as upstream.
 pub fn node_name(given: Option<&str>) -> Result<String> {
-    match given {
+    match given.filter(|name| !name.is_empty()) {
         Some(name) => Ok(name.to_lowercase()),
         None => Ok(host::system::machine().context("cannot read the hostname")?.hostname.to_lowercase()),
     }

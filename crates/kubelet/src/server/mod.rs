@@ -34,6 +34,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_rustls::TlsAcceptor;
 use transport::accept::ConnectionLimit;
+use transport::tls::TlsOptions;
 
 use self::access::Authorizer;
 use self::pages::Page;
@@ -95,24 +96,25 @@ pub(crate) struct ServerState {
 pub(crate) async fn bind(
     address: SocketAddr,
     tls: &ServerTls,
+    options: &TlsOptions,
 ) -> Result<(TcpListener, Reloading<TlsAcceptor>), ServerError> {
-    let acceptor = reloading_acceptor(tls.clone()).map_err(ServerError::Tls)?;
+    let acceptor = reloading_acceptor(tls.clone(), options.clone()).map_err(ServerError::Tls)?;
     let listener =
         TcpListener::bind(address).await.map_err(|source| ServerError::Listen { address, source })?;
     Ok((listener, acceptor))
 }
 
-fn reloading_acceptor(tls: ServerTls) -> Result<Reloading<TlsAcceptor>, String> {
+fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> Result<Reloading<TlsAcceptor>, String> {
     let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_file()) else {
-        return acceptor(&tls).map(Reloading::fixed);
+        return acceptor(&tls, &options).map(Reloading::fixed);
     };
     Reloading::from_files([path.clone()], move || {
         let client_ca = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-        acceptor(&ServerTls { client_ca, ..tls.clone() })
+        acceptor(&ServerTls { client_ca, ..tls.clone() }, &options)
     })
 }
 
-fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
+fn acceptor(tls: &ServerTls, options: &TlsOptions) -> Result<TlsAcceptor, String> {
     let text = |error: rustls::Error| error.to_string();
     let certificates = |pem: &[u8]| -> Result<Vec<_>, String> {
         CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|error| error.to_string())
@@ -122,13 +124,12 @@ fn acceptor(tls: &ServerTls) -> Result<TlsAcceptor, String> {
         roots.add(authority).map_err(text)?;
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
         // A client without a certificate may have a token, or gets a 401.
         .allow_unauthenticated()
         .build()
         .map_err(|error| error.to_string())?;
-    let mut config = rustls::ServerConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+    let mut config = options.builder()
         .map_err(text)?
         .with_client_cert_verifier(verifier)
         .with_cert_resolver(tls.identity.clone());

@@ -16,10 +16,7 @@ use crate::tasks::drain;
 
 /// Runs until shutdown. Containers keep running.
 pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()> {
-    let file = match &flags.config {
-        Some(path) => KubeletConfiguration::of_file("--config", path)?,
-        None => KubeletConfiguration::default(),
-    };
+    let file = flags.configuration()?;
     let Some((context, serving)) = connect(&flags, &file, &BaseContext::new(&shutdown)).await? else {
         return Ok(());
     };

@@ -21,7 +21,7 @@ use super::{DecodeError, Decoded, MAX_BYTES, Seed, finish, json, malformed};
 use crate::field::Path;
 use crate::schema::View;
 
-pub use settings::{Setting, SettingValue, settings};
+pub use settings::{Setting, SettingValue, line_of, settings};
 
 /// The finding for input with content after its first document, which upstream drops silently.
 const FURTHER_DOCUMENTS: &str = "only the first YAML document is read";

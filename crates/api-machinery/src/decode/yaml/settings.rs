@@ -69,6 +69,26 @@ fn setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, DecodeErro
     Ok(Setting { key: key.to_owned(), line, values })
 }
 
+/// The line of a field such as `profiles[0].plugins`, if the document has it.
+pub fn line_of(text: &str, path: &str) -> Option<usize> {
+    let find = |root: &Node<'_>| {
+        let (mut node, mut line) = (root, root.line);
+        for step in path.split(['.', '[']) {
+            node = match &node.content {
+                Content::Mapping(entries) => &entries.iter().find(|(key, _)| key == step)?.1,
+                Content::Sequence(items) => items.get(step.strip_suffix(']')?.parse::<usize>().ok()?)?,
+                Content::Scalar(..) => return None,
+            };
+            line = match node.content {
+                Content::Scalar(..) => node.line,
+                _ => key_line(text, step, node.line),
+            };
+        }
+        Some(line)
+    };
+    tree::with_document(text, |document| Ok(find(&document.root))).ok().flatten()
+}
+
 /// The tree has only the lines of values, and a block starts below its key. Only the nearest lines are searched.
 fn key_line(text: &str, key: &str, value_line: usize) -> usize {
     let nearest = text.lines().zip(1..=value_line).skip(value_line.saturating_sub(20));

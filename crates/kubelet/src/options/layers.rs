@@ -1,0 +1,71 @@
+//! Merges the layers of the kubelet's configuration: `--config`, the drop-ins of `--config-dir`, then flags. Each layer is
+//! checked alone first, so that an error names its file and line, or its flag.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::decode::yaml;
+use api_machinery::patch::merge;
+use component::options::{ConfigFile, read_yaml};
+use serde_json::{Value, json};
+
+use super::config_file::KubeletConfiguration;
+use super::field_flags::Override;
+
+/// The most entries in `--config-dir` and its subdirectories.
+const MAX_ENTRIES: usize = 1000;
+
+/// The merged configuration. Objects merge field by field, and any other value replaces the earlier one.
+pub(super) fn load(file: Option<&Path>, directory: Option<&Path>, flags: Vec<Override>) -> Result<KubeletConfiguration> {
+    let mut merged = file.map_or_else(|| Ok(json!({})), |path| read("--config", path))?;
+    let has_default_thresholds = merged["evictionHard"].is_null();
+    let drop_ins = directory.map(drop_ins).transpose()?.unwrap_or_default();
+    for path in &drop_ins {
+        merged = merge::apply(&merged, &read("--config-dir", path)?);
+    }
+    // Upstream applies its defaults before the drop-ins, so that these add to the default thresholds.
+    if has_default_thresholds && !merged["evictionHard"].is_null() {
+        merged["mergeDefaultEvictionSettings"] = true.into();
+    }
+    for Override { flag, document } in flags {
+        serde_json::from_value::<KubeletConfiguration>(document.clone()).context(flag)?;
+        merged = merge::apply(&merged, &document);
+    }
+    // Read as YAML, so that a number is accepted where a quantity is expected.
+    let configuration: KubeletConfiguration = yaml::from_str(&merged.to_string())?;
+    configuration.validated().with_context(|| {
+        let files = file.into_iter().chain(drop_ins.iter().map(PathBuf::as_path));
+        let sources: Vec<_> = files.map(|path| path.display().to_string()).chain(["flags".to_owned()]).collect();
+        format!("invalid kubelet configuration (from {})", sources.join(", "))
+    })
+}
+
+fn read(flag: &str, path: &Path) -> Result<Value> {
+    let text = read_yaml(flag, path)?;
+    <KubeletConfiguration as ConfigFile>::parse(&text).with_context(|| format!("{flag}: {}", path.display()))?;
+    Ok(yaml::from_str(&text)?)
+}
+
+/// The `.conf` files below a directory, in lexical order.
+fn drop_ins(directory: &Path) -> Result<Vec<PathBuf>> {
+    let (mut files, mut pending, mut entries) = (Vec::new(), vec![directory.to_owned()], 0);
+    while let Some(current) = pending.pop() {
+        let unreadable = || format!("--config-dir: cannot read {}", current.display());
+        for entry in std::fs::read_dir(&current).with_context(unreadable)? {
+            let entry = entry.with_context(unreadable)?;
+            entries += 1;
+            if entries > MAX_ENTRIES {
+                bail!("--config-dir: {} has more than {MAX_ENTRIES} entries", directory.display());
+            }
+            if entry.file_type().with_context(unreadable)?.is_dir() {
+                pending.push(entry.path());
+            } else if entry.path().extension().is_some_and(|extension| extension == "conf") {
+                files.push(entry.path());
+            } else {
+                tracing::warn!("--config-dir: {} is skipped: its name does not end in .conf", entry.path().display());
+            }
+        }
+    }
+    files.sort();
+    Ok(files)
+}

@@ -1,0 +1,90 @@
+//! Resource reservations, and the cgroups that they are enforced on. Errors name the file's field.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Result, anyhow, bail};
+use api_machinery::quantity::Quantity;
+
+use super::config_file::KubeletConfiguration;
+use crate::config::Reserved;
+
+/// The highest CPU number that Linux supports.
+const MAX_CPU: u32 = 8191;
+
+type Amounts = BTreeMap<String, String>;
+
+/// Applies `kubeReserved` and `systemReserved`, which flags may have replaced, and the file's fields about them.
+pub(super) fn apply(file: &KubeletConfiguration, kube: &Amounts, system: &Amounts, config: &mut crate::Config) -> Result<()> {
+    let (mut kube, mut system) = (parse("kubeReserved", kube)?, parse("systemReserved", system)?);
+    let (kube_cgroup, system_cgroup) = (&file.kube_reserved_cgroup.0, &file.system_reserved_cgroup.0);
+    if !file.reserved_system_cpus.is_empty() {
+        if !kube_cgroup.is_empty() || !system_cgroup.is_empty() {
+            bail!("reservedSystemCPUs: cannot be used with kubeReservedCgroup or systemReservedCgroup");
+        }
+        let count = count_cpus(&file.reserved_system_cpus);
+        let count = count.ok_or_else(|| anyhow!("reservedSystemCPUs: must be a list of CPUs such as 0-1,4"))?;
+        (kube.cpu_millis, system.cpu_millis) = (0, count * 1000);
+    }
+    config.reserved = Reserved {
+        cpu_millis: kube.cpu_millis + system.cpu_millis,
+        memory: kube.memory + system.memory,
+        ephemeral_storage: kube.ephemeral_storage + system.ephemeral_storage,
+        pids: kube.pids + system.pids,
+    };
+    let Some(levels) = &file.enforce_node_allocatable else { return Ok(()) };
+    config.enforcement.levels = levels.iter().map(|level| level.trim().to_owned()).collect();
+    for level in &config.enforcement.levels {
+        let owner = level.strip_suffix("-compressible").unwrap_or(level);
+        let (field, cgroup, mut reserved) = match owner {
+            "pods" if owner == level => continue,
+            "none" if owner == level && levels.len() == 1 => continue,
+            "kube-reserved" => ("kubeReservedCgroup", kube_cgroup, kube),
+            "system-reserved" => ("systemReservedCgroup", system_cgroup, system),
+            _ => bail!(
+                "enforceNodeAllocatable: invalid value {level:?}: must be none alone, or any of pods, kube-reserved, \
+                 system-reserved, kube-reserved-compressible and system-reserved-compressible"
+            ),
+        };
+        if cgroup.is_empty() {
+            bail!("enforceNodeAllocatable: {level} requires {field}");
+        }
+        if owner != level {
+            reserved = Reserved { cpu_millis: reserved.cpu_millis, ..Reserved::default() };
+        }
+        config.enforcement.reserved_cgroups.push((cgroup.clone(), reserved));
+    }
+    Ok(())
+}
+
+fn parse(field: &str, amounts: &Amounts) -> Result<Reserved> {
+    let mut reserved = Reserved::default();
+    for (name, text) in amounts {
+        let quantity = Quantity::parse(text).map_err(|error| anyhow!("{field}: {name}: {error}"))?;
+        let (slot, amount) = match name.as_str() {
+            "cpu" => (&mut reserved.cpu_millis, quantity.millis()),
+            "memory" => (&mut reserved.memory, quantity.units()),
+            "ephemeral-storage" => (&mut reserved.ephemeral_storage, quantity.units()),
+            "pid" => (&mut reserved.pids, quantity.units()),
+            _ => bail!("{field}: cannot reserve {name:?} resource"),
+        };
+        match u64::try_from(amount) {
+            Ok(amount) => *slot = amount,
+            Err(_) => bail!("{field}: resource quantity for {name:?} cannot be negative: {text}"),
+        }
+    }
+    Ok(reserved)
+}
+
+/// The number of CPUs in a list such as `0-1,4`.
+fn count_cpus(list: &str) -> Option<u64> {
+    let mut cpus = BTreeSet::new();
+    for range in list.split(',').map(str::trim) {
+        let (first, last) = range.split_once('-').unwrap_or((range, range));
+        let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
+        if first > last || last > MAX_CPU {
+            return None;
+        }
+        cpus.extend(first..=last);
+    }
+    u64::try_from(cpus.len()).ok()
+}

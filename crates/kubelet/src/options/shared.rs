@@ -1,0 +1,114 @@
+//! The flags that a standalone kubelet and `--kubelet-arg` have in common.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail};
+use api_machinery::names;
+use clap::Args;
+use field_support::flags::Program;
+use k8s_openapi::api::core::v1::Taint;
+
+use super::config_file::KubeletConfiguration;
+use super::eviction::EvictionFlags;
+use super::field_flags::FieldFlags;
+use super::values::{non_empty, set, size, socket};
+
+/// Upstream's kubelet, and its flags that have no effect here.
+pub static PROGRAM: Program =
+    Program { name: "kubelet", table: include_str!("flags.txt"), log_targets: &["kubelet", "cri", "component"] };
+
+/// The flags that do not concern the node's identity, addresses or credentials.
+#[derive(Args, Clone, Debug, Default)]
+pub(super) struct SharedFlags {
+    /// KubeletConfiguration file; flags override it
+    #[arg(long)]
+    config: Option<PathBuf>,
+    /// Directory of KubeletConfiguration drop-ins (*.conf), merged over --config in lexical order
+    #[arg(long)]
+    config_dir: Option<PathBuf>,
+    /// Taints to register the node with, such as key=value:NoSchedule
+    #[arg(long, value_delimiter = ',', num_args = 0..=1, value_parser = taint)]
+    pub register_with_taints: Option<Vec<Taint>>,
+    /// Labels to register the node with, such as key=value
+    #[arg(long, value_delimiter = ',', value_parser = label)]
+    node_labels: Vec<(String, String)>,
+    /// Maximum number of pods on the node
+    #[arg(long)]
+    max_pods: Option<u32>,
+    /// Directory of static pod manifests
+    #[arg(long)]
+    pod_manifest_path: Option<PathBuf>,
+    /// Size at which a container's log is rotated, such as 10Mi
+    #[arg(long, value_parser = size)]
+    container_log_max_size: Option<u64>,
+    /// Maximum number of log files of a container; at least 2
+    #[arg(long, value_parser = clap::value_parser!(u16).range(2..))]
+    container_log_max_files: Option<u16>,
+    /// Unsafe sysctls or patterns that pods may set, such as `kernel.msg*`
+    #[arg(long, value_delimiter = ',', num_args = 0..=1)]
+    allowed_unsafe_sysctls: Option<Vec<String>>,
+    #[command(flatten)]
+    eviction: EvictionFlags,
+    #[command(flatten)]
+    fields: FieldFlags,
+}
+
+impl SharedFlags {
+    /// Reads the files and merges the flags that stand for a field. Also applies `logging.verbosity`.
+    pub fn configuration(&self) -> Result<KubeletConfiguration> {
+        let file = super::layers::load(self.config.as_deref(), self.config_dir.as_deref(), self.fields.overrides())?;
+        let verbosity = format!("v={}", file.logging.verbosity);
+        component::options::extend_log_filter(&PROGRAM.log_directives(&[verbosity]));
+        Ok(file)
+    }
+
+    /// Applies the other flags over a configuration that `file` was applied to.
+    pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
+        set(&mut config.max_pods, &self.max_pods);
+        if file.pods_per_core > 0 {
+            let cpus = host::system::machine().context("podsPerCore: cannot count the CPUs")?.cpus;
+            let limit = file.pods_per_core.saturating_mul(u32::try_from(cpus).unwrap_or(u32::MAX));
+            config.max_pods = config.max_pods.min(limit);
+        }
+        set(&mut config.container_log_max_size, &self.container_log_max_size);
+        set(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
+        set(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
+        set(&mut config.taints, &self.register_with_taints);
+        config.static_pod_path = self.pod_manifest_path.clone().or(config.static_pod_path.take());
+        config.labels.extend(self.node_labels.iter().cloned());
+        if let Some(endpoint) = non_empty(&file.image_service_endpoint)
+            && Some(socket(&endpoint).context("imageServiceEndpoint")?) != config.runtime_endpoint
+        {
+            bail!("imageServiceEndpoint: not supported unless it equals containerRuntimeEndpoint");
+        }
+        self.eviction.apply(file, config)
+    }
+}
+
+/// `key=value`
+fn label(text: &str) -> Result<(String, String), String> {
+    let (key, value) =
+        text.split_once('=').ok_or_else(|| format!("{text:?} is not of the form key=value"))?;
+    let (key, value) = (key.trim(), value.trim());
+    let problems = [names::is_qualified_name(key), names::is_valid_label_value(value)].concat();
+    if !problems.is_empty() {
+        return Err(problems.join("; "));
+    }
+    Ok((key.to_owned(), value.to_owned()))
+}
+
+/// `key=value:Effect` or `key:Effect`
+fn taint(text: &str) -> Result<Taint, String> {
+    let bad = || format!("{text:?} is not of the form key=value:NoSchedule");
+    let (what, effect) = text.rsplit_once(':').ok_or_else(bad)?;
+    let (key, value) = what.split_once('=').map_or((what, None), |(key, value)| (key, Some(value)));
+    if key.is_empty() || !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
+        return Err(bad());
+    }
+    Ok(Taint {
+        key: key.to_owned(),
+        value: value.filter(|value| !value.is_empty()).map(str::to_owned),
+        effect: effect.to_owned(),
+        time_added: None,
+    })
+}

@@ -1,6 +1,6 @@
 //! Interprets the admission errors with which the API server rejects a controller's pods.
 
-use crate::explanation::Cause;
+use crate::explanation::{Cause, Reference};
 
 /// Known errors: a phrase of the message, its meaning, and a fix.
 const KNOWN_ERRORS: [(&str, &str, &str); 8] = [
@@ -50,8 +50,13 @@ const KNOWN_ERRORS: [(&str, &str, &str); 8] = [
 pub fn explained(message: &str) -> Cause {
     let known = KNOWN_ERRORS.iter().find(|(phrase, ..)| message.contains(phrase));
     let api_error = Cause::new(format!("API error: {}", message.trim()));
+    let webhook =
+        message.split_once("failed calling webhook \"").and_then(|(_, rest)| rest.split('"').next());
+    let webhook = webhook.map(|name| Cause::from(Reference::Webhook(name.to_owned())));
     match known {
-        Some((_, what, fix)) => Cause::new(*what).fix(*fix).because(vec![api_error]),
+        Some((_, what, fix)) => {
+            Cause::new(*what).fix(*fix).because([api_error].into_iter().chain(webhook).collect())
+        }
         None => api_error,
     }
 }

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Pod};
 
-use crate::explanation::Cause;
+use crate::explanation::{Cause, Reference};
 use crate::snapshot::{ClusterSnapshot, event_text};
 
 /// The kubelet's waiting reasons for a missing image.
@@ -29,7 +29,9 @@ pub fn cause(
         let reason = waiting.reason.as_deref().unwrap_or_default();
         let message = waiting.message.as_deref().unwrap_or_default();
         return Some(match reason {
-            reason if IMAGE_PULL_REASONS.contains(&reason) => image(container, reason, message),
+            reason if IMAGE_PULL_REASONS.contains(&reason) => {
+                image(snapshot, pod, container, (reason, message))
+            }
             "CrashLoopBackOff" => crash(snapshot, pod, container, status),
             "CreateContainerConfigError" => {
                 Cause::new(format!("its configuration cannot be resolved: {message}"))
@@ -55,7 +57,25 @@ pub fn cause(
     })
 }
 
-fn image(container: &Container, reason: &str, message: &str) -> Cause {
+fn image(
+    snapshot: &ClusterSnapshot,
+    pod: &Pod,
+    container: &Container,
+    (reason, message): (&str, &str),
+) -> Cause {
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    // During the backoff, some kubelets leave the registry's error to an event.
+    let failure = snapshot.latest(uid, |event| {
+        let about = event.involved_object.field_path.as_deref().unwrap_or_default();
+        about.ends_with(&format!("{{{}}}", container.name))
+            && event.message.as_ref().is_some_and(|text| text.starts_with("Failed to pull image"))
+    });
+    let failure = failure.and_then(|event| event.message.as_deref());
+    let message =
+        failure.filter(|_| reason == "ImagePullBackOff" && !message.contains(": ")).unwrap_or(message);
+    let secrets = pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let secrets = secrets.map(|secret| Reference::existing("secrets", namespace, &secret.name));
     let image = container.image.as_deref().unwrap_or_default();
     // Match words, not status codes: "404" also occurs in one digest of a few hundred.
     let says = |words: &[&str]| words.iter().any(|word| message.to_lowercase().contains(word));
@@ -72,7 +92,7 @@ fn image(container: &Container, reason: &str, message: &str) -> Cause {
     } else {
         "Check that the node can reach the registry."
     };
-    Cause::new(format!("its image {image} is not available: {message}")).fix(fix)
+    Cause::new(format!("its image {image} is not available: {message}")).fix(fix).because(secrets.collect())
 }
 
 /// Why a container is not created yet: its image, volumes, network or runtime.

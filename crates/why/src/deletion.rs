@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pod_rules::{status, volumes};
 use serde_json::Value;
 
-use crate::explanation::Cause;
+use crate::explanation::{Cause, Reference};
 use crate::snapshot::{ClusterSnapshot, typed};
 
 /// Standard finalizers, and what each waits for.
@@ -20,8 +20,19 @@ const STANDARD_FINALIZERS: [(&str, &str); 6] = [
     ("external-provisioner.volume.kubernetes.io/finalizer", "its provisioner first removes the disk"),
 ];
 
-/// What a deleted object waits for; `None` if it is not being deleted.
-pub fn of(snapshot: &ClusterSnapshot, object: &Value) -> Option<Cause> {
+/// Whether a deleted object waits for more than its grace period.
+pub fn is_blocked(snapshot: &ClusterSnapshot, object: &Value) -> bool {
+    let mut nodes = snapshot
+        .nodes
+        .iter()
+        .filter(|node| node.metadata.name.as_deref() == object["spec"]["nodeName"].as_str());
+    object["metadata"]["deletionTimestamp"].is_string()
+        && (object["metadata"]["finalizers"][0].is_string()
+            || nodes.any(|node| crate::nodes::readiness(node) == "Unknown"))
+}
+
+/// What a deleted object waits for; `None` if it is not being deleted. `dependents` gives the problems of what it owns.
+pub fn of(snapshot: &ClusterSnapshot, object: &Value, dependents: &dyn Fn() -> Vec<Cause>) -> Option<Cause> {
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let since = text("/metadata/deletionTimestamp");
     if since.is_empty() {
@@ -30,7 +41,7 @@ pub fn of(snapshot: &ClusterSnapshot, object: &Value) -> Option<Cause> {
     let finalizers = object.pointer("/metadata/finalizers").and_then(Value::as_array).into_iter().flatten();
     let mut because: Vec<Cause> = finalizers
         .filter_map(Value::as_str)
-        .map(|finalizer| waits_for(snapshot, object, finalizer))
+        .map(|finalizer| waits_for(snapshot, object, finalizer, dependents))
         .collect();
     if text("/kind") == "Namespace" {
         because.extend(contents(object));
@@ -43,17 +54,38 @@ pub fn of(snapshot: &ClusterSnapshot, object: &Value) -> Option<Cause> {
     Some(Cause::new(format!("its deletionTimestamp is {since}")).because(because))
 }
 
-fn waits_for(snapshot: &ClusterSnapshot, object: &Value, finalizer: &str) -> Cause {
+fn waits_for(
+    snapshot: &ClusterSnapshot,
+    object: &Value,
+    finalizer: &str,
+    dependents: &dyn Fn() -> Vec<Cause>,
+) -> Cause {
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let cause = Cause::new(format!("it waits for its finalizer {finalizer}"));
     if finalizer == "kubernetes.io/pvc-protection" {
         let uses = |pod: &Pod| volumes::uses(pod).iter().any(|used| used.claim == text("/metadata/name"));
         let users = snapshot.pods.iter().filter(|pod| !status::is_terminal(pod) && uses(pod));
-        let because = users.map(|pod| Cause::new("uses it").about(crate::pods::name(pod))).collect();
+        let because = users.map(|pod| {
+            let name = pod.metadata.name.as_deref().unwrap_or_default();
+            let terminating = status::is_deleting(pod)
+                .then(|| Reference::object("pods", text("/metadata/namespace"), name));
+            Cause::new("uses it").about(format!("Pod {name}")).because(terminating.into_iter().collect())
+        });
+        let because = because.collect();
         return cause.because(crate::explanation::merged(because)).fix("Delete the pods that use it.");
     }
     if let Some((_, who)) = STANDARD_FINALIZERS.iter().find(|(known, _)| *known == finalizer) {
-        return cause.because(vec![Cause::new(*who)]);
+        let because = match finalizer {
+            "foregroundDeletion" => dependents(),
+            "kubernetes.io/pv-protection" if !text("/spec/claimRef/name").is_empty() => {
+                let (namespace, name) = (text("/spec/claimRef/namespace"), text("/spec/claimRef/name"));
+                let claim =
+                    Cause::new("is bound to it").about(format!("PersistentVolumeClaim {namespace}/{name}"));
+                vec![claim.because(vec![Reference::object("persistentvolumeclaims", namespace, name)])]
+            }
+            _ => Vec::new(),
+        };
+        return cause.because(vec![Cause::new(*who).because(because)]);
     }
     let kind = text("/kind").to_lowercase();
     cause.because(vec![Cause::new("the controller that added it has not removed it yet; check that it is running")]).fix(format!(
@@ -66,17 +98,33 @@ fn waits_for(snapshot: &ClusterSnapshot, object: &Value, finalizer: &str) -> Cau
 fn contents(namespace: &Value) -> Vec<Cause> {
     let conditions = namespace.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
     let trouble = conditions.filter(|condition| condition["status"] == "True");
-    trouble.filter_map(|condition| condition["message"].as_str()).map(Cause::new).collect()
+    let name = namespace["metadata"]["name"].as_str().unwrap_or_default();
+    let cause = |condition: &Value| {
+        let message = condition["message"].as_str()?;
+        let because = match condition["type"].as_str()? {
+            // "Some resources are remaining: pods. has 1 resource instances, jobs.batch has ..."
+            "NamespaceContentRemaining" => {
+                let counts = message.split_once(": ").map_or("", |(_, counts)| counts).split(", ");
+                counts.filter_map(|count| Some(Reference::all(count.split_once(" has ")?.0, name))).collect()
+            }
+            "NamespaceDeletionDiscoveryFailure" => {
+                vec![Reference::all("apiservices.apiregistration.k8s.io", "")]
+            }
+            _ => Vec::new(),
+        };
+        Some(Cause::new(message).because(because))
+    };
+    trouble.filter_map(cause).collect()
 }
 
 fn pod_ends(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
     let node = status::node_name(pod);
     match snapshot.nodes.iter().find(|known| known.metadata.name.as_deref() == Some(node)) {
         _ if node.is_empty() => Cause::new("it was never scheduled and is removed immediately"),
-        None => {
+        None if snapshot.has_listed("nodes") => {
             Cause::new(format!("its node {node} no longer exists, so the controller manager deletes the pod"))
         }
-        Some(node) if crate::pods::readiness(node) == "Unknown" => Cause::new(format!(
+        Some(node) if crate::nodes::readiness(node) == "Unknown" => Cause::new(format!(
             "its node {} is unreachable, so the kubelet cannot confirm that the pod has stopped",
             status::node_name(pod)
         ))
@@ -84,7 +132,7 @@ fn pod_ends(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
             "Bring the node back. If it is permanently off: kubectl delete pod {} --force",
             pod.metadata.name.as_deref().unwrap_or_default()
         )),
-        Some(_) => Cause::new(format!(
+        _ => Cause::new(format!(
             "its containers have a grace period of {} seconds",
             pod.metadata.deletion_grace_period_seconds.unwrap_or_default()
         )),

@@ -17,6 +17,63 @@ pub struct Cause {
     /// The underlying causes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub because: Vec<Cause>,
+    /// If set, this is a placeholder for the problems of these objects, if they have any.
+    #[serde(skip)]
+    pub(crate) reference: Option<Reference>,
+}
+
+/// Objects that are not in the snapshot. A resource is named as for kubectl: `deployments.apps`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reference {
+    /// An object that must exist and be healthy.
+    Object { resource: String, namespace: String, name: String },
+    /// An object that only has to exist.
+    Existing { resource: String, namespace: String, name: String },
+    /// All objects of a resource in a namespace.
+    All { resource: String, namespace: String },
+    /// The Service of the admission webhook with this name.
+    Webhook(String),
+}
+
+impl Reference {
+    pub fn object(resource: &str, namespace: &str, name: &str) -> Cause {
+        Cause::from(Self::Object {
+            resource: resource.into(),
+            namespace: namespace.into(),
+            name: name.into(),
+        })
+    }
+
+    pub fn existing(resource: &str, namespace: &str, name: &str) -> Cause {
+        Cause::from(Self::Existing {
+            resource: resource.into(),
+            namespace: namespace.into(),
+            name: name.into(),
+        })
+    }
+
+    pub fn all(resource: &str, namespace: &str) -> Cause {
+        Cause::from(Self::All { resource: resource.into(), namespace: namespace.into() })
+    }
+}
+
+impl From<Reference> for Cause {
+    fn from(reference: Reference) -> Self {
+        Cause { reference: Some(reference), ..Cause::default() }
+    }
+}
+
+/// Replaces each placeholder in a tree with any number of causes.
+pub(crate) fn substitute(causes: &mut Vec<Cause>, replacement: &mut impl FnMut(Reference) -> Vec<Cause>) {
+    for mut cause in std::mem::take(causes) {
+        match cause.reference.take() {
+            Some(reference) => causes.extend(replacement(reference)),
+            None => {
+                substitute(&mut cause.because, replacement);
+                causes.push(cause);
+            }
+        }
+    }
 }
 
 impl Cause {
@@ -72,7 +129,26 @@ pub struct Explanation {
     pub unseen: Vec<String>,
 }
 
+/// The states of an object without rules of its own.
+pub(crate) const NO_PROBLEM: &str = "reports no problem";
+pub(crate) const PROBLEM: &str = "has a problem";
+
 impl Explanation {
+    /// Adds causes that were found after the object's own.
+    pub(crate) fn add_causes(&mut self, causes: impl IntoIterator<Item = Cause>) {
+        self.causes.extend(causes);
+        if self.state == NO_PROBLEM && !self.causes.is_empty() {
+            self.state = PROBLEM.to_owned();
+        }
+    }
+
+    /// Converts it to a cause in the explanation of an object in `namespace`.
+    pub(crate) fn into_cause(self, namespace: &str) -> Cause {
+        let label =
+            label(&self.kind, if self.namespace == namespace { "" } else { &self.namespace }, &self.name);
+        Cause::new(self.state).about(label).because(self.causes)
+    }
+
     /// Converts it to an API object in the requested namespace.
     pub fn to_object(&self, asked: &str) -> Value {
         json!({
@@ -86,6 +162,11 @@ impl Explanation {
             "text": self.to_string(),
         })
     }
+}
+
+/// How a cause names an object: `Service shop/web`.
+pub(crate) fn label(kind: &str, namespace: &str, name: &str) -> String {
+    if namespace.is_empty() { format!("{kind} {name}") } else { format!("{kind} {namespace}/{name}") }
 }
 
 /// The state of an object and its problems.

@@ -1,17 +1,24 @@
 //! The rules behind `skiff why`: the chain of causes that keeps an object from its desired state, with suggested fixes.
 //!
 //! Rules are pure functions of a [`ClusterSnapshot`]. [`ask`] reads it with the user's own permissions, so an
-//! explanation reveals nothing that the user may not read. Only the standard API is needed, and nothing is ever
-//! changed.
+//! explanation reveals nothing that the user may not read. A rule refers to an object outside the snapshot with a
+//! placeholder, which `follow` replaces. Only the standard API is needed, and nothing is ever changed.
 
 mod admission;
+pub mod command;
 mod containers;
 mod deletion;
 mod explanation;
+mod follow;
+mod generic;
+mod kubeconfig;
 mod network_policies;
+mod nodes;
+mod pod_volumes;
 mod pods;
 mod pvcs;
 mod query;
+mod reader;
 mod resource_claims;
 mod rules;
 mod scheduling;
@@ -21,6 +28,7 @@ mod text;
 mod workloads;
 
 pub use explanation::{Cause, Explanation};
-pub use query::{Error, ObjectQuery, ask, troubled};
+pub use query::{ObjectQuery, ask, troubled};
+pub use reader::Error;
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView};

@@ -1,13 +1,13 @@
-//! Explains pods, from scheduling gates to failing probes, and nodes.
+//! Explains pods, from scheduling gates to failing probes.
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use pod_rules::status;
 
 use crate::explanation::{Cause, Diagnosis};
 use crate::snapshot::{ClusterSnapshot, event_text};
-use crate::{containers, scheduling};
+use crate::{containers, nodes, pod_volumes, scheduling};
 
 /// A pod's label in the causes of other objects.
 pub fn name(pod: &Pod) -> String {
@@ -58,10 +58,20 @@ fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     }
     // A node under pressure still runs its pods, so only a node that is not ready is a cause.
     let known = snapshot.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(at));
-    if let Some(node) = known.filter(|node| readiness(node) != "True") {
-        return vec![Cause::new(format!("its node {at} is not ready")).because(node_problems(node))];
+    if let Some(node) = known.filter(|node| nodes::readiness(node) != "True") {
+        return vec![Cause::new(format!("its node {at} is not ready")).because(nodes::problems(node))];
     }
-    let mut causes = of_containers(snapshot, pod);
+    if known.is_none()
+        && snapshot.has_listed("nodes")
+        && status::condition(pod, "Ready").is_none()
+        && !has_containers(pod)
+    {
+        let missing = Cause::new(format!("its node {at} does not exist"));
+        return vec![missing.fix("Correct spec.nodeName, or leave it to the scheduler (kubectl get nodes).")];
+    }
+    let mut causes =
+        if status::phase(pod) == "Pending" { pod_volumes::blocking(snapshot, pod) } else { Vec::new() };
+    causes.extend(of_containers(snapshot, pod));
     let gates = pod.spec.iter().flat_map(|spec| spec.readiness_gates.iter().flatten());
     for gate in gates {
         if status::condition(pod, &gate.condition_type).is_none_or(|condition| condition.status != "True") {
@@ -72,6 +82,9 @@ fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         }
     }
     if causes.is_empty() {
+        causes.extend(running_init_container(pod));
+    }
+    if causes.is_empty() {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         causes.extend(snapshot.warning(uid, |_| true).map(|event| Cause::new(event_text(event))));
     }
@@ -79,6 +92,27 @@ fn on_node(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         causes.push(Cause::new("it is starting, with no errors so far"));
     }
     causes
+}
+
+/// Whether a kubelet has reported its containers.
+fn has_containers(pod: &Pod) -> bool {
+    pod.status.as_ref().is_some_and(|status| status.container_statuses.is_some())
+}
+
+/// The init container that a pending pod waits for: the last one that has been started.
+fn running_init_container(pod: &Pod) -> Option<Cause> {
+    let statuses = pod.status.as_ref()?.init_container_statuses.as_ref()?;
+    let mut running =
+        statuses.iter().filter(|known| known.state.as_ref().is_some_and(|state| state.running.is_some()));
+    let container =
+        &running.next_back().filter(|known| !known.ready && status::phase(pod) == "Pending")?.name;
+    let logs = format!("kubectl logs {} -c {container}", pod.metadata.name.as_deref().unwrap_or_default());
+    let cause = Cause::new("it is still running, and the other containers wait for it");
+    Some(
+        cause
+            .about(format!("Init container {container}"))
+            .fix(format!("If this persists, check its output: {logs}")),
+    )
 }
 
 /// The first failing init container, or else all failing containers.
@@ -99,40 +133,6 @@ fn of_containers(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         Some(cause.about(format!("Container {}", container.name)))
     });
     others.collect()
-}
-
-pub fn node(node: &Node) -> Diagnosis {
-    let causes = node_problems(node);
-    let closed = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
-    let state = match (causes.is_empty(), closed) {
-        (true, false) => "is ready",
-        (true, true) => "is ready, but cordoned",
-        (false, _) => "has a problem",
-    };
-    (state.to_owned(), causes)
-}
-
-/// The status of a node's `Ready` condition.
-pub fn readiness(node: &Node) -> &str {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.find(|condition| condition.type_ == "Ready").map_or("True", |condition| &condition.status)
-}
-
-fn node_problems(node: &Node) -> Vec<Cause> {
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let problems = conditions.filter(|condition| match condition.type_.as_str() {
-        "Ready" => condition.status != "True",
-        _ => condition.status == "True",
-    });
-    let told = problems.map(|condition| {
-        let message = condition.message.as_deref().unwrap_or_default();
-        match (condition.type_.as_str(), condition.status.as_str()) {
-            ("Ready", "Unknown") => Cause::new(format!("its kubelet has stopped reporting: {message}"))
-                .fix("Check that the machine is on, runs a kubelet and can reach the API server."),
-            (kind, _) => Cause::new(format!("{kind}: {message}")),
-        }
-    });
-    told.collect()
 }
 
 pub fn problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {

@@ -1,60 +1,49 @@
-//! Explains PersistentVolumeClaims.
+//! Explains PersistentVolumeClaims and PersistentVolumes.
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pod_rules::{status, volumes};
 
-use crate::explanation::{Cause, Diagnosis};
-use crate::pods;
-use crate::snapshot::{ClusterSnapshot, event_text};
+use crate::explanation::{Cause, Diagnosis, Reference};
+use crate::snapshot::ClusterSnapshot;
+use crate::{pod_volumes, pods};
 
 pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Diagnosis {
-    let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or("Pending");
-    match phase {
-        "Bound" => ("is bound".to_owned(), Vec::new()),
-        "Lost" => {
-            let lost =
-                Cause::new("its PersistentVolume was deleted").fix("Delete the PVC and create it again.");
-            ("has lost its volume".to_owned(), vec![lost])
-        }
-        _ => ("is not bound".to_owned(), vec![waits(snapshot, claim)]),
+    if let Some(diagnosis) = pod_volumes::of_claim(snapshot, claim) {
+        return diagnosis;
     }
-}
-
-fn waits(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Cause {
-    let name = claim.metadata.name.as_deref().unwrap_or_default();
-    let uid = claim.metadata.uid.as_deref().unwrap_or_default();
-    let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default();
-    if class.is_empty() {
-        return Cause::new(
-            "it has no StorageClass, there is no default one, and no PersistentVolume matches",
-        )
-        .fix("Set storageClassName (kubectl get storageclass), or create a matching PersistentVolume.");
-    }
-    let Some(known) = snapshot.classes.iter().find(|known| known.metadata.name.as_deref() == Some(class))
-    else {
-        return Cause::new(format!("its StorageClass {class} does not exist"))
-            .fix("Use an existing one (kubectl get storageclass), or create it.");
-    };
-    if let Some(event) = snapshot.warning(uid, |_| true) {
-        return Cause::new(format!("provisioning failed: {}", event_text(event)));
-    }
+    let (name, class) = (claim.metadata.name.as_deref().unwrap_or_default(), volumes::class_of_claim(claim));
     let users: Vec<_> = snapshot
         .pods
         .iter()
         .filter(|pod| !status::is_terminal(pod) && volumes::uses(pod).iter().any(|used| used.claim == name))
         .cloned()
         .collect();
-    if known.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer") {
-        if users.is_empty() {
-            return Cause::new(format!(
-                "StorageClass {class} waits for the first consumer, and no pod uses the PVC"
-            ))
-            .fix("This is normal. Create a pod that uses the PVC.");
-        }
-        let because = pods::problems(snapshot, &users);
-        return Cause::new(format!("StorageClass {class} waits until a pod that uses the PVC is scheduled"))
-            .because(because);
-    }
-    Cause::new(format!("{} has not provisioned a volume yet", known.provisioner))
-        .fix("If this persists, check that the provisioner is running.")
+    let cause = if users.is_empty() {
+        Cause::new(format!("StorageClass {class} waits for the first consumer, and no pod uses the PVC"))
+            .fix("This is normal. Create a pod that uses the PVC.")
+    } else {
+        Cause::new(format!("StorageClass {class} waits until a pod that uses the PVC is scheduled"))
+            .because(pods::problems(snapshot, &users))
+    };
+    (pod_volumes::NOT_BOUND.to_owned(), vec![cause])
+}
+
+pub fn volume(volume: &PersistentVolume) -> Diagnosis {
+    let status = volume.status.clone().unwrap_or_default();
+    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
+    let (namespace, claim) = (claim.namespace.unwrap_or_default(), claim.name.unwrap_or_default());
+    let phase = status.phase.unwrap_or_else(|| "Pending".to_owned());
+    let cause = match phase.as_str() {
+        "Failed" => Some(Cause::new(format!("reclaiming it failed: {}", status.message.unwrap_or_default()))),
+        "Released" => Some(
+            Cause::new(format!("its PVC {namespace}/{claim} was deleted, and no other PVC can bind to it"))
+                .fix("Delete it, or remove spec.claimRef to reuse it with its data."),
+        ),
+        "Available" if !claim.is_empty() => Some(
+            Cause::new(format!("it is reserved for the PVC {namespace}/{claim}"))
+                .because(vec![Reference::object("persistentvolumeclaims", &namespace, &claim)]),
+        ),
+        _ => None,
+    };
+    (format!("is {}", phase.to_lowercase()), cause.into_iter().collect())
 }

@@ -14,9 +14,9 @@ use scheduler::pod_info::{PendingPod, PodInfo};
 use scheduler::profile::{NAME, Profile};
 use scheduler::reject::{PodConflict, Reject};
 
-use crate::explanation::Cause;
-use crate::resource_claims;
+use crate::explanation::{Cause, merged};
 use crate::snapshot::ClusterSnapshot;
+use crate::{nodes, pod_volumes, resource_claims};
 
 pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let spec = pod.spec.as_ref();
@@ -28,7 +28,8 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
                 .fix("The controller that added them must remove them from spec.schedulingGates."),
         ];
     }
-    let missing = resource_claims::missing(snapshot, pod);
+    let mut missing = resource_claims::missing(snapshot, pod);
+    missing.extend(pod_volumes::blocking(snapshot, pod));
     if !missing.is_empty() {
         return missing;
     }
@@ -39,6 +40,9 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
             Cause::new(format!("its scheduler {scheduler} has not processed it"))
                 .fix("Check that this scheduler is running, or remove schedulerName."),
         ];
+    }
+    if !snapshot.has_listed("nodes") {
+        return vec![Cause::new(message.unwrap_or_else(|| "the scheduler has not bound it yet".to_owned()))];
     }
     if snapshot.nodes.is_empty() {
         let message = message.unwrap_or_else(|| "the cluster has no nodes".to_owned());
@@ -86,10 +90,58 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
     }
     let causes = groups.into_values().map(|(slots, reject)| {
         let mut cause = explained(&cache, &slots, &pending, &reject);
+        let names: Vec<&str> = slots.iter().map(|slot| cache.name(*slot)).collect();
+        cause.because.extend(underlying(snapshot, pod, &names, &reject, &taint(&cache, slots[0], &pending)));
         cause.objects = slots.iter().map(|slot| format!("Node {}", cache.name(*slot))).collect();
         cause
     });
     Ok(causes.collect())
+}
+
+/// The objects behind the rejection of these nodes.
+fn underlying(
+    snapshot: &ClusterSnapshot,
+    pod: &Pod,
+    names: &[&str],
+    reject: &Reject,
+    taint: &str,
+) -> Vec<Cause> {
+    match reject {
+        Reject::Taint if taint.starts_with("node.kubernetes.io/") => {
+            let named = snapshot.nodes.iter().filter_map(|node| {
+                let name = node.metadata.name.as_deref().filter(|name| names.contains(name))?;
+                Some(nodes::problems(node).into_iter().map(move |cause| cause.about(format!("Node {name}"))))
+            });
+            merged(named.flatten().collect())
+        }
+        Reject::Volumes(conflict) => pod_volumes::conflicts(snapshot, pod, *conflict),
+        Reject::Ports => {
+            let wanted = host_ports(pod);
+            let there = snapshot.pods.iter().chain(&snapshot.others);
+            let there = there
+                .filter(|other| names.contains(&status::node_name(*other)) && !status::is_terminal(*other));
+            let holders = there.filter_map(|other| {
+                let (port, protocol) = host_ports(other).into_iter().find(|port| wanted.contains(port))?;
+                let key = ObjectKey::of(&**other);
+                Some(
+                    Cause::new(format!("uses host port {port}/{protocol}"))
+                        .about(format!("Pod {}/{}", key.namespace, key.name)),
+                )
+            });
+            merged(holders.collect())
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn host_ports(pod: &Pod) -> Vec<(i32, &str)> {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    ports
+        .filter_map(|port| {
+            Some((port.host_port.filter(|port| *port > 0)?, port.protocol.as_deref().unwrap_or("TCP")))
+        })
+        .collect()
 }
 
 fn cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
@@ -197,12 +249,24 @@ fn tainted(taint: &str) -> Cause {
     let cause = Cause::new(format!("has the untolerated taint {taint}"));
     match taint.split([':', '=']).next() {
         Some("node.kubernetes.io/not-ready" | "node.kubernetes.io/unreachable") => {
-            cause.fix("The node is not ready: see skiff why node/NAME.")
+            cause.fix("The taint is removed when the node is ready.")
+        }
+        Some("node.cloudprovider.kubernetes.io/uninitialized") => {
+            cause.fix("Check that the cloud controller manager is running: it removes this taint.")
         }
         Some(key) if key.starts_with("node.kubernetes.io/") => {
             cause.fix("The taint is removed when the node's condition clears.")
         }
         _ => cause.fix("Add a toleration to the pod, or remove the taint: kubectl taint node NAME KEY-"),
+    }
+}
+
+/// An amount of memory or storage. From 1Mi on it is rounded down to whole mebibytes.
+fn bytes(amount: i64) -> String {
+    let unit = if amount >= 1 << 20 { 1 << 20 } else { 1 << 10 };
+    match amount / unit * unit {
+        ..=0 => format!("{} bytes", amount.max(0)),
+        rounded => Quantity::from_units(rounded, Notation::BinarySi).to_string(),
     }
 }
 
@@ -213,7 +277,6 @@ type FormatAmount<'a> = &'a dyn Fn(i64) -> String;
 fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<String> {
     let requests = &pending.usage.requests;
     let most = |free: &dyn Fn(usize) -> i64| slots.iter().map(|slot| free(*slot)).max().unwrap_or(0);
-    let bytes = |amount: i64| Quantity::from_units(amount.max(0), Notation::BinarySi).to_string();
     let milli = |amount: i64| format!("{}m", amount.max(0));
     let plain = |amount: i64| amount.max(0).to_string();
     let mut all: Vec<(String, i64, i64, FormatAmount<'_>)> = vec![
@@ -229,7 +292,8 @@ fn short(cache: &SchedulerCache, slots: &[usize], pending: &PendingPod) -> Vec<S
     ];
     for (name, amount) in &requests.extended {
         let free = |slot| cache.resources.extended.get(name).map_or(0, |column| column.free(slot));
-        all.push((name.clone(), *amount, most(&free), &plain));
+        let text: FormatAmount<'_> = if name.starts_with("hugepages-") { &bytes } else { &plain };
+        all.push((name.clone(), *amount, most(&free), text));
     }
     let short = all.into_iter().filter(|(_, asked, free, _)| *asked > 0 && asked > free);
     short

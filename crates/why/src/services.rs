@@ -1,13 +1,15 @@
 //! Explains Services and Ingresses: their backends and external addresses.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use k8s_openapi::api::core::v1::Service;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE};
 use pod_rules::status;
 use serde_json::Value;
 
-use crate::explanation::{Cause, Diagnosis};
-use crate::pods;
-use crate::snapshot::ClusterSnapshot;
+use crate::explanation::{Cause, Diagnosis, Reference};
+use crate::snapshot::{ClusterSnapshot, event_text};
+use crate::workloads;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, service: &Service) -> Diagnosis {
     let name = service.metadata.name.as_deref().unwrap_or_default();
@@ -36,10 +38,13 @@ pub fn diagnose(snapshot: &ClusterSnapshot, service: &Service) -> Diagnosis {
     }
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     if spec.type_.as_deref() == Some("LoadBalancer") && balancer.is_none_or(Vec::is_empty) {
-        causes.push(
-            Cause::new("no load balancer controller has assigned it an address")
-                .fix("Start the server with --load-balancer-pool, or run your cloud's controller manager."),
-        );
+        let cause = Cause::new("no load balancer controller has assigned it an address");
+        causes.push(match snapshot.warning(service.metadata.uid.as_deref().unwrap_or_default(), |_| true) {
+            Some(event) => cause.because(vec![Cause::new(event_text(event))]),
+            None => cause.fix(
+                "Enable servicelb or --load-balancer-pool on the server, or run your cloud's controller manager.",
+            ),
+        });
     }
     (format!("has {ready} ready endpoints"), causes)
 }
@@ -51,7 +56,7 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
     };
     let wanted: Vec<String> = selector.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let wanted = wanted.join(",");
-    let selected = |labels: &std::collections::BTreeMap<String, String>| {
+    let selected = |labels: &BTreeMap<String, String>| {
         selector.iter().all(|(key, value)| labels.get(key) == Some(value))
     };
     let there: Vec<_> = snapshot
@@ -61,8 +66,12 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
         .cloned()
         .collect();
     if there.is_empty() {
-        return Cause::new(format!("no pod of the namespace has the labels {wanted}"))
-            .fix("Make its selector match the labels of the pod template.");
+        let cause = Cause::new(format!("no pod of the namespace has the labels {wanted}"));
+        let because = workloads::without_pods(snapshot, selector);
+        return match because.is_empty() {
+            true => cause.fix("Make its selector match the labels of the pod template."),
+            false => cause.because(because),
+        };
     }
     if there.iter().any(status::is_ready) {
         let ports: Vec<String> =
@@ -71,7 +80,7 @@ fn no_endpoints(snapshot: &ClusterSnapshot, spec: &k8s_openapi::api::core::v1::S
             .fix("Set targetPort to the name or number of a container port.");
     }
     Cause::new(format!("none of the pods with the labels {wanted} is ready"))
-        .because(pods::problems(snapshot, &there))
+        .because(workloads::pod_problems(snapshot, &there))
 }
 
 fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> String {
@@ -85,36 +94,71 @@ fn port(port: &k8s_openapi::apimachinery::pkg::util::intstr::IntOrString) -> Str
 pub fn ingress(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     let mut causes = Vec::new();
     let class = ingress.pointer("/spec/ingressClassName").and_then(Value::as_str);
+    let annotated = ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].as_str();
     let addresses = ingress.pointer("/status/loadBalancer/ingress").and_then(Value::as_array);
     let taken = addresses.is_some_and(|addresses| !addresses.is_empty());
     if !taken {
-        causes.push(match class {
+        let missing = class.map(|class| Reference::existing("ingressclasses.networking.k8s.io", "", class));
+        causes.push(match class.or(annotated) {
             Some(class) => {
                 Cause::new(format!("no controller of IngressClass {class} has assigned it an address"))
+                    .because(missing.into_iter().collect())
                     .fix("Install an ingress controller, or check that it is running.")
             }
             None => Cause::new("it has no IngressClass, and there is no default one")
                 .fix("Set spec.ingressClassName (kubectl get ingressclass)."),
         });
     }
-    for name in backends(ingress) {
+    for (name, ports) in backends(ingress) {
         let service = snapshot.services.iter().find(|service| service.metadata.name.as_deref() == Some(name));
-        let cause = match service.map(|service| diagnose(snapshot, service)) {
-            None => Cause::new("does not exist").fix("Create the Service, or change the Ingress backend."),
-            Some((_, causes)) if causes.is_empty() => continue,
-            Some((state, causes)) => Cause::new(state).because(causes),
-        };
-        causes.push(cause.about(format!("Service {name}")));
+        let mut found: Vec<Cause> =
+            service.iter().flat_map(|service| missing_ports(service, &ports)).collect();
+        match service.map(|service| diagnose(snapshot, service)) {
+            None if snapshot.has_listed("services") => {
+                found.push(
+                    Cause::new("does not exist").fix("Create the Service, or change the Ingress backend."),
+                );
+            }
+            Some((state, causes)) if !causes.is_empty() => found.push(Cause::new(state).because(causes)),
+            _ => {}
+        }
+        causes.extend(found.into_iter().map(|cause| cause.about(format!("Service {name}"))));
     }
+    let namespace = ingress["metadata"]["namespace"].as_str().unwrap_or_default();
+    let secrets =
+        ingress["spec"]["tls"].as_array().into_iter().flatten().filter_map(|tls| tls["secretName"].as_str());
+    causes.extend(secrets.map(|name| Reference::existing("secrets", namespace, name)));
     (if taken { "has an address" } else { "has no address" }.to_owned(), causes)
 }
 
-/// The Services that an Ingress names, each once.
-fn backends(ingress: &Value) -> std::collections::BTreeSet<&str> {
+/// The ports of Ingress backends that their Service lacks.
+fn missing_ports(service: &Service, wanted: &[&Value]) -> Vec<Cause> {
+    let spec = service.spec.as_ref().filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
+    let Some(ports) = spec.and_then(|spec| spec.ports.as_ref()) else { return Vec::new() };
+    let known: Vec<String> = ports.iter().map(|port| port.port.to_string()).collect();
+    let names: BTreeSet<String> = wanted
+        .iter()
+        .filter_map(|port| {
+            port["name"].as_str().map(str::to_owned).or_else(|| Some(port["number"].as_i64()?.to_string()))
+        })
+        .filter(|name| !known.contains(name) && !ports.iter().any(|port| port.name.as_ref() == Some(name)))
+        .collect();
+    let fix = format!("Use one of its ports in the Ingress backend: {}", known.join(", "));
+    names.iter().map(|name| Cause::new(format!("has no port {name}")).fix(&fix)).collect()
+}
+
+/// The Services that an Ingress names, with the ports that it uses.
+fn backends(ingress: &Value) -> BTreeMap<&str, Vec<&Value>> {
     let rules = ingress.pointer("/spec/rules").and_then(Value::as_array).into_iter().flatten();
     let paths =
         rules.flat_map(|rule| rule.pointer("/http/paths").and_then(Value::as_array).into_iter().flatten());
     let backends =
         paths.filter_map(|path| path.get("backend")).chain(ingress.pointer("/spec/defaultBackend"));
-    backends.filter_map(|backend| backend.pointer("/service/name")?.as_str()).collect()
+    let mut services = BTreeMap::<&str, Vec<&Value>>::new();
+    for service in backends.map(|backend| &backend["service"]) {
+        if let Some(name) = service["name"].as_str() {
+            services.entry(name).or_default().push(&service["port"]);
+        }
+    }
+    services
 }

@@ -25,6 +25,8 @@ pub struct ClusterSnapshot {
     pub pods: Vec<Arc<Pod>>,
     /// Pods of other namespaces. Read only if a pod is unscheduled.
     pub others: Vec<Arc<Pod>>,
+    /// Deployments, StatefulSets and DaemonSets of the namespace.
+    pub workloads: Vec<Value>,
     /// ReplicaSets of the namespace.
     pub replica_sets: Vec<ReplicaSet>,
     /// Its Jobs.
@@ -41,7 +43,7 @@ pub struct ClusterSnapshot {
     pub nodes: Vec<Arc<Node>>,
     /// All namespaces.
     pub namespaces: Vec<Arc<Namespace>>,
-    /// All PersistentVolumes.
+    /// All PersistentVolumes. Read only if a pod is unscheduled or a PVC is not bound.
     pub volumes: Vec<Arc<PersistentVolume>>,
     /// All StorageClasses.
     pub classes: Vec<Arc<StorageClass>>,
@@ -118,6 +120,18 @@ impl ClusterSnapshot {
         self.pods.iter().any(|pod| status::node_name(pod).is_empty() && !status::is_terminal(pod))
     }
 
+    pub(crate) fn needs_volumes(&self) -> bool {
+        let is_bound = |claim: &PersistentVolumeClaim| {
+            claim.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"))
+        };
+        self.has_waiting_pods() || !self.claims.iter().all(|claim| is_bound(claim))
+    }
+
+    /// Whether a resource was read. If not, an object that is absent here may still exist.
+    pub(crate) fn has_listed(&self, plural: &str) -> bool {
+        !self.unseen.iter().any(|unseen| unseen.split(" (").next() == Some(plural))
+    }
+
     /// The cluster-scoped part, which all namespaces share.
     pub(crate) fn cluster_scoped(&self) -> ClusterSnapshot {
         ClusterSnapshot {
@@ -148,13 +162,19 @@ impl ClusterSnapshot {
         sort(&mut self.slices, &mut snapshots, |slice| &slice.metadata, |snapshot| &mut snapshot.slices);
         sort(&mut self.claims, &mut snapshots, |claim| &claim.metadata, |snapshot| &mut snapshot.claims);
         sort(&mut self.events, &mut snapshots, |event| &event.metadata, |snapshot| &mut snapshot.events);
+        for workload in self.workloads.drain(..) {
+            let namespace = workload["metadata"]["namespace"].as_str().unwrap_or_default().to_owned();
+            snapshots.entry(namespace).or_default().workloads.push(workload);
+        }
         for (namespace, snapshot) in &mut snapshots {
             let shared = self.cluster_scoped();
             (snapshot.classes, snapshot.nodes, snapshot.unseen) =
                 (shared.classes, shared.nodes, shared.unseen);
+            if snapshot.needs_volumes() {
+                snapshot.volumes.clone_from(&self.volumes);
+            }
             if snapshot.has_waiting_pods() {
                 snapshot.namespaces.clone_from(&self.namespaces);
-                snapshot.volumes.clone_from(&self.volumes);
                 snapshot.dra.clone_from(&self.dra);
                 let others =
                     everywhere.iter().filter(|pod| pod.metadata.namespace.as_ref() != Some(namespace));
@@ -183,6 +203,33 @@ impl ClusterSnapshot {
                 .or(event.first_timestamp.as_ref().map(|time| time.0));
             (time, &event.metadata.name)
         })
+    }
+
+    /// The workloads, pods, PVCs and Services that belong to the object with this UID.
+    pub(crate) fn dependents(&self, uid: &str) -> Vec<Value> {
+        fn owned<'a, K>(all: impl Iterator<Item = &'a K>, uid: &str) -> Vec<Value>
+        where
+            K: kube::Resource + serde::Serialize + 'a,
+        {
+            let owned = all.filter(|object| owned_by(object.meta(), uid));
+            owned.filter_map(|object| serde_json::to_value(object).ok()).collect()
+        }
+        let workloads = self.workloads.iter().filter(|workload| {
+            workload["metadata"]["ownerReferences"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .any(|owner| owner["uid"] == uid)
+        });
+        [
+            workloads.cloned().collect(),
+            owned(self.replica_sets.iter(), uid),
+            owned(self.jobs.iter(), uid),
+            owned(self.pods.iter().map(|pod| &**pod), uid),
+            owned(self.claims.iter().map(|claim| &**claim), uid),
+            owned(self.services.iter(), uid),
+        ]
+        .concat()
     }
 
     /// The pods that belong to the one with this UID.

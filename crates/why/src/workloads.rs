@@ -1,10 +1,16 @@
 //! Explains workloads: whether their pods were created, and why those are not available.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use pod_rules::{labels, status};
 use serde_json::Value;
 
-use crate::explanation::{Cause, Diagnosis};
+use crate::explanation::{Cause, Diagnosis, merged};
 use crate::snapshot::{ClusterSnapshot, owned_by};
-use crate::{admission, pods};
+use crate::{admission, deletion, pods};
 
 /// A Deployment, ReplicaSet, ReplicationController, StatefulSet, DaemonSet, Job or CronJob.
 struct Workload<'a>(&'a Value);
@@ -59,8 +65,15 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Diagnosis {
         }
     };
     let state = format!("has {there} of {wanted} pods available");
+    if kind == "DaemonSet" && wanted == 0 && workload.number("/status/observedGeneration") > 0 {
+        let cause = Cause::new("no node matches its nodeSelector, affinity and tolerations");
+        return (state, vec![cause.fix("If that is not intended, label a node or change the pod template.")]);
+    }
     let updated = match kind {
-        "Deployment" => workload.number("/status/updatedReplicas") >= wanted,
+        // Old pods keep it available while the new ones fail.
+        "Deployment" => {
+            workload.number("/status/updatedReplicas") >= wanted.max(workload.number("/status/replicas"))
+        }
         "DaemonSet" => workload.number("/status/updatedNumberScheduled") >= wanted,
         _ => true,
     };
@@ -86,23 +99,76 @@ fn causes(snapshot: &ClusterSnapshot, workload: &Workload<'_>, wanted: i64) -> V
     let owners = workload.owners(snapshot);
     let pods: Vec<_> = owners.iter().flat_map(|owner| snapshot.pods_of(owner)).collect();
     let mut causes = Vec::new();
-    if i64::try_from(pods.len()).unwrap_or(i64::MAX) < wanted {
-        let refused = owners
-            .iter()
-            .filter_map(|owner| snapshot.warning(owner, |reason| reason == "FailedCreate"))
-            .next();
-        let message = refused.and_then(|event| event.message.as_deref());
-        let message = message.or_else(|| workload.condition("ReplicaFailure", "True"));
-        causes.extend(message.map(|message| {
-            Cause::new(format!("only {} of its pods could be created", pods.len()))
-                .because(vec![admission::explained(message)])
-        }));
-    }
-    causes.extend(pods::problems(snapshot, &pods));
+    let active = pods.iter().filter(|pod| status::is_active(*pod)).count();
+    let refused = owners.iter().find_map(|owner| snapshot.warning(owner, |reason| reason == "FailedCreate"));
+    // The event outlasts the failure; the condition does not, and also covers a rollout beside old pods.
+    let refused = refused.filter(|_| i64::try_from(active).unwrap_or(i64::MAX) < wanted);
+    let message = workload.condition("ReplicaFailure", "True").or_else(|| refused?.message.as_deref());
+    causes.extend(message.map(|message| {
+        Cause::new(format!("only {active} of its pods could be created"))
+            .because(vec![admission::explained(message)])
+    }));
+    causes.extend(pod_problems(snapshot, &pods));
     if causes.is_empty() {
-        causes.push(Cause::new("its pods are starting, with no errors so far"));
+        let stalled = workload
+            .condition("Progressing", "False")
+            .map(|message| format!("its rollout has stalled: {message}"));
+        causes.push(Cause::new(
+            stalled.unwrap_or_else(|| "its pods are starting, with no errors so far".to_owned()),
+        ));
     }
     causes
+}
+
+/// The problems of pods or, if they have none, what the terminating ones wait for: a successor may wait for them.
+pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
+    let problems = pods::problems(snapshot, pods);
+    if !problems.is_empty() {
+        return problems;
+    }
+    let terminating = pods.iter().filter(|pod| status::is_deleting(*pod)).filter_map(|pod| {
+        let cause = deletion::of(snapshot, &serde_json::to_value(&**pod).ok()?, &Vec::new)?;
+        Some(Cause::new("is being deleted").about(pods::name(pod)).because(cause.because))
+    });
+    merged(terminating.collect())
+}
+
+/// Why the workloads whose pods would have these labels have none.
+pub fn without_pods(snapshot: &ClusterSnapshot, labels: &BTreeMap<String, String>) -> Vec<Cause> {
+    let matching = snapshot.workloads.iter().filter(|workload| {
+        labels.iter().all(|(key, value)| workload["spec"]["template"]["metadata"]["labels"][key] == *value)
+    });
+    let cause = |object: &Value| {
+        let workload = Workload(object);
+        let (kind, name) = (workload.text("/kind"), workload.text("/metadata/name"));
+        let cause = if object["spec"]["replicas"] == 0 {
+            Cause::new("is scaled to 0")
+                .fix(format!("kubectl scale {}/{name} --replicas=1", kind.to_lowercase()))
+        } else {
+            let (state, because) = diagnose(snapshot, object);
+            Cause::new(state).because(because)
+        };
+        cause.about(format!("{kind} {name}"))
+    };
+    matching.map(cause).collect()
+}
+
+/// A budget has a problem if it has fewer healthy pods than it requires.
+pub fn disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisruptionBudget) -> Diagnosis {
+    let known = serde_json::to_value(&budget.status).unwrap_or_default();
+    let number = |field: &str| known[field].as_i64().unwrap_or(0);
+    let (healthy, wanted) = (number("currentHealthy"), number("desiredHealthy"));
+    let state = format!("allows {} disruptions", number("disruptionsAllowed"));
+    if healthy >= wanted {
+        return (state, Vec::new());
+    }
+    let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    let selected = snapshot.pods.iter().filter(|pod| labels::selects(selector, pod.metadata.labels.as_ref()));
+    let because = pod_problems(snapshot, &selected.cloned().collect::<Vec<_>>());
+    (
+        state,
+        vec![Cause::new(format!("it requires {wanted} healthy pods, and has {healthy}")).because(because)],
+    )
 }
 
 fn job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
@@ -125,7 +191,8 @@ fn job(snapshot: &ClusterSnapshot, job: &Workload<'_>) -> Diagnosis {
         return (done, vec![Cause::new("it is suspended").fix(fix)]);
     }
     let pods = snapshot.pods_of(job.text("/metadata/uid"));
-    let causes = if pods.is_empty() { causes(snapshot, job, 1) } else { pods::problems(snapshot, &pods) };
+    let runs = pods.iter().any(status::is_active);
+    let causes = if runs { pods::problems(snapshot, &pods) } else { causes(snapshot, job, 1) };
     (done, causes)
 }
 

@@ -1,6 +1,7 @@
 //! Each story in `stories.yaml` has a cluster's objects and the expected explanation of one of them.
 
 mod asking;
+mod chains;
 mod terminal;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ fn shared<K: Decode>(objects: &[Value], kind: &str) -> Vec<Arc<K>> {
 fn snapshot(objects: &[Value]) -> ClusterSnapshot {
     ClusterSnapshot {
         pods: shared(objects, "Pod"),
+        workloads: objects.iter().filter(|object| object["kind"] == "Deployment").cloned().collect(),
         replica_sets: typed(objects, "ReplicaSet"),
         jobs: typed(objects, "Job"),
         services: typed(objects, "Service"),

@@ -473,3 +473,121 @@ says: |
   Service kube-system/kube-dns has 0 ready endpoints.
     no pod of the namespace has the labels k8s-app=kube-dns
     -> Make its selector match the labels of the pod template.
+---
+# A pod is followed to each of its PVCs, and from there to the class or the volume.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: db, namespace: default}
+  spec:
+    containers: [{name: c}]
+    volumes:
+    - {name: a, persistentVolumeClaim: {claimName: a}}
+    - {name: b, persistentVolumeClaim: {claimName: b}}
+    - {name: c, persistentVolumeClaim: {claimName: c}}
+- {kind: PersistentVolumeClaim, metadata: {name: a, namespace: default}, spec: {storageClassName: standard}}
+- {kind: PersistentVolumeClaim, metadata: {name: b, namespace: default}, spec: {volumeName: disk}}
+- {kind: PersistentVolume, metadata: {name: disk}, spec: {claimRef: {namespace: shop, name: old}}, status: {phase: Released}}
+says: |
+  Pod default/db is not scheduled.
+    PersistentVolumeClaim a: is not bound
+      its StorageClass standard does not exist
+      -> Use an existing one (kubectl get storageclass), or create it.
+    PersistentVolumeClaim b: is not bound
+      PersistentVolume disk: is still reserved for the deleted PVC shop/old
+      -> Remove its spec.claimRef to reuse it with its data.
+    PersistentVolumeClaim c: does not exist
+    -> Create it in the pod's namespace, or correct claimName.
+---
+# A bound volume is on a node that is gone.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: db, namespace: default}
+  spec: {containers: [{name: c}], volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]}
+- kind: PersistentVolumeClaim
+  metadata: {name: data, namespace: default, annotations: {pv.kubernetes.io/bind-completed: "yes"}}
+  spec: {volumeName: disk}
+  status: {phase: Bound}
+- kind: PersistentVolume
+  metadata: {name: disk}
+  spec: {nodeAffinity: {required: {nodeSelectorTerms: [{matchExpressions: [{key: host, operator: In, values: [old]}]}]}}}
+- {kind: Node, metadata: {name: a}, status: {allocatable: {pods: "10"}}}
+says: |
+  Pod default/db is not scheduled.
+    0/1 nodes are available
+      Node a: node(s) didn't match PersistentVolume's node affinity
+        PersistentVolumeClaim data: is bound
+          PersistentVolume disk: is only on nodes with host In old
+---
+# A taint is followed to the node's condition, and free memory has a unit.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: web, namespace: default}
+  spec: {containers: [{name: c, resources: {requests: {memory: 2Gi}}}]}
+- {kind: Node, metadata: {name: a}, status: {allocatable: {memory: 1G, pods: "10"}}}
+- kind: Node
+  metadata: {name: b}
+  spec: {taints: [{key: node.kubernetes.io/not-ready, effect: NoSchedule}]}
+  status: {conditions: [{type: Ready, status: "False", message: runc is not installed}]}
+says: |
+  Pod default/web is not scheduled.
+    0/2 nodes are available
+      Node a: insufficient memory: 2Gi requested, 953Mi free
+      -> Lower the requests, or add a larger node.
+      Node b: has the untolerated taint node.kubernetes.io/not-ready:NoSchedule
+        Node b: Ready: runc is not installed
+        -> Read the kubelet's log. On a Skiff node, run: skiff check-config
+      -> The taint is removed when the node is ready.
+---
+# The old pod keeps a Deployment available while the new one fails.
+objects:
+- apiVersion: apps/v1
+  kind: Deployment
+  metadata: {name: web, namespace: default, uid: d}
+  spec: {replicas: 1}
+  status: {replicas: 2, updatedReplicas: 1, availableReplicas: 1}
+- {kind: ReplicaSet, metadata: {name: web-2, uid: r, ownerReferences: [{apiVersion: apps/v1, kind: Deployment, name: web, uid: d}]}, spec: {selector: {}}}
+- kind: Pod
+  metadata: {name: web-2-a, namespace: default, ownerReferences: [{apiVersion: apps/v1, kind: ReplicaSet, name: web-2, uid: r}]}
+  spec: {nodeName: n1, initContainers: [{name: migrate}], containers: [{name: c}]}
+  status:
+    phase: Pending
+    initContainerStatuses: [{name: migrate, image: x, imageID: x, ready: false, restartCount: 0, state: {running: {}}}]
+    containerStatuses: [{name: c, image: x, imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: PodInitializing}}}]
+says: |
+  Deployment default/web has 1 of 1 pods available.
+    Pod web-2-a: is starting
+      Init container migrate: it is still running, and the other containers wait for it
+      -> If this persists, check its output: kubectl logs web-2-a -c migrate
+---
+# An Ingress is followed to a Service's ports, and to the workload that has no pods.
+objects:
+- apiVersion: networking.k8s.io/v1
+  kind: Ingress
+  metadata: {name: front, namespace: default}
+  spec: {defaultBackend: {service: {name: web, port: {number: 8080}}}}
+  status: {loadBalancer: {ingress: [{ip: 192.0.2.1}]}}
+- {kind: Service, metadata: {name: web, namespace: default}, spec: {selector: {app: web}, ports: [{port: 80}]}}
+- {kind: Deployment, metadata: {name: web}, spec: {replicas: 0, template: {metadata: {labels: {app: web}}}}}
+says: |
+  Ingress default/front has an address.
+    Service web: has no port 8080
+    -> Use one of its ports in the Ingress backend: 80
+    Service web: has 0 ready endpoints
+      no pod of the namespace has the labels app=web
+        Deployment web: is scaled to 0
+        -> kubectl scale deployment/web --replicas=1
+---
+# A custom resource is followed to what it owns.
+objects:
+- {apiVersion: example.com/v1, kind: Database, metadata: {name: main, namespace: default, uid: m}}
+- kind: Pod
+  metadata: {name: main-1, namespace: default, ownerReferences: [{apiVersion: example.com/v1, kind: Database, name: main, uid: m}]}
+  spec: {nodeName: typo, containers: [{name: c}]}
+says: |
+  Database default/main has a problem.
+    Pod main-1: is starting
+      its node typo does not exist
+      -> Correct spec.nodeName, or leave it to the scheduler (kubectl get nodes).

@@ -7,7 +7,8 @@ use why::{Cause, Explanation};
 #[test]
 fn every_field_is_escaped_in_text_and_json() {
     let text = || "é\u{1b}[2J\u{7}\r\u{8}\u{7f}\u{9b}\u{202e}\nforged".to_owned();
-    let cause = Cause { objects: vec![text()], what: text(), fix: Some(text()), because: Vec::new() };
+    let mut cause = Cause::default();
+    (cause.objects, cause.what, cause.fix) = (vec![text()], text(), Some(text()));
     let explanation = Explanation {
         api_version: text(),
         kind: text(),

@@ -1,0 +1,175 @@
+//! Follows chains of causes beyond one snapshot: into other namespaces, and to kinds that it does not hold.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use api_machinery::names;
+use kube::Client;
+use serde_json::Value;
+
+use crate::explanation::{Cause, Explanation, Reference, label, merged, substitute};
+use crate::reader::{self, Error, ResourcePath};
+use crate::snapshot::ClusterSnapshot;
+use crate::{generic, rules};
+
+/// The most references in one chain.
+const MAX_DEPTH: usize = 6;
+/// The most references that one command follows.
+const MAX_LOOKUPS: usize = 100;
+/// The most objects that are explained of a resource that keeps a namespace from being deleted.
+const MAX_LISTED: usize = 10;
+const WEBHOOK_CONFIGURATIONS: [(&str, &str); 2] = [
+    ("apis/admissionregistration.k8s.io/v1", "mutatingwebhookconfigurations"),
+    ("apis/admissionregistration.k8s.io/v1", "validatingwebhookconfigurations"),
+];
+
+/// Replaces placeholders. Reads everything at most once.
+pub struct Follower<'a> {
+    client: &'a Client,
+    resources: BTreeMap<String, ResourcePath>,
+    snapshots: BTreeMap<String, ClusterSnapshot>,
+    /// The causes behind each reference, or why they are unknown.
+    followed: BTreeMap<Reference, Result<Vec<Cause>, String>>,
+}
+
+impl<'a> Follower<'a> {
+    pub fn new(client: &'a Client) -> Self {
+        Self { client, resources: BTreeMap::new(), snapshots: BTreeMap::new(), followed: BTreeMap::new() }
+    }
+
+    /// The snapshot that explains an object.
+    pub async fn snapshot_for(&mut self, object: &Value) -> &ClusterSnapshot {
+        let namespace = match object["kind"].as_str() {
+            // A Namespace is explained by the objects and events in it.
+            Some("Namespace") if object["apiVersion"] == "v1" => object["metadata"]["name"].as_str(),
+            _ => object["metadata"]["namespace"].as_str(),
+        };
+        // Events of cluster-scoped objects are in the default namespace.
+        let namespace =
+            namespace.filter(|name| names::is_dns1123_label(name).is_empty()).unwrap_or("default");
+        if !self.snapshots.contains_key(namespace) {
+            let mut snapshot = reader::read_snapshot(self.client, Some(namespace)).await;
+            snapshot.workloads = reader::read_collections(
+                self.client,
+                &reader::WORKLOADS,
+                Some(namespace),
+                &mut snapshot.unseen,
+            )
+            .await;
+            self.snapshots.insert(namespace.to_owned(), snapshot);
+        }
+        &self.snapshots[namespace]
+    }
+
+    /// Replaces all placeholders of an explanation, one level at a time. A reference that an earlier level has followed
+    /// is dropped, which ends cycles.
+    pub async fn complete(&mut self, mut explanation: Explanation) -> Explanation {
+        let mut causes = std::mem::take(&mut explanation.causes);
+        let mut earlier = BTreeSet::new();
+        for _ in 0..MAX_DEPTH {
+            let mut level = BTreeSet::new();
+            substitute(&mut causes, &mut |reference| {
+                level.insert(reference.clone());
+                if earlier.contains(&reference) { Vec::new() } else { vec![reference.into()] }
+            });
+            let mut found = BTreeMap::new();
+            for reference in level.difference(&earlier) {
+                match self.follow(reference).await {
+                    Ok(causes) => drop(found.insert(reference, causes)),
+                    Err(unseen) if explanation.unseen.contains(&unseen) => {}
+                    Err(unseen) => explanation.unseen.push(unseen),
+                }
+            }
+            substitute(&mut causes, &mut |reference| found.get(&reference).cloned().unwrap_or_default());
+            earlier.extend(level);
+        }
+        substitute(&mut causes, &mut |_| Vec::new());
+        causes.dedup();
+        explanation.add_causes(causes);
+        explanation
+    }
+
+    async fn follow(&mut self, reference: &Reference) -> Result<Vec<Cause>, String> {
+        if !self.followed.contains_key(reference) {
+            if self.followed.len() >= MAX_LOOKUPS {
+                return Err(format!("more than {MAX_LOOKUPS} related objects"));
+            }
+            let outcome =
+                self.look_up(reference).await.map_err(|error| format!("a related object ({error})"));
+            self.followed.insert(reference.clone(), outcome);
+        }
+        self.followed[reference].clone()
+    }
+
+    async fn look_up(&mut self, reference: &Reference) -> Result<Vec<Cause>, Error> {
+        match reference {
+            Reference::Object { resource, namespace, name }
+            | Reference::Existing { resource, namespace, name } => {
+                if name.is_empty() {
+                    return Ok(Vec::new());
+                }
+                let place = self.locate(resource, namespace).await?;
+                let path = place.object(namespace, name);
+                let read = match reference {
+                    Reference::Existing { .. } => {
+                        reader::read_metadata(self.client, &path).await.map(|_| None)
+                    }
+                    _ => reader::read(self.client, &path).await.map(Some),
+                };
+                match read {
+                    Err(error) if error.is_not_found() => {
+                        let missing =
+                            Cause::new("does not exist").fix("Create it, or correct the reference to it.");
+                        Ok(vec![missing.about(label(&place.kind, namespace, name))])
+                    }
+                    read => Ok(self.problems(read?.as_slice()).await),
+                }
+            }
+            Reference::All { resource, namespace } => {
+                let path = self.locate(resource, namespace).await?.collection(namespace);
+                let mut causes = self.problems(&reader::read_items(self.client, &path).await?).await;
+                causes.truncate(MAX_LISTED);
+                Ok(causes)
+            }
+            Reference::Webhook(name) => self.webhook(name).await,
+        }
+    }
+
+    async fn webhook(&self, name: &str) -> Result<Vec<Cause>, Error> {
+        let mut causes = Vec::new();
+        for resource in WEBHOOK_CONFIGURATIONS {
+            for configuration in reader::read_collection(self.client, resource, None).await? {
+                let mut webhooks = configuration["webhooks"].as_array().into_iter().flatten();
+                let Some(webhook) = webhooks.find(|webhook| webhook["name"] == name) else { continue };
+                let text =
+                    |pointer| configuration.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+                let cause = Cause::new(format!("has the webhook {name}"))
+                    .because(generic::service(&webhook["clientConfig"]["service"]).into_iter().collect());
+                causes.push(cause.about(label(text("/kind"), "", text("/metadata/name"))));
+            }
+        }
+        Ok(causes)
+    }
+
+    async fn problems(&mut self, objects: &[Value]) -> Vec<Cause> {
+        let mut causes = Vec::new();
+        for object in objects {
+            let explanation = rules::diagnose(self.snapshot_for(object).await, object);
+            if explanation.causes.iter().any(|cause| cause.reference.is_none()) {
+                causes.push(explanation.into_cause(""));
+            }
+        }
+        merged(causes)
+    }
+
+    /// `namespace` comes from an object and goes into a URL.
+    async fn locate(&mut self, resource: &str, namespace: &str) -> Result<ResourcePath, Error> {
+        if !self.resources.contains_key(resource) {
+            self.resources.insert(resource.to_owned(), reader::discover(self.client, resource).await?);
+        }
+        let place = self.resources[resource].clone();
+        match names::is_dns1123_label(namespace).into_iter().next() {
+            Some(problem) if place.is_namespaced => Err(Error::Name(namespace.to_owned(), problem)),
+            _ => Ok(place),
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Finds the cluster, the user and the namespace as kubectl does.
+
+use std::ffi::OsString;
+use std::io::{ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::decode;
+use clap::Args;
+use component::kubeconfig::Kubeconfig;
+use serde_json::{Value, json};
+
+const MAX_FILE_BYTES: u64 = 16 << 20;
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// The fields that name files, which are relative to their own kubeconfig.
+const FILE_FIELDS: [&str; 5] = [
+    "/cluster/certificate-authority",
+    "/user/client-certificate",
+    "/user/client-key",
+    "/user/tokenFile",
+    "/user/exec/command",
+];
+
+/// kubectl's flags that select a cluster.
+#[derive(Args, Clone, Debug, Default)]
+pub struct KubeconfigFlags {
+    /// Kubeconfig to use; by default the files in KUBECONFIG, ~/.kube/config, or that of a server on this machine
+    #[arg(long)]
+    kubeconfig: Option<PathBuf>,
+    /// Kubeconfig context to use instead of the current one
+    #[arg(long)]
+    context: Option<String>,
+}
+
+impl KubeconfigFlags {
+    /// The selected kubeconfig and the namespace of its context. `variable` reads the environment, and `local` gives the
+    /// last resort.
+    pub fn load(
+        &self,
+        variable: impl Fn(&str) -> Option<OsString>,
+        local: impl FnOnce() -> Result<PathBuf>,
+    ) -> Result<(Kubeconfig, Option<String>)> {
+        let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
+        let (source, mut config) = match (&self.kubeconfig, variable("KUBECONFIG")) {
+            (Some(path), _) => (path.clone(), read(path).context("--kubeconfig")?),
+            (None, Some(list)) => (list.clone().into(), merge(std::env::split_paths(&list))?),
+            (None, None) => fallback(variable, local)?,
+        };
+        ensure!(has_cluster(&config), "{}: the kubeconfig is missing or has no cluster", source.display());
+        if let Some(context) = &self.context {
+            config["current-context"] = context.as_str().into();
+        }
+        let mut contexts = config["contexts"].as_array().into_iter().flatten();
+        let current = contexts.find(|context| context["name"] == config["current-context"]);
+        let namespace = current.and_then(|context| context["context"]["namespace"].as_str());
+        let namespace = namespace.filter(|namespace| !namespace.is_empty()).map(str::to_owned);
+        Ok((Kubeconfig::parse(&config.to_string(), &source)?, namespace))
+    }
+}
+
+/// `~/.kube/config`, a pod's service account, or the local server's kubeconfig.
+fn fallback(
+    variable: impl Fn(&str) -> Option<OsString>,
+    local: impl FnOnce() -> Result<PathBuf>,
+) -> Result<(PathBuf, Value)> {
+    if let Some(path) = variable("HOME").map(|home| Path::new(&home).join(".kube/config")) {
+        let config = merge([path.clone()])?;
+        if has_cluster(&config) {
+            return Ok((path, config));
+        }
+    }
+    if let Some(config) = in_cluster(variable) {
+        return Ok((SERVICE_ACCOUNT.into(), config));
+    }
+    let path = local()?;
+    let config = read(&path).context(
+        "found no kubeconfig in KUBECONFIG or ~/.kube/config; pass --kubeconfig, or run this as root on a server",
+    )?;
+    Ok((path, config))
+}
+
+fn in_cluster(variable: impl Fn(&str) -> Option<OsString>) -> Option<Value> {
+    let text = |name: &str| variable(name)?.into_string().ok();
+    let (host, port) = (text("KUBERNETES_SERVICE_HOST")?, text("KUBERNETES_SERVICE_PORT")?);
+    let host = if host.contains(':') { format!("[{host}]") } else { host };
+    let file = |name: &str| format!("{SERVICE_ACCOUNT}/{name}");
+    let namespace = text("POD_NAMESPACE").or_else(|| std::fs::read_to_string(file("namespace")).ok());
+    let cluster =
+        json!({"server": format!("https://{host}:{port}"), "certificate-authority": file("ca.crt")});
+    let context = json!({"cluster": "pod", "user": "pod", "namespace": namespace.as_deref().map(str::trim)});
+    Path::new(&file("token")).is_file().then(|| {
+        json!({
+            "current-context": "pod",
+            "contexts": [{"name": "pod", "context": context}],
+            "clusters": [{"name": "pod", "cluster": cluster}],
+            "users": [{"name": "pod", "user": {"tokenFile": file("token")}}],
+        })
+    })
+}
+
+fn has_cluster(config: &Value) -> bool {
+    !config["clusters"][0].is_null()
+}
+
+/// Skips missing files. The first file to set the current context wins, and so does the first entry of a name.
+fn merge(paths: impl IntoIterator<Item = PathBuf>) -> Result<Value> {
+    let mut files = Vec::new();
+    for path in paths {
+        if !path.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            files.push(read(&path)?);
+        }
+    }
+    let entries = |kind: &str| -> Vec<&Value> {
+        files.iter().filter_map(|file| file[kind].as_array()).flatten().collect()
+    };
+    let current =
+        files.iter().filter_map(|file| file["current-context"].as_str()).find(|name| !name.is_empty());
+    Ok(json!({
+        "current-context": current,
+        "contexts": entries("contexts"),
+        "clusters": entries("clusters"),
+        "users": entries("users"),
+    }))
+}
+
+/// Reads one kubeconfig, and makes the file names in it absolute.
+fn read(path: &Path) -> Result<Value> {
+    let mut bytes = Vec::new();
+    let opened =
+        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
+    let size = opened.with_context(|| format!("cannot read {}", path.display()))?;
+    ensure!(size as u64 <= MAX_FILE_BYTES, "{} is larger than 16 MiB", path.display());
+    if bytes.trim_ascii().is_empty() {
+        return Ok(Value::Null);
+    }
+    let decoded = decode::yaml::text(&bytes).and_then(|text| decode::yaml(text.as_bytes(), None));
+    let mut config = match decoded {
+        Ok(decoded) if decoded.value.is_object() || decoded.value.is_null() => decoded.value,
+        Ok(_) => bail!("{} is not a kubeconfig", path.display()),
+        Err(error) => bail!("{}: {error}", path.display()),
+    };
+    let absolute = std::path::absolute(path).with_context(|| format!("cannot find {}", path.display()))?;
+    for kind in ["clusters", "users"] {
+        for entry in config.get_mut(kind).and_then(Value::as_array_mut).into_iter().flatten() {
+            for field in FILE_FIELDS {
+                let Some(Value::String(name)) = entry.pointer_mut(field) else { continue };
+                // A bare command is looked up in PATH.
+                if !name.is_empty() && (name.contains('/') || !field.ends_with("command")) {
+                    *name =
+                        absolute.parent().unwrap_or(&absolute).join(&*name).to_string_lossy().into_owned();
+                }
+            }
+        }
+    }
+    Ok(config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_found_and_merged_as_by_kubectl() {
+        let root = tempfile::tempdir().expect("a directory");
+        let path = |name: &str| root.path().join(name);
+        let cluster = |name: &str| {
+            format!(
+                "clusters: [{{name: c, cluster: {{server: 'https://{name}', certificate-authority: ca}}}}]"
+            )
+        };
+        let contexts = "current-context: shop\ncontexts: [{name: shop, context: {cluster: c, namespace: shop}}, \
+                        {name: plain, context: {cluster: c}}]";
+        std::fs::write(path("contexts"), contexts).expect("written");
+        std::fs::write(path("empty"), "").expect("written");
+        for name in ["a", ".kube", "local"] {
+            std::fs::create_dir(path(name)).expect("created");
+            std::fs::write(path(name).join("ca"), name).expect("written");
+            std::fs::write(path(name).join("config"), cluster(name)).expect("written");
+        }
+        let load = |flags: KubeconfigFlags, list: &[&str], home: &str| {
+            let variable = |name: &str| match name {
+                "KUBECONFIG" => std::env::join_paths(list.iter().map(|name| path(name))).ok(),
+                "HOME" => Some(path(home).into()),
+                _ => None,
+            };
+            let (config, namespace) =
+                flags.load(variable, || Ok(path("local/config"))).map_err(|error| error.to_string())?;
+            Ok::<_, String>((String::from_utf8(config.endpoint.authority).expect("text"), namespace))
+        };
+        let none = KubeconfigFlags::default;
+        let list = ["missing", "empty", "contexts", "a/config", "local/config"];
+        assert_eq!(load(none(), &list, ""), Ok(("a".into(), Some("shop".into()))));
+        let context = |name: &str| KubeconfigFlags { context: Some(name.into()), ..none() };
+        assert_eq!(load(context("plain"), &list, ""), Ok(("a".into(), None)));
+        assert!(load(context("lost"), &list, "").expect_err("unknown").contains("\"lost\" not found"));
+        let file = KubeconfigFlags { kubeconfig: Some(path("local/config")), ..none() };
+        assert_eq!(load(file, &list, ""), Ok(("local".into(), None)));
+        assert_eq!(load(none(), &[], ""), Ok((".kube".into(), None)));
+        assert_eq!(load(none(), &[], "a"), Ok(("local".into(), None)));
+        assert!(load(none(), &["missing"], "").expect_err("no other cluster is used").contains("missing"));
+    }
+}

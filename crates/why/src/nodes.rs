@@ -1,0 +1,45 @@
+//! Explains nodes.
+
+use k8s_openapi::api::core::v1::Node;
+
+use crate::explanation::{Cause, Diagnosis};
+
+pub fn diagnose(node: &Node) -> Diagnosis {
+    let causes = problems(node);
+    let closed = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
+    let state = match (causes.is_empty(), closed) {
+        (true, false) => "is ready",
+        (true, true) => "is ready, but cordoned",
+        (false, _) => "has a problem",
+    };
+    (state.to_owned(), causes)
+}
+
+/// The status of a node's `Ready` condition.
+pub fn readiness(node: &Node) -> &str {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.find(|condition| condition.type_ == "Ready").map_or("True", |condition| &condition.status)
+}
+
+/// The conditions that report a problem.
+pub fn problems(node: &Node) -> Vec<Cause> {
+    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let problems = conditions.filter(|condition| match condition.type_.as_str() {
+        "Ready" => condition.status != "True",
+        _ => condition.status == "True",
+    });
+    let told = problems.map(|condition| {
+        let message = condition.message.as_deref().unwrap_or_default();
+        match (condition.type_.as_str(), condition.status.as_str()) {
+            ("Ready", "Unknown") => Cause::new(format!("its kubelet has stopped reporting: {message}"))
+                .fix("Check that the machine is on, runs a kubelet and can reach the API server."),
+            ("Ready", _) => Cause::new(format!("Ready: {message}"))
+                .fix("Read the kubelet's log. On a Skiff node, run: skiff check-config"),
+            ("DiskPressure", _) => {
+                Cause::new(format!("DiskPressure: {message}")).fix("Free disk space on the node.")
+            }
+            (kind, _) => Cause::new(format!("{kind}: {message}")),
+        }
+    });
+    told.collect()
+}

@@ -1,0 +1,194 @@
+//! Why a PVC keeps its pods waiting, down to its StorageClass and PersistentVolumes.
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use pod_rules::{status, volumes};
+use scheduler::volumes::Conflict;
+
+use crate::explanation::{Cause, Diagnosis, Reference, merged};
+use crate::snapshot::{ClusterSnapshot, event_text};
+
+pub const NOT_BOUND: &str = "is not bound";
+
+fn find<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a PersistentVolumeClaim> {
+    snapshot.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(name)).map(|claim| &**claim)
+}
+
+fn volume_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a PersistentVolume> {
+    snapshot
+        .volumes
+        .iter()
+        .find(|volume| volume.metadata.name.as_deref() == Some(name))
+        .map(|volume| &**volume)
+}
+
+/// The PVCs of a pod that keep it from running on any node.
+pub fn blocking(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
+    let (uid, namespace) = (pod.metadata.uid.as_deref(), pod.metadata.namespace.as_deref());
+    let causes = volumes::uses(pod).into_iter().filter_map(|used| {
+        let cause = match find(snapshot, &used.claim) {
+            None if !snapshot.has_listed("persistentvolumeclaims") => return None,
+            None if used.ephemeral => {
+                let failure = snapshot.warning(uid.unwrap_or_default(), |reason| reason == "FailedBinding");
+                Cause::new("has not been created for the ephemeral volume yet")
+                    .because(failure.map(|event| Cause::new(event_text(event))).into_iter().collect())
+            }
+            None => {
+                Cause::new("does not exist").fix("Create it in the pod's namespace, or correct claimName.")
+            }
+            Some(claim) if claim.metadata.deletion_timestamp.is_some() => {
+                Reference::object("persistentvolumeclaims", namespace.unwrap_or_default(), &used.claim)
+            }
+            Some(claim) => match of_claim(snapshot, claim) {
+                Some((_, causes)) if causes.is_empty() => return None,
+                Some((state, causes)) => Cause::new(state).because(causes),
+                None if status::node_name(pod).is_empty() => return None,
+                None => Cause::new("waits for the scheduler, which never sees a pod with spec.nodeName")
+                    .fix("Select the node with a nodeSelector instead."),
+            },
+        };
+        Some(match cause.reference {
+            Some(_) => Cause::new(format!("its PVC {} is being deleted", used.claim)).because(vec![cause]),
+            None => cause.about(format!("PersistentVolumeClaim {}", used.claim)),
+        })
+    });
+    causes.collect()
+}
+
+/// The state of a PVC; `None` if it only waits for a pod to be scheduled.
+pub fn of_claim(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Diagnosis> {
+    Some(match claim.status.as_ref().and_then(|status| status.phase.as_deref()) {
+        Some("Bound") => ("is bound".to_owned(), Vec::new()),
+        Some("Lost") => {
+            let lost =
+                Cause::new("its PersistentVolume was deleted").fix("Delete the PVC and create it again.");
+            ("has lost its volume".to_owned(), vec![lost])
+        }
+        _ => (NOT_BOUND.to_owned(), vec![unbound(snapshot, claim)?]),
+    })
+}
+
+fn unbound(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Cause> {
+    if let Some(name) = volumes::volume_name(claim) {
+        return Some(named_volume(snapshot, claim, name));
+    }
+    let class = volumes::class_of_claim(claim);
+    if class.is_empty() {
+        let cause =
+            Cause::new("it has no StorageClass, there is no default one, and no PersistentVolume matches")
+                .fix(
+                    "Set storageClassName (kubectl get storageclass), or create a matching PersistentVolume.",
+                );
+        return Some(cause.because(candidates(snapshot, claim)));
+    }
+    let known = snapshot.classes.iter().find(|known| known.metadata.name.as_deref() == Some(class));
+    if known.is_none() && snapshot.has_listed("storageclasses") {
+        let cause = Cause::new(format!("its StorageClass {class} does not exist"))
+            .fix("Use an existing one (kubectl get storageclass), or create it.");
+        return Some(cause.because(candidates(snapshot, claim)));
+    }
+    if let Some(event) = snapshot.warning(claim.metadata.uid.as_deref().unwrap_or_default(), |_| true) {
+        return Some(Cause::new(format!("provisioning failed: {}", event_text(event))));
+    }
+    let Some(known) = known else {
+        return Some(Cause::new(format!("StorageClass {class} has no volume for it yet")));
+    };
+    let node = volumes::annotation(&claim.metadata, volumes::SELECTED_NODE);
+    if volumes::waits_for_consumer(known) && node.is_none() {
+        return None;
+    }
+    if known.provisioner == volumes::NO_PROVISIONER {
+        return Some(no_volume(snapshot, claim));
+    }
+    let cause = Cause::new(format!("{} has not provisioned a volume yet", known.provisioner))
+        .fix("If this persists, check that the provisioner is running.");
+    Some(cause.because(node.map(|node| Reference::object("nodes", "", node)).into_iter().collect()))
+}
+
+fn named_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, name: &str) -> Cause {
+    let cause = match volume_named(snapshot, name) {
+        None if snapshot.has_listed("persistentvolumes") => {
+            Cause::new("does not exist").fix("Create it, or create the PVC without volumeName.")
+        }
+        volume => volume
+            .and_then(|volume| unsuitable(claim, volume))
+            .unwrap_or_else(|| Cause::new("is not bound yet")),
+    };
+    cause.about(format!("PersistentVolume {name}"))
+}
+
+fn unsuitable(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Cause> {
+    let holder = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+    let Some(holder) = holder.filter(|_| !volumes::is_promised(volume, claim)) else {
+        return volumes::mismatch(claim, volume).map(Cause::new);
+    };
+    let text = |field: &Option<String>| field.clone().unwrap_or_default();
+    let holder = format!("{}/{}", text(&holder.namespace), text(&holder.name));
+    Some(match volume.status.as_ref().and_then(|status| status.phase.as_deref()) {
+        Some("Released") => Cause::new(format!("is still reserved for the deleted PVC {holder}"))
+            .fix("Remove its spec.claimRef to reuse it with its data."),
+        _ => Cause::new(format!("belongs to the PVC {holder}")),
+    })
+}
+
+/// Why the PersistentVolumes of a PVC's class that are not in use do not suit it.
+fn candidates(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Vec<Cause> {
+    let unused = snapshot.volumes.iter().filter(|volume| {
+        volumes::class_of_volume(volume) == volumes::class_of_claim(claim)
+            && volume.status.as_ref().is_none_or(|status| status.phase.as_deref() != Some("Bound"))
+    });
+    let causes = unused.filter_map(|volume| {
+        let cause = unsuitable(claim, volume).or_else(|| node_affinity(volume))?;
+        Some(cause.about(format!("PersistentVolume {}", volume.metadata.name.as_deref()?)))
+    });
+    merged(causes.collect())
+}
+
+fn no_volume(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Cause {
+    let class = volumes::class_of_claim(claim);
+    Cause::new(format!("no PersistentVolume of StorageClass {class} matches, and none can be provisioned"))
+        .fix("Create a matching PersistentVolume, or use another StorageClass.")
+        .because(candidates(snapshot, claim))
+}
+
+fn node_affinity(volume: &PersistentVolume) -> Option<Cause> {
+    let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
+    let terms = required.node_selector_terms.iter().map(|term| {
+        let all = term.match_expressions.iter().chain(&term.match_fields).flatten();
+        let all = all.map(|one| {
+            format!("{} {} {}", one.key, one.operator, one.values.clone().unwrap_or_default().join(","))
+        });
+        all.collect::<Vec<_>>().join(" and ")
+    });
+    Some(Cause::new(format!("is only on nodes with {}", terms.collect::<Vec<_>>().join(" or "))))
+}
+
+/// The PVCs behind a conflict that the scheduler found on a node.
+pub fn conflicts(snapshot: &ClusterSnapshot, pod: &Pod, conflict: Conflict) -> Vec<Cause> {
+    let causes = volumes::uses(pod).into_iter().filter_map(|used| {
+        let claim = find(snapshot, &used.claim)?;
+        let cause = match (conflict, volumes::volume_name(claim)) {
+            (Conflict::Exclusive, _) if volumes::is_exclusive(claim) => {
+                let holder = snapshot.pods.iter().find(|other| {
+                    !status::node_name(*other).is_empty()
+                        && !status::is_terminal(*other)
+                        && volumes::uses(*other).iter().any(|theirs| theirs.claim == used.claim)
+                })?;
+                Cause::new(format!(
+                    "is ReadWriteOncePod, and Pod {} uses it",
+                    holder.metadata.name.as_deref()?
+                ))
+            }
+            (Conflict::Unreachable, Some(name)) => {
+                let affinity = node_affinity(volume_named(snapshot, name)?)?;
+                Cause::new("is bound").because(vec![affinity.about(format!("PersistentVolume {name}"))])
+            }
+            (Conflict::Gone, Some(name)) if volume_named(snapshot, name).is_none() => {
+                Cause::new("is bound").because(vec![named_volume(snapshot, claim, name)])
+            }
+            (Conflict::NoVolume, None) => Cause::new(NOT_BOUND).because(vec![no_volume(snapshot, claim)]),
+            _ => return None,
+        };
+        Some(cause.about(format!("PersistentVolumeClaim {}", used.claim)))
+    });
+    causes.collect()
+}

@@ -1,0 +1,292 @@
+//! Reads the objects that an explanation needs, with the user's permissions. Unreadable ones are reported and left out.
+
+use std::sync::Arc;
+
+use component::Api;
+use component::api::Object;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Client;
+use kube::api::ListParams;
+use kube::core::NamespaceResourceScope;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use pod_rules::{resource_claims, status};
+use serde_json::Value;
+
+use crate::snapshot::{ClusterSnapshot, DraView, NetworkView};
+
+/// A failure to explain an object.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// An API request failed.
+    #[error("{}", api_message(.0))]
+    Api(kube::Error),
+    /// The resource type is unknown.
+    #[error("the server doesn't have a resource type {0:?}")]
+    NoSuchKind(String),
+    /// The object name is invalid.
+    #[error("invalid object name {0:?}: {1}")]
+    Name(String, String),
+    /// The argument is not of the form `KIND/NAME`.
+    #[error("{0:?} is not of the form KIND/NAME")]
+    Malformed(String),
+}
+
+/// Not derived: as a `source`, kube's error would print the whole Status as a Rust structure.
+impl From<kube::Error> for Error {
+    fn from(error: kube::Error) -> Self {
+        Self::Api(error)
+    }
+}
+
+impl Error {
+    pub(crate) fn is_not_found(&self) -> bool {
+        matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 404)
+    }
+}
+
+fn api_message(error: &kube::Error) -> String {
+    match error {
+        kube::Error::Api(status) => status.message.clone(),
+        kube::Error::Service(cause) => {
+            let causes =
+                std::iter::successors(Some(&**cause as &dyn std::error::Error), |cause| cause.source());
+            causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+        }
+        other => other.to_string(),
+    }
+}
+
+/// The URL path of a resource, with `{}` in place of the namespace segment.
+#[derive(Clone)]
+pub struct ResourcePath {
+    path: String,
+    pub kind: String,
+    pub is_namespaced: bool,
+}
+
+impl ResourcePath {
+    /// The path of a collection. `namespace` is ignored for cluster-scoped kinds.
+    pub fn collection(&self, namespace: &str) -> String {
+        match self.is_namespaced {
+            true => self.path.replace("{}", &format!("namespaces/{namespace}/")),
+            false => self.path.replace("{}", ""),
+        }
+    }
+
+    pub fn object(&self, namespace: &str, name: &str) -> String {
+        format!("{}/{}", self.collection(namespace), utf8_percent_encode(name, NON_ALPHANUMERIC))
+    }
+}
+
+pub async fn read(client: &Client, path: &str) -> Result<Value, Error> {
+    read_as(client, path, "application/json").await
+}
+
+/// Reads no more of an object than shows that it exists: it may be a Secret.
+pub async fn read_metadata(client: &Client, path: &str) -> Result<Value, Error> {
+    read_as(client, path, "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json")
+        .await
+}
+
+async fn read_as(client: &Client, path: &str, accept: &str) -> Result<Value, Error> {
+    let request = http::Request::get(path).header(http::header::ACCEPT, accept).body(Vec::new());
+    let text = client.request_text(request.map_err(kube::Error::HttpError)?).await?;
+    Ok(api_machinery::encode::parse_nested(text.as_bytes()).map_err(kube::Error::SerdeError)?)
+}
+
+/// The items of a list, each with its API version and kind.
+pub async fn read_items(client: &Client, path: &str) -> Result<Vec<Value>, Error> {
+    let mut list = read(client, path).await?;
+    let kind = list["kind"].as_str().unwrap_or_default();
+    let (version, kind) = (list["apiVersion"].clone(), kind.strip_suffix("List").unwrap_or(kind).to_owned());
+    let Some(Value::Array(mut items)) = list.get_mut("items").map(Value::take) else { return Ok(Vec::new()) };
+    for item in items.iter_mut().filter_map(Value::as_object_mut) {
+        item.insert("apiVersion".into(), version.clone());
+        item.insert("kind".into(), kind.as_str().into());
+    }
+    Ok(items)
+}
+
+/// Lists a resource of a group such as `apis/apps/v1`, in one namespace or all.
+pub async fn read_collection(
+    client: &Client,
+    (group, plural): (&str, &str),
+    namespace: Option<&str>,
+) -> Result<Vec<Value>, Error> {
+    let place = namespace.map(|namespace| format!("namespaces/{namespace}/")).unwrap_or_default();
+    read_items(client, &format!("/{group}/{place}{plural}")).await
+}
+
+/// Like [`read_collection`], for several resources. Failures are recorded in `unseen`.
+pub async fn read_collections(
+    client: &Client,
+    resources: &[(&str, &str)],
+    namespace: Option<&str>,
+    unseen: &mut Vec<String>,
+) -> Vec<Value> {
+    let mut objects = Vec::new();
+    for resource in resources {
+        match read_collection(client, *resource, namespace).await {
+            Ok(items) => objects.extend(items),
+            Err(error) => unseen.push(format!("{} ({error})", resource.1)),
+        }
+    }
+    objects
+}
+
+/// The resources of [`ClusterSnapshot::workloads`].
+pub const WORKLOADS: [(&str, &str); 3] =
+    [("apis/apps/v1", "deployments"), ("apis/apps/v1", "statefulsets"), ("apis/apps/v1", "daemonsets")];
+
+/// Finds a resource by any of its names. As in kubectl, the first matching group wins.
+pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Error> {
+    let wanted = wanted.to_lowercase();
+    let (name, group) =
+        wanted.split_once('.').map_or((wanted.as_str(), None), |(name, group)| (name, Some(group)));
+    let (core, others) =
+        (client.list_core_api_versions_aggregated().await?, client.list_api_groups_aggregated().await?);
+    for known in core.items.iter().chain(&others.items) {
+        let known_group =
+            known.metadata.as_ref().and_then(|metadata| metadata.name.as_deref()).unwrap_or_default();
+        if group.is_some_and(|group| group != known_group) {
+            continue;
+        }
+        for version in &known.versions {
+            let version_name = version.version.as_deref().unwrap_or_default();
+            let found = version.resources.iter().find(|resource| {
+                let kind = resource.response_kind.as_ref().and_then(|kind| kind.kind.as_deref());
+                let names = [resource.resource.as_deref(), resource.singular_resource.as_deref()];
+                names
+                    .into_iter()
+                    .flatten()
+                    .chain(resource.short_names.iter().map(String::as_str))
+                    .any(|known| known == name)
+                    || kind.is_some_and(|kind| kind.to_lowercase() == name)
+            });
+            let Some(found) = found else { continue };
+            let plural = found.resource.as_deref().unwrap_or_default();
+            let root =
+                if known_group.is_empty() { "/api".to_owned() } else { format!("/apis/{known_group}") };
+            return Ok(ResourcePath {
+                path: format!("{root}/{version_name}/{{}}{plural}"),
+                kind: found.response_kind.as_ref().and_then(|kind| kind.kind.clone()).unwrap_or_default(),
+                is_namespaced: found.scope.as_deref() == Some("Namespaced"),
+            });
+        }
+    }
+    Err(Error::NoSuchKind(wanted))
+}
+
+/// Lists objects. On failure, returns none and records the error in `unseen`.
+async fn list<K: Object>(api: Api<K>, what: &str, unseen: &mut Vec<String>) -> Vec<K> {
+    match api.list(&ListParams::default()).await {
+        Ok(list) => list.items,
+        Err(error) => {
+            unseen.push(format!("{what} ({})", api_message(&error)));
+            Vec::new()
+        }
+    }
+}
+
+fn shared<K>(all: Vec<K>) -> Vec<Arc<K>> {
+    all.into_iter().map(Arc::new).collect()
+}
+
+/// Everything but the workloads and the network.
+pub async fn read_snapshot(client: &Client, namespace: Option<&str>) -> ClusterSnapshot {
+    fn inside<K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(
+        client: &Client,
+        namespace: Option<&str>,
+    ) -> Api<K> {
+        match namespace {
+            Some(namespace) => Api::namespaced(client.clone(), namespace),
+            None => Api::all(client.clone()),
+        }
+    }
+    let mut unseen = Vec::new();
+    let mut snapshot = ClusterSnapshot {
+        pods: shared(list(inside(client, namespace), "pods", &mut unseen).await),
+        replica_sets: list(inside(client, namespace), "replicasets", &mut unseen).await,
+        jobs: list(inside(client, namespace), "jobs", &mut unseen).await,
+        services: list(inside(client, namespace), "services", &mut unseen).await,
+        slices: list(inside(client, namespace), "endpointslices", &mut unseen).await,
+        claims: shared(list(inside(client, namespace), "persistentvolumeclaims", &mut unseen).await),
+        events: list(inside(client, namespace), "events", &mut unseen).await,
+        classes: shared(list(Api::all(client.clone()), "storageclasses", &mut unseen).await),
+        nodes: shared(list(Api::all(client.clone()), "nodes", &mut unseen).await),
+        unseen,
+        ..ClusterSnapshot::default()
+    };
+    if snapshot.needs_volumes() {
+        snapshot.volumes =
+            shared(list(Api::all(client.clone()), "persistentvolumes", &mut snapshot.unseen).await);
+    }
+    read_scheduling_inputs(client, namespace, &mut snapshot).await;
+    snapshot
+}
+
+/// Objects of all namespaces or, failing that, of one.
+async fn list_widest<K>(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> Vec<K>
+where
+    K: Object + kube::Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+{
+    let (plural, before) = (K::plural(&()), unseen.len());
+    let all = list(Api::all(client.clone()), &format!("{plural} of other namespaces"), unseen).await;
+    if unseen.len() == before {
+        return all;
+    }
+    list(Api::namespaced(client.clone(), namespace), &plural, unseen).await
+}
+
+/// NetworkPolicies and, if there are any, what they refer to.
+pub async fn read_network(client: &Client, namespace: &str, unseen: &mut Vec<String>) -> NetworkView {
+    let policies = list_widest(client, namespace, unseen).await;
+    if policies.is_empty() {
+        return NetworkView::default();
+    }
+    NetworkView {
+        policies,
+        pods: list_widest(client, namespace, unseen).await,
+        services: list_widest(client, namespace, unseen).await,
+        slices: list_widest(client, namespace, unseen).await,
+        namespaces: list(Api::all(client.clone()), "namespaces", unseen).await,
+    }
+}
+
+async fn read_dra(client: &Client, namespace: Option<&str>, unseen: &mut Vec<String>) -> DraView {
+    let before = unseen.len();
+    let claims = match namespace {
+        Some(namespace) => list_widest(client, namespace, unseen).await,
+        None => list(Api::all(client.clone()), "resourceclaims", unseen).await,
+    };
+    DraView {
+        claims: shared(claims),
+        classes: shared(list(Api::all(client.clone()), "deviceclasses", unseen).await),
+        slices: shared(list(Api::all(client.clone()), "resourceslices", unseen).await),
+        is_partial: unseen.len() > before,
+        // Older API servers do not have them.
+        taint_rules: shared(list(Api::all(client.clone()), "devicetaintrules", unseen).await),
+    }
+}
+
+/// Adds the objects that scheduling depends on, if any pod is unscheduled.
+async fn read_scheduling_inputs(client: &Client, namespace: Option<&str>, snapshot: &mut ClusterSnapshot) {
+    if !snapshot.has_waiting_pods() {
+        return;
+    }
+    let unseen = &mut snapshot.unseen;
+    if snapshot
+        .pods
+        .iter()
+        .any(|pod| status::node_name(pod).is_empty() && !resource_claims::entries(pod).is_empty())
+    {
+        snapshot.dra = read_dra(client, namespace, unseen).await;
+    }
+    snapshot.namespaces = shared(list(Api::all(client.clone()), "namespaces", unseen).await);
+    if let Some(namespace) = namespace {
+        let everywhere = list::<Pod>(Api::all(client.clone()), "pods of other namespaces", unseen).await;
+        let others =
+            everywhere.into_iter().filter(|pod| pod.metadata.namespace.as_deref() != Some(namespace));
+        snapshot.others = others.map(Arc::new).collect();
+    }
+}

@@ -1,0 +1,129 @@
+//! Chains that leave the namespace, against an API that serves fixed objects.
+
+use kube::Client;
+use kube::client::Body;
+use serde_json::{Value, json};
+use why::{ObjectQuery, ask, troubled};
+
+/// The webhook that rejects all pods also rejects its own.
+const OBJECTS: &str = r#"
+- apiVersion: autoscaling/v2
+  kind: HorizontalPodAutoscaler
+  metadata: {name: web, namespace: shop}
+  spec: {scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: web}}
+  status: {conditions: [{type: ScalingActive, status: "False", reason: FailedGetResourceMetric}]}
+- apiVersion: apps/v1
+  kind: Deployment
+  metadata: {name: web, namespace: shop, ownerReferences: [{kind: Shop, name: main, uid: s}]}
+  status: &rejected
+    conditions: [{type: ReplicaFailure, status: "True", message: 'failed calling webhook "check.example.com": EOF'}]
+- apiVersion: admissionregistration.k8s.io/v1
+  kind: ValidatingWebhookConfiguration
+  metadata: {name: policy}
+  webhooks: [{name: check.example.com, clientConfig: {service: {namespace: policy, name: hook}}}]
+- {apiVersion: v1, kind: Service, metadata: {name: hook, namespace: policy}, spec: {selector: {app: hook}}}
+- apiVersion: apps/v1
+  kind: Deployment
+  metadata: {name: hook, namespace: policy}
+  spec: {template: {metadata: {labels: {app: hook}}}}
+  status: *rejected
+- apiVersion: v1
+  kind: Namespace
+  metadata: {name: old, deletionTimestamp: "2026-01-01T00:00:00Z"}
+  status:
+    conditions:
+    - {type: NamespaceContentRemaining, status: "True", message: "Some resources are remaining: widgets.example.com has 1 resource instances"}
+- apiVersion: example.com/v1
+  kind: Widget
+  metadata: {name: w, namespace: old, deletionTimestamp: "2026-01-01T00:00:00Z", finalizers: [example.com/clean]}
+"#;
+
+fn plural(object: &Value) -> String {
+    format!("{}s", object["kind"].as_str().expect("a kind").to_lowercase())
+}
+
+fn discovery(objects: &[Value], core: bool) -> Value {
+    let groups = objects.iter().filter(|object| (object["apiVersion"] == "v1") == core).map(|object| {
+        let version = object["apiVersion"].as_str().expect("a version");
+        let (group, version) = version.split_once('/').unwrap_or(("", version));
+        let scope = if object["metadata"]["namespace"].is_string() { "Namespaced" } else { "Cluster" };
+        let resource =
+            json!({"resource": plural(object), "responseKind": {"kind": object["kind"]}, "scope": scope});
+        json!({"metadata": {"name": group}, "versions": [{"version": version, "resources": [resource]}]})
+    });
+    json!({"items": groups.collect::<Vec<_>>()})
+}
+
+fn respond(objects: &[Value], path: &str) -> Option<Value> {
+    let parts: Vec<&str> = path.split('/').skip(if path.starts_with("/apis") { 4 } else { 3 }).collect();
+    let (namespace, resource, name) = match parts[..] {
+        [] => return Some(discovery(objects, path == "/api")),
+        ["namespaces", namespace, resource, ref name @ ..] => {
+            (Some(namespace), resource, name.first().copied())
+        }
+        [resource, ref name @ ..] => (None, resource, name.first().copied()),
+    };
+    let mut found = objects.iter().filter(|object| {
+        plural(object) == resource
+            && namespace.is_none_or(|namespace| object["metadata"]["namespace"] == namespace)
+    });
+    if let Some(name) = name {
+        return found.find(|object| object["metadata"]["name"] == name).cloned();
+    }
+    let items: Vec<&Value> = found.collect();
+    let of = |field: &str| items.first().and_then(|item| item[field].as_str()).unwrap_or_default();
+    Some(
+        json!({"apiVersion": of("apiVersion"), "kind": format!("{}List", of("kind")), "metadata": {}, "items": items}),
+    )
+}
+
+fn api() -> Client {
+    let objects: Vec<Value> = serde_saphyr::from_str(OBJECTS).expect("objects");
+    let service = tower::service_fn(move |request: http::Request<Body>| {
+        let missing = json!({"kind": "Status", "status": "Failure", "code": 404, "message": "not found"});
+        let (code, body) = respond(&objects, request.uri().path()).map_or((404, missing), |body| (200, body));
+        let response = http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()));
+        async move { response }
+    });
+    Client::new(service, "default")
+}
+
+async fn explain(object: &str) -> Result<String, why::Error> {
+    Ok(ask(&api(), "shop", &ObjectQuery::parse(object)?).await?.to_string())
+}
+
+#[tokio::test]
+async fn a_chain_crosses_namespaces_and_ends_at_its_cycle() {
+    let text = explain("horizontalpodautoscaler/web").await.expect("an explanation");
+    let links = [
+        "Deployment shop/web",
+        "ValidatingWebhookConfiguration policy",
+        "Service policy/hook",
+        "Deployment hook",
+    ];
+    let places = links.map(|link| text.find(link).unwrap_or_else(|| panic!("{link}: {text}")));
+    assert!(places.is_sorted(), "{text}");
+    assert_eq!(text.matches("Service policy/hook").count(), 1, "{text}");
+}
+
+#[tokio::test]
+async fn a_terminating_namespace_is_followed_to_the_finalizer() {
+    let text = explain("namespace/old").await.expect("an explanation");
+    assert!(text.contains("Widget old/w") && text.contains("finalizer example.com/clean"), "{text}");
+}
+
+#[tokio::test]
+async fn objects_of_unlisted_owners_and_cluster_scoped_ones_are_listed() {
+    let found = troubled(&api(), None).await.expect("explanations");
+    let found: Vec<String> = found.iter().map(|(_, one)| format!("{} {}", one.kind, one.name)).collect();
+    assert_eq!(
+        found,
+        ["Namespace old", "Deployment hook", "Service hook", "Deployment web", "HorizontalPodAutoscaler web"]
+    );
+}
+
+#[tokio::test]
+async fn an_api_error_is_only_its_message() {
+    let error = anyhow::Error::from(explain("deployment/wbe").await.expect_err("no such object"));
+    assert_eq!(format!("{error:#}"), "not found");
+}

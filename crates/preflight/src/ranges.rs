@@ -22,6 +22,11 @@ struct Route {
 }
 
 pub async fn check(node: &Node) -> Vec<Finding> {
+    if node.pod_cidrs.is_empty() {
+        return vec![Finding::unknown(
+            "the CIDRs come from the server; to check them now, pass --cluster-cidr and --service-cidr",
+        )];
+    }
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let (v4, v6) = (read("/proc/net/route"), read("/proc/net/ipv6_route"));
     let mut routes: Vec<Route> =

@@ -27,7 +27,7 @@ pub struct Node {
     pub name: String,
     /// Its addresses, the primary one first.
     pub addresses: Vec<IpAddr>,
-    /// `--cluster-cidr`.
+    /// `--cluster-cidr`; empty if an agent has yet to learn it.
     pub pod_cidrs: Vec<Range>,
     /// `--service-cidr`.
     pub service_cidrs: Vec<Range>,

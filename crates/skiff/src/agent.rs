@@ -30,6 +30,7 @@ const KUBELET_PORT: u16 = 10250;
 /// Runs until shutdown. If a component fails, the whole process exits, to be restarted.
 pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let mut adoption = preflight_settings(&mut flags)?;
+    preflight::at_start(&flags.setup(adoption.knows_cidrs())?).await?;
     let kubelet = SocketAddr::new(flags.node.address(), KUBELET_PORT);
     // The kubelet listens only after the join. Report a port conflict before any CSR is created.
     TcpListener::bind(kubelet).await.with_context(|| format!("the kubelet cannot listen on {kubelet}"))?;
@@ -117,6 +118,12 @@ fn preflight_settings(flags: &mut AgentFlags) -> Result<Adoption<NodeFlags>> {
     Ok(adoption)
 }
 
+/// Validates the flags as a start does, and completes them. Returns whether the cluster's CIDRs are known.
+pub fn validate(flags: &mut AgentFlags) -> Result<bool> {
+    let adoption = preflight_settings(flags)?;
+    check_kubelet_flags(&flags.node).map(|()| adoption.knows_cidrs())
+}
+
 /// The clients and the serving certificate of the agent's components.
 struct Credentials {
     kubelet: kube::Client,
@@ -197,6 +204,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: u32) -> Result<kube
     let address = node.address();
     let mut config = kubelet::config::Config::new(node.name()?, &node.data_dir);
     config.node_ips = node.addressing.node_ips();
+    config.required_programs.extend((!node.disable_kube_proxy).then(|| "nft".into()));
     config.default_pod = apiserver::default_pod;
     config.runtime_endpoint = node.container_runtime_endpoint.clone();
     config.cluster_domain = node.cluster_domain.clone();

@@ -25,7 +25,6 @@ use crate::components::announcer::AnnouncerFlags;
 use crate::components::dns::DnsFlags;
 use crate::components::pod_network::PodNetworkFlags;
 use crate::flags::{AgentFlags, ServerFlags};
-use crate::why::WhyFlags;
 
 /// Kubernetes as one small binary.
 #[derive(Parser)]
@@ -118,7 +117,9 @@ pub enum Command {
     /// Run only this node's cluster DNS server
     Dns(Box<DnsFlags>),
     /// Explain why an object is not healthy and how to fix it
-    Why(WhyFlags),
+    Why(why::command::WhyFlags),
+    /// Check that this machine can run a server or an agent with the given flags, and show how to fix it
+    CheckConfig(preflight::CheckConfigFlags),
     /// Run a benchmark
     Bench(BenchFlags),
     /// Install this binary and a systemd unit that runs it

@@ -2,6 +2,7 @@
 
 mod agent;
 mod bench;
+mod checks;
 mod cli;
 mod components;
 #[cfg(test)]
@@ -121,7 +122,8 @@ fn run(command: Command) -> Result<()> {
             Command::Announcer(flags) => components::announcer::run(flags, shutdown).await,
             Command::Dns(flags) => components::dns::run(*flags, shutdown).await,
             Command::Bench(flags) => bench::run(flags, shutdown).await,
-            Command::Why(flags) => why::run(flags).await,
+            Command::Why(flags) => ::why::command::run(flags, settings::config_file::data_dir).await,
+            Command::CheckConfig(flags) => checks::run(flags).await,
             Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
             Command::Upgrade(flags) => installer::upgrade::run(flags, cli::parse_service).await,
             Command::Uninstall(flags) => installer::uninstall::run(flags).await,

@@ -52,6 +52,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !flags.disable_agent {
         flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
     }
+    preflight::at_start(&flags.setup()?).await?;
     // Bound first, so that a port conflict is reported at once.
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
@@ -81,6 +82,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !flags.disable_agent {
         let agent = AgentFlags { join: JoinFlags::default(), node: flags.node.clone() };
         let server = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
+        components.spawn(preflight::agent_log::relay(&plan.directory, shutdown.clone()));
         components.spawn(node_process::supervise(agent, server, shutdown.clone()));
         components.spawn(flags.node.registration.clone().apply(context, flags.node.name()?, Writer::Server));
     } else {
@@ -97,6 +99,11 @@ pub async fn bare(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
     let plan = ServerConfig::of(flags)?;
     let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.directory, "server")?).await?;
     Ok((server, datastore))
+}
+
+/// Validates the flags as a start does.
+pub fn validate(flags: &ServerFlags) -> Result<()> {
+    ServerConfig::of(flags).map(drop)
 }
 
 /// The validated flags of a server.

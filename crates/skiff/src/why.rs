@@ -1,67 +1,11 @@
-//! `skiff why` and `kubectl get why`. Both read the cluster with the caller's own permissions.
+//! `kubectl get why`, which reads the cluster with the caller's own permissions.
 
-use std::path::PathBuf;
-
-use anyhow::{Context as _, Result};
 use api_machinery::status::{ApiError, Reason};
-use api_machinery::terminal;
 use apiserver::Explain;
-use clap::{Args, ValueEnum};
 use futures::future::BoxFuture;
 use kube::Client;
-use serde_json::{Value, json};
+use serde_json::Value;
 use why::{Error, ObjectQuery, ask, troubled};
-
-/// Flags of `skiff why`.
-#[derive(Args, Clone, Debug)]
-pub struct WhyFlags {
-    /// Object to explain, as KIND/NAME; by default all unhealthy objects in the namespace
-    object: Option<String>,
-    /// Namespace of the object
-    #[arg(long, short = 'n', default_value = "default")]
-    namespace: String,
-    /// Kubeconfig to use; the default is the admin kubeconfig of a server on this machine
-    #[arg(long, env = "KUBECONFIG", default_value = "/var/lib/skiff/server/cred/admin.kubeconfig")]
-    kubeconfig: PathBuf,
-    /// Output format
-    #[arg(long, short = 'o', value_enum, default_value_t)]
-    output: Output,
-}
-
-/// Output formats.
-#[derive(Clone, Copy, Debug, Default, ValueEnum)]
-enum Output {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// JSON, as from `kubectl get why -o json`
-    Json,
-}
-
-pub async fn run(flags: WhyFlags) -> Result<()> {
-    let client = component::connect::from_kubeconfig(&flags.kubeconfig).context("--kubeconfig")?;
-    let found = match &flags.object {
-        Some(object) => vec![ask(&client, &flags.namespace, &ObjectQuery::parse(object)?).await?],
-        None => {
-            let found = troubled(&client, Some(&flags.namespace)).await?;
-            found.into_iter().map(|(_, explanation)| explanation).collect()
-        }
-    };
-    match flags.output {
-        Output::Json if flags.object.is_some() => {
-            found.iter().for_each(|one| println!("{}", terminal::json(&one.to_object(&flags.namespace))));
-        }
-        Output::Json => {
-            let items: Vec<Value> = found.iter().map(|one| one.to_object(&flags.namespace)).collect();
-            println!("{}", terminal::json(&json!({"apiVersion": "v1", "kind": "List", "items": items})));
-        }
-        Output::Text if found.is_empty() => {
-            println!("No problems found in namespace {}.", flags.namespace)
-        }
-        Output::Text => found.iter().for_each(|explanation| print!("{explanation}")),
-    }
-    Ok(())
-}
 
 /// Serves `kubectl get why`.
 #[derive(Debug)]

@@ -42,8 +42,9 @@ enum Output {
     Json,
 }
 
-/// Runs the command. `local` gives the kubeconfig of a server on this machine.
-pub async fn run(flags: WhyFlags, local: fn() -> Result<PathBuf>) -> Result<()> {
+/// Runs the command. `data_dir` gives the data directory of a server on this machine.
+pub async fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
+    let local = || Ok(data_dir()?.join("server/cred/admin.kubeconfig"));
     let (config, of_context) = flags.kubeconfig.load(|name| std::env::var_os(name), local)?;
     let client = component::connect::from_parsed(&config)?;
     let given = flags.namespace.filter(|namespace| !namespace.is_empty());

@@ -1,0 +1,61 @@
+//! `skiff check-config`, and the flags that the checks of the machine depend on.
+
+use anyhow::Result;
+use clap::Parser;
+use pod_network::options::PodNetwork;
+use preflight::{CheckConfigFlags, Node, Setup};
+
+use crate::cli::{self, Command, Flags};
+use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
+use crate::{agent, server};
+
+pub async fn run(flags: CheckConfigFlags) -> Result<()> {
+    let line = cli::stock_command_line(flags.command_line().into_iter());
+    line.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    let (settings, setup) = match Flags::parse_from(line.words).command {
+        Command::Server(flags) => (server::validate(&flags), flags.setup()?),
+        Command::Agent(mut flags) => {
+            let knows_cidrs = agent::validate(&mut flags);
+            let setup = flags.setup(matches!(knows_cidrs, Ok(true)))?;
+            (knows_cidrs.map(drop), setup)
+        }
+        _ => unreachable!("the command line starts with `server` or `agent`"),
+    };
+    preflight::check_config(&setup, settings).await
+}
+
+impl ServerFlags {
+    pub fn setup(&self) -> Result<Setup> {
+        let node = (!self.disable_agent).then(|| node(&self.node, true)).transpose()?;
+        let api_server = Some(self.serving.listen(&self.node.addressing.node_ips()));
+        Ok(Setup { data_dir: self.node.data_dir.clone(), api_server, node, ..Setup::default() })
+    }
+}
+
+impl AgentFlags {
+    /// Before its first join, an agent may not know the cluster's CIDRs.
+    pub fn setup(&self, knows_cidrs: bool) -> Result<Setup> {
+        let node = Some(node(&self.node, knows_cidrs || self.join.server.is_none())?);
+        Ok(Setup {
+            data_dir: self.node.data_dir.clone(),
+            join: self.join.server.clone(),
+            node,
+            ..Setup::default()
+        })
+    }
+}
+
+fn node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
+    Ok(Node {
+        name: flags.name()?,
+        addresses: flags.addressing.node_ips(),
+        pod_cidrs: if knows_cidrs { flags.addressing.cluster_cidrs() } else { Vec::new() },
+        service_cidrs: if knows_cidrs { flags.addressing.service_cidrs() } else { Vec::new() },
+        cluster_domain: flags.cluster_domain.clone(),
+        runtime_endpoint: flags.container_runtime_endpoint.clone(),
+        cni_plugins: Some(preflight::CNI_PLUGINS_DIR.into()),
+        vxlan: flags.pod_network != PodNetwork::Direct,
+        kube_proxy: !flags.disable_kube_proxy,
+        route_protocol: pod_network::plan::PROTOCOL,
+    })
+}

@@ -129,6 +129,16 @@ pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// The kind of store that the directory was last used with, if that is recorded.
+pub fn recorded_store(data_dir: &Path) -> Result<Option<StoreKind>> {
+    let marker = data_dir.join(MARKER);
+    let recorded = match std::fs::read(&marker) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => read.with_context(|| format!("cannot read {}", marker.display()))?,
+    };
+    Ok([StoreKind::Embedded, StoreKind::Etcd].into_iter().find(|kind| recorded == kind.marker().as_bytes()))
+}
+
 /// Records that the directory has a store. A full disk must not prevent a start, so a failure is only logged.
 pub fn record_store(data_dir: &Path, kind: StoreKind) {
     if let Err(error) = pki::write_if_changed(&data_dir.join(MARKER), kind.marker()) {

@@ -14,6 +14,8 @@ pub struct Setup {
     pub api_server: Option<SocketAddr>,
     /// Whether the server runs an etcd member.
     pub etcd: bool,
+    /// The address that the member listens on; any if it is unknown.
+    pub etcd_address: Option<IpAddr>,
     /// `--server`: the URL to join.
     pub join: Option<String>,
     /// `None` with `--disable-agent`.
@@ -77,7 +79,9 @@ impl Setup {
             self.api_server.map(|address| port("the API server", "tcp", address.ip(), address.port())),
         );
         if self.etcd {
-            ports.extend([2379, 2380].map(|number| port("etcd", "tcp", any, number)));
+            ports.extend(
+                [2379, 2380].map(|number| port("etcd", "tcp", self.etcd_address.unwrap_or(any), number)),
+            );
         }
         let Some(node) = &self.node else { return ports };
         ports.extend(node.addresses.first().map(|address| port("the kubelet", "tcp", *address, 10250)));

@@ -60,6 +60,18 @@ impl ClusterSettings {
         Self(values)
     }
 
+    /// The value of every shared flag, for a server that joins. One that is not set is empty.
+    pub fn all(&self) -> BTreeMap<String, String> {
+        let value = |name: &&str| ((*name).to_owned(), self.get(name).unwrap_or_default().to_owned());
+        SHARED.into_iter().flatten().map(value).collect()
+    }
+
+    /// The flags of a server, completed by the settings of the cluster that it joined.
+    pub fn adopt<T: Args>(own: &Recorded<T>, mut values: BTreeMap<String, String>) -> Result<Recorded<T>> {
+        values.retain(|_, value| !value.is_empty());
+        own.with(Self(values).missing_from(own).0).context("this version cannot use the cluster's settings")
+    }
+
     /// The value of a flag.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)

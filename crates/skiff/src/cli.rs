@@ -96,6 +96,8 @@ pub enum Command {
     Agent(AgentFlags),
     /// Create, list and delete bootstrap tokens
     Token(TokenFlags),
+    /// List and remove the etcd members of a cluster with several servers
+    Etcd(managed_etcd::command::EtcdFlags),
     /// Create and manage multi-node clusters on this machine
     Cluster(ClusterFlags),
     /// Run only the API server

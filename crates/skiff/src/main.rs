@@ -8,6 +8,7 @@ mod components;
 #[cfg(test)]
 mod flag_reference;
 mod flags;
+mod high_availability;
 mod load_balancers;
 mod local_storage;
 mod log_output;
@@ -104,6 +105,7 @@ fn run(command: Command) -> Result<()> {
         let outcome = match command {
             Command::Server(flags) => server::run(flags, shutdown).await,
             Command::Agent(flags) => agent::run(flags, shutdown).await,
+            Command::Etcd(flags) => managed_etcd::command::run(flags).await,
             Command::Token(flags) => join::token_command::run(flags).await,
             Command::Cluster(flags) => local_cluster::commands::run(flags, shutdown).await,
             Command::KubeApiserver(flags) => components::kube_apiserver::run(*flags, shutdown).await,

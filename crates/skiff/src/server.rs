@@ -27,6 +27,7 @@ use data_dir::lock::RoleLock;
 use datastore::Datastore;
 use jiff::SignedDuration;
 use join::agent::{EgressSelectorMode, JoinFlags};
+use managed_etcd::HighAvailability;
 use pki::{Names, Pki};
 use scheduler::options::KubeSchedulerConfiguration;
 use settings::cluster::ClusterSettings;
@@ -48,7 +49,16 @@ const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
     // The agent has a different working directory.
     flags.node.data_dir = std::path::absolute(&flags.node.data_dir).context("--data-dir")?;
-    let plan = ServerConfig::of(&flags)?;
+    let ha = HighAvailability::prepare(
+        &flags.ha,
+        &flags.datastore,
+        &flags.node.data_dir,
+        BaseContext::new(&shutdown),
+    );
+    let Some(mut ha) = ha.await? else { return Ok(()) };
+    let joins = crate::high_availability::configure(&mut ha, &mut flags)?;
+    let mut plan = ServerConfig::of(&flags)?;
+    plan.config.join = Some(joins);
     if !flags.disable_agent {
         flags.node.registries.check(&plan.directory, flags.node.container_runtime_endpoint.is_some()).await?;
     }
@@ -57,7 +67,11 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let listener =
         TcpListener::bind(plan.listen).await.with_context(|| format!("cannot listen on {}", plan.listen))?;
     let mut lock = RoleLock::acquire(&plan.directory, "server")?;
+    if !ha.start(&mut lock).await? {
+        return Ok(());
+    }
     let (server, datastore, certificates) = plan.open(&flags, &mut lock).await?;
+    ha.accept_token(certificates.pki.ca_certificate())?;
     let (pki, tls) = (&certificates.pki, certificates.serving.subscribe());
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let tls = move || tls.borrow().clone();
@@ -69,6 +83,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     tracing::info!(address = %plan.listen, "the API server is ready");
     plan.start_clients(&server, pki, datastore.is_shared(), &shutdown, &mut components)?;
     let own = server.client(apiserver::loopback::identity());
+    components.spawn(ha.run(own.clone()));
     let context = BaseContext::new(&shutdown).context(own.clone());
     components
         .spawn(ClusterSettings::of(&flags.node, &flags.node.addressing).publish(context.clone()).await?);

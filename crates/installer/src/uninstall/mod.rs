@@ -66,6 +66,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     for role in ["server", "agent", ""] {
         terminate_all(|process| is_skiff(process, &data_dir, role)).await?;
     }
+    managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     containers(&data_dir).await?;
     terminate_all(|process| mentions(process, &data_dir)).await?;
     on_disk.unmount_own()?;

@@ -8,8 +8,8 @@ use bytes::Bytes;
 
 use super::failure::classify;
 use super::messages::{
-    Compare, CompareResult, CompareTarget, PutRequest, RangeResponse, Request, ResponseHeader, Target,
-    TxnRequest, TxnResponse,
+    Compare, CompareResult, CompareTarget, PutRequest, Request, ResponseHeader, Target, TxnRequest,
+    TxnResponse,
 };
 use super::options::EtcdTls;
 use super::transport::Member;
@@ -139,7 +139,7 @@ impl EtcdAdmin {
 
     /// Succeeds if the member votes, has a quorum and has applied all that was committed.
     pub async fn check(&self) -> Result<(), StoreError> {
-        self.get(txn::TXN_ID_KEY).await.map(drop)
+        self.call(RANGE, txn::get(txn::TXN_ID_KEY)).await
     }
 
     /// The current members. Fails without a quorum.
@@ -176,18 +176,6 @@ impl EtcdAdmin {
     /// Transfers the leadership, which this member must have.
     pub async fn move_leader(&self, id: u64) -> Result<(), StoreError> {
         self.call("/etcdserverpb.Maintenance/MoveLeader", IdRequest { id }).await
-    }
-
-    /// Reads a key, without decrypting it.
-    pub async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
-        let response: RangeResponse = self.call(RANGE, txn::get(key)).await?;
-        Ok(response.kvs.into_iter().next().map(|found| found.value))
-    }
-
-    /// Writes a key, without encrypting it.
-    pub async fn put(&self, key: &str, value: impl Into<Bytes>) -> Result<(), StoreError> {
-        let request = PutRequest { key: key.into(), value: value.into(), lease: 0 };
-        self.call("/etcdserverpb.KV/Put", request).await
     }
 
     /// Takes the lock `key` for at most `duration`. Returns its lease, or `None` if another client holds it.

@@ -1,0 +1,134 @@
+//! `skiff etcd`, which lists and removes members through the member of this machine, and the member's part of
+//! `skiff uninstall`. Both work while the server is stopped.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::terminal::escape;
+use clap::{Args, Subcommand};
+use retry::Backoff;
+use store::EtcdMember;
+use tokio::time::Instant;
+
+use crate::files::{Files, Record};
+use crate::membership::{ChangeError, Membership};
+use crate::plan::{Obstacle, Phase};
+use crate::process;
+use crate::protocol::client_url;
+
+/// Covers a lock whose holder has died.
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(40);
+const RETRY: Backoff = Backoff::from_millis(250, 1_000);
+
+/// Flags of `skiff etcd`.
+#[derive(Args, Clone, Debug)]
+pub struct EtcdFlags {
+    /// Data directory of the server
+    #[arg(long, short = 'd', global = true, env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
+    data_dir: PathBuf,
+    #[command(subcommand)]
+    command: EtcdCommand,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+enum EtcdCommand {
+    /// List the members and their health
+    List,
+    /// Remove a server's member, unless the others would have no quorum
+    Remove {
+        /// Name or ID of the member
+        member: String,
+    },
+}
+
+fn connect(files: &Files, record: &Record) -> Result<Membership> {
+    Ok(Membership::new(&client_url(record.address), files.client_tls(record.address)?)?)
+}
+
+/// Runs the subcommand.
+pub async fn run(flags: EtcdFlags) -> Result<()> {
+    let files = Files::new(&flags.data_dir);
+    let record = files.record()?.filter(|record| record.phase == Phase::Member).with_context(|| {
+        format!(
+            "{} has no etcd member; run this on a server of a cluster with --cluster-init",
+            flags.data_dir.display()
+        )
+    })?;
+    let cluster = connect(&files, &record)?;
+    let members = cluster.admin.members().await.context("this server's member is down or has no quorum")?;
+    match flags.command {
+        EtcdCommand::List => print!("{}", table(&cluster, members).await),
+        EtcdCommand::Remove { member: name } => {
+            let found =
+                members.iter().find(|member| format!("{:x}", member.id) == name || member.name == name);
+            let member = found.filter(|_| !name.is_empty());
+            let member =
+                member.with_context(|| format!("there is no member {name:?}; see `skiff etcd list`"))?;
+            remove(&cluster, member.id).await.with_context(|| format!("cannot remove {name}"))?;
+            println!("member {} removed", escape(&name));
+        }
+    }
+    Ok(())
+}
+
+async fn remove(cluster: &Membership, id: u64) -> Result<(), ChangeError> {
+    let (deadline, mut backoff) = (Instant::now() + REMOVE_TIMEOUT, RETRY);
+    loop {
+        match cluster.remove(|member| member.id == id).await {
+            Err(ChangeError::Retry(_)) if Instant::now() < deadline => backoff.wait().await,
+            outcome => return outcome.map(drop),
+        }
+    }
+}
+
+async fn table(cluster: &Membership, mut members: Vec<EtcdMember>) -> String {
+    members.sort_by(|a, b| a.name.cmp(&b.name));
+    let statuses = members.iter().map(|member| async move { cluster.connect(member)?.status().await });
+    let (healthy, statuses) = tokio::join!(cluster.healthy(&members), futures::future::join_all(statuses));
+    let width = members.iter().map(|member| member.name.len()).fold("<none>".len(), usize::max);
+    let line = |[name, id, status, version, url]: [&str; 5]| {
+        escape(&format!("{name:width$}   {id:16}   {status:9}   {version:7}   {url}")) + "\n"
+    };
+    let mut text = line(["NAME", "ID", "STATUS", "VERSION", "PEER URL"]);
+    for (member, status) in members.iter().zip(&statuses) {
+        let state = match status {
+            _ if member.is_learner => "learner",
+            _ if !healthy.contains(&member.id) => "unhealthy",
+            Ok(status) if status.leader == member.id => "leader",
+            _ => "follower",
+        };
+        let name = if member.name.is_empty() { "<none>" } else { member.name.as_str() };
+        let version = status.as_ref().map_or("<none>", |status| status.version.as_str());
+        text += &line([name, &format!("{:x}", member.id), state, version, &member.peer_urls.join(",")]);
+    }
+    text
+}
+
+/// Stops the member of a stopped server. With `leave`, it first leaves its cluster, so that the others keep their quorum.
+pub async fn uninstall(data_dir: &Path, leave: bool) -> Result<()> {
+    let files = Files::new(data_dir);
+    if leave && let Err(error) = leave_cluster(&files).await {
+        eprintln!(
+            "warning: this server's etcd member stays in its cluster: {}. If there are other servers, run `skiff etcd \
+             remove` on one of them",
+            escape(&format!("{error:#}"))
+        );
+    }
+    process::stop(&files).await
+}
+
+async fn leave_cluster(files: &Files) -> Result<()> {
+    let Some(record) = files.record()?.filter(|record| record.phase == Phase::Member) else { return Ok(()) };
+    if process::was_removed(files) {
+        return Ok(());
+    }
+    ensure!(process::find(files)?.is_some(), "it is not running");
+    let cluster = connect(files, &record)?;
+    match remove(&cluster, cluster.admin.status().await?.id).await {
+        Ok(()) => println!("removed this server's etcd member from its cluster"),
+        Err(ChangeError::Unsafe(Obstacle::LastMember)) => {}
+        Err(error) => bail!(error),
+    }
+    Ok(())
+}

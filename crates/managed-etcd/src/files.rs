@@ -1,0 +1,188 @@
+//! The files of a server's member: its record and data in `DATA_DIR/server/etcd`, and its certificates in
+//! `DATA_DIR/server/tls/etcd`.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use component::options::BaseContext;
+use datastore::{DatastoreFlags, Origin};
+use pki::EtcdPki;
+use serde::{Deserialize, Serialize};
+use store::EtcdTls;
+
+use crate::plan::Phase;
+use crate::protocol::{ETCD_CA, client_url};
+use crate::settings::Settings;
+
+const FORMAT: u32 = 1;
+
+/// What a server knows of its member, in `member.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    format: u32,
+    pub phase: Phase,
+    /// The member's ID; 0 while it has none.
+    pub id: u64,
+    /// The address that it listens on.
+    pub address: IpAddr,
+    /// etcd's `initial-cluster`, which matters only until the member has data.
+    pub initial_cluster: String,
+    /// etcd's `initial-cluster-token`; empty for a member that joined.
+    pub cluster_token: String,
+    /// The client URLs of the voting members when it joined.
+    pub voters: Vec<String>,
+    /// The cluster's settings when it joined, which are the defaults of its flags.
+    pub learned: Settings,
+}
+
+impl Record {
+    pub fn new(phase: Phase, address: IpAddr) -> Record {
+        Record {
+            format: FORMAT,
+            phase,
+            id: 0,
+            address,
+            initial_cluster: String::new(),
+            cluster_token: String::new(),
+            voters: Vec::new(),
+            learned: Settings::new(),
+        }
+    }
+}
+
+/// The paths below one data directory.
+#[derive(Clone, Debug)]
+pub struct Files {
+    pub data_dir: PathBuf,
+}
+
+impl Files {
+    pub fn new(data_dir: &Path) -> Files {
+        Files { data_dir: data_dir.to_owned() }
+    }
+
+    /// A file of the member.
+    pub fn member(&self, name: &str) -> PathBuf {
+        self.data_dir.join("server/etcd").join(name)
+    }
+
+    /// A file among etcd's certificates.
+    pub fn tls(&self, name: &str) -> PathBuf {
+        self.data_dir.join(ETCD_CA).with_file_name(name)
+    }
+
+    /// The server token.
+    pub fn token(&self) -> PathBuf {
+        self.data_dir.join("server/token")
+    }
+
+    /// Whether etcd has a WAL. Without one it would start a new, empty cluster.
+    pub fn has_data(&self) -> bool {
+        let entries = std::fs::read_dir(self.member("data/member/wal")).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).any(|path| path.extension().is_some_and(|kind| kind == "wal"))
+    }
+
+    pub fn record(&self) -> Result<Option<Record>> {
+        let path = self.member("member.json");
+        let Some(text) = read(&path)? else {
+            ensure!(
+                !self.has_data(),
+                "{} is missing beside etcd's data; restore it from a backup",
+                path.display()
+            );
+            return Ok(None);
+        };
+        let damaged = || format!("{} is damaged; restore it from a backup", path.display());
+        let value: serde_json::Value = serde_json::from_str(&text).with_context(damaged)?;
+        if value["format"].as_u64().is_some_and(|format| format > u64::from(FORMAT)) {
+            bail!("{} was written by a newer version of Skiff", path.display());
+        }
+        serde_json::from_value(value).map(Some).with_context(damaged)
+    }
+
+    pub fn save(&self, record: &Record) -> Result<()> {
+        Ok(pki::write_if_changed(
+            &self.member("member.json"),
+            &format!("{:#}\n", serde_json::to_value(record)?),
+        )?)
+    }
+
+    /// Removes the data of a stopped member that never served or voted.
+    pub fn discard_data(&self) -> Result<()> {
+        let path = self.member("data");
+        host::remove::remove_tree(&path).with_context(|| format!("cannot remove {}", path.display()))
+    }
+
+    /// Removes the data and the record of such a member.
+    pub fn discard(&self) -> Result<()> {
+        self.discard_data()?;
+        let path = self.member("member.json");
+        std::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
+    }
+
+    /// Issues the certificates that are missing or due. etcd and its clients read them for every new connection.
+    pub fn issue_certificates(&self, address: IpAddr, may_create_ca: bool, base: &BaseContext) -> Result<()> {
+        if !may_create_ca {
+            data_dir::checks::require_keys(&self.data_dir, &[ETCD_CA], "this server has an etcd member")?;
+        }
+        let pki = EtcdPki::load_or_create(&self.tls(""), &base.clock, &base.entropy)?;
+        pki::write_if_changed(&self.tls("ca.crt"), pki.ca_certificate())?;
+        pki.member("member", address)?;
+        pki.client()?;
+        Ok(())
+    }
+
+    /// The settings with which the API server reaches the member at this address.
+    pub fn datastore(&self, address: IpAddr) -> DatastoreFlags {
+        let client = self.tls("kube-apiserver-etcd-client.pem");
+        DatastoreFlags {
+            datastore_endpoint: vec![client_url(address)],
+            datastore_cafile: Some(self.tls("ca.crt")),
+            datastore_certfile: Some(client.clone()),
+            datastore_keyfile: Some(client),
+            origin: Origin::Managed,
+            ..DatastoreFlags::default()
+        }
+    }
+
+    /// The TLS settings for connections to any member.
+    pub fn client_tls(&self, address: IpAddr) -> Result<EtcdTls> {
+        self.datastore(address).tls()?.context("etcd has no CA")
+    }
+}
+
+/// The contents of a file, if it exists.
+pub fn read(path: &Path) -> Result<Option<String>> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_format_1_is_read_and_damage_is_refused() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let files = Files::new(directory.path());
+        assert_eq!(files.record().expect("none"), None);
+        pki::write_private(&files.member("data/member/wal/0.wal"), b"").expect("written");
+        assert!(files.record().expect_err("data without a record").to_string().contains("is missing"));
+        let fixture = include_str!("../tests/fixtures/member-1.json");
+        let record = |text: &str| {
+            pki::write_private(&files.member("member.json"), text.as_bytes()).expect("written");
+            files.record().map_err(|error| error.to_string())
+        };
+        let found = record(fixture).expect("valid").expect("a record");
+        assert_eq!((found.phase, found.id), (Phase::Member, u64::MAX - 1));
+        assert_eq!(found.learned["service-cidr"], "10.43.0.0/16");
+        files.save(&found).expect("saved");
+        assert_eq!(files.record().expect("valid"), Some(found));
+        assert!(record(&fixture[..40]).is_err_and(|error| error.contains("is damaged")));
+        assert!(record(r#"{"format": 2}"#).is_err_and(|error| error.contains("newer version")));
+    }
+}

@@ -1,0 +1,154 @@
+//! Joins this server to a cluster: it is added as a learner, stores the cluster's keys, and is promoted once it has caught
+//! up. A learner does not count for the quorum, so a join that fails before that cannot harm the cluster.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use data_dir::layout::{CA, NODE_TOKEN};
+use join::session::Session;
+use retry::Backoff;
+use serde_json::{Value, json};
+use store::{EtcdAdmin, EtcdMember, EtcdTls};
+use tokio::time::Instant;
+
+use crate::files::{self, Files, Record};
+use crate::membership::Membership;
+use crate::plan::Phase;
+use crate::process;
+use crate::protocol::{
+    ADD_SERVER, Admission, Candidate, ClusterDescription, DESCRIBE, LocalServer, SHARED_FILES, client_url,
+};
+use crate::settings::Settings;
+
+/// How long a learner may take to catch up.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(4);
+const RETRY: Backoff = Backoff::from_millis(100, 1_000);
+
+/// Verifies the server, and returns the cluster's settings. Changes nothing.
+pub async fn describe(session: &Session, files: &Files) -> Result<Settings> {
+    let server = &session.server;
+    let response = session.call(DESCRIBE, &Value::Null).await?;
+    let ClusterDescription { version, settings } =
+        serde_json::from_value(response).with_context(|| format!("invalid response from {server}"))?;
+    let own = api_machinery::VERSION;
+    ensure!(
+        join::skew::upgrade(own, &version).is_ok() || join::skew::upgrade(&version, own).is_ok(),
+        "this server has version {own} and {server} has {version}; servers may differ by one minor version"
+    );
+    let squeeze = |text: &str| text.split_whitespace().collect::<String>();
+    let path = files.data_dir.join(CA);
+    if files::read(&path)?.is_some_and(|found| !squeeze(&found).contains(&squeeze(&session.authority))) {
+        bail!(
+            "{} is the CA of another cluster than that of {server}; use an empty --data-dir",
+            path.display()
+        );
+    }
+    Ok(settings)
+}
+
+/// Has this server added as a learner, and stores the cluster's keys.
+pub async fn add(
+    session: &Session,
+    files: &Files,
+    local: &LocalServer,
+    learned: &Settings,
+) -> Result<Record> {
+    process::stop(files).await?;
+    let listeners = process::bind_ports(local.address).await?;
+    let candidate = json!(Candidate { name: local.name.clone(), address: local.address });
+    let response = tokio::select! {
+        response = session.call(ADD_SERVER, &candidate) => response?,
+        // The server connects to both ports at every attempt.
+        (error, ..) = futures::future::select_all(listeners.iter().map(|listener| Box::pin(async move {
+            loop {
+                if let Err(error) = listener.accept().await {
+                    return error;
+                }
+            }
+        }))) => return Err(error).context("cannot accept connections on etcd's ports"),
+    };
+    // The error could quote a key.
+    let admission: Admission =
+        serde_json::from_value(response).ok().context("invalid response to the join")?;
+    let mut record = Record::new(Phase::Joining, local.address);
+    files.save(&record)?;
+    files.discard_data()?;
+    process::rotate_log(files, true)?;
+    for name in SHARED_FILES {
+        match admission.files.get(name) {
+            Some(text) => pki::write_if_changed(&files.data_dir.join(name), text)?,
+            None => ensure!(name == NODE_TOKEN, "{} has lost its {name}", session.server),
+        }
+    }
+    (record.phase, record.id, record.learned) = (Phase::Learner, admission.id, learned.clone());
+    (record.initial_cluster, record.voters) = (admission.initial_cluster, admission.voters);
+    files.save(&record)?;
+    Ok(record)
+}
+
+/// A learner of this server, which may have been promoted or removed since it was recorded.
+pub struct Learner<'a> {
+    pub files: &'a Files,
+    pub program: &'a Path,
+    pub name: &'a str,
+    pub record: &'a Record,
+    pub tls: EtcdTls,
+}
+
+impl Learner<'_> {
+    /// Runs etcd until it votes. Returns false if the cluster has dropped the learner.
+    pub async fn promote(&self) -> Result<bool> {
+        let running = process::ensure_running(self.files, self.program, self.name, self.record).await?;
+        let local = EtcdAdmin::new(&client_url(self.record.address), &self.tls)?;
+        let (deadline, mut backoff, mut logged) = (Instant::now() + CATCH_UP_TIMEOUT, RETRY, String::new());
+        loop {
+            let is_running = running.alive();
+            let why = match self.find().await {
+                Ok((_, None)) => return Ok(false),
+                _ if !is_running => return Err(process::exit_error(self.files)),
+                Ok((_, Some(own))) if !own.is_learner => return Ok(true),
+                // A member serves requests only after the cluster has accepted its name.
+                Ok((cluster, Some(own))) => match local.status().await {
+                    Ok(_) => match cluster.promote(own.id).await {
+                        Ok(()) => return Ok(true),
+                        Err(error) => error.to_string(),
+                    },
+                    Err(error) => error.to_string(),
+                },
+                Err(error) => error.to_string(),
+            };
+            ensure!(Instant::now() < deadline, "etcd did not catch up within {CATCH_UP_TIMEOUT:?}: {why}");
+            if why != logged {
+                tracing::info!(why, "waiting for etcd to catch up");
+                logged = why;
+            }
+            backoff.wait().await;
+        }
+    }
+
+    /// The cluster through a voter that responds, and this member as that voter lists it.
+    async fn find(&self) -> Result<(Membership, Option<EtcdMember>)> {
+        let mut failure = anyhow!("no other member is known");
+        for url in &self.record.voters {
+            let cluster = Membership::new(url, self.tls.clone())?;
+            match cluster.admin.members().await {
+                Ok(members) => {
+                    return Ok((cluster, members.into_iter().find(|member| member.id == self.record.id)));
+                }
+                Err(error) => failure = error.into(),
+            }
+        }
+        Err(failure)
+    }
+
+    /// Undoes the join. A member that may have been promoted keeps running, since the quorum may need it.
+    pub async fn withdraw(&self) -> Result<()> {
+        let (cluster, _) = self.find().await?;
+        cluster.remove(|member| member.id == self.record.id && member.is_learner).await?;
+        ensure!(self.find().await?.1.is_none(), "the member votes already");
+        process::stop(self.files).await?;
+        self.files.save(&Record::new(Phase::Joining, self.record.address))?;
+        self.files.discard_data()
+    }
+}

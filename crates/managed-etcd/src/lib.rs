@@ -1,0 +1,24 @@
+//! High availability without an external etcd: each server supervises an etcd member that outlives it (docs/adr/0036).
+//!
+//! `server` drives a server's start, and `command` is `skiff etcd`. Below them, `joining` and `service` are the two sides of
+//! a join, `supervisor` keeps the member running, and `nodes` removes the members of deleted Nodes. All of these use
+//! `membership` to change the cluster, `process` to run etcd and `files` for its state. `plan` and `settings` are pure.
+
+pub mod command;
+mod files;
+mod flags;
+mod joining;
+mod membership;
+mod nodes;
+mod plan;
+mod process;
+mod protocol;
+mod server;
+mod service;
+mod settings;
+mod supervisor;
+
+pub use flags::HaFlags;
+pub use protocol::LocalServer;
+pub use server::HighAvailability;
+pub use settings::Settings;

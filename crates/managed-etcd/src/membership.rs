@@ -1,0 +1,165 @@
+//! Adds and removes the members of a running etcd cluster.
+//!
+//! Changes hold a lock in etcd, so that no two servers act on the same member list.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use api_machinery::terminal::escape;
+use store::{EtcdAdmin, EtcdMember, EtcdTls, StoreError};
+
+use crate::plan::{self, Obstacle};
+use crate::protocol::{Candidate, peer_url};
+
+const LOCK_KEY: &str = "/skiff/membership-lock";
+/// Longer than the calls of a change. It delays others only if the holder dies.
+const LOCK_DURATION: Duration = Duration::from_secs(30);
+
+/// Why a change was not made.
+#[derive(Debug)]
+pub enum ChangeError {
+    /// It may succeed in a moment.
+    Retry(String),
+    /// The candidate's name or address belongs to a voting member.
+    Taken(String),
+    Unsafe(Obstacle),
+}
+
+impl fmt::Display for ChangeError {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ChangeError::Retry(why) => out.write_str(why),
+            ChangeError::Taken(name) => write!(
+                out,
+                "its name or address belongs to the server {name}; choose another --node-name, or remove that server \
+                 first (skiff etcd remove {name})"
+            ),
+            ChangeError::Unsafe(Obstacle::LastMember) => out.write_str("it is the only voting member"),
+            ChangeError::Unsafe(Obstacle::Quorum(down)) => write!(
+                out,
+                "the remaining members would have no quorum; first restore or remove {}",
+                escape(&down.join(", "))
+            ),
+        }
+    }
+}
+
+impl std::error::Error for ChangeError {}
+
+impl From<StoreError> for ChangeError {
+    fn from(error: StoreError) -> Self {
+        ChangeError::Retry(error.to_string())
+    }
+}
+
+/// An etcd cluster, reached through one member.
+#[derive(Clone, Debug)]
+pub struct Membership {
+    pub admin: EtcdAdmin,
+    tls: EtcdTls,
+}
+
+impl Membership {
+    pub fn new(url: &str, tls: EtcdTls) -> Result<Membership, StoreError> {
+        Ok(Membership { admin: EtcdAdmin::new(url, &tls)?, tls })
+    }
+
+    /// A client of another member.
+    pub fn connect(&self, member: &EtcdMember) -> Result<EtcdAdmin, StoreError> {
+        let url = member.client_urls.first();
+        EtcdAdmin::new(
+            url.ok_or_else(|| StoreError::Unavailable("it has not started".to_owned()))?,
+            &self.tls,
+        )
+    }
+
+    /// The IDs of the members that serve consistent reads.
+    pub async fn healthy(&self, members: &[EtcdMember]) -> BTreeSet<u64> {
+        let checks = members
+            .iter()
+            .filter(|member| !member.is_learner)
+            .map(|member| async move { self.connect(member).ok()?.check().await.ok().map(|()| member.id) });
+        futures::future::join_all(checks).await.into_iter().flatten().collect()
+    }
+
+    async fn lock(&self) -> Result<u64, ChangeError> {
+        let lease = self.admin.try_lock(LOCK_KEY, LOCK_DURATION).await?;
+        lease.ok_or_else(|| ChangeError::Retry("another change of the members is in progress".to_owned()))
+    }
+
+    /// Adds a learner, which does not count for the quorum, and returns all members.
+    pub async fn add_learner(&self, candidate: &Candidate) -> Result<Vec<EtcdMember>, ChangeError> {
+        let lease = self.lock().await?;
+        let outcome = self.add_locked(candidate).await;
+        unlock(&self.admin, lease).await;
+        outcome
+    }
+
+    async fn add_locked(&self, candidate: &Candidate) -> Result<Vec<EtcdMember>, ChangeError> {
+        let (members, url) = (self.admin.members().await?, peer_url(candidate.address));
+        let conflicts =
+            |member: &&EtcdMember| member.name == candidate.name || member.peer_urls.contains(&url);
+        if let Some(voter) = members.iter().filter(|member| !member.is_learner).find(conflicts) {
+            return Err(ChangeError::Taken(escape(&voter.name)));
+        }
+        for learner in members.iter().filter(|member| member.is_learner) {
+            if !learner.peer_urls.contains(&url) {
+                return Err(ChangeError::Retry("another server is joining".to_owned()));
+            }
+            // An earlier attempt of the same candidate.
+            self.admin.remove(learner.id).await?;
+        }
+        self.admin.add_learner(&url).await.map_err(|error| match error.to_string() {
+            why if why.contains("unhealthy cluster") => ChangeError::Retry(
+                "etcd adds a member only when all members have been up for 5 s; see `skiff etcd list`, and remove any \
+                 that will not return"
+                    .to_owned(),
+            ),
+            why => ChangeError::Retry(why),
+        })
+    }
+
+    /// Promotes a learner. The lock keeps it from being removed as a learner at the same time.
+    pub async fn promote(&self, id: u64) -> Result<(), ChangeError> {
+        let lease = self.lock().await?;
+        let outcome = self.admin.promote(id).await;
+        unlock(&self.admin, lease).await;
+        Ok(outcome?)
+    }
+
+    /// Removes the member that `matches`, unless that costs the quorum. Returns whether there was one.
+    pub async fn remove(&self, matches: impl Fn(&EtcdMember) -> bool) -> Result<bool, ChangeError> {
+        let lease = self.lock().await?;
+        let outcome = self.remove_locked(matches).await;
+        // The member that granted the lock may be the one that was removed.
+        unlock(outcome.as_ref().ok().and_then(Option::as_ref).unwrap_or(&self.admin), lease).await;
+        outcome.map(|remaining| remaining.is_some())
+    }
+
+    /// Returns the member that carried out the removal.
+    async fn remove_locked(
+        &self,
+        matches: impl Fn(&EtcdMember) -> bool,
+    ) -> Result<Option<EtcdAdmin>, ChangeError> {
+        let members = self.admin.members().await?;
+        let Some(target) = members.iter().find(|member| matches(member)) else { return Ok(None) };
+        let others: Vec<EtcdMember> =
+            members.iter().filter(|member| member.id != target.id).cloned().collect();
+        let remaining = plan::removal(&members, &self.healthy(&others).await, target.id);
+        let remaining = remaining.map_err(ChangeError::Unsafe)?;
+        let admin = self.connect(remaining)?;
+        if admin.status().await?.leader == target.id {
+            self.connect(target)?.move_leader(remaining.id).await?;
+        }
+        admin.remove(target.id).await?;
+        tracing::info!(name = target.name, id = format!("{:x}", target.id), "removed an etcd member");
+        Ok(Some(admin))
+    }
+}
+
+async fn unlock(admin: &EtcdAdmin, lease: u64) {
+    if let Err(error) = admin.unlock(lease).await {
+        tracing::warn!(%error, "failed to release the lock on etcd's members; it will expire");
+    }
+}

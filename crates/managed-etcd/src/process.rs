@@ -1,0 +1,171 @@
+//! The etcd process of a data directory. It has its own session and outlives the server, which adopts it after a restart.
+//!
+//! It is configured by a file, with which etcd ignores `ETCD_*` variables, and recognised by its standard input.
+
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use host::process::{Command, Daemon, Identity, LinuxRunner, Runner as _};
+use serde_json::json;
+use tokio::net::TcpListener;
+
+use crate::files::{self, Files, Record};
+use crate::protocol::{CLIENT_PORT, PEER_PORT, client_url, peer_url};
+
+const CONFIG: &str = "config.json";
+const CONFIG_FLAG: &str = "--config-file";
+const LOG: &str = "etcd.log";
+/// An empty file that only this directory's etcd has as its standard input.
+const STDIN: &str = "stdin";
+/// Learners were added in this version.
+const MIN_VERSION: (u32, u32) = (3, 4);
+/// etcd 3.4 refuses to run on arm64 without this variable.
+const ARM64: (&str, &str) = ("ETCD_UNSUPPORTED_ARCH", "arm64");
+/// Time between SIGTERM and SIGKILL.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size at which the log moves to `etcd.log.1`.
+const MAX_LOG_BYTES: u64 = 8 << 20;
+const LOG_TAIL_BYTES: u64 = 64 << 10;
+/// The most that etcd recommends, and more than the API server accepts.
+const MAX_REQUEST_BYTES: usize = 10 << 20;
+
+/// Finds etcd and checks its version.
+pub async fn program() -> Result<PathBuf> {
+    let program = host::access::find_program("etcd").context(
+        "several servers need etcd 3.4 or newer in PATH; on Debian and Ubuntu: apt install etcd-server",
+    )?;
+    let mut command = Command::new(&program).args(["--version"]);
+    command.env.insert(ARM64.0.into(), ARM64.1.into());
+    let output = LinuxRunner.run(&command).await.context("cannot run etcd")?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let version = text.lines().find_map(|line| line.strip_prefix("etcd Version: ")).unwrap_or("unknown");
+    let mut numbers = version.split('.').map_while(|part| part.parse::<u32>().ok());
+    ensure!(
+        numbers.next().zip(numbers.next()).is_some_and(|found| found >= MIN_VERSION),
+        "{} has version {version}; 3.4 or newer is needed",
+        program.display()
+    );
+    Ok(std::path::absolute(program)?)
+}
+
+/// Binds etcd's ports.
+pub async fn bind_ports(address: IpAddr) -> Result<Vec<TcpListener>> {
+    let mut listeners = Vec::new();
+    for address in [CLIENT_PORT, PEER_PORT].map(|port| SocketAddr::new(address, port)) {
+        listeners.push(TcpListener::bind(address).await.with_context(|| {
+            format!("etcd cannot listen on {address}; stop any other etcd (systemctl disable --now etcd), and check --node-ip")
+        })?);
+    }
+    Ok(listeners)
+}
+
+fn config(files: &Files, name: &str, record: &Record) -> String {
+    let certificate = files.tls("member.pem").display().to_string();
+    let tls = json!({
+        "cert-file": certificate, "key-file": certificate, "client-cert-auth": true,
+        "trusted-ca-file": files.tls("ca.crt").display().to_string(),
+    });
+    let (clients, peers) = (client_url(record.address), peer_url(record.address));
+    let config = json!({
+        "name": name,
+        "data-dir": files.member("data").display().to_string(),
+        "listen-client-urls": clients, "advertise-client-urls": clients,
+        "listen-peer-urls": peers, "initial-advertise-peer-urls": peers,
+        "client-transport-security": tls, "peer-transport-security": tls,
+        "initial-cluster": record.initial_cluster,
+        "initial-cluster-state": if record.cluster_token.is_empty() { "existing" } else { "new" },
+        "initial-cluster-token": record.cluster_token,
+        "max-request-bytes": MAX_REQUEST_BYTES,
+        // Bounds the Raft log that is kept in memory.
+        "snapshot-count": 10_000,
+        // A member that returns from a partition does not force an election.
+        "pre-vote": true,
+        "enable-grpc-gateway": false,
+        "logger": "zap", "log-level": "warn", "log-outputs": ["stderr"],
+    });
+    format!("{config:#}\n")
+}
+
+/// The running etcd of this data directory.
+pub fn find(files: &Files) -> Result<Option<Identity>> {
+    let inode = |path: &Path| path.metadata().ok().map(|file| (file.dev(), file.ino()));
+    let Some(own) = inode(&files.member(STDIN)) else { return Ok(None) };
+    Ok(host::process::all().context("cannot list processes")?.into_iter().find(|process| {
+        process.arguments().iter().any(|argument| argument == CONFIG_FLAG)
+            && inode(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(own)
+    }))
+}
+
+/// Adopts the running etcd, or starts one. It is restarted if its configuration changed or its program was upgraded.
+pub async fn ensure_running(files: &Files, program: &Path, name: &str, record: &Record) -> Result<Identity> {
+    let (path, wanted) = (files.member(CONFIG), config(files, name, record));
+    if let Some(running) = find(files)? {
+        let is_upgraded = running.program().is_some_and(|program| !program.exists());
+        if !is_upgraded && files::read(&path)?.as_ref() == Some(&wanted) {
+            return Ok(running);
+        }
+        stop(files).await?;
+    }
+    drop(bind_ports(record.address).await?);
+    pki::write_if_changed(&path, &wanted)?;
+    pki::write_if_changed(&files.member(STDIN), "")?;
+    let stdin = File::open(files.member(STDIN)).context("cannot open etcd's standard input")?;
+    let mut daemon = Daemon::new(program, files.member(LOG)).args([CONFIG_FLAG]).args([path]).stdin(stdin);
+    if cfg!(target_arch = "aarch64") {
+        daemon = daemon.env(ARM64.0, ARM64.1);
+    }
+    let started = daemon.spawn().context("cannot start etcd")?;
+    tracing::info!(pid = started.pid, "started etcd");
+    Ok(started)
+}
+
+/// Stops the etcd of this data directory, if it runs.
+pub async fn stop(files: &Files) -> Result<()> {
+    let Some(running) = find(files)? else { return Ok(()) };
+    running.terminate().context("cannot stop etcd")?;
+    if tokio::time::timeout(STOP_TIMEOUT, running.exited()).await.is_err() {
+        running.kill().context("cannot kill etcd")?;
+        running.exited().await.context("cannot wait for etcd")?;
+    }
+    Ok(())
+}
+
+fn log_tail(files: &Files) -> std::io::Result<String> {
+    let (mut log, mut tail) = (File::open(files.member(LOG))?, Vec::new());
+    log.seek(SeekFrom::Start(log.metadata()?.len().saturating_sub(LOG_TAIL_BYTES)))?;
+    log.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
+    Ok(String::from_utf8_lossy(&tail).into_owned())
+}
+
+/// Whether etcd exited because its member was removed. Only its log says so.
+pub fn was_removed(files: &Files) -> bool {
+    log_tail(files).is_ok_and(|log| log.contains("the member has been permanently removed from the cluster"))
+}
+
+/// The error for an etcd that exited, with its last message.
+pub fn exit_error(files: &Files) -> anyhow::Error {
+    let log = log_tail(files).unwrap_or_else(|error| error.to_string());
+    let last =
+        log.lines().rfind(|line| line.starts_with('{')).or(log.lines().next_back()).unwrap_or_default();
+    let entry: serde_json::Value = serde_json::from_str(last).unwrap_or_default();
+    let parts: Vec<&str> = ["msg", "error"].iter().filter_map(|field| entry[*field].as_str()).collect();
+    let message = if parts.is_empty() { last.to_owned() } else { parts.join(": ") };
+    anyhow!("etcd exited; see {}, which ends with: {message}", files.member(LOG).display())
+}
+
+/// Moves the log's contents to `etcd.log.1` if it is larger than the limit, or in any case with `always`.
+pub fn rotate_log(files: &Files, always: bool) -> Result<()> {
+    let path = files.member(LOG);
+    if path.metadata().is_ok_and(|log| always || log.len() > MAX_LOG_BYTES) {
+        // etcd keeps the file open, and appends to it.
+        std::fs::copy(&path, path.with_added_extension("1"))
+            .and_then(|_| File::options().write(true).open(&path)?.set_len(0))
+            .with_context(|| format!("cannot rotate {}", path.display()))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,69 @@
+//! What a joining server and the server that it joins send each other, and the addresses of etcd members.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use data_dir::layout::{CA, ENCRYPTION_KEYS, NODE_TOKEN, SERVICE_ACCOUNT_KEY};
+use serde::{Deserialize, Serialize};
+
+use crate::settings::Settings;
+
+pub const CLIENT_PORT: u16 = 2379;
+pub const PEER_PORT: u16 = 2380;
+
+/// The operation that returns a [`ClusterDescription`].
+pub const DESCRIBE: &str = "describe";
+/// The operation that takes a [`Candidate`] and returns an [`Admission`].
+pub const ADD_SERVER: &str = "add-server";
+
+/// etcd's CA and its key, below the data directory.
+pub const ETCD_CA: &str = "server/tls/etcd/ca.pem";
+/// The files that a joining server receives. Only the node token may be missing.
+pub const SHARED_FILES: [&str; 6] =
+    [CA, SERVICE_ACCOUNT_KEY, ENCRYPTION_KEYS, "server/tls/front-proxy-ca.pem", ETCD_CA, NODE_TOKEN];
+
+/// The server in this process.
+#[derive(Clone, Debug)]
+pub struct LocalServer {
+    /// Its node name, which is also the name of its member.
+    pub name: String,
+    /// The address of its member.
+    pub address: IpAddr,
+    /// Whether it runs an agent, and so has a Node.
+    pub has_node: bool,
+    /// Its settings that the other servers must share.
+    pub settings: Settings,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ClusterDescription {
+    pub version: String,
+    pub settings: Settings,
+}
+
+/// A server that wants to join. It listens on etcd's ports during the request.
+#[derive(Serialize, Deserialize)]
+pub struct Candidate {
+    pub name: String,
+    pub address: IpAddr,
+}
+
+/// The learner that was added for a candidate, and the cluster's keys.
+#[derive(Serialize, Deserialize)]
+pub struct Admission {
+    pub id: u64,
+    /// etcd's `initial-cluster`.
+    pub initial_cluster: String,
+    /// The client URLs of the voting members.
+    pub voters: Vec<String>,
+    /// The contents of [`SHARED_FILES`].
+    pub files: BTreeMap<String, String>,
+}
+
+pub fn client_url(address: IpAddr) -> String {
+    format!("https://{}", SocketAddr::new(address, CLIENT_PORT))
+}
+
+pub fn peer_url(address: IpAddr) -> String {
+    format!("https://{}", SocketAddr::new(address, PEER_PORT))
+}

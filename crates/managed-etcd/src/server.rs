@@ -1,0 +1,299 @@
+//! The steps that `skiff server` takes for its server token and its etcd member, in the order of their methods.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use apiserver::join::JoinHandler;
+use component::options::{BaseContext, refuse_url_credentials};
+use data_dir::checks::{self, StoreKind};
+use data_dir::layout::{CA, MARKER, SERVICE_ACCOUNT_KEY};
+use data_dir::lock::RoleLock;
+use datastore::DatastoreFlags;
+use join::server_token::ServerToken;
+use join::session::Session;
+
+use crate::files::{self, Files, Record};
+use crate::flags::HaFlags;
+use crate::joining::{self, Learner};
+use crate::membership::Membership;
+use crate::plan::{self, Phase, Situation, Start};
+use crate::protocol::{ETCD_CA, LocalServer, client_url, peer_url};
+use crate::service::JoinService;
+use crate::settings::{self, Settings};
+use crate::supervisor::Supervisor;
+use crate::{nodes, process};
+
+/// A server's part in a cluster of several servers. Without `--cluster-init`, `--server` or a member, only its token is used.
+pub struct HighAvailability {
+    files: Files,
+    base: BaseContext,
+    start: Start,
+    url: Option<String>,
+    token: Option<ServerToken>,
+    /// etcd; empty for a server without a member.
+    program: PathBuf,
+    /// The verified connection to the server that is joined.
+    session: Option<Session>,
+    learned: Settings,
+    service: Option<Arc<JoinService>>,
+    supervisor: Option<Supervisor>,
+}
+
+/// Reads what decides how a server starts.
+fn situation(flags: &HaFlags, has_external_etcd: bool, files: &Files) -> Result<Situation> {
+    Ok(Situation {
+        cluster_init: flags.cluster_init,
+        has_server_url: flags.server.is_some(),
+        has_external_etcd,
+        phase: files.record()?.map(|record| record.phase),
+        marker: checks::recorded_store(&files.data_dir)?,
+        has_embedded_store: checks::has_embedded_store(&files.data_dir)?,
+        has_etcd_ca: files.data_dir.join(ETCD_CA).exists(),
+    })
+}
+
+impl HighAvailability {
+    /// Decides how to start, and contacts the server to join. Writes nothing. `None` if shutdown comes first.
+    pub async fn prepare(
+        flags: &HaFlags,
+        datastore: &DatastoreFlags,
+        data_dir: &Path,
+        base: BaseContext,
+    ) -> Result<Option<HighAvailability>> {
+        refuse_url_credentials(&flags.server).context("--server")?;
+        let (files, token) = (Files::new(data_dir), flags.server_token()?);
+        let start = plan::start(situation(flags, !datastore.datastore_endpoint.is_empty(), &files)?);
+        let start = start.map_err(|why| anyhow!("cannot start on {}: {why}", data_dir.display()))?;
+        let is_managed = start != Start::Unmanaged;
+        ensure!(
+            !is_managed || (datastore.datastore_cafile.is_none() && datastore.datastore_certfile.is_none()),
+            "--datastore-cafile and --datastore-certfile require --datastore-endpoint"
+        );
+        ensure!(
+            start == Start::Join
+                || data_dir.join(CA).exists()
+                || token.as_ref().is_none_or(|token| token.pin.is_none()),
+            "--token belongs to an existing cluster; pass --server to join it, or a plain secret for a new cluster"
+        );
+        let mut this = HighAvailability {
+            program: if is_managed { process::program().await? } else { PathBuf::new() },
+            learned: files.record()?.map(|record| record.learned).unwrap_or_default(),
+            url: flags.server.clone(),
+            session: None,
+            service: None,
+            supervisor: None,
+            files,
+            base,
+            start,
+            token,
+        };
+        if start == Start::Join {
+            let shutdown = this.base.shutdown.clone();
+            let Some(contacted) = shutdown.run_until_cancelled(this.contact()).await else { return Ok(None) };
+            let Some((session, learned)) = contacted? else { return Ok(None) };
+            (this.session, this.learned) = (Some(session), learned);
+        }
+        Ok(Some(this))
+    }
+
+    async fn contact(&self) -> Result<Option<(Session, Settings)>> {
+        let url = self.url.as_deref().context("the join was interrupted; pass --server and --token again")?;
+        let token = self
+            .token
+            .as_ref()
+            .context("--server requires --token, from DATA_DIR/server/token of a server")?;
+        let Some(session) = Session::open(url, token, &self.base).await? else { return Ok(None) };
+        let settings = joining::describe(&session, &self.files).await?;
+        Ok(Some((session, settings)))
+    }
+
+    /// The settings of the cluster that this server joined. They are the defaults of its flags.
+    pub fn learned(&self) -> &Settings {
+        &self.learned
+    }
+
+    /// Points `datastore` at the member if there is one, and returns the API server's handler for joins.
+    pub fn configure(&mut self, local: LocalServer, datastore: &mut DatastoreFlags) -> Arc<dyn JoinHandler> {
+        if self.start != Start::Unmanaged {
+            let stale_reads_without_quorum = datastore.stale_reads_without_quorum;
+            *datastore = DatastoreFlags { stale_reads_without_quorum, ..self.files.datastore(local.address) };
+        }
+        let files = self.files.clone();
+        self.service
+            .insert(Arc::new(JoinService { files, local, key: OnceLock::new(), membership: OnceLock::new() }))
+            .clone()
+    }
+
+    /// Creates, joins or adopts the member, and waits for a quorum. Returns false if shutdown comes first; the next start then
+    /// continues.
+    pub async fn start(&mut self, lock: &mut RoleLock) -> Result<bool> {
+        let service = self.service.clone().context("the server is not configured")?;
+        if self.start == Start::Unmanaged {
+            if self.files.record()?.is_some_and(|record| record.phase == Phase::Creating) {
+                tracing::warn!("discarding the etcd of an interrupted --cluster-init");
+                process::stop(&self.files).await?;
+                self.files.discard()?;
+            }
+            return Ok(true);
+        }
+        lock.create()?;
+        let started = self.base.shutdown.run_until_cancelled(self.start_member(&service.local)).await;
+        let Some(supervisor) = started.transpose()?.flatten() else { return Ok(false) };
+        service.membership.get_or_init(|| supervisor.membership.clone());
+        self.supervisor = Some(supervisor);
+        Ok(true)
+    }
+
+    async fn start_member(&self, local: &LocalServer) -> Result<Option<Supervisor>> {
+        match self.start {
+            Start::Create => self.create(local).await?,
+            Start::Join | Start::FinishJoin if !self.join(local).await? => return Ok(None),
+            _ => {}
+        }
+        let record = self.files.record()?.context("the member's record is gone")?;
+        ensure!(
+            self.files.has_data(),
+            "etcd's data in {} is missing. Restore it; or remove this server from the cluster (skiff etcd remove {}, on \
+             another server), remove {} and join again",
+            self.files.member("data").display(),
+            local.name,
+            self.files.member("").display()
+        );
+        let mut supervisor =
+            self.supervisor(local, Record { phase: Phase::Member, address: local.address, ..record })?;
+        self.files.save(&supervisor.record)?;
+        let members = supervisor.wait_until_ready().await?;
+        supervisor.record.id = supervisor.membership.admin.status().await?.id;
+        self.files.save(&supervisor.record)?;
+        let (id, url) = (supervisor.record.id, peer_url(local.address));
+        if members.iter().any(|member| member.id == id && !member.peer_urls.contains(&url)) {
+            tracing::info!(url, "changing the address of this server's etcd member");
+            supervisor.membership.admin.set_peer_url(id, &url).await?;
+        }
+        Ok(Some(supervisor))
+    }
+
+    fn supervisor(&self, local: &LocalServer, record: Record) -> Result<Supervisor> {
+        self.files.issue_certificates(local.address, record.phase == Phase::Creating, &self.base)?;
+        let membership = Membership::new(&client_url(local.address), self.files.client_tls(local.address)?)?;
+        let (files, program, name) = (self.files.clone(), self.program.clone(), local.name.clone());
+        Ok(Supervisor { files, program, name, record, membership })
+    }
+
+    /// Starts a new etcd cluster, and copies the embedded store to it. Until the marker is written, the embedded store holds
+    /// the cluster and everything here is done again.
+    async fn create(&self, local: &LocalServer) -> Result<()> {
+        let data_dir = &self.files.data_dir;
+        DatastoreFlags::default().check(Some(data_dir), &[CA, SERVICE_ACCOUNT_KEY]).await?;
+        process::stop(&self.files).await?;
+        let mut record = Record::new(Phase::Creating, local.address);
+        record.initial_cluster = format!("{}={}", local.name, peer_url(local.address));
+        record.cluster_token = self.base.entropy.uuid();
+        self.files.save(&record)?;
+        self.files.discard_data()?;
+        process::rotate_log(&self.files, true)?;
+        self.supervisor(local, record)?.wait_until_ready().await?;
+        if !checks::has_embedded_store(data_dir)? {
+            return Ok(());
+        }
+        tracing::info!("copying the embedded store to etcd");
+        let keys = match self.files.datastore(local.address).import_embedded(data_dir).await {
+            Ok(keys) => keys,
+            Err(error) => {
+                process::stop(&self.files).await?;
+                return Err(error.context(
+                    "cannot copy the embedded store to etcd; it still works without --cluster-init",
+                ));
+            }
+        };
+        checks::record_store(data_dir, StoreKind::Etcd);
+        ensure!(checks::recorded_store(data_dir)? == Some(StoreKind::Etcd), "cannot write {MARKER}");
+        tracing::info!(
+            keys,
+            "converted the cluster to etcd; the embedded store in server/db is kept, but no longer used"
+        );
+        Ok(())
+    }
+
+    /// Makes this server a voting member. Returns false if shutdown comes first.
+    async fn join(&self, local: &LocalServer) -> Result<bool> {
+        if let Some(record) = self.files.record()?.filter(|record| record.phase == Phase::Learner)
+            && self.promote(local, &record).await?
+        {
+            return Ok(true);
+        }
+        let again = if self.session.is_none() { self.contact().await? } else { None };
+        let first = self.session.as_ref().map(|session| (session, &self.learned));
+        let Some((session, cluster)) = first.or(again.as_ref().map(|(session, cluster)| (session, cluster)))
+        else {
+            return Ok(false);
+        };
+        settings::check(&local.settings, cluster)?;
+        let record = joining::add(session, &self.files, local, cluster).await?;
+        ensure!(
+            self.promote(local, &record).await?,
+            "the cluster dropped this server before it had joined; try again"
+        );
+        tracing::info!(server = session.server, "joined as a server");
+        Ok(true)
+    }
+
+    /// Promotes the learner, or withdraws it. Returns false if the cluster has dropped it.
+    async fn promote(&self, local: &LocalServer, record: &Record) -> Result<bool> {
+        self.files.issue_certificates(local.address, false, &self.base)?;
+        let (tls, record) =
+            (self.files.client_tls(local.address)?, &Record { address: local.address, ..record.clone() });
+        let learner = Learner { files: &self.files, program: &self.program, name: &local.name, record, tls };
+        let outcome = learner.promote().await;
+        if !matches!(outcome, Ok(true))
+            && let Err(error) = learner.withdraw().await
+        {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to undo the join; the next start continues it"
+            );
+        }
+        outcome
+    }
+
+    /// Accepts the server token from now on, and writes it to `server/token`.
+    pub fn accept_token(&self, authority: &str) -> Result<()> {
+        let path = self.files.token();
+        let (token, source) = match (&self.token, files::read(&path)?) {
+            (Some(token), _) => (token.clone(), "--token".to_owned()),
+            (None, Some(text)) => {
+                let source = path.display().to_string();
+                let token = ServerToken::parse(&text, None).with_context(|| source.clone())?;
+                (token.with_context(|| format!("{source} is not a server token"))?, source)
+            }
+            (None, None) if self.start == Start::Unmanaged => return Ok(()),
+            (None, None) => (ServerToken::generate(&self.base.entropy), String::new()),
+        };
+        if token.pin.as_ref().is_some_and(|pin| pin.choose(authority).is_err()) {
+            bail!("{source} belongs to another cluster than {}", self.files.data_dir.display());
+        }
+        pki::write_if_changed(&path, &format!("{}\n", token.full(authority)))?;
+        self.service
+            .as_ref()
+            .context("the server is not configured")?
+            .key
+            .get_or_init(|| token.key(authority));
+        Ok(())
+    }
+
+    /// Supervises the member until shutdown, which etcd survives. `client` has all permissions.
+    pub async fn run(self, client: kube::Client) -> Result<()> {
+        let Some((supervisor, service)) = self.supervisor.as_ref().zip(self.service.as_ref()) else {
+            self.base.shutdown.cancelled().await;
+            return Ok(());
+        };
+        let context = self.base.context(client);
+        tokio::select! {
+            () = context.shutdown.cancelled() => Ok(()),
+            outcome = supervisor.keep_running() => outcome,
+            () = supervisor.maintain(&self.base) => Ok(()),
+            () = nodes::run(&context, &supervisor.membership, &service.local, supervisor.record.id) => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Serves the requests of machines that have the server token: agents get a bootstrap token, and servers an etcd learner and
+//! the cluster's keys. No other credential is accepted here.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use api_machinery::names::is_dns1123_subdomain;
+use api_machinery::status::{ApiError, Reason};
+use apiserver::join::JoinHandler;
+use component::Api;
+use futures::future::BoxFuture;
+use join::server_token::{Prover, TokenKey};
+use join::session::AGENT_TOKEN;
+use k8s_openapi::api::core::v1::Node;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use store::EtcdMember;
+use tokio::net::TcpStream;
+
+use crate::files::{self, Files};
+use crate::membership::{ChangeError, Membership};
+use crate::protocol::{
+    ADD_SERVER, Admission, CLIENT_PORT, Candidate, ClusterDescription, DESCRIBE, LocalServer, PEER_PORT,
+    SHARED_FILES, peer_url,
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Deserialize)]
+struct Request {
+    nonce: String,
+    proof: String,
+    body: Value,
+}
+
+/// The join endpoint of one server.
+#[derive(Debug)]
+pub struct JoinService {
+    pub files: Files,
+    pub local: LocalServer,
+    /// Set once the CA is known, if the server has a token.
+    pub key: OnceLock<TokenKey>,
+    /// Set if the server has an etcd member.
+    pub membership: OnceLock<Membership>,
+}
+
+impl JoinHandler for JoinService {
+    fn handle<'a>(
+        &'a self,
+        client: kube::Client,
+        operation: &'a str,
+        body: &'a [u8],
+    ) -> BoxFuture<'a, Result<Value, ApiError>> {
+        Box::pin(async move {
+            let (key, request) = self.authenticate(body)?;
+            let body = match operation {
+                AGENT_TOKEN => {
+                    let enabled = join::token_command::enable_agent_token(&client, key).await;
+                    enabled.map_err(|error| ApiError::service_unavailable(format!("{error:#}")))?;
+                    Value::Null
+                }
+                DESCRIBE => {
+                    self.membership()?;
+                    let (version, settings) =
+                        (api_machinery::VERSION.to_owned(), self.local.settings.clone());
+                    json!(ClusterDescription { version, settings })
+                }
+                ADD_SERVER => {
+                    let candidate = serde_json::from_value(request.body);
+                    let candidate = candidate.map_err(|error| ApiError::bad_request(error.to_string()))?;
+                    json!(self.add_server(client, candidate).await?)
+                }
+                _ => return Err(ApiError::no_such_path()),
+            };
+            Ok(json!({"proof": key.prove(Prover::Server, &request.nonce), "body": body}))
+        })
+    }
+}
+
+impl JoinService {
+    fn authenticate(&self, body: &[u8]) -> Result<(&TokenKey, Request), ApiError> {
+        let found = self.key.get().zip(serde_json::from_slice::<Request>(body).ok());
+        let proven =
+            found.filter(|(key, request)| key.verify(Prover::Client, &request.nonce, &request.proof));
+        proven.ok_or_else(|| {
+            tracing::info!("rejected a request to join without the server token");
+            ApiError::unauthorized()
+        })
+    }
+
+    fn membership(&self) -> Result<&Membership, ApiError> {
+        self.membership.get().ok_or_else(|| {
+            conflict("that server runs no etcd member; restart it with --cluster-init, or give all servers the same \
+                      --datastore-endpoint".to_owned())
+        })
+    }
+
+    async fn add_server(&self, client: kube::Client, candidate: Candidate) -> Result<Admission, ApiError> {
+        let membership = self.membership()?;
+        check_candidate(&candidate, &self.local).map_err(conflict)?;
+        check_node_name(client, &candidate).await?;
+        for address in [PEER_PORT, CLIENT_PORT].map(|port| SocketAddr::new(candidate.address, port)) {
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+            connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())).map_err(|error| {
+                conflict(format!(
+                    "it cannot connect to this server at {address} ({error}); allow TCP ports {CLIENT_PORT} and \
+                     {PEER_PORT} between servers, and check --node-ip"
+                ))
+            })?;
+        }
+        let mut files = BTreeMap::new();
+        for name in SHARED_FILES {
+            let text = files::read(&self.files.data_dir.join(name))
+                .map_err(|error| conflict(format!("{error:#}")))?;
+            files.extend(text.map(|text| (name.to_owned(), text)));
+        }
+        let members = membership.add_learner(&candidate).await.map_err(|error| match error {
+            ChangeError::Retry(why) => ApiError::service_unavailable(why),
+            refused => conflict(format!("this server cannot be added: {refused}")),
+        })?;
+        tracing::info!(name = candidate.name, address = %candidate.address, "added a server as an etcd learner");
+        admission(&candidate, &members, files)
+            .ok_or_else(|| ApiError::internal("etcd does not list the new member"))
+    }
+}
+
+fn conflict(message: String) -> ApiError {
+    ApiError::new(Reason::Conflict, message)
+}
+
+fn check_candidate(candidate: &Candidate, local: &LocalServer) -> Result<(), String> {
+    let (address, own) = (candidate.address, local.address);
+    if let Some(why) = is_dns1123_subdomain(&candidate.name).first() {
+        return Err(format!("--node-name: {why}"));
+    }
+    if address.is_unspecified()
+        || address.is_loopback() != own.is_loopback()
+        || address.is_ipv4() != own.is_ipv4()
+    {
+        return Err(format!("etcd members at {address} and {own} cannot reach each other; set --node-ip"));
+    }
+    Ok(())
+}
+
+/// A server issues its own node certificate, so it could take over another machine's Node.
+async fn check_node_name(client: kube::Client, candidate: &Candidate) -> Result<(), ApiError> {
+    let node = Api::<Node>::all(client).get_opt(&candidate.name).await;
+    let node = node.map_err(|error| ApiError::service_unavailable(error.to_string()))?;
+    let Some(status) = node.and_then(|node| node.status) else { return Ok(()) };
+    let is_ready =
+        status.conditions.iter().flatten().any(|found| found.type_ == "Ready" && found.status == "True");
+    let is_same =
+        status.addresses.iter().flatten().any(|found| found.address.parse() == Ok(candidate.address));
+    if is_ready && !is_same {
+        let name = &candidate.name;
+        return Err(conflict(format!(
+            "the name {name:?} is taken by a Ready node; choose another with --node-name"
+        )));
+    }
+    Ok(())
+}
+
+fn admission(
+    candidate: &Candidate,
+    members: &[EtcdMember],
+    files: BTreeMap<String, String>,
+) -> Option<Admission> {
+    let own = peer_url(candidate.address);
+    let id = members.iter().find(|member| member.peer_urls.contains(&own))?.id;
+    let entries = members.iter().flat_map(|member| {
+        // etcd matches the other members by their URLs.
+        let name = if member.id == id { candidate.name.clone() } else { format!("id_{:x}", member.id) };
+        member.peer_urls.iter().map(move |url| format!("{name}={url}"))
+    });
+    let voters =
+        members.iter().filter(|member| !member.is_learner).flat_map(|member| member.client_urls.clone());
+    Some(Admission {
+        id,
+        initial_cluster: entries.collect::<Vec<_>>().join(","),
+        voters: voters.collect(),
+        files,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use join::server_token::ServerToken;
+
+    use super::*;
+
+    fn local() -> LocalServer {
+        let address = [192, 0, 2, 1].into();
+        LocalServer { name: "one".to_owned(), address, has_node: true, settings: BTreeMap::new() }
+    }
+
+    #[test]
+    fn only_a_proof_of_the_server_token_is_accepted() {
+        let key = |secret: &str| {
+            ServerToken::parse(secret, None).expect("valid").expect("a server token").key("CA")
+        };
+        let files = Files::new("/nowhere".as_ref());
+        let service =
+            JoinService { files, local: local(), key: OnceLock::new(), membership: OnceLock::new() };
+        let accepts = |proof: &str| {
+            service
+                .authenticate(json!({"nonce": "n", "proof": proof, "body": null}).to_string().as_bytes())
+                .is_ok()
+        };
+        let right = key("right");
+        assert!(!accepts(&right.prove(Prover::Client, "n")), "a server without a token accepts nothing");
+        service.key.set(right.clone()).expect("unset");
+        assert!(accepts(&right.prove(Prover::Client, "n")));
+        for proof in ["", "right", &right.agent_token(), &key("wrong").prove(Prover::Client, "n")] {
+            assert!(!accepts(proof), "{proof}");
+        }
+    }
+
+    #[test]
+    fn a_candidate_needs_a_valid_name_and_a_usable_address() {
+        let check = |name: &str, address: &str| {
+            let candidate =
+                Candidate { name: name.to_owned(), address: address.parse().expect("an address") };
+            check_candidate(&candidate, &local()).is_ok()
+        };
+        assert!(check("two", "192.0.2.2"));
+        for (name, address) in
+            [("a=b,c", "192.0.2.2"), ("two", "127.0.0.1"), ("two", "0.0.0.0"), ("two", "2001:db8::2")]
+        {
+            assert!(!check(name, address), "{name} {address}");
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The settings that all servers of a cluster must share. Pure.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Result, bail};
+use api_machinery::terminal::escape;
+
+/// The effective value of each flag, by its name without dashes.
+pub type Settings = BTreeMap<String, String>;
+
+/// Refuses a joining server with other settings than the cluster's. A flag that only one version knows is not compared.
+pub fn check(own: &Settings, cluster: &Settings) -> Result<()> {
+    let show = |value: &str| if value.is_empty() { "not set".to_owned() } else { escape(value) };
+    let differences = own.iter().filter_map(|(name, value)| {
+        let theirs = cluster.get(name).filter(|theirs| *theirs != value)?;
+        Some(format!("--{name} is {} here and {} in the cluster", show(value), show(theirs)))
+    });
+    let differences: Vec<String> = differences.collect();
+    if !differences.is_empty() {
+        bail!("all servers need the same settings, but {}", differences.join("; "));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(pairs: &[(&str, &str)]) -> Settings {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn differences_are_named_with_both_values() {
+        let cluster = settings(&[("service-cidr", "10.43.0.0/16"), ("disable", "servicelb")]);
+        check(&settings(&[("service-cidr", "10.43.0.0/16"), ("newer", "x")]), &cluster).expect("equal");
+        let own = settings(&[("service-cidr", "10.43.0.0/16"), ("disable", "")]);
+        let error = check(&own, &cluster).expect_err("different").to_string();
+        assert!(error.ends_with("--disable is not set here and servicelb in the cluster"), "{error}");
+    }
+}

@@ -1,0 +1,146 @@
+//! Keeps a server's etcd member running with valid certificates, and removes learners whose join was abandoned.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use component::options::BaseContext;
+use host::process::Identity;
+use retry::Backoff;
+use store::EtcdMember;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+
+use crate::files::{Files, Record};
+use crate::joining::CATCH_UP_TIMEOUT;
+use crate::membership::Membership;
+use crate::plan::{Phase, REMOVED};
+use crate::process;
+
+const RESTART_BACKOFF: Backoff = Backoff::from_millis(100, 10_000);
+const READY_BACKOFF: Backoff = Backoff::from_millis(50, 500);
+/// How often a server that waits for a quorum says so.
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const RENEWAL_INTERVAL: Duration = Duration::from_hours(1);
+/// etcd allows one learner at a time. One that has been unreachable for this long makes way for the next.
+const LEARNER_DOWN_TIMEOUT: Duration = Duration::from_secs(15);
+/// So does one that its server has not promoted in time.
+const LEARNER_TIMEOUT: Duration = CATCH_UP_TIMEOUT.saturating_add(Duration::from_mins(1));
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A server's member.
+pub struct Supervisor {
+    pub files: Files,
+    pub program: PathBuf,
+    pub name: String,
+    pub record: Record,
+    pub membership: Membership,
+}
+
+/// When a learner was first seen, and when it was last reachable.
+type Learners = BTreeMap<u64, (Instant, Instant)>;
+
+impl Supervisor {
+    async fn start(&self) -> Result<Identity> {
+        process::ensure_running(&self.files, &self.program, &self.name, &self.record).await
+    }
+
+    /// Starts or adopts etcd, waits until it has a quorum, and returns the members.
+    pub async fn wait_until_ready(&self) -> Result<Vec<EtcdMember>> {
+        let running = self.start().await?;
+        let (mut backoff, mut logged) = (READY_BACKOFF, Instant::now());
+        loop {
+            let error = tokio::select! {
+                members = self.membership.admin.members() => match members {
+                    Ok(members) => return Ok(members),
+                    Err(error) => error,
+                },
+                exited = running.exited() => {
+                    exited?;
+                    self.refuse_if_removed()?;
+                    return Err(process::exit_error(&self.files));
+                }
+            };
+            if logged.elapsed() > WAIT_LOG_INTERVAL {
+                tracing::warn!(%error, "waiting for etcd, which needs a majority of the servers; see docs/high-availability.md");
+                logged = Instant::now();
+            }
+            backoff.wait().await;
+        }
+    }
+
+    fn refuse_if_removed(&self) -> Result<()> {
+        if process::was_removed(&self.files) {
+            self.files.save(&Record { phase: Phase::Removed, ..self.record.clone() })?;
+            bail!(REMOVED);
+        }
+        Ok(())
+    }
+
+    /// Restarts etcd whenever it exits. Fails once the member has been removed.
+    pub async fn keep_running(&self) -> Result<()> {
+        let mut backoff = RESTART_BACKOFF;
+        loop {
+            let error = match self.start().await {
+                Ok(running) => {
+                    running.exited().await?;
+                    process::exit_error(&self.files)
+                }
+                Err(error) => error,
+            };
+            self.refuse_if_removed()?;
+            if !self.files.has_data() {
+                bail!("etcd's data in {} is gone", self.files.member("data").display());
+            }
+            tracing::error!(error = format!("{error:#}"), "restarting etcd");
+            backoff.wait().await;
+        }
+    }
+
+    /// Runs the periodic tasks, forever.
+    pub async fn maintain(&self, base: &BaseContext) {
+        let (mut learners, mut renewed) = (Learners::new(), Instant::now());
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Err(error) = process::rotate_log(&self.files, false) {
+                tracing::warn!(error = format!("{error:#}"), "failed to rotate etcd's log");
+            }
+            if renewed.elapsed() > RENEWAL_INTERVAL {
+                renewed = Instant::now();
+                if let Err(error) = self.files.issue_certificates(self.record.address, false, base) {
+                    tracing::error!(error = format!("{error:#}"), "failed to renew etcd's certificates");
+                }
+            }
+            if let Err(error) = self.remove_abandoned_learners(&mut learners).await {
+                tracing::warn!(error = format!("{error:#}"), "failed to check etcd's members");
+            }
+        }
+    }
+
+    async fn remove_abandoned_learners(&self, learners: &mut Learners) -> Result<()> {
+        let members = self.membership.admin.members().await?;
+        learners.retain(|id, _| members.iter().any(|member| member.id == *id && member.is_learner));
+        for learner in members.iter().filter(|member| member.is_learner) {
+            let (first_seen, last_reached) =
+                learners.entry(learner.id).or_insert((Instant::now(), Instant::now()));
+            if is_reachable(learner).await {
+                *last_reached = Instant::now();
+            }
+            if last_reached.elapsed() > LEARNER_DOWN_TIMEOUT || first_seen.elapsed() > LEARNER_TIMEOUT {
+                tracing::warn!(urls = ?learner.peer_urls, "removing the learner of a server that did not finish joining");
+                self.membership.remove(|member| member.id == learner.id && member.is_learner).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A learner that is still receiving the data serves no requests, but accepts connections.
+async fn is_reachable(member: &EtcdMember) -> bool {
+    let url = member.peer_urls.first().and_then(|url| url.strip_prefix("https://"));
+    let Some(address) = url.and_then(|address| address.parse::<SocketAddr>().ok()) else { return false };
+    matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+}

@@ -1,0 +1,37 @@
+//! Passes a server's flags to `managed_etcd`, and completes them with the settings of the cluster that it joined.
+
+use std::sync::Arc;
+
+use anyhow::Result;
+use apiserver::join::JoinHandler;
+use managed_etcd::{HighAvailability, LocalServer};
+use settings::cluster::ClusterSettings;
+
+use crate::flags::ServerFlags;
+
+/// Returns the API server's handler for joins.
+pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<Arc<dyn JoinHandler>> {
+    let data_dir = flags.node.data_dir.clone();
+    flags.node = ClusterSettings::adopt(&flags.node, ha.learned().clone())?;
+    flags.node.data_dir = data_dir;
+    let mut settings = ClusterSettings::of(&flags.node, &flags.node.addressing).all();
+    let disabled = settings::packaged::COMPONENTS.into_iter().filter(|name| flags.packaged.is_disabled(name));
+    let ports = &flags.serving.service_node_port_range;
+    let checked = [
+        (
+            "control-plane-endpoint",
+            flags.control_plane_endpoint.iter().map(|endpoint| &*endpoint.url).collect(),
+        ),
+        ("disable", disabled.collect::<Vec<_>>().join(",")),
+        ("disable-network-policy", flags.node.network_policy.disable_network_policy.to_string()),
+        ("egress-selector-mode", format!("{:?}", flags.egress_selector_mode).to_lowercase()),
+        ("load-balancer-pool", flags.load_balancer_pool.join(",")),
+        ("service-node-port-range", format!("{}-{}", ports.start(), ports.end())),
+    ];
+    settings.extend(checked.map(|(name, value)| (name.to_owned(), value)));
+    let (name, address) = (flags.node.name()?, flags.node.address());
+    Ok(ha.configure(
+        LocalServer { name, address, has_node: !flags.disable_agent, settings },
+        &mut flags.datastore,
+    ))
+}

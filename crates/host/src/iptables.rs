@@ -1,13 +1,18 @@
 //! Runs `iptables-save` and `iptables-restore`. Rules are opaque text here.
 
+mod backend;
+
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::process::Stdio;
 
 use tokio::io::AsyncWriteExt;
 
+pub use self::backend::{Backend, Iptables, TableMonitor};
 use crate::process::{Command, LinuxRunner, ProcessError, Runner};
 
+/// Name prefix of the chains that let cluster traffic through a host firewall.
+pub const ALLOW_CHAIN_PREFIX: &str = "SKIFF-ALLOW-";
 /// Limit on a listing: a few million rules.
 const MAX_LISTING_BYTES: usize = 256 << 20;
 

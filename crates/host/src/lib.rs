@@ -10,6 +10,7 @@ pub mod dbus;
 pub mod disk_usage;
 pub mod files;
 pub mod fs_group;
+pub mod ip_family;
 pub mod iptables;
 pub mod ipvs;
 pub mod kernel_features;

@@ -2,6 +2,7 @@
 //! names another, it acts in the network namespace of the calling thread.
 
 mod change;
+mod primary;
 mod socket;
 
 use std::fs::File;
@@ -16,6 +17,8 @@ use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub use change::{Change, PROTOCOL_BOOT};
+pub use primary::primary_address;
+pub(crate) use primary::{is_internal, primary_address_of_any_family};
 pub(crate) use socket::RouteSocket;
 use socket::{LinkAddress, LinkDetails};
 

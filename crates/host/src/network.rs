@@ -2,11 +2,12 @@
 //! to an unassigned address never leaves the node. CNI plugins assign pod addresses; kube-proxy translates Service
 //! addresses.
 
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::Path;
 
 use ipnet::IpNet;
 
+use crate::ip_family::IpFamily;
 use crate::links::{self, Change, LinkError};
 use crate::process::{self, ProcessError};
 
@@ -29,13 +30,16 @@ pub enum NetworkError {
     /// The pod or Service CIDR is malformed.
     #[error("invalid CIDR {0:?}")]
     InvalidCidr(String),
+    /// An IPv6 CIDR is configured on a kernel without IPv6.
+    #[error("the cluster has IPv6 CIDRs, but IPv6 is disabled in the kernel; boot without ipv6.disable=1")]
+    Ipv6Disabled,
 }
 
 /// A sysctl is missing or rejects its value.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to set sysctl {name} to {value}: {error}")]
 pub struct SysctlError {
-    name: &'static str,
+    name: String,
     value: &'static str,
     error: std::io::Error,
 }
@@ -43,12 +47,12 @@ pub struct SysctlError {
 /// The address ranges that a node routes locally.
 #[derive(Clone, Debug)]
 pub struct NodeRanges {
-    /// The cluster's pod CIDR.
+    /// The cluster's pod CIDRs, separated by commas. Empty if another network plugin routes them.
     pub pods: String,
-    /// The Service CIDR.
+    /// The Service CIDRs, separated by commas.
     pub services: String,
     /// ClusterIPs that a process on this node serves.
-    pub local: Vec<Ipv4Addr>,
+    pub local: Vec<IpAddr>,
 }
 
 /// Cumulative traffic statistics of a link.
@@ -100,25 +104,54 @@ fn device_lines(text: &str) -> Vec<LinkStats> {
 const SYSCTLS: [(&str, &str); 2] =
     [("net/ipv4/ip_forward", "1"), ("net/bridge/bridge-nf-call-iptables", "1")];
 
+const IPV6_SYSCTLS: [(&str, &str); 2] =
+    [("net/ipv6/conf/all/forwarding", "1"), ("net/bridge/bridge-nf-call-ip6tables", "1")];
+
 /// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
 pub async fn hold(held: &NodeRanges) -> Result<(), NetworkError> {
     if !Path::new("/proc/sys/net/bridge").exists() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
-    let cidr = |text: &String| parse_cidr(text).ok_or_else(|| NetworkError::InvalidCidr(text.clone()));
+    let (pods, services) = (parse_cidrs(&held.pods)?, parse_cidrs(&held.services)?);
+    let has = |family| pods.iter().chain(&services).any(|net| IpFamily::of(net.addr()) == family);
+    if has(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").exists() {
+        return Err(NetworkError::Ipv6Disabled);
+    }
     let link = || SERVICE_LINK.to_owned();
-    let mut changes = vec![
-        Change::ReplaceUnreachableRoute(cidr(&held.pods)?),
-        Change::AddBridge(link()),
-        Change::SetUp(link()),
-        Change::SetUp("lo".to_owned()),
-    ];
-    changes.extend(
-        held.local.iter().map(|address| Change::ReplaceAddress(link(), IpNet::V4((*address).into()))),
-    );
-    changes.push(Change::ReplaceLinkRoute(link(), cidr(&held.services)?));
+    let mut changes: Vec<_> = pods.iter().copied().map(Change::ReplaceUnreachableRoute).collect();
+    changes.extend([Change::AddBridge(link()), Change::SetUp(link()), Change::SetUp("lo".to_owned())]);
+    changes.extend(held.local.iter().map(|address| Change::ReplaceAddress(link(), (*address).into())));
+    changes.extend(services.iter().map(|net| Change::ReplaceLinkRoute(link(), *net)));
     links::apply(changes).await?;
-    Ok(SYSCTLS.into_iter().try_for_each(set_sysctl)?)
+    if has(IpFamily::V6) {
+        keep_router_advertisements().await?;
+        IPV6_SYSCTLS.into_iter().try_for_each(set_sysctl)?;
+    }
+    if has(IpFamily::V4) {
+        SYSCTLS.into_iter().try_for_each(set_sysctl)?;
+    }
+    Ok(())
+}
+
+/// With forwarding on, the kernel ignores router advertisements unless `accept_ra` is 2, and a host that has its default
+/// route from them loses it. Links to pods and containers are left out: their peers must not become routers.
+async fn keep_router_advertisements() -> Result<(), NetworkError> {
+    let is = |name: &str, value: &str| {
+        std::fs::read_to_string(Path::new("/proc/sys").join(name)).is_ok_and(|text| text.trim() == value)
+    };
+    for link in links::all().await?.iter().filter(|link| !links::is_internal(&link.name)) {
+        let name = |setting: &str| format!("net/ipv6/conf/{}/{setting}", link.name);
+        if is(&name("accept_ra"), "1") && is(&name("forwarding"), "0") {
+            set_sysctl((&name("accept_ra"), "2"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Parses CIDRs that are separated by commas.
+pub fn parse_cidrs(list: &str) -> Result<Vec<IpNet>, NetworkError> {
+    let all = list.split(',').map(str::trim).filter(|text| !text.is_empty());
+    all.map(|text| parse_cidr(text).ok_or_else(|| NetworkError::InvalidCidr(text.to_owned()))).collect()
 }
 
 /// Parses a CIDR and keeps its host bits. Unlike `IpNet`'s own parser it rejects leading zeros in an IPv4 address,
@@ -135,9 +168,9 @@ pub fn extend_close_wait_timeout() -> Result<(), SysctlError> {
 }
 
 /// Sets a sysctl, given by its path below `/proc/sys`.
-pub(crate) fn set_sysctl((name, value): (&'static str, &'static str)) -> Result<(), SysctlError> {
+pub(crate) fn set_sysctl((name, value): (&str, &'static str)) -> Result<(), SysctlError> {
     std::fs::write(Path::new("/proc/sys").join(name), value).map_err(|error| SysctlError {
-        name,
+        name: name.to_owned(),
         value,
         error,
     })

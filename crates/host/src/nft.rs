@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use self::netlink::{Connection, ElementChange, Monitor};
+use crate::ip_family::IpFamily;
 
 /// A failed nftables request.
 #[derive(Debug, thiserror::Error)]
@@ -41,14 +42,19 @@ pub trait Nft: Send + Sync {
     /// Applies a script in one transaction: all of it or nothing.
     async fn apply(&self, script: &str) -> Result<(), NftError>;
 
-    /// Changes elements of a table of the `ip` family, in the given order and in one transaction.
-    async fn change(&self, table: &str, changes: Vec<ElementChange>) -> Result<(), NftError>;
+    /// Changes elements of a table, in the given order and in one transaction.
+    async fn change(
+        &self,
+        family: IpFamily,
+        table: &str,
+        changes: Vec<ElementChange>,
+    ) -> Result<(), NftError>;
 
-    /// The table of the `ip` family as `nft --json` prints it, or `None` if there is no such table.
-    async fn list(&self, table: &str) -> Result<Option<Value>, NftError>;
+    /// The table as `nft --json` prints it, or `None` if there is no such table.
+    async fn list(&self, family: IpFamily, table: &str) -> Result<Option<Value>, NftError>;
 
-    /// Signals whenever another process changes one of these `ip` or `inet` tables. Bursts are coalesced; none is lost.
-    /// Monitoring has started when this returns.
+    /// Signals whenever another process changes one of these `ip`, `ip6` or `inet` tables. Bursts are coalesced;
+    /// none is lost. Monitoring has started when this returns.
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError>;
 }
 
@@ -124,9 +130,9 @@ impl Nft for NftProgram {
         }
     }
 
-    async fn list(&self, table: &str) -> Result<Option<Value>, NftError> {
+    async fn list(&self, family: IpFamily, table: &str) -> Result<Option<Value>, NftError> {
         let output =
-            nft(&["--json", "list", "table", "ip", table]).output().await.map_err(NftError::Start)?;
+            nft(&["--json", "list", "table", family.nft(), table]).output().await.map_err(NftError::Start)?;
         if output.status.success() {
             return serde_json::from_slice(&output.stdout).map(Some).map_err(NftError::Listing);
         }
@@ -137,9 +143,14 @@ impl Nft for NftProgram {
         }
     }
 
-    async fn change(&self, table: &str, changes: Vec<ElementChange>) -> Result<(), NftError> {
+    async fn change(
+        &self,
+        family: IpFamily,
+        table: &str,
+        changes: Vec<ElementChange>,
+    ) -> Result<(), NftError> {
         let (connection, table) = (self.connection()?, table.to_owned());
-        let work = tokio::task::spawn_blocking(move || connection.change(&table, &changes));
+        let work = tokio::task::spawn_blocking(move || connection.change(family, &table, &changes));
         work.await.map_err(|error| NftError::Elements(error.into()))?.map_err(NftError::Elements)
     }
 

@@ -1,7 +1,7 @@
 //! Machine information, read from the kernel on every call.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 /// `CAP_SYS_RESOURCE`: without it no process may lower its own OOM score.
@@ -196,19 +196,15 @@ pub fn has_capability(number: u32) -> bool {
     mask >> number & 1 == 1
 }
 
-/// The host's primary address: the source of its default route, else its first non-loopback address, else loopback. No
-/// packet is sent.
+/// The host's primary address, as [`crate::links::primary_address`] chooses it: IPv4 unless the host has only IPv6, and
+/// loopback if it has no address. No packet is sent.
 #[must_use]
 pub fn primary_address() -> IpAddr {
-    default_source().or_else(first_local).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
-}
-
-/// Connecting a datagram socket only looks up the route; no packet leaves.
-fn default_source() -> Option<IpAddr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-    let address = socket.local_addr().ok()?.ip();
-    (!address.is_loopback() && !address.is_unspecified()).then_some(address)
+    let chosen = crate::links::primary_address_of_any_family().unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to list the host's addresses over netlink; using the lowest one");
+        first_local()
+    });
+    chosen.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
 }
 
 fn first_local() -> Option<IpAddr> {

@@ -5,7 +5,7 @@ use std::{fmt, io};
 
 use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -67,7 +67,7 @@ pub enum Change {
     SetMaster(String, Option<String>),
     /// Deletes a link.
     DeleteLink(String),
-    /// Assigns an address.
+    /// Assigns an address. An IPv6 address is usable at once, without duplicate address detection.
     ReplaceAddress(String, IpNet),
     /// Removes an address.
     DeleteAddress(String, IpNet),
@@ -188,6 +188,7 @@ fn address(link: u32, net: IpNet) -> AddressMessage {
     message.header.family = family(net.addr());
     message.header.prefix_len = net.prefix_len();
     message.header.index = link;
+    message.header.flags.set(AddressHeaderFlags::Nodad, net.addr().is_ipv6());
     message.attributes = vec![AddressAttribute::Local(net.addr()), AddressAttribute::Address(net.addr())];
     message
 }

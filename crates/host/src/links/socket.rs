@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use rtnetlink::packet_core::{
     DecodeError, NetlinkSerializable, NlasIterator, Parseable, ParseableParametrized,
 };
-use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, AddressScope};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
     InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
 };
@@ -45,6 +45,8 @@ pub(crate) struct LinkAddress {
     pub link: u32,
     pub net: IpNet,
     pub global: bool,
+    /// Not an IPv6 privacy address, nor a deprecated or duplicate one.
+    pub stable: bool,
 }
 
 impl LinkAddress {
@@ -223,7 +225,11 @@ fn address(AddressMessage { header, attributes, .. }: &AddressMessage) -> Option
         }
     }
     let net = IpNet::new(local.or(other)?, header.prefix_len).ok()?;
-    Some(LinkAddress { link: header.index, net, global: header.scope == AddressScope::Universe })
+    // For IPv6, `Secondary` means temporary.
+    let unstable =
+        AddressHeaderFlags::Secondary | AddressHeaderFlags::Deprecated | AddressHeaderFlags::Dadfailed;
+    let stable = net.addr().is_ipv4() || !header.flags.intersects(unstable);
+    Some(LinkAddress { link: header.index, net, global: header.scope == AddressScope::Universe, stable })
 }
 
 fn route(message: &RouteMessage, links: &[LinkDetails]) -> Option<Route> {

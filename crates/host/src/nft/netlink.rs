@@ -9,6 +9,7 @@ use rustix::net::{RecvFlags, SocketFlags};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use crate::ip_family::IpFamily;
 use crate::netlink::{
     self, ACK, CREATE, Message, NESTED, REQUEST, Socket, attribute, attributes, messages, text,
 };
@@ -50,6 +51,7 @@ pub enum Verdict {
 
 const INET: u8 = 1;
 const IPV4: u8 = 2;
+const IPV6: u8 = 10;
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
@@ -74,16 +76,16 @@ impl Connection {
         self.0.port()
     }
 
-    /// Changes elements of an `ip` table in order, in one transaction. Blocks while the kernel works.
-    pub fn change(&self, table: &str, changes: &[ElementChange]) -> io::Result<()> {
-        let (batch, last) = batch(table, changes);
+    /// Changes elements of a table in order, in one transaction. Blocks while the kernel works.
+    pub fn change(&self, family: IpFamily, table: &str, changes: &[ElementChange]) -> io::Result<()> {
+        let (batch, last) = batch(family, table, changes);
         self.0.send(&batch)?;
         self.0.acknowledgements(last).map_err(|refused| refused.source)
     }
 }
 
 /// The messages of a transaction, and the last sequence number that is acknowledged.
-fn batch(table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
+fn batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
     let mut batch = Vec::with_capacity(changes.len() * 96 + 64);
     let mut number = 0;
     message(&mut batch, BATCH_BEGIN, REQUEST, number, (0, SUBSYSTEM), |_| {});
@@ -96,7 +98,7 @@ fn batch(table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
             _ => (NEW_ELEMENTS, REQUEST | ACK | CREATE),
         };
         number += 1;
-        message(&mut batch, kind, flags, number, (IPV4, 0), |out| {
+        message(&mut batch, kind, flags, number, (family.select(IPV4, IPV6), 0), |out| {
             attribute(out, 1, |out| text(out, table));
             attribute(out, 2, |out| text(out, &group[0].map));
             attribute(out, 3 | NESTED, |out| group.iter().for_each(|change| element(out, change)));
@@ -155,7 +157,7 @@ fn message(
 pub struct TableEvent {
     /// The sender: a [`Connection::port`], or the PID of a program that opens one socket.
     pub by: u32,
-    /// The table of the `ip` or `inet` family.
+    /// The table of the `ip`, `ip6` or `inet` family.
     pub table: String,
 }
 
@@ -172,7 +174,7 @@ impl Monitor {
         Ok(Self { socket: crate::process::watch(socket)?, buffer: vec![0; 1 << 17] })
     }
 
-    /// The next changes of tables of the `ip` or `inet` family; `None` when some were lost.
+    /// The next changes of tables of the `ip`, `ip6` or `inet` family; `None` when some were lost.
     pub async fn next(&mut self) -> io::Result<Option<Vec<TableEvent>>> {
         let Self { socket, buffer } = self;
         let mut read = |socket: &OwnedFd| Ok(rustix::net::recv(socket, &mut *buffer, RecvFlags::DONTWAIT)?.0);
@@ -190,7 +192,7 @@ fn touches(bytes: &[u8]) -> Vec<TableEvent> {
         let (general, rest) = message.body.split_first_chunk::<4>()?;
         let (kind, name) = attributes(rest).next()?;
         let about_elements_or_rules = message.kind >> 8 == SUBSYSTEM && message.kind != SUBSYSTEM << 8 | 15;
-        if kind != 1 || ![IPV4, INET].contains(&general[0]) || !about_elements_or_rules {
+        if kind != 1 || ![IPV4, IPV6, INET].contains(&general[0]) || !about_elements_or_rules {
             return None;
         }
         let name = name.split(|byte| *byte == 0).next()?;
@@ -208,7 +210,7 @@ mod tests {
         let mut bytes = Vec::new();
         for (kind, family, table) in [
             (NEW_ELEMENTS, IPV4, "proxy"),
-            (NEW_ELEMENTS, 10, "six"),
+            (NEW_ELEMENTS, 7, "bridge"),
             (SUBSYSTEM << 8 | 15, IPV4, "generation"),
         ] {
             message(&mut bytes, kind, 0, 7, (family, 0), |out| attribute(out, 1, |out| text(out, table)));
@@ -226,7 +228,7 @@ mod tests {
             change: if number < 10 { Change::Delete } else { Change::Verdict(Verdict::Goto("c".repeat(60))) },
         };
         let changes: Vec<_> = (0..800).map(change).collect();
-        let (bytes, last) = batch("proxy", &changes);
+        let (bytes, last) = batch(IpFamily::V4, "proxy", &changes);
         let kinds: Vec<u16> = messages(&bytes).map(|message| message.kind).collect();
         let (new, delete) = (NEW_ELEMENTS, DELETE_ELEMENTS);
         assert_eq!(kinds, [BATCH_BEGIN, delete, new, new, new, new, BATCH_END]);

@@ -1,0 +1,126 @@
+//! The two implementations of iptables, which keep separate rules that both apply to every packet, and notification of
+//! changes to either.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_util::task::TaskTracker;
+
+use super::MAX_LISTING_BYTES;
+use crate::ip_family::IpFamily;
+use crate::nft::{Nft, NftError, NftProgram};
+use crate::process::{Command, LinuxRunner, ProcessError, Runner};
+
+/// A firewall reload is many changes. Those within this time are reported together.
+const SETTLE_TIME: Duration = Duration::from_millis(300);
+/// How often the tables of iptables-legacy are assumed to have changed, since the kernel does not report that.
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// An implementation of iptables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Backend {
+    /// The one that the host's `iptables` is.
+    Default,
+    /// iptables-nft.
+    Nft,
+    /// iptables-legacy.
+    Legacy,
+}
+
+/// The rules of one implementation for one IP family.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Iptables {
+    /// The implementation.
+    pub backend: Backend,
+    /// The family.
+    pub family: IpFamily,
+}
+
+impl Iptables {
+    /// The implementations that may have rules in `table`. iptables-legacy is left out while the kernel does not have
+    /// that table, because reading it would create it.
+    pub fn in_use(family: IpFamily, table: &str) -> Vec<Self> {
+        let legacy = has_legacy_table(family, table).then_some(Backend::Legacy);
+        [Backend::Nft].into_iter().chain(legacy).map(|backend| Self { backend, family }).collect()
+    }
+
+    /// The name of its main program.
+    pub fn name(self) -> String {
+        let suffix = match self.backend {
+            Backend::Default => "",
+            Backend::Nft => "-nft",
+            Backend::Legacy => "-legacy",
+        };
+        format!("{}{suffix}", self.family.select("iptables", "ip6tables"))
+    }
+
+    /// A table as `iptables-save` prints it; empty on a host without iptables.
+    pub async fn save(self, table: &str) -> Result<String, ProcessError> {
+        match self.run("save", &["-t", table], "").await {
+            Err(error) if is_missing(&error) => Ok(String::new()),
+            listing => listing,
+        }
+    }
+
+    /// Applies an `iptables-restore` script. Chains that it does not name are kept.
+    pub async fn restore(self, script: &str) -> Result<(), ProcessError> {
+        self.run("restore", &["--wait", "5", "--noflush"], script).await.map(drop)
+    }
+
+    /// Distributions with one implementation may install only the plain names.
+    async fn run(self, verb: &str, arguments: &[&str], input: &str) -> Result<String, ProcessError> {
+        let command = |iptables: Self| {
+            let command = Command::new(format!("{}-{verb}", iptables.name()));
+            Command { output_limit: MAX_LISTING_BYTES, ..command.args(arguments).stdin(input) }
+        };
+        let output = match LinuxRunner.run(&command(self)).await {
+            Err(error) if is_missing(&error) => {
+                LinuxRunner.run(&command(Self { backend: Backend::Default, ..self })).await
+            }
+            output => output,
+        };
+        Ok(String::from_utf8_lossy(&output?.stdout).into_owned())
+    }
+}
+
+fn is_missing(error: &ProcessError) -> bool {
+    matches!(error, ProcessError::Io { source, .. } if source.kind() == ErrorKind::NotFound)
+}
+
+/// The file is absent until the kernel module is loaded.
+fn has_legacy_table(family: IpFamily, table: &str) -> bool {
+    let names = std::fs::read_to_string(format!("/proc/thread-self/net/{}_tables_names", family.nft()));
+    names.is_ok_and(|names| names.lines().any(|name| name == table))
+}
+
+/// Reports when an iptables table may have changed, in any implementation and family.
+pub struct TableMonitor {
+    table: &'static str,
+    changes: mpsc::Receiver<()>,
+    /// The notifications end when this is dropped.
+    _nft: NftProgram,
+}
+
+impl TableMonitor {
+    /// Starts monitoring.
+    pub fn start(table: &'static str, tasks: TaskTracker) -> Result<Self, NftError> {
+        let nft = NftProgram::new(tasks);
+        Ok(Self { table, changes: nft.monitor(&[table])?, _nft: nft })
+    }
+
+    /// Waits for a possible change since the last call. No program is run, so an idle host stays idle.
+    pub async fn changed(&mut self) {
+        loop {
+            match tokio::time::timeout(LEGACY_POLL_INTERVAL, self.changes.recv()).await {
+                Ok(Some(())) => break,
+                // The monitor has failed and logged why; polling takes its place.
+                Ok(None) => return tokio::time::sleep(LEGACY_POLL_INTERVAL).await,
+                Err(_) if IpFamily::ALL.iter().any(|family| has_legacy_table(*family, self.table)) => return,
+                Err(_) => {}
+            }
+        }
+        tokio::time::sleep(SETTLE_TIME).await;
+        while self.changes.try_recv().is_ok() {}
+    }
+}

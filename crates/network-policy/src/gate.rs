@@ -1,6 +1,5 @@
 //! Delays the start of containers until the kernel has the rules for their pod at its current address.
 
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use component::Api;
@@ -55,12 +54,11 @@ impl StartGate {
             return Ok(());
         }
         let identity = pod::identity(pod);
-        let address: Option<Ipv4Addr> = addresses.iter().find_map(|address| address.parse().ok());
+        let addresses = pod::one_per_family(addresses);
         let covers = |owners: &Option<AddressOwners>| {
-            owners
-                .as_ref()
-                .zip(address)
-                .is_none_or(|(owners, address)| owners.get(&address) == Some(&identity))
+            let is_owner =
+                |owners: &AddressOwners| addresses.iter().all(|one| owners.get(one) == Some(&identity));
+            owners.as_ref().is_none_or(is_owner)
         };
         let failure = |cause: &str| format!("NetworkPolicy rules for the pod are not in force yet: {cause}");
         let Some((client, mut status)) = self.controller.clone() else {

@@ -1,14 +1,32 @@
-//! Sets of IPv4 addresses or ports as sorted, disjoint, inclusive intervals.
+//! Sets of IP addresses or ports as sorted, disjoint, inclusive intervals. Both IP families share one number space, in
+//! which IPv4 addresses are IPv4-mapped. IPv6 CIDRs never include that part, so no block spans both families.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv6Addr};
 
 use api_machinery::range::Range;
+use host::ip_family::IpFamily;
+
+/// `::ffff:0:0/96`.
+const IPV4: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
+
+/// The number of an address.
+pub(crate) fn number(address: IpAddr) -> u128 {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
+        IpAddr::V6(address) => address.to_bits(),
+    }
+}
+
+/// The address that has a number.
+pub(crate) fn address(number: u128) -> IpAddr {
+    Ipv6Addr::from_bits(number).to_canonical()
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Intervals(Vec<(u32, u32)>);
+pub(crate) struct Intervals(Vec<(u128, u128)>);
 
-impl FromIterator<(u32, u32)> for Intervals {
-    fn from_iter<I: IntoIterator<Item = (u32, u32)>>(intervals: I) -> Self {
+impl FromIterator<(u128, u128)> for Intervals {
+    fn from_iter<I: IntoIterator<Item = (u128, u128)>>(intervals: I) -> Self {
         let mut all: Vec<_> = intervals.into_iter().filter(|(first, last)| first <= last).collect();
         all.sort_unstable();
         all.dedup_by(|next, kept| {
@@ -22,24 +40,31 @@ impl FromIterator<(u32, u32)> for Intervals {
     }
 }
 
-impl FromIterator<Ipv4Addr> for Intervals {
-    fn from_iter<I: IntoIterator<Item = Ipv4Addr>>(addresses: I) -> Self {
-        addresses.into_iter().map(|address| (address.to_bits(), address.to_bits())).collect()
+impl FromIterator<IpAddr> for Intervals {
+    fn from_iter<I: IntoIterator<Item = IpAddr>>(addresses: I) -> Self {
+        addresses.into_iter().map(|address| (number(address), number(address))).collect()
     }
 }
 
 impl Intervals {
-    /// The IPv4 addresses of some CIDRs; `None` if one is malformed.
+    /// The addresses of some CIDRs; `None` if one is malformed.
     pub fn from_cidrs<'a>(cidrs: impl IntoIterator<Item = &'a String>) -> Option<Self> {
         let ranges: Vec<Range> = cidrs.into_iter().map(|cidr| cidr.parse().ok()).collect::<Option<_>>()?;
-        let bounds = |range: &Range| match (range.nth(0)?, range.nth(range.size() - 1)?) {
-            (IpAddr::V4(first), IpAddr::V4(last)) => Some((first.to_bits(), last.to_bits())),
-            _ => None,
+        let addresses = |range: &Range| {
+            let (first, size) = (range.nth(0)?, if range.is_v4() { 32 } else { 128 });
+            let host_bits = u128::MAX.checked_shr(128 - size + u32::from(range.prefix())).unwrap_or(0);
+            Some(Self(vec![(number(first), number(first) | host_bits)]).of(IpFamily::of(first)))
         };
-        Some(ranges.iter().filter_map(bounds).collect())
+        Some(ranges.iter().filter_map(addresses).flat_map(|one| one.0).collect())
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (u32, u32)> {
+    /// The addresses of one family.
+    pub fn of(&self, family: IpFamily) -> Self {
+        let ipv4 = Self(vec![IPV4]);
+        self.without(&family.select(ipv4.complement(), ipv4))
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (u128, u128)> {
         self.0.iter().copied()
     }
 
@@ -51,7 +76,7 @@ impl Intervals {
         self.0.is_empty()
     }
 
-    pub fn contains(&self, value: u32) -> bool {
+    pub fn contains(&self, value: u128) -> bool {
         let candidate = self.0.partition_point(|(_, last)| *last < value);
         self.0.get(candidate).is_some_and(|(first, _)| *first <= value)
     }
@@ -66,7 +91,32 @@ impl Intervals {
 
     fn complement(&self) -> Self {
         let firsts = [Some(0)].into_iter().chain(self.iter().map(|(_, last)| last.checked_add(1)));
-        let lasts = self.iter().map(|(first, _)| first.checked_sub(1)).chain([Some(u32::MAX)]);
+        let lasts = self.iter().map(|(first, _)| first.checked_sub(1)).chain([Some(u128::MAX)]);
         firsts.zip(lasts).filter_map(|(first, last)| first.zip(last)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cidr_has_no_addresses_of_the_other_family() {
+        for (cidr, inside, outside) in [
+            ("0.0.0.0/0", "255.255.255.255", "::1"),
+            ("::/0", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", "10.0.0.1"),
+            ("10.0.0.0/31", "10.0.0.1", "10.0.0.2"),
+            ("10.0.0.7/32", "10.0.0.7", "10.0.0.8"),
+            ("fd00::/64", "fd00::ffff:ffff:ffff:ffff", "fd00:0:0:1::"),
+            ("fd00::7/128", "fd00::7", "fd00::8"),
+        ] {
+            let set = Intervals::from_cidrs([&cidr.to_owned()]).unwrap();
+            let (inside, outside): (IpAddr, IpAddr) = (inside.parse().unwrap(), outside.parse().unwrap());
+            assert!(set.contains(number(inside)) && !set.contains(number(outside)), "{cidr}");
+            assert_eq!(
+                IpFamily::ALL.map(|family| set.of(family).is_empty()),
+                [inside.is_ipv6(), inside.is_ipv4()]
+            );
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads and writes the kernel's state: the table, conntrack entries of reused addresses, and the bridge sysctls.
 
 use std::io::{self, ErrorKind};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use host::nft::{Nft, NftError, NftProgram};
@@ -70,9 +70,10 @@ pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> Result<(), String
 }
 
 /// Keeps a pod from inheriting the established connections of the previous owner of its address.
-async fn delete_conntrack_entries(address: Ipv4Addr) -> Result<(), Error> {
+async fn delete_conntrack_entries(address: IpAddr) -> Result<(), Error> {
+    let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
     for role in ["--orig-src", "--reply-src"] {
-        match process::run("conntrack", &["-D", role, &address.to_string()]).await {
+        match process::run("conntrack", &["-D", "-f", family, role, &address.to_string()]).await {
             Ok(_) => {}
             Err(ProcessError::Failed { stderr, .. }) if stderr.contains(" 0 flow entries") => {}
             Err(error) => return Err(error.into()),

@@ -1,8 +1,10 @@
 //! Resolves policies to the addresses and ports that one node allows. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
+
+use host::ip_family::IpFamily;
 
 use crate::intervals::Intervals;
 use crate::pod::{DNS_PORT, PolicyPod, Protocol};
@@ -20,7 +22,7 @@ pub(crate) const MAX_COMBINATIONS: usize = 24;
 pub(crate) struct ClusterSnapshot {
     pub node_name: String,
     pub pod_cidr: Intervals,
-    pub cluster_dns: Option<Ipv4Addr>,
+    pub cluster_dns: Vec<IpAddr>,
     pub policies: Vec<Arc<Policy>>,
     pub pods: Vec<Arc<PolicyPod>>,
     pub namespaces: NamespaceLabels,
@@ -28,7 +30,7 @@ pub(crate) struct ClusterSnapshot {
 
 /// What the node enforces.
 pub(crate) struct Plan {
-    pub local_pods: BTreeMap<Ipv4Addr, Arc<PolicyPod>>,
+    pub local_pods: BTreeMap<IpAddr, Arc<PolicyPod>>,
     /// Addresses that are denied unless allowed: those of local pods, and those that the next local pods may get.
     pub guarded: Intervals,
     pub ingress: Filter,
@@ -38,7 +40,7 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub fn is_isolated(&self, address: &Ipv4Addr) -> bool {
+    pub fn is_isolated(&self, address: &IpAddr) -> bool {
         self.ingress.isolated.contains(address) || self.egress.isolated.contains(address)
     }
 }
@@ -46,8 +48,7 @@ impl Plan {
 /// One direction of a plan.
 #[derive(Default)]
 pub(crate) struct Filter {
-    pub isolated: BTreeSet<Ipv4Addr>,
-    pub isolated_ipv6: BTreeSet<Ipv6Addr>,
+    pub isolated: BTreeSet<IpAddr>,
     /// Traffic, and the local pods for which it is allowed.
     pub allowed: BTreeMap<Traffic, Intervals>,
 }
@@ -61,7 +62,16 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     fn single_port(peers: Option<Intervals>, (protocol, port): (Protocol, u16)) -> Self {
-        Self { peers, ports: Some((protocol, Intervals::from_iter([(u32::from(port), u32::from(port))]))) }
+        Self { peers, ports: Some((protocol, Intervals::from_iter([(u128::from(port), u128::from(port))]))) }
+    }
+
+    /// The part of this traffic, and of the pods, in one family; `None` if it matches nothing.
+    pub fn in_family(&self, pods: &Intervals, family: IpFamily) -> Option<(Self, Intervals)> {
+        let pods = Some(pods.of(family)).filter(|pods| !pods.is_empty())?;
+        let part =
+            Self { peers: self.peers.as_ref().map(|peers| peers.of(family)), ports: self.ports.clone() };
+        let matches_nothing = part.sets().any(Intervals::is_empty);
+        (!matches_nothing).then_some((part, pods))
     }
 
     pub fn combinations(&self, pods: &Intervals) -> usize {
@@ -81,7 +91,7 @@ struct Usage {
 }
 
 fn addresses(pods: &[&PolicyPod]) -> Intervals {
-    pods.iter().filter_map(|pod| pod.address()).collect()
+    pods.iter().flat_map(|pod| pod.addresses()).copied().collect()
 }
 
 pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
@@ -89,15 +99,27 @@ pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
     let mut pods: Vec<_> = cluster.pods.iter().collect();
     // Of several pods that show one address, the last replaces the others.
     pods.sort_by_key(|pod| (is_local(pod), pod.network.precedence.clone()));
-    let mut owners = BTreeMap::new();
-    owners.extend(pods.iter().filter_map(|pod| Some((pod.address()?, Arc::clone(pod)))));
+    let mut owners = BTreeMap::<IpAddr, Arc<PolicyPod>>::new();
+    for pod in pods {
+        owners.extend(pod.addresses().iter().map(|address| (*address, Arc::clone(pod))));
+    }
+    // The families are allocated separately, so a stale pod may have lost only one of its addresses.
+    let narrowed = |(address, pod): (&IpAddr, &Arc<PolicyPod>)| {
+        let owns = |one: &IpAddr| owners.get(one).is_some_and(|owner| Arc::ptr_eq(owner, pod));
+        if pod.addresses().iter().all(owns) {
+            return (*address, Arc::clone(pod));
+        }
+        let mut narrowed = PolicyPod::clone(pod);
+        narrowed.network.addresses.retain(owns);
+        (*address, Arc::new(narrowed))
+    };
+    let owners: BTreeMap<IpAddr, Arc<PolicyPod>> = owners.iter().map(narrowed).collect();
     let (local_pods, remote): (BTreeMap<_, _>, BTreeMap<_, _>) =
         owners.clone().into_iter().partition(|(_, pod)| is_local(pod));
     let guarded = cluster.pod_cidr.without(&remote.into_keys().collect());
     let guarded = guarded.union(&local_pods.keys().copied().collect());
-    let ipv6_only =
-        pods.into_iter().filter(|pod| is_local(pod) && pod.address().is_none() && pod.network.ipv6.is_some());
-    let local = local_pods.values().chain(ipv6_only).cloned().collect();
+    let once = local_pods.iter().filter(|(address, pod)| pod.address() == Some(**address));
+    let local = once.map(|(_, pod)| Arc::clone(pod)).collect();
     let planner = Planner { cluster, owners, local };
     let mut warnings = Vec::new();
     let ingress = planner.filter(Direction::Ingress, &mut warnings);
@@ -107,7 +129,7 @@ pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
 
 struct Planner<'a> {
     cluster: &'a ClusterSnapshot,
-    owners: BTreeMap<Ipv4Addr, Arc<PolicyPod>>,
+    owners: BTreeMap<IpAddr, Arc<PolicyPod>>,
     local: Vec<Arc<PolicyPod>>,
 }
 
@@ -121,12 +143,7 @@ impl Planner<'_> {
             if selected.is_empty() {
                 continue;
             }
-            filter.isolated.extend(selected.iter().filter_map(|pod| pod.address()));
-            filter.isolated_ipv6.extend(selected.iter().filter_map(|pod| pod.network.ipv6));
-            if selected.iter().any(|pod| pod.network.ipv6.is_some()) {
-                let message = "rules apply to IPv4 only: IPv6 connections of the selected pods are denied";
-                warnings.push((policy.clone(), message.to_owned()));
-            }
+            filter.isolated.extend(selected.iter().flat_map(|pod| pod.addresses()));
             let usage = usage.entry(policy.namespace()).or_default();
             let Some(allowed) = self.expand_policy(policy, direction, &selected, usage) else {
                 let message = format!(
@@ -154,15 +171,22 @@ impl Planner<'_> {
     ) -> Option<Vec<(Traffic, Intervals)>> {
         let rules = policy.rules(direction).into_iter().flatten();
         let expanded = rules.flat_map(|rule| self.expand_rule(policy, rule, direction, selected));
-        let dns = if direction == Direction::Egress { self.dns_traffic(policy) } else { Vec::new() };
+        let dns = if direction == Direction::Egress {
+            self.cluster.cluster_dns.iter().flat_map(|address| self.dns_traffic(policy, *address)).collect()
+        } else {
+            Vec::new()
+        };
         let (mut allowed, mut used) = (Vec::new(), *usage);
         for (traffic, pods) in expanded.chain(dns.into_iter().map(|traffic| (traffic, addresses(selected)))) {
-            used.rules += traffic.combinations(&pods).clamp(1, MAX_COMBINATIONS);
+            let parts: Vec<_> =
+                IpFamily::ALL.iter().filter_map(|family| traffic.in_family(&pods, *family)).collect();
+            let rules = parts.iter().map(|(part, pods)| part.combinations(pods).min(MAX_COMBINATIONS));
+            used.rules += rules.sum::<usize>().max(1);
             used.intervals += traffic.sets().map(Intervals::len).sum::<usize>();
             if used.rules > MAX_RULES || used.intervals > MAX_INTERVALS {
                 return None;
             }
-            if !pods.is_empty() && !traffic.sets().any(Intervals::is_empty) {
+            if !parts.is_empty() {
                 allowed.push((traffic, pods));
             }
         }
@@ -178,10 +202,12 @@ impl Planner<'_> {
         selected: &[&PolicyPod],
     ) -> Vec<(Traffic, Intervals)> {
         let all = self.owners.iter().map(|(address, pod)| Endpoint { address: *address, pod: Some(pod) });
-        let matching =
-            all.filter(|peer| rule.matches_peer(policy.namespace(), *peer, &self.cluster.namespaces));
-        let peer_pods: Vec<&PolicyPod> = matching.filter_map(|peer| peer.pod).collect();
-        let peers = rule.peers.as_ref().map(|peers| peers.ip_blocks.union(&addresses(&peer_pods)));
+        // By address, not by pod: an ipBlock that has one address of a pod does not admit its other one.
+        let matching: Vec<Endpoint<'_>> = all
+            .filter(|peer| rule.matches_peer(policy.namespace(), *peer, &self.cluster.namespaces))
+            .collect();
+        let matched: Intervals = matching.iter().map(|peer| peer.address).collect();
+        let peers = rule.peers.as_ref().map(|peers| peers.ip_blocks.union(&matched));
         let Some(ports) = &rule.ports else {
             return vec![(Traffic { peers, ports: None }, addresses(selected))];
         };
@@ -189,22 +215,28 @@ impl Planner<'_> {
         let numbered =
             numbered.map(|ports| (Traffic { peers: peers.clone(), ports: Some(ports) }, addresses(selected)));
         // A named port can have a different number in each destination pod.
-        let mut destinations = BTreeMap::<_, Vec<&PolicyPod>>::new();
-        for pod in if direction == Direction::Ingress { selected } else { &peer_pods } {
-            ports.resolve(pod).for_each(|port| destinations.entry(port).or_default().push(pod));
+        let mut destinations = BTreeMap::<_, Vec<IpAddr>>::new();
+        let mut add = |pod: &PolicyPod, addresses: &[IpAddr]| {
+            ports.resolve(pod).for_each(|port| destinations.entry(port).or_default().extend(addresses));
+        };
+        match direction {
+            Direction::Ingress => selected.iter().for_each(|pod| add(pod, pod.addresses())),
+            Direction::Egress => matching
+                .iter()
+                .filter_map(|peer| Some((peer.pod?, peer.address)))
+                .for_each(|(pod, one)| add(pod, &[one])),
         }
-        let named = destinations.into_iter().map(|(port, pods)| match direction {
-            Direction::Ingress => (Traffic::single_port(peers.clone(), port), addresses(&pods)),
-            Direction::Egress => (Traffic::single_port(Some(addresses(&pods)), port), addresses(selected)),
+        let named = destinations.into_iter().map(|(port, to)| match (direction, Intervals::from_iter(to)) {
+            (Direction::Ingress, to) => (Traffic::single_port(peers.clone(), port), to),
+            (Direction::Egress, to) => (Traffic::single_port(Some(to), port), addresses(selected)),
         });
         numbered.chain(named).take(MAX_RULES + 1).collect()
     }
 
     /// The DNS address belongs to the node, so selecting the DNS "pod" must open no other port there.
-    fn dns_traffic(&self, policy: &Policy) -> Vec<Traffic> {
-        let Some(address) = self.cluster.cluster_dns else { return Vec::new() };
+    fn dns_traffic(&self, policy: &Policy, address: IpAddr) -> Vec<Traffic> {
         let dns = PolicyPod::cluster_dns(address);
-        let from = Endpoint { address: Ipv4Addr::UNSPECIFIED, pod: None };
+        let from = Endpoint { address: IpAddr::from([0_u8; 4]), pod: None };
         let to = Endpoint { address, pod: Some(&dns) };
         [(Protocol::Udp, DNS_PORT), (Protocol::Tcp, DNS_PORT)]
             .into_iter()

@@ -1,7 +1,8 @@
 //! The part of a pod that NetworkPolicy depends on.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
+use host::ip_family::IpFamily;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -59,8 +60,8 @@ pub(crate) struct PodNetworkState {
     /// See [`identity`].
     pub identity: String,
     pub node: String,
-    pub ipv4: Option<Ipv4Addr>,
-    pub ipv6: Option<Ipv6Addr>,
+    /// At most one of each family, IPv4 first.
+    pub addresses: Vec<IpAddr>,
     pub named_ports: Vec<(String, Protocol, u16)>,
     /// Whether a container has been created, and so may have connections.
     pub started: bool,
@@ -81,6 +82,14 @@ pub(crate) fn identity(pod: &Pod) -> String {
     let uid = annotations.as_ref().and_then(|all| all.get(MIRROR_ANNOTATION)).or(uid.as_ref());
     let parts = [namespace.as_ref(), name.as_ref(), uid].map(|part| part.map_or("", String::as_str));
     Sha256::digest(parts.join("/")).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The first address of each family, IPv4 first.
+pub(crate) fn one_per_family<'a>(texts: impl IntoIterator<Item = &'a String>) -> Vec<IpAddr> {
+    let all: Vec<IpAddr> = texts.into_iter().filter_map(|text| text.parse().ok()).collect();
+    let first =
+        |family| all.iter().map(IpAddr::to_canonical).find(|address| IpFamily::of(*address) == family);
+    IpFamily::ALL.into_iter().filter_map(first).collect()
 }
 
 pub(crate) fn is_host_network(pod: &Pod) -> bool {
@@ -118,15 +127,14 @@ impl From<&Pod> for PolicyPod {
         let Some(state) = pod.status.as_ref().filter(|_| on_pod_network) else {
             return Self { metadata, ..Self::default() };
         };
-        let addresses = || state.pod_ip.iter().chain(state.pod_ips.iter().flatten().map(|entry| &entry.ip));
+        let addresses = state.pod_ip.iter().chain(state.pod_ips.iter().flatten().map(|entry| &entry.ip));
         let mut containers = state.init_container_statuses.iter().chain(&state.container_statuses).flatten();
         let sandbox = status::condition(pod, "PodReadyToStartContainers");
         let since = sandbox.and_then(|condition| condition.last_transition_time.as_ref());
         let network = PodNetworkState {
             identity: identity(pod),
             node: status::node_name(pod).to_owned(),
-            ipv4: addresses().find_map(|address| address.parse().ok()),
-            ipv6: addresses().find_map(|address| address.parse().ok()),
+            addresses: one_per_family(addresses),
             named_ports: named_ports(pod),
             started: status::phase(pod) == "Running" || containers.any(|one| one.container_id.is_some()),
             precedence: AddressPrecedence {
@@ -141,7 +149,7 @@ impl From<&Pod> for PolicyPod {
 
 impl PolicyPod {
     /// Skiff's DNS server runs in the node process. Egress rules see it as the pod that it is upstream.
-    pub fn cluster_dns(address: Ipv4Addr) -> Self {
+    pub fn cluster_dns(address: impl Into<IpAddr>) -> Self {
         let metadata = ObjectMeta {
             namespace: Some(DNS_NAMESPACE.to_owned()),
             labels: Some([("k8s-app".to_owned(), DNS_NAME.to_owned())].into()),
@@ -151,7 +159,10 @@ impl PolicyPod {
             ("dns".to_owned(), Protocol::Udp, DNS_PORT),
             ("dns-tcp".to_owned(), Protocol::Tcp, DNS_PORT),
         ];
-        Self { metadata, network: PodNetworkState { ipv4: Some(address), named_ports, ..Default::default() } }
+        Self {
+            metadata,
+            network: PodNetworkState { addresses: vec![address.into()], named_ports, ..Default::default() },
+        }
     }
 
     /// The pod's namespace.
@@ -159,8 +170,13 @@ impl PolicyPod {
         self.metadata.namespace.as_deref().unwrap_or_default()
     }
 
-    /// Its IPv4 address on the pod network. Terminated and `hostNetwork` pods have none.
-    pub fn address(&self) -> Option<Ipv4Addr> {
-        self.network.ipv4
+    /// Its addresses on the pod network, IPv4 first. Terminated and `hostNetwork` pods have none.
+    pub fn addresses(&self) -> &[IpAddr] {
+        &self.network.addresses
+    }
+
+    /// The first of [`Self::addresses`].
+    pub fn address(&self) -> Option<IpAddr> {
+        self.network.addresses.first().copied()
     }
 }

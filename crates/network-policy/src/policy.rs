@@ -2,7 +2,7 @@
 //! nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
 use api_machinery::selector::LabelSelector;
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as meta, ObjectMeta};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use pod_rules::labels::{self, Labels};
 
-use crate::intervals::Intervals;
+use crate::intervals::{self, Intervals};
 pub use crate::pod::Protocol;
 use crate::pod::{PolicyPod, partial_metadata};
 
@@ -67,7 +67,7 @@ pub(crate) struct Ports {
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint<'a> {
     /// Its address, after Service translation.
-    pub address: Ipv4Addr,
+    pub address: IpAddr,
     /// The pod that has the address, if any.
     pub pod: Option<&'a PolicyPod>,
 }
@@ -185,7 +185,7 @@ impl Rule {
             };
             in_namespace && labels::matches(&selector.pods, pod.metadata.labels.as_ref())
         };
-        peers.ip_blocks.contains(peer.address.to_bits())
+        peers.ip_blocks.contains(intervals::number(peer.address))
             || peer.pod.is_some_and(|pod| peers.selectors.iter().any(|selector| selects(selector, pod)))
     }
 }
@@ -211,11 +211,11 @@ impl Peers {
 
 impl Ports {
     fn new(ports: Vec<NetworkPolicyPort>) -> Self {
-        let mut ranges = BTreeMap::<Protocol, Vec<(u32, u32)>>::new();
+        let mut ranges = BTreeMap::<Protocol, Vec<(u128, u128)>>::new();
         let mut named = BTreeMap::<Protocol, BTreeSet<String>>::new();
         for port in ports {
             let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
-            let number = |number: i32| u16::try_from(number).ok().map(u32::from);
+            let number = |number: i32| u16::try_from(number).ok().map(u128::from);
             let range = match port.port {
                 None => Some((0, u16::MAX.into())),
                 Some(IntOrString::Int(first)) => number(first).zip(number(port.end_port.unwrap_or(first))),

@@ -4,9 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 
-use crate::intervals::Intervals;
+use host::ip_family::IpFamily;
+
+use crate::intervals::{self, Intervals};
 use crate::plan::{Filter, MAX_COMBINATIONS, Plan, Traffic};
 use crate::policy::Direction;
 
@@ -16,7 +18,7 @@ pub const TABLE: &str = "skiff-network-policy";
 pub(crate) const OWNERS_CHAIN: &str = "pods-v1";
 
 /// Pod identities by address.
-pub(crate) type AddressOwners = BTreeMap<Ipv4Addr, String>;
+pub(crate) type AddressOwners = BTreeMap<IpAddr, String>;
 
 const ESTABLISHED: &str = "ct state established,related accept";
 const NEIGHBOR_DISCOVERY: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
@@ -25,26 +27,26 @@ fn set(elements: impl Iterator<Item = impl Display>) -> String {
     format!("{{ {} }}", elements.map(|element| element.to_string()).collect::<Vec<_>>().join(", "))
 }
 
-fn interval<T: Display + From<u32>>((first, last): (u32, u32)) -> String {
-    match first == last {
-        true => T::from(first).to_string(),
-        false => format!("{}-{}", T::from(first), T::from(last)),
-    }
-}
+/// Writes a number of an [`Intervals`].
+type Notation = fn(u128) -> String;
+const ADDRESS: Notation = |number| intervals::address(number).to_string();
+const PORT: Notation = |number| number.to_string();
 
-fn interval_set<T: Display + From<u32>>(intervals: &Intervals) -> String {
-    set(intervals.iter().map(interval::<T>))
+fn elements(values: &Intervals, write: Notation) -> impl Iterator<Item = String> {
+    values.iter().map(move |(first, last)| match first == last {
+        true => write(first),
+        false => format!("{}-{}", write(first), write(last)),
+    })
 }
 
 /// Adds a condition to alternative matches: as a set, or as one alternative per interval.
-fn and_any<T: Display + From<u32>>(
+fn and_any(
     matches: &[String],
     field: &str,
-    values: &Intervals,
+    values: impl Iterator<Item = String>,
     as_set: bool,
 ) -> Vec<String> {
-    let values =
-        if as_set { vec![interval_set::<T>(values)] } else { values.iter().map(interval::<T>).collect() };
+    let values = if as_set { vec![set(values)] } else { values.collect() };
     matches
         .iter()
         .flat_map(|before| values.iter().map(move |value| format!("{before}{field} {value} ")))
@@ -52,8 +54,10 @@ fn and_any<T: Display + From<u32>>(
 }
 
 /// A rule about some addresses; nftables has no empty set.
-fn address_rule(field: &str, addresses: &Intervals, rest: &str) -> Option<String> {
-    (!addresses.is_empty()).then(|| format!("ip {field} {} {rest}", interval_set::<Ipv4Addr>(addresses)))
+fn address_rule(family: IpFamily, field: &str, addresses: &Intervals, rest: &str) -> Option<String> {
+    let addresses = addresses.of(family);
+    (!addresses.is_empty())
+        .then(|| format!("{} {field} {} {rest}", family.nft(), set(elements(&addresses, ADDRESS))))
 }
 
 fn chain(name: &str, lines: impl IntoIterator<Item = impl Display>) -> String {
@@ -82,7 +86,8 @@ pub(crate) fn rules(plan: &Plan, bridge: &str) -> String {
         // Routed and bridged packets: after DNAT and kube-proxy's rejections, before masquerading.
         base_chain("forward", 10, None, &both),
         // IPVS sends what it has translated through this hook. The node's own connections, such as probes, pass.
-        base_chain("output", 10, Some("fib saddr type local accept"), &both),
+        // The IPv6 address of the VXLAN device is also the anycast address of the bridge's subnet.
+        base_chain("output", 10, Some("fib saddr type { local, anycast } accept"), &both),
         // Pods to the node. IPVS has taken the packets for Services at priority 99.
         base_chain("input", 110, Some("iifname \"lo\" accept"), &["jump from-pod"]),
     ];
@@ -91,40 +96,54 @@ pub(crate) fn rules(plan: &Plan, bridge: &str) -> String {
 
 /// Returns for what is allowed, and drops all other traffic of local pods, including pods that are not known yet.
 fn filter(plan: &Plan, filter: &Filter, direction: Direction, bridge: &str) -> Vec<String> {
-    let (own, peer, interface) = match direction {
-        Direction::Ingress => ("daddr", "saddr", "oifname"),
-        Direction::Egress => ("saddr", "daddr", "iifname"),
+    let (own, interface) = match direction {
+        Direction::Ingress => ("daddr", "oifname"),
+        Direction::Egress => ("saddr", "iifname"),
     };
-    let open = plan.local_pods.keys().copied().filter(|address| !filter.isolated.contains(address)).collect();
-    let mut rules = Vec::from_iter(address_rule(own, &open, "return"));
-    if !filter.isolated.is_empty() {
-        // A pod can always reach itself, also through a Service.
-        let pairs = set(filter.isolated.iter().map(|address| format!("{address} . {address}")));
-        rules.push(format!("ip saddr . ip daddr {pairs} return"));
-    } else if direction == Direction::Ingress {
-        rules.push("meta nfproto ipv4 fib daddr type { broadcast, multicast } return".to_owned());
-    }
-    for (traffic @ Traffic { peers, ports }, pods) in &filter.allowed {
-        let as_sets = traffic.combinations(pods) > MAX_COMBINATIONS;
-        let mut matches = and_any::<Ipv4Addr>(&[String::new()], &format!("ip {own}"), pods, as_sets);
-        if let Some(peers) = peers {
-            matches = and_any::<Ipv4Addr>(&matches, &format!("ip {peer}"), peers, as_sets);
-        }
-        if let Some((protocol, numbers)) = ports {
-            matches = and_any::<u32>(
-                &matches,
-                &format!("{} dport", protocol.name().to_lowercase()),
-                numbers,
-                as_sets,
-            );
-        }
-        rules.extend(matches.into_iter().map(|matched| matched + "return"));
-    }
+    let mut rules: Vec<String> =
+        IpFamily::ALL.into_iter().flat_map(|family| allowed(plan, filter, direction, family)).collect();
     // The interface also covers broadcast, multicast and link-local IPv6; the addresses cover other CNI configurations.
     rules.push(format!("{interface} \"{bridge}\" drop"));
-    rules.extend(address_rule(own, &plan.guarded, "drop"));
-    if !filter.isolated_ipv6.is_empty() {
-        rules.push(format!("ip6 {own} {} drop", set(filter.isolated_ipv6.iter())));
+    rules.extend(
+        IpFamily::ALL.into_iter().filter_map(|family| address_rule(family, own, &plan.guarded, "drop")),
+    );
+    rules
+}
+
+/// The rules that return for the allowed traffic of one family.
+fn allowed(plan: &Plan, filter: &Filter, direction: Direction, family: IpFamily) -> Vec<String> {
+    let (own, peer) = if direction == Direction::Ingress { ("daddr", "saddr") } else { ("saddr", "daddr") };
+    let ip = family.nft();
+    let open = plan.local_pods.keys().copied().filter(|address| !filter.isolated.contains(address)).collect();
+    let mut rules = Vec::from_iter(address_rule(family, own, &open, "return"));
+    let isolated: Vec<_> =
+        filter.isolated.iter().filter(|address| IpFamily::of(**address) == family).collect();
+    if !isolated.is_empty() {
+        // A pod can always reach itself, also through a Service.
+        let pairs = set(isolated.iter().map(|address| format!("{address} . {address}")));
+        rules.push(format!("{ip} saddr . {ip} daddr {pairs} return"));
+    } else if filter.isolated.is_empty()
+        && direction == Direction::Ingress
+        && !plan.guarded.of(family).is_empty()
+    {
+        let multicast =
+            family.select("meta nfproto ipv4 fib daddr type { broadcast, multicast }", "ip6 daddr ff00::/8");
+        rules.push(format!("{multicast} return"));
+    }
+    for (traffic, pods) in filter.allowed.iter().filter_map(|(traffic, pods)| traffic.in_family(pods, family))
+    {
+        let as_sets = traffic.combinations(&pods) > MAX_COMBINATIONS;
+        let Traffic { peers, ports } = traffic;
+        let mut matches =
+            and_any(&[String::new()], &format!("{ip} {own}"), elements(&pods, ADDRESS), as_sets);
+        if let Some(peers) = peers {
+            matches = and_any(&matches, &format!("{ip} {peer}"), elements(&peers, ADDRESS), as_sets);
+        }
+        if let Some((protocol, numbers)) = ports {
+            let field = format!("{} dport", protocol.name().to_lowercase());
+            matches = and_any(&matches, &field, elements(&numbers, PORT), as_sets);
+        }
+        rules.extend(matches.into_iter().map(|matched| matched + "return"));
     }
     rules
 }
@@ -132,25 +151,23 @@ fn filter(plan: &Plan, filter: &Filter, direction: Direction, bridge: &str) -> V
 /// For kernels whose bridges bypass the IP hooks: only known pods that no policy isolates exchange bridged packets.
 pub(crate) fn bridge_fallback(plan: &Plan) -> String {
     let open = plan.local_pods.keys().copied().filter(|address| !plan.is_isolated(address)).collect();
-    let to_open = address_rule("daddr", &open, "accept");
-    let rules = [
-        Some("type filter hook forward priority 0; policy accept;".to_owned()),
-        to_open.and_then(|rest| address_rule("saddr", &open, &rest)),
-        address_rule("saddr", &plan.guarded, "drop"),
-        address_rule("daddr", &plan.guarded, "drop"),
-        Some("iifname \"veth*\" oifname \"veth*\" ip6 daddr fe80::/10 meta l4proto != 58 drop".to_owned()),
-    ];
-    format!(
-        "{}table bridge {TABLE} {{\n{}}}\n",
-        flush("bridge"),
-        chain("forward", rules.into_iter().flatten())
-    )
+    let mut rules =
+        vec!["type filter hook forward priority 0; policy accept;".to_owned(), NEIGHBOR_DISCOVERY.to_owned()];
+    for family in IpFamily::ALL {
+        let to_open = address_rule(family, "daddr", &open, "accept");
+        rules.extend(to_open.and_then(|rest| address_rule(family, "saddr", &open, &rest)));
+        rules.extend(address_rule(family, "saddr", &plan.guarded, "drop"));
+        rules.extend(address_rule(family, "daddr", &plan.guarded, "drop"));
+    }
+    rules.push("iifname \"veth*\" oifname \"veth*\" ip6 daddr fe80::/10 meta l4proto != 58 drop".to_owned());
+    format!("{}table bridge {TABLE} {{\n{}}}\n", flush("bridge"), chain("forward", rules))
 }
 
 /// Appends to the owners chain.
 pub(crate) fn add_owners(owners: &AddressOwners) -> String {
-    let rule = |(address, pod)| {
-        format!("add rule inet {TABLE} {OWNERS_CHAIN} ip saddr {address} comment \"{pod}\"\n")
+    let rule = |(address, pod): (&IpAddr, &String)| {
+        let ip = IpFamily::of(*address).nft();
+        format!("add rule inet {TABLE} {OWNERS_CHAIN} {ip} saddr {address} comment \"{pod}\"\n")
     };
     owners.iter().map(rule).collect()
 }
@@ -158,7 +175,8 @@ pub(crate) fn add_owners(owners: &AddressOwners) -> String {
 /// Reads the owners chain from the output of `nft list`.
 pub(crate) fn parse_owners(listing: &str) -> AddressOwners {
     let owner = |line: &str| {
-        let (address, pod) = line.trim().strip_prefix("ip saddr ")?.split_once(" comment ")?;
+        let rule = line.trim().strip_prefix("ip saddr ").or(line.trim().strip_prefix("ip6 saddr "))?;
+        let (address, pod) = rule.split_once(" comment ")?;
         Some((address.parse().ok()?, pod.trim_matches('"').to_owned()))
     };
     listing.lines().filter_map(owner).collect()

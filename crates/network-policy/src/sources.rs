@@ -11,7 +11,7 @@ use tokio_util::sync::DropGuard;
 
 use crate::intervals::Intervals;
 use crate::plan::ClusterSnapshot;
-use crate::pod::{DNS_NAME, DNS_NAMESPACE, PolicyPod};
+use crate::pod::{DNS_NAME, DNS_NAMESPACE, PolicyPod, one_per_family};
 use crate::policy::Policy;
 
 /// Starts an informer that notifies when it has synced, and on every change except updates that are `equivalent`.
@@ -76,14 +76,14 @@ impl PeerInformers {
         }
         let node = own_node.list().pop().and_then(|node| node.spec.clone()).unwrap_or_default();
         let cidrs = node.pod_cidr.iter().chain(node.pod_cidrs.iter().flatten());
-        let dns = dns_service.list().pop().and_then(|service| service.spec.as_ref()?.cluster_ip.clone());
+        let dns = dns_service.list().pop().and_then(|service| service.spec.clone()).unwrap_or_default();
         let labels = namespaces.list().into_iter().filter_map(|namespace| {
             Some((namespace.metadata.name.clone()?, namespace.metadata.labels.clone().unwrap_or_default()))
         });
         Some(ClusterSnapshot {
             node_name: node_name.to_owned(),
             pod_cidr: Intervals::from_cidrs(cidrs).unwrap_or_default(),
-            cluster_dns: dns.and_then(|address| address.parse().ok()),
+            cluster_dns: one_per_family(dns.cluster_ip.iter().chain(dns.cluster_ips.iter().flatten())),
             policies,
             pods: pods.list(),
             namespaces: labels.collect(),

@@ -59,8 +59,11 @@ struct FakeNode {
 
 impl FakeNode {
     async fn make(ranges: &Ranges, dns: Ipv4Addr) -> Result<Self> {
-        let held =
-            NodeRanges { pods: ranges.pods.clone(), services: ranges.services.clone(), local: vec![dns] };
+        let held = NodeRanges {
+            pods: ranges.pods.clone(),
+            services: ranges.services.clone(),
+            local: vec![dns.into()],
+        };
         host::network::hold(&held)
             .await
             .context("cannot install the routes for the pod and Service CIDRs")?;
@@ -117,7 +120,7 @@ impl FakeNode {
 
 /// Measures, and prints the figures.
 pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()> {
-    let ranges = Ranges { pods: "10.64.0.0/10".to_owned(), services: "10.43.0.0/16".to_owned() };
+    let ranges = Ranges::new("10.64.0.0/10", "10.43.0.0/16");
     let dns = Ipv4Addr::new(10, 43, 0, 10);
     let mut machine = FakeNode::make(&ranges, dns).await?;
     let api = Api::new(flags.services, |number| (service(number), endpoints(number)));
@@ -126,7 +129,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
     let config = Config {
         node_name: "node-1".to_owned(),
         ranges,
-        local_addresses: vec![dns],
+        local_addresses: vec![dns.into()],
         mode: ProxyMode::Nftables,
         ipvs: kube_proxy::ipvs::Settings::default(),
         health: Default::default(),

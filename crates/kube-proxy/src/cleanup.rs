@@ -1,6 +1,7 @@
 //! Removes the rules of other proxy modes after a mode switch. While two modes coexist both translate alike, so new
 //! connections work throughout. Connections through IPVS are cut when it is cleared.
 
+use host::ip_family::IpFamily;
 use host::iptables;
 use host::nft::{Nft, NftProgram};
 use host::process::ProcessError;
@@ -22,6 +23,18 @@ pub async fn others(mode: ProxyMode) -> Result<(), ApplyError> {
     }
     if mode != ProxyMode::Iptables {
         remove_chains().await?;
+    }
+    Ok(())
+}
+
+/// Removes the table of a family that the cluster no longer has.
+pub async fn unused_families(used: &[IpFamily]) -> Result<(), ApplyError> {
+    let nft = NftProgram::new(TaskTracker::new());
+    for family in IpFamily::ALL.into_iter().filter(|family| !used.contains(family)) {
+        // A kernel that cannot list tables of this family has none.
+        if nft.list(family, TABLE).await.is_ok_and(|table| table.is_some()) {
+            nft.apply(&format!("delete table {} {TABLE}\n", family.nft())).await?;
+        }
     }
     Ok(())
 }

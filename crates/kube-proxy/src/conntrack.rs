@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use host::ip_family::IpFamily;
 use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
 
 use crate::plan::{Backend, Changes, Frontend, Plan, PortPlan, Protocol};
@@ -94,21 +95,25 @@ pub fn left_over(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
     stale
 }
 
-/// Lists the UDP conntrack entries.
-pub async fn list() -> Result<Vec<Flow>, ProcessError> {
-    let command =
-        Command { output_limit: MAX_LISTING_BYTES, ..Command::new("conntrack").args(["-L", "-p", "udp"]) };
+/// Lists the UDP conntrack entries of a family.
+pub async fn list(family: IpFamily) -> Result<Vec<Flow>, ProcessError> {
+    let command = Command {
+        output_limit: MAX_LISTING_BYTES,
+        ..Command::new("conntrack").args(["-L", "-f", family.select("ipv4", "ipv6"), "-p", "udp"])
+    };
     let output = LinuxRunner.run(&command).await?;
     Ok(read(&String::from_utf8_lossy(&output.stdout)))
 }
 
 /// Deletes the matching conntrack entries.
-pub async fn forget(flow: &StaleFlow) -> Result<(), ProcessError> {
+pub async fn forget(family: IpFamily, flow: &StaleFlow) -> Result<(), ProcessError> {
     let (address, port) = match flow.frontend {
         Frontend::Address(address, _, port) => (Some(address), port),
         Frontend::NodePort(_, port) => (None, port),
     };
-    let mut arguments = ["-D", "-p", "udp", "--orig-port-dst"].map(str::to_owned).to_vec();
+    let mut arguments = ["-D", "-f", family.select("ipv4", "ipv6"), "-p", "udp", "--orig-port-dst"]
+        .map(str::to_owned)
+        .to_vec();
     arguments.push(port.to_string());
     let mut option = |name: &str, value: String| arguments.extend([name.to_owned(), value]);
     if let Some(address) = address {
@@ -129,12 +134,12 @@ pub async fn forget(flow: &StaleFlow) -> Result<(), ProcessError> {
 mod tests {
     use super::*;
     use crate::plan::{Access, FrontendType, PortChange, PortName};
-    use std::net::Ipv4Addr;
+    use std::net::{IpAddr, Ipv4Addr};
 
-    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 43, 0, 9);
+    const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 43, 0, 9));
 
     fn pod(number: u8) -> Backend {
-        (Ipv4Addr::new(10, 42, 0, number), 5353)
+        (IpAddr::from([10, 42, 0, number]), 5353)
     }
 
     fn name(protocol: Protocol) -> PortName {
@@ -182,7 +187,7 @@ udp      17 29 src=192.0.2.9 dst=192.0.2.1 sport=4000 dport=123 src=192.0.2.1 ds
         let ports = BTreeMap::from([(name(Protocol::Udp), port(Protocol::Udp, &[2]))]);
         let plan = Plan { ports, ..Plan::default() };
         let address = Frontend::Address(ADDRESS, Protocol::Udp, 53);
-        let untranslated = (Ipv4Addr::new(192, 0, 2, 1), 30053);
+        let untranslated = (IpAddr::from([192, 0, 2, 1]), 30053);
         assert_eq!(
             left_over(&flows, &plan).into_iter().collect::<Vec<_>>(),
             [

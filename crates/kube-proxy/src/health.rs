@@ -2,7 +2,7 @@
 //! `externalTrafficPolicy: Local`. Responses match upstream's.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use serde_json::json;
 use tokio::sync::watch;
@@ -29,13 +29,20 @@ pub struct Server {
     tasks: TaskTracker,
     shutdown: CancellationToken,
     proxy: ProxyHealth,
+    address: IpAddr,
     ports: BTreeMap<u16, Port>,
 }
 
 impl Server {
     /// Without any port.
     pub fn new(tasks: TaskTracker, shutdown: CancellationToken, proxy: ProxyHealth) -> Self {
-        Self { tasks, shutdown, proxy, ports: BTreeMap::new() }
+        Self { tasks, shutdown, proxy, address: IpAddr::from([0_u8; 4]), ports: BTreeMap::new() }
+    }
+
+    /// Listens on IPv6 addresses as well.
+    #[must_use]
+    pub fn with_ipv6(self) -> Self {
+        Self { address: IpAddr::from([0_u8; 16]), ..self }
     }
 
     /// Serves exactly these health checks from now on.
@@ -60,7 +67,7 @@ impl Server {
             }
             let (answer, statuses) = watch::channel(answer);
             let stop = self.shutdown.child_token();
-            let listener = http::bind(SocketAddr::from((Ipv4Addr::UNSPECIFIED, number)));
+            let listener = http::bind(SocketAddr::from((self.address, number)));
             let proxy = self.proxy.clone();
             http::serve(listener, &self.tasks, &stop, move |_| {
                 response(&statuses.borrow(), proxy.is_healthy())

@@ -99,7 +99,7 @@ impl Proxier for Iptables {
 
     async fn establish(&mut self) -> Result<(), ApplyError> {
         let have = read(&host::iptables::save().await?);
-        if have.chains.keys().any(|(_, name)| CHAIN_PREFIXES.iter().any(|ours| name.starts_with(ours))) {
+        if have.chains.keys().any(|(_, name)| ours(name)) {
             return Ok(());
         }
         let nothing = Self::new(self.nft.clone(), self.ranges.clone());
@@ -227,7 +227,9 @@ fn repair(held: &SavedRules, wanted: &Chains) -> String {
 
 /// Whether a chain is this mode's.
 pub fn ours(name: &str) -> bool {
-    CHAIN_PREFIXES.iter().any(|ours| name.starts_with(ours)) && !layout::others(name)
+    CHAIN_PREFIXES.iter().any(|ours| name.starts_with(ours))
+        && !layout::others(name)
+        && !name.starts_with(host::iptables::ALLOW_CHAIN_PREFIX)
 }
 
 #[cfg(test)]

@@ -164,11 +164,11 @@ impl Ipvs {
         let mut all = self.table.frontends();
         all.extend(self.addresses.held.iter().map(|address| {
             // Any port: only the address counts.
-            Frontend::Address(*address, crate::plan::Protocol::Tcp, 0)
+            Frontend::Address((*address).into(), crate::plan::Protocol::Tcp, 0)
         }));
         all.extend(self.services.keys().filter_map(|service| {
             let protocol = crate::plan::Protocol::named(&service.protocol.to_string())?;
-            Some(Frontend::Address(service.address, protocol, service.port))
+            Some(Frontend::Address(service.address.into(), protocol, service.port))
         }));
         all
     }
@@ -202,7 +202,7 @@ impl Ipvs {
 
 fn address(frontend: &Frontend) -> Option<Ipv4Addr> {
     match frontend {
-        Frontend::Address(address, ..) => Some(*address),
+        Frontend::Address(address, ..) => table::ipv4(*address),
         Frontend::NodePort(..) => None,
     }
 }

@@ -17,13 +17,14 @@ pub mod proxier;
 pub mod rules;
 pub mod status;
 
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use component::Api;
 use component::Context;
 use component::informer::{Informer, Selection};
+use host::ip_family::IpFamily;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
 use k8s_openapi::api::core::v1::Service;
@@ -46,7 +47,7 @@ pub struct Config {
     /// Pod and service ranges.
     pub ranges: Ranges,
     /// ClusterIPs that a process on this node serves (the cluster DNS).
-    pub local_addresses: Vec<Ipv4Addr>,
+    pub local_addresses: Vec<IpAddr>,
     /// The proxy mode.
     pub mode: ProxyMode,
     /// Settings for IPVS mode.
@@ -64,32 +65,56 @@ pub enum Error {
     /// IPVS cannot be set up.
     #[error("--proxy-mode ipvs: {0}")]
     Ipvs(IpvsError),
+    /// The pod and Service CIDRs are unusable.
+    #[error("{0}")]
+    Ranges(String),
     /// The monitor stopped.
     #[error("the monitor of the proxy rules stopped")]
     MonitorEnded,
+}
+
+/// The ranges of each family that kube-proxy serves. Fails if `mode` cannot serve one of them.
+pub fn served_ranges(ranges: &Ranges, mode: ProxyMode) -> Result<Vec<Ranges>, Error> {
+    let all = ranges.per_family().map_err(Error::Ranges)?;
+    match all.iter().find(|ranges| ranges.family() == IpFamily::V6) {
+        Some(Ranges { pods, .. }) if mode != ProxyMode::Nftables => Err(Error::Ranges(format!(
+            "pod CIDR {pods}: the iptables and ipvs proxy modes serve only IPv4; use --proxy-mode nftables"
+        ))),
+        _ => Ok(all),
+    }
 }
 
 const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
 /// Runs until shutdown. The rules stay, so Services keep working without kube-proxy.
 pub async fn run(context: Context, config: Config, nft: Arc<NftProgram>) -> Result<(), Error> {
-    let ranges = config.ranges.clone();
-    let mode: Box<dyn Proxier> = match config.mode {
-        ProxyMode::Nftables => Box::new(nftables::Nftables::new(nft, &ranges)),
-        ProxyMode::Iptables => Box::new(iptables::Iptables::new(nft, ranges)),
-        ProxyMode::Ipvs => {
-            let (tasks, settings) = (context.tasks.clone(), config.ipvs.clone());
-            let kernel = Arc::new(Kernel::new(tasks.clone()));
-            // Without IPVS every sync would fail, so this error is fatal.
-            kernel.prepare(settings.strict_arp).await.map_err(Error::Ipvs)?;
-            Box::new(ipvs::Ipvs::new(kernel, nft, tasks, ranges, settings))
-        }
-    };
-    run_with(context, config, mode).await
+    let mut stacks = Vec::new();
+    for ranges in served_ranges(&config.ranges, config.mode)? {
+        let (family, nft) = (ranges.family(), nft.clone());
+        let mode: Box<dyn Proxier> = match config.mode {
+            ProxyMode::Nftables => Box::new(nftables::Nftables::new(nft, &ranges)),
+            ProxyMode::Iptables => Box::new(iptables::Iptables::new(nft, ranges)),
+            ProxyMode::Ipvs => {
+                let (tasks, settings) = (context.tasks.clone(), config.ipvs.clone());
+                let kernel = Arc::new(Kernel::new(tasks.clone()));
+                // Without IPVS every sync would fail, so this error is fatal.
+                kernel.prepare(settings.strict_arp).await.map_err(Error::Ipvs)?;
+                Box::new(ipvs::Ipvs::new(kernel, nft, tasks, ranges, settings))
+            }
+        };
+        stacks.push(Stack::new(family, mode));
+    }
+    run_stacks(context, config, stacks).await
 }
 
-/// Like [`run`], with a given mode implementation.
+/// Like [`run`] for one IP family, with a given mode implementation.
 pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) -> Result<(), Error> {
+    let stack = Stack::new(config.ranges.family(), mode);
+    run_stacks(context, config, vec![stack]).await
+}
+
+/// `stacks` is not empty.
+async fn run_stacks(context: Context, config: Config, stacks: Vec<Stack>) -> Result<(), Error> {
     let services: Informer<Service> = start(&context, Selection::default());
     let slices: Informer<EndpointSlice> = start(&context, Selection::default());
     let inputs = ChangeTracker::default();
@@ -101,14 +126,17 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) 
     let status = config.health.clone();
     own_node.on_change(move |change| status.set_node(change.new.map(|node| &**node)));
 
-    let mut monitor = mode.monitor().map_err(Error::Monitor)?;
-    let health = health::Server::new(context.tasks.clone(), context.shutdown.clone(), config.health.clone());
-    let node = Node { name: config.node_name, zone: None, answered: config.local_addresses };
+    // The tables of both families have one name, so one monitor covers them.
+    let mut monitor = stacks[0].mode.monitor().map_err(Error::Monitor)?;
+    let mut health =
+        health::Server::new(context.tasks.clone(), context.shutdown.clone(), config.health.clone());
+    if stacks.iter().any(|stack| stack.family == IpFamily::V6) {
+        health = health.with_ipv6();
+    }
+    let node = Node { name: config.node_name, answered: config.local_addresses, ..Node::default() };
     let mut proxy = Proxy {
-        mode,
+        stacks,
         node,
-        plan: Plan::default(),
-        stale: BTreeSet::new(),
         backoff: SYNC_BACKOFF,
         synced: false,
         conntrack_checked: false,
@@ -130,21 +158,49 @@ pub async fn run_with(context: Context, config: Config, mode: Box<dyn Proxier>) 
             // Changes that arrive during a sync are batched into the next.
             () = inputs.changed(), if proxy.synced => {}
             touched = monitor.recv() => match touched {
-                Some(()) => { proxy.mode.invalidate(); drain(&mut monitor); }
+                Some(()) => { proxy.invalidate(); drain(&mut monitor); }
                 None => return Err(Error::MonitorEnded),
             },
-            () = until(retry) => proxy.mode.invalidate(),
+            () = until(retry) => proxy.invalidate(),
         }
         retry = proxy.reconcile(&inputs).await;
     }
 }
 
-struct Proxy {
+/// The plan and rules of one IP family.
+struct Stack {
+    family: IpFamily,
     mode: Box<dyn Proxier>,
-    node: Node,
     plan: Plan,
+    /// Changes of the plan that the mode has not seen yet.
+    pending: Changes,
     /// Conntrack entries to clear once the rules are applied.
     stale: BTreeSet<StaleFlow>,
+}
+
+impl Stack {
+    fn new(family: IpFamily, mode: Box<dyn Proxier>) -> Self {
+        Self { family, mode, plan: Plan::default(), pending: Changes::new(), stale: BTreeSet::new() }
+    }
+
+    async fn sync(&mut self) -> Result<(), ApplyError> {
+        let changes = std::mem::take(&mut self.pending);
+        self.stale.extend(conntrack::stale(&changes));
+        self.mode.reconcile(&self.plan, &changes).await
+    }
+
+    async fn clear_conntrack(&mut self) {
+        for flow in std::mem::take(&mut self.stale) {
+            if let Err(error) = conntrack::forget(self.family, &flow).await {
+                tracing::warn!(%error, frontend = %flow.frontend, "failed to clear UDP conntrack entries");
+            }
+        }
+    }
+}
+
+struct Proxy {
+    stacks: Vec<Stack>,
+    node: Node,
     backoff: Backoff,
     /// The informers have synced.
     synced: bool,
@@ -161,51 +217,62 @@ impl Proxy {
     /// Syncs the kernel, logging any failure, and returns when to sync again.
     async fn reconcile(&mut self, inputs: &ChangeTracker) -> Option<Instant> {
         self.status.sync_started();
-        let outcome = match self.synced {
-            false => self.mode.establish().await,
-            true => {
-                let changes = self.take(inputs);
-                self.stale.extend(conntrack::stale(&changes));
-                if !std::mem::replace(&mut self.conntrack_checked, true) {
-                    self.prepare_conntrack().await;
-                }
-                self.mode.reconcile(&self.plan, &changes).await
+        if self.synced {
+            self.take(inputs);
+            if !std::mem::replace(&mut self.conntrack_checked, true) {
+                self.prepare_conntrack().await;
             }
-        };
+        }
+        // A failure in one family does not hold up the other.
+        let mut outcome = Ok(());
+        for stack in &mut self.stacks {
+            outcome =
+                outcome.and(if self.synced { stack.sync().await } else { stack.mode.establish().await });
+        }
         if let Err(error) = outcome {
             tracing::warn!(%error, "failed to sync proxy rules; retrying");
             return Some(Instant::now() + self.backoff.next_delay());
         }
         self.status.sync_succeeded(self.clock.now());
-        for flow in std::mem::take(&mut self.stale) {
-            if let Err(error) = conntrack::forget(&flow).await {
-                tracing::warn!(%error, frontend = %flow.frontend, "failed to clear UDP conntrack entries");
-            }
+        for stack in &mut self.stacks {
+            stack.clear_conntrack().await;
         }
         if let Some(mode) = self.others.filter(|_| self.synced) {
-            match cleanup::others(mode).await {
+            let families: Vec<_> = self.stacks.iter().map(|stack| stack.family).collect();
+            match cleanup::others(mode).await.and(cleanup::unused_families(&families).await) {
                 Ok(()) => self.others = None,
                 Err(error) => {
                     tracing::warn!(%error, "failed to remove the rules of other proxy modes; retrying")
                 }
             }
         }
-        self.mode.next_resync()
+        self.stacks.iter().filter_map(|stack| stack.mode.next_resync()).min()
     }
 
-    fn take(&mut self, inputs: &ChangeTracker) -> Changes {
-        let mut all = Changes::new();
+    fn invalidate(&mut self) {
+        self.stacks.iter_mut().for_each(|stack| stack.mode.invalidate());
+    }
+
+    fn take(&mut self, inputs: &ChangeTracker) {
         let services = inputs.take();
         self.node.zone = inputs.zone();
-        for changed in services {
-            let part = match &changed.service {
-                Some(service) => plan::plan(service, &changed.slices, &self.node),
-                None => ServicePlan::default(),
-            };
-            plan::merge(&mut all, self.plan.replace(&changed.name, part));
+        let mut checks = BTreeMap::new();
+        for stack in &mut self.stacks {
+            self.node.family = stack.family;
+            for changed in &services {
+                let part = match &changed.service {
+                    Some(service) => plan::plan(service, &changed.slices, &self.node),
+                    None => ServicePlan::default(),
+                };
+                plan::merge(&mut stack.pending, stack.plan.replace(&changed.name, part));
+            }
+            // A dual-stack pod is an endpoint in each family, and counts once.
+            for (service, check) in &stack.plan.health {
+                let known = checks.entry(service.clone()).or_insert(*check);
+                known.endpoints = known.endpoints.max(check.endpoints);
+            }
         }
-        self.health.serve(&self.plan.health);
-        all
+        self.health.serve(&checks);
     }
 
     /// Sets the conntrack timeout, and finds UDP entries that became stale while kube-proxy was down.
@@ -213,10 +280,12 @@ impl Proxy {
         if let Err(error) = host::network::extend_close_wait_timeout() {
             tracing::warn!(%error, "failed to set the conntrack CLOSE_WAIT timeout");
         }
-        match conntrack::list().await {
-            Ok(flows) => self.stale.extend(conntrack::left_over(&flows, &self.plan)),
-            Err(error) => {
-                tracing::warn!(%error, "failed to list UDP conntrack entries; stale ones may remain")
+        for stack in &mut self.stacks {
+            match conntrack::list(stack.family).await {
+                Ok(flows) => stack.stale.extend(conntrack::left_over(&flows, &stack.plan)),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to list UDP conntrack entries; stale ones may remain")
+                }
             }
         }
     }

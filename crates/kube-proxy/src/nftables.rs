@@ -1,4 +1,4 @@
-//! nftables mode, the default, with one table. `nft` creates chains and maps; elements, which are all that most changes
+//! nftables mode, the default, with one table per IP family. `nft` creates chains and maps; elements, which are all that most changes
 //! touch, are updated over netlink.
 
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ impl Nftables {
         }
         let elements = elements(transaction);
         if !elements.is_empty() {
-            self.nft.change(TABLE, elements).await?;
+            self.nft.change(self.base.family, TABLE, elements).await?;
         }
         if !transaction.after.is_empty() {
             self.nft.apply(&transaction.after).await?;
@@ -58,14 +58,15 @@ impl Nftables {
 
     async fn reread(&mut self) -> Result<(), NftError> {
         let wanted = self.ledger.ruleset();
-        let transaction = match self.nft.list(TABLE).await? {
+        let transaction = match self.nft.list(self.base.family, TABLE).await? {
             None => rules::difference(None, &wanted),
             Some(listing) => match read(&listing) {
                 Some(have) => rules::difference(Some(&have), &wanted),
                 // The table has foreign contents: replace it, with all chains in one transaction.
                 None => {
                     let anew = rules::difference(None, &wanted);
-                    Transaction { before: format!("delete table ip {TABLE}\n{}", anew.before), ..anew }
+                    let ip = wanted.family.nft();
+                    Transaction { before: format!("delete table {ip} {TABLE}\n{}", anew.before), ..anew }
                 }
             },
         };
@@ -86,7 +87,7 @@ impl Proxier for Nftables {
     }
 
     async fn establish(&mut self) -> Result<(), ApplyError> {
-        if self.nft.list(TABLE).await?.is_none() {
+        if self.nft.list(self.base.family, TABLE).await?.is_none() {
             self.apply(&rules::difference(None, &self.base)).await?;
         }
         Ok(())
@@ -131,7 +132,7 @@ fn change(value: &Value) -> Change {
         Value::Jump(chain) => Change::Verdict(Verdict::Jump(chain.to_string())),
         Value::Backend(address, port) => {
             let port = port.to_be_bytes();
-            Change::Data([&address.octets()[..], &port, &[0, 0]].concat())
+            Change::Data([&rules::octets(*address)[..], &port, &[0, 0]].concat())
         }
     }
 }

@@ -8,20 +8,60 @@ mod topology;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use ipnet::{IpNet, Ipv4Net};
+use host::ip_family::IpFamily;
+use host::network::parse_cidrs;
+use ipnet::IpNet;
 
 pub use service::plan;
 
-/// The cluster's address ranges, in CIDR notation.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// The cluster's address ranges, in CIDR notation. Rules are built from the ranges of one family; see
+/// [`Self::per_family`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges {
-    /// The pod CIDR.
+    /// The pod CIDR; for dual-stack one of each family, separated by a comma.
     pub pods: String,
-    /// The Service CIDR.
+    /// The Service CIDR, likewise.
     pub services: String,
+    /// Another network plugin decides whether traffic that leaves the pod network is masqueraded.
+    pub external_plugin: bool,
+}
+
+impl Ranges {
+    /// The ranges of a cluster with Skiff's pod network.
+    pub fn new(pods: impl Into<String>, services: impl Into<String>) -> Self {
+        Self { pods: pods.into(), services: services.into(), ..Self::default() }
+    }
+
+    /// The family of the first pod CIDR.
+    pub fn family(&self) -> IpFamily {
+        let first = self.pods.split(',').next().unwrap_or_default();
+        if first.contains(':') { IpFamily::V6 } else { IpFamily::V4 }
+    }
+
+    /// The ranges of each family that has both a pod and a Service CIDR, in the order of the pod CIDRs. Never empty.
+    pub fn per_family(&self) -> Result<Vec<Self>, String> {
+        let parse = |list| parse_cidrs(list).map_err(|error| error.to_string());
+        let (pods, services) = (parse(&self.pods)?, parse(&self.services)?);
+        let mut all: Vec<Self> = Vec::new();
+        for pods in pods {
+            let family = IpFamily::of(pods.addr());
+            if all.iter().any(|known| known.family() == family) {
+                return Err(format!("pod CIDRs {}: at most one of each IP family is allowed", self.pods));
+            }
+            if let Some(services) = services.iter().find(|net| IpFamily::of(net.addr()) == family) {
+                all.push(Self { pods: pods.to_string(), services: services.to_string(), ..self.clone() });
+            }
+        }
+        match all.is_empty() {
+            true => {
+                Err(format!("pod CIDR {} and Service CIDR {} share no IP family", self.pods, self.services))
+            }
+            false => Ok(all),
+        }
+    }
 }
 
 /// The node that a plan is for.
@@ -32,7 +72,9 @@ pub struct Node {
     /// Its `topology.kubernetes.io/zone` label, which zone hints are matched against.
     pub zone: Option<String>,
     /// ClusterIPs that the node serves itself, which get no rules.
-    pub answered: Vec<Ipv4Addr>,
+    pub answered: Vec<IpAddr>,
+    /// The family to plan. Each family has a plan of its own.
+    pub family: IpFamily,
 }
 
 /// Transport protocol of a service port.
@@ -109,7 +151,7 @@ impl fmt::Display for PortName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Frontend {
     /// A virtual address.
-    Address(Ipv4Addr, Protocol, u16),
+    Address(IpAddr, Protocol, u16),
     /// A port on every address of the node.
     NodePort(Protocol, u16),
 }
@@ -118,7 +160,7 @@ impl fmt::Display for Frontend {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Address(address, protocol, port) => {
-                write!(formatter, "{address}:{port}/{}", protocol.name())
+                write!(formatter, "{}/{}", SocketAddr::new(*address, *port), protocol.name())
             }
             Self::NodePort(protocol, port) => write!(formatter, "node port {port}/{}", protocol.name()),
         }
@@ -136,30 +178,35 @@ pub enum FrontendType {
     LoadBalancer,
 }
 
-/// An IPv4 network without host bits.
+/// A network without host bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Network(Ipv4Net);
+pub struct Network(IpNet);
 
 impl Network {
-    /// Matches no client: the broadcast address is never a valid source.
-    const NO_CLIENT: Self = Self(Ipv4Net::new_assert(Ipv4Addr::BROADCAST, 32));
+    /// Matches no client: a broadcast or multicast address is never a valid source.
+    fn no_client(family: IpFamily) -> Self {
+        Self(family.select(IpAddr::from([u8::MAX; 4]), IpAddr::from([u8::MAX; 16])).into())
+    }
 
     /// Parses an IPv4 CIDR and clears its host bits.
     pub fn parse(text: &str) -> Option<Self> {
-        match host::network::parse_cidr(text.trim())? {
-            IpNet::V4(network) => Some(Self(network.trunc())),
-            IpNet::V6(_) => None,
-        }
+        Self::parse_in(IpFamily::V4, text)
     }
 
-    /// Whether it is `0.0.0.0/0`.
+    /// Parses a CIDR of one family and clears its host bits.
+    pub fn parse_in(family: IpFamily, text: &str) -> Option<Self> {
+        let network = host::network::parse_cidr(text.trim())?;
+        (IpFamily::of(network.addr()) == family).then(|| Self(network.trunc()))
+    }
+
+    /// Whether it is `0.0.0.0/0` or `::/0`.
     pub fn is_everything(self) -> bool {
         self.0.prefix_len() == 0
     }
 
     /// Whether it contains an address.
-    pub fn contains(self, address: Ipv4Addr) -> bool {
-        self.0.contains(&address)
+    pub fn contains(self, address: impl Into<IpAddr>) -> bool {
+        self.0.contains(&address.into())
     }
 }
 
@@ -182,7 +229,7 @@ pub struct Access {
 }
 
 /// A pod's address and port.
-pub type Backend = (Ipv4Addr, u16);
+pub type Backend = (IpAddr, u16);
 
 /// The frontends and backends of one Service port. A port without backends stays in the plan, and rejects connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

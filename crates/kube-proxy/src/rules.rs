@@ -16,13 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 
+use host::ip_family::IpFamily;
+
 pub use build::{Fragment, Shared, base, fragment};
-pub use element::{Key, MapName, Value};
+pub use element::{Key, MapName, Value, octets};
 pub use ledger::Ledger;
 
 use crate::plan::{Plan, PortChange, PortName, PortPlan, Ranges};
 
-/// Name of our table in the `ip` family.
+/// Name of our tables in the `ip` and `ip6` families.
 pub const TABLE: &str = "skiff-proxy";
 
 /// Name prefix of the affinity sets. The kernel fills them, so their elements are not compared.
@@ -61,6 +63,8 @@ const SETS: [MapName; 3] = [MapName::Refused, MapName::Held, MapName::Served];
 /// An actual or desired ruleset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ruleset {
+    /// The table's family; not set when read back.
+    pub family: IpFamily,
     /// Maps by name.
     pub maps: BTreeMap<String, Map>,
     /// Chains by name.
@@ -135,6 +139,8 @@ pub fn build(plan: &Plan, ranges: &Ranges) -> Ruleset {
 /// atomic and leaves a working ruleset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transaction {
+    /// The table's family.
+    pub family: IpFamily,
     /// Script that adds maps and chains and rewrites rules; may be empty.
     pub before: String,
     /// Elements to delete, by map.
@@ -146,48 +152,56 @@ pub struct Transaction {
 }
 
 impl Transaction {
+    fn new(family: IpFamily) -> Self {
+        Self { family, ..Self::default() }
+    }
+
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
-        *self == Self::default()
+        *self == Self::new(self.family)
     }
 
     fn add_map(&mut self, name: &str, kind: &str) {
+        let ip = self.family.nft();
         let what = if kind.contains(" : ") { "map" } else { "set" };
-        line(&mut self.before, format_args!("add {what} ip {TABLE} {name} {{ type {kind}; }}"));
+        line(&mut self.before, format_args!("add {what} {ip} {TABLE} {name} {{ type {kind}; }}"));
     }
 
     fn add_chain(&mut self, name: &str, hook: &str) {
+        let ip = self.family.nft();
         let body = if hook.is_empty() { String::new() } else { format!(" {{ {hook} policy accept; }}") };
-        line(&mut self.before, format_args!("add chain ip {TABLE} {name}{body}"));
+        line(&mut self.before, format_args!("add chain {ip} {TABLE} {name}{body}"));
     }
 
     fn rewrite(&mut self, name: &str, old: Option<&Chain>, chain: &Chain) {
+        let ip = self.family.nft();
         if old.is_some_and(|old| old.rules == chain.rules) {
             return;
         }
         if old.is_some_and(|old| !old.rules.is_empty()) {
-            line(&mut self.before, format_args!("flush chain ip {TABLE} {name}"));
+            line(&mut self.before, format_args!("flush chain {ip} {TABLE} {name}"));
         }
         for Rule { text, fingerprint } in &chain.rules {
             line(
                 &mut self.before,
-                format_args!("add rule ip {TABLE} {name} {text} comment \"{fingerprint}\""),
+                format_args!("add rule {ip} {TABLE} {name} {text} comment \"{fingerprint}\""),
             );
         }
     }
 
     /// Chains may refer to each other: all are emptied before the first is deleted.
     fn delete<'a>(&mut self, chains: &[&'a str], maps: impl Iterator<Item = &'a str>) {
+        let ip = self.family.nft();
         for verb in ["flush", "delete"] {
             for chain in chains {
-                line(&mut self.after, format_args!("{verb} chain ip {TABLE} {chain}"));
+                line(&mut self.after, format_args!("{verb} chain {ip} {TABLE} {chain}"));
             }
         }
         for map in maps {
             let is_set =
                 map.starts_with(AFFINITY_SET_PREFIX) || SETS.iter().any(|set| set.to_string() == map);
             let what = if is_set { "set" } else { "map" };
-            line(&mut self.after, format_args!("delete {what} ip {TABLE} {map}"));
+            line(&mut self.after, format_args!("delete {what} {ip} {TABLE} {map}"));
         }
     }
 
@@ -208,9 +222,9 @@ impl Transaction {
 /// references to them (maps, chains, rules, elements) and deleted in reverse order.
 pub fn difference(have: Option<&Ruleset>, want: &Ruleset) -> Transaction {
     let (empty, none) = (Ruleset::default(), Map::default());
-    let mut transaction = Transaction::default();
+    let (mut transaction, ip) = (Transaction::new(want.family), want.family.nft());
     if have.is_none() {
-        line(&mut transaction.before, format_args!("add table ip {TABLE}"));
+        line(&mut transaction.before, format_args!("add table {ip} {TABLE}"));
     }
     let have = have.unwrap_or(&empty);
     for (name, map) in want.maps.iter().filter(|(name, _)| !have.maps.contains_key(*name)) {

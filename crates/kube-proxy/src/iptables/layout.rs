@@ -104,7 +104,13 @@ pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 14] {
 }
 
 /// Chains that do not depend on Services.
-pub fn fixed(Ranges { pods, services }: &Ranges) -> Chains {
+pub fn fixed(Ranges { pods, services, external_plugin }: &Ranges) -> Chains {
+    let egress = [
+        format!("! -s {pods} -j RETURN"),
+        format!("-d {pods} -j RETURN"),
+        format!("-d {services} -j RETURN"),
+        "-m addrtype ! --dst-type LOCAL -j MASQUERADE".to_owned(),
+    ];
     let chain = |table, name: &str, rules: &[String]| ((table, name.to_owned()), rules.to_vec());
     Chains::from([
         chain(Table::Nat, "KUBE-MARK-MASQ", &[format!("-j MARK --or-mark {MARK}")]),
@@ -121,13 +127,7 @@ pub fn fixed(Ranges { pods, services }: &Ranges) -> Chains {
         ),
         chain(
             Table::Nat,
-            "SKIFF-POSTROUTING",
-            &[
-                format!("! -s {pods} -j RETURN"),
-                format!("-d {pods} -j RETURN"),
-                format!("-d {services} -j RETURN"),
-                "-m addrtype ! --dst-type LOCAL -j MASQUERADE".to_owned(),
-            ],
+            "SKIFF-POSTROUTING", if *external_plugin { &[] } else { &egress },
         ),
         chain(
             Table::Filter,

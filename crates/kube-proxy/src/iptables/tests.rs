@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::plan::{Access, Frontend, FrontendType, Network, PortChange, PortPlan, Protocol};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 
 fn ranges() -> Ranges {
-    Ranges { pods: "10.42.0.0/16".to_owned(), services: "10.43.0.0/16".to_owned() }
+    Ranges::new("10.42.0.0/16", "10.43.0.0/16")
 }
 
 fn name() -> PortName {
@@ -21,8 +21,8 @@ fn name() -> PortName {
 
 fn port(pods: &[u8], local: &[u8], affinity: Option<u64>) -> PortPlan {
     let access = |reach| Access { reach, local_only: false, sources: Vec::new() };
-    let address = |a, b, c, d| Frontend::Address(Ipv4Addr::new(a, b, c, d), Protocol::Tcp, 80);
-    let backends = |pods: &[u8]| pods.iter().map(|pod| (Ipv4Addr::new(10, 42, 0, *pod), 8080)).collect();
+    let address = |a, b, c, d| Frontend::Address(IpAddr::from([a, b, c, d]), Protocol::Tcp, 80);
+    let backends = |pods: &[u8]| pods.iter().map(|pod| (IpAddr::from([10, 42, 0, *pod]), 8080)).collect();
     let balancer = Access {
         local_only: true,
         sources: vec![Network::parse("203.0.113.0/24").unwrap()],

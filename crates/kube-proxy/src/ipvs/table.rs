@@ -1,20 +1,28 @@
 //! The desired IPVS table, with a target for every frontend, and its difference to the actual one. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use host::ipvs::{Change, Destination, Scheduling, ServiceState, VirtualService};
 
-use crate::plan::{Access, Backend, Changes, Frontend, FrontendType, PortName, PortPlan, Protocol};
+use crate::plan::{Access, Changes, Frontend, FrontendType, PortName, PortPlan, Protocol};
 
 /// The weight of every destination that accepts new connections.
 const WEIGHT: u32 = 1;
+
+/// This mode is refused for IPv6, so its plan has only IPv4 addresses.
+pub fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
+    match address {
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
+    }
+}
 
 /// The desired state of a virtual service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub scheduling: Scheduling,
-    pub backends: BTreeSet<Backend>,
+    pub backends: BTreeSet<Destination>,
 }
 
 /// Targets by frontend. If two ports claim a frontend (an external IP used twice), the first by name wins.
@@ -63,7 +71,7 @@ impl Table {
         };
         Target {
             scheduling: Scheduling { scheduler: self.scheduler.clone(), persistence },
-            backends: backends.iter().copied().collect(),
+            backends: backends.iter().filter_map(|(address, port)| Some((ipv4(*address)?, *port))).collect(),
         }
     }
 
@@ -80,13 +88,13 @@ impl Table {
             let frontend = Frontend::NodePort(protocol, service.port);
             own.contains(&service.address).then(|| self.target(&frontend)).flatten()
         };
-        self.target(&Frontend::Address(service.address, protocol, service.port)).or_else(node_port)
+        self.target(&Frontend::Address(service.address.into(), protocol, service.port)).or_else(node_port)
     }
 
     /// Whether an address is a Service's.
     pub fn has(&self, address: Ipv4Addr) -> bool {
-        let first = Frontend::Address(address, Protocol::Tcp, 0);
-        let last = Frontend::Address(address, Protocol::Sctp, u16::MAX);
+        let first = Frontend::Address(address.into(), Protocol::Tcp, 0);
+        let last = Frontend::Address(address.into(), Protocol::Sctp, u16::MAX);
         self.claims.range(first..=last).next().is_some()
     }
 
@@ -101,7 +109,11 @@ pub fn services(frontends: &BTreeSet<Frontend>, own: &BTreeSet<Ipv4Addr>) -> BTr
     for frontend in frontends {
         match *frontend {
             Frontend::Address(address, protocol, port) => {
-                services.insert(VirtualService { address, protocol: protocol.number(), port });
+                services.extend(ipv4(address).map(|address| VirtualService {
+                    address,
+                    protocol: protocol.number(),
+                    port,
+                }));
             }
             Frontend::NodePort(protocol, port) => {
                 let at = |address: &Ipv4Addr| VirtualService {

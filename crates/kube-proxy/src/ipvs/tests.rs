@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use host::ip_family::IpFamily;
 use host::ipvs::{Load, Scheduling, ServiceState};
 use host::nft::NftError;
 use host::nft::netlink::ElementChange;
@@ -23,11 +24,16 @@ impl Nft for AnyFilter {
         Ok(())
     }
 
-    async fn change(&self, _table: &str, _changes: Vec<ElementChange>) -> Result<(), NftError> {
+    async fn change(
+        &self,
+        _family: IpFamily,
+        _table: &str,
+        _changes: Vec<ElementChange>,
+    ) -> Result<(), NftError> {
         Ok(())
     }
 
-    async fn list(&self, _table: &str) -> Result<Option<Value>, NftError> {
+    async fn list(&self, _family: IpFamily, _table: &str) -> Result<Option<Value>, NftError> {
         Ok(None)
     }
 
@@ -54,7 +60,7 @@ impl World {
     fn with(settings: Settings) -> Self {
         let kernel = Arc::new(Fake::default());
         kernel.with(|state| state.addresses.own = BTreeSet::from([NODE]));
-        let ranges = Ranges { pods: "10.42.0.0/16".to_owned(), services: "10.43.0.0/16".to_owned() };
+        let ranges = Ranges::new("10.42.0.0/16", "10.43.0.0/16");
         let mode =
             Ipvs::new(kernel.clone(), Arc::new(AnyFilter::default()), TaskTracker::new(), ranges, settings);
         Self { kernel, mode, plan: Plan::default() }
@@ -90,7 +96,12 @@ impl World {
     }
 }
 
-fn backend(pod: u8) -> Backend {
+fn planned(pod: u8) -> Backend {
+    let (address, port) = backend(pod);
+    (address.into(), port)
+}
+
+fn backend(pod: u8) -> (Ipv4Addr, u16) {
     (Ipv4Addr::new(10, 42, 0, pod), 8080)
 }
 
@@ -111,12 +122,12 @@ fn port(pods: &[u8], local: Option<&[u8]>) -> PortPlan {
     };
     PortPlan {
         frontends: BTreeMap::from([
-            (Frontend::Address(CLUSTER_IP, Protocol::Tcp, 80), access(FrontendType::ClusterIp)),
-            (Frontend::Address(BALANCER, Protocol::Tcp, 80), access(FrontendType::LoadBalancer)),
+            (Frontend::Address(CLUSTER_IP.into(), Protocol::Tcp, 80), access(FrontendType::ClusterIp)),
+            (Frontend::Address(BALANCER.into(), Protocol::Tcp, 80), access(FrontendType::LoadBalancer)),
             (Frontend::NodePort(Protocol::Tcp, 30080), access(FrontendType::External)),
         ]),
-        cluster: pods.iter().map(|pod| backend(*pod)).collect(),
-        local: local.unwrap_or_default().iter().map(|pod| backend(*pod)).collect(),
+        cluster: pods.iter().map(|pod| planned(*pod)).collect(),
+        local: local.unwrap_or_default().iter().map(|pod| planned(*pod)).collect(),
         affinity: None,
     }
 }
@@ -250,7 +261,7 @@ async fn node_ports_follow_the_nodes_addresses_and_those_are_never_held() {
     let mut world = World::new();
     let mut web = port(&[1], None);
     let access = Access { reach: FrontendType::External, local_only: false, sources: Vec::new() };
-    web.frontends.insert(Frontend::Address(NODE, Protocol::Tcp, 80), access);
+    web.frontends.insert(Frontend::Address(NODE.into(), Protocol::Tcp, 80), access);
     world.apply("web", Some(web)).await;
     assert_eq!(pods(&world, at(NODE, 80)), [(1, 1)]);
     let held = world.kernel.with(|state| state.addresses.held.clone());

@@ -1,11 +1,12 @@
 //! One Service and its EndpointSlices as a part of the plan.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::ops::Deref;
 use std::time::Duration;
 
 use api_machinery::range::Range;
+use host::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -35,7 +36,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
     };
     // Of two addresses the first may be the other family's.
     let addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-    let Some(address) = addresses.into_iter().find_map(|address| address.parse::<Ipv4Addr>().ok()) else {
+    let Some(address) = addresses.into_iter().find_map(|address| node.family.parse_address(address)) else {
         return ServicePlan::default();
     };
     if node.answered.contains(&address) || is_skipped(&service.metadata) {
@@ -44,10 +45,10 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
     let slices: Vec<&EndpointSlice> = slices
         .iter()
         .map(Deref::deref)
-        .filter(|slice| slice.address_type == "IPv4" && !is_skipped(&slice.metadata))
+        .filter(|slice| slice.address_type == node.family.name() && !is_skipped(&slice.metadata))
         .collect();
-    let balancers = balancers(service);
-    let sources = sources(service);
+    let balancers = balancers(service, node.family);
+    let sources = sources(service, node.family);
     let mut ports = BTreeMap::new();
     for port in spec.ports.as_deref().unwrap_or_default() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
@@ -70,17 +71,17 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
 }
 
 /// Load balancer ingress IPs with `ipMode: VIP`.
-fn balancers(service: &Service) -> Vec<Ipv4Addr> {
+fn balancers(service: &Service, family: IpFamily) -> Vec<IpAddr> {
     let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let ingress = status.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default();
     let direct = ingress.iter().filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"));
-    direct.filter_map(|ingress| ingress.ip.as_deref()?.parse().ok()).collect()
+    direct.filter_map(|ingress| family.parse_address(ingress.ip.as_deref()?)).collect()
 }
 
 fn frontends(
     spec: &ServiceSpec,
-    address: Ipv4Addr,
-    balancers: &[Ipv4Addr],
+    address: IpAddr,
+    balancers: &[IpAddr],
     sources: &[Network],
     port: &ServicePort,
     protocol: Protocol,
@@ -98,7 +99,7 @@ fn frontends(
         frontends.insert(Frontend::Address(*balancer, protocol, number), access);
     }
     let others = spec.external_ips.as_deref().unwrap_or_default();
-    for other in others.iter().filter_map(|address| address.parse().ok()) {
+    for other in others.iter().filter_map(|other| IpFamily::of(address).parse_address(other)) {
         frontends
             .insert(Frontend::Address(other, protocol, number), access(FrontendType::External, external));
     }
@@ -107,11 +108,12 @@ fn frontends(
     frontends
 }
 
-/// The allowed sources at load balancer addresses. `0.0.0.0/0` is no restriction, nor are IPv6 ranges alone.
-fn sources(service: &Service) -> Vec<Network> {
+/// The allowed sources at load balancer addresses. `0.0.0.0/0` is no restriction, nor are ranges of the other
+/// family alone.
+fn sources(service: &Service, family: IpFamily) -> Vec<Network> {
     let parse = |text: &str| match text.parse::<Range>() {
-        Ok(_) => Network::parse(text),
-        Err(_) => Some(Network::NO_CLIENT),
+        Ok(_) => Network::parse_in(family, text),
+        Err(_) => Some(Network::no_client(family)),
     };
     let ranges: BTreeSet<Network> =
         pod_rules::source_ranges::of(service).into_iter().filter_map(parse).collect();
@@ -171,7 +173,8 @@ impl Backends {
         for slice in slices {
             let Some(number) = port_number(slice, port, protocol) else { continue };
             for endpoint in slice.endpoints.as_deref().unwrap_or_default() {
-                let Some(address) = endpoint.addresses.first().and_then(|address| address.parse().ok())
+                let Some(address) =
+                    endpoint.addresses.first().and_then(|address| node.family.parse_address(address))
                 else {
                     continue;
                 };

@@ -9,7 +9,8 @@ fn node() -> Node {
     Node {
         name: "here".to_owned(),
         zone: Some("east".to_owned()),
-        answered: vec![Ipv4Addr::new(10, 43, 0, 10)],
+        answered: vec![IpAddr::from([10, 43, 0, 10])],
+        family: IpFamily::V4,
     }
 }
 
@@ -88,6 +89,40 @@ fn of_two_addresses_the_one_of_ipv4_is_answered() {
     }
     let spec = json!({"clusterIP": "fd00::9", "clusterIPs": ["fd00::9"], "ports": [{"port": 80}]});
     assert!(lines(spec, json!({}), json!([{"port": 8080}]), json!([ready(2)])).is_empty());
+}
+
+#[test]
+fn the_ipv6_plan_has_only_ipv6_addresses_endpoints_and_source_ranges() {
+    let spec = json!({"type": "LoadBalancer", "clusterIPs": ["10.43.0.9", "fd00::9"], "ports": [{"port": 80}],
+        "externalIPs": ["192.0.2.8", "2001:db8::8"], "loadBalancerSourceRanges": ["10.0.0.0/8", "fd01::/64"]});
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}, {"ip": "2001:db8::7"}]}});
+    let mut ipv6 = slice(json!([{"port": 8080}]), json!([{"addresses": ["fd42::2"]}]));
+    ipv6.address_type = "IPv6".to_owned();
+    let slices = [slice(json!([{"port": 8080}]), json!([ready(2)])), ipv6];
+    assert_eq!(
+        print(&plan(&service(&spec, &status), &slices, &Node { family: IpFamily::V6, ..node() })),
+        [
+            "tcp 2001:db8::7:80 -> fd42::2:8080 for fd01::/64",
+            "tcp 2001:db8::8:80 -> fd42::2:8080",
+            "tcp fd00::9:80 -> fd42::2:8080",
+        ]
+    );
+}
+
+#[test]
+fn ranges_are_paired_by_family_and_only_nftables_serves_ipv6() {
+    use crate::{ProxyMode, served_ranges};
+    let both = Ranges::new("fd42::/56,10.42.0.0/16", "10.43.0.0/16,fd43::/112");
+    let (ipv6, ipv4) = (Ranges::new("fd42::/56", "fd43::/112"), Ranges::new("10.42.0.0/16", "10.43.0.0/16"));
+    assert_eq!(served_ranges(&both, ProxyMode::Nftables).unwrap(), [ipv6, ipv4.clone()]);
+    for mode in [ProxyMode::Iptables, ProxyMode::Ipvs] {
+        assert!(served_ranges(&both, mode).unwrap_err().to_string().contains("serve only IPv4"));
+        let ipv4_pods = Ranges { pods: ipv4.pods.clone(), ..both.clone() };
+        assert_eq!(served_ranges(&ipv4_pods, mode).unwrap(), std::slice::from_ref(&ipv4));
+    }
+    for pods in ["fd42::/56", "10.42.0.0/16,10.44.0.0/16", "10.42.0.0/16; flush ruleset", ""] {
+        assert!(Ranges::new(pods, "10.43.0.0/16").per_family().is_err(), "{pods}");
+    }
 }
 
 #[test]
@@ -230,7 +265,7 @@ fn networks_are_read_as_they_are_meant() {
         assert_eq!(Network::parse(text).map(|network| network.to_string()).as_deref(), expected, "{text}");
     }
     let network = Network::parse("10.0.0.0/8").unwrap();
-    assert!(network.contains(Ipv4Addr::new(10, 9, 9, 9)) && !network.contains(Ipv4Addr::new(11, 0, 0, 0)));
+    assert!(network.contains(IpAddr::from([10, 9, 9, 9])) && !network.contains(IpAddr::from([11, 0, 0, 0])));
 }
 
 #[test]

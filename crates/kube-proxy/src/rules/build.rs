@@ -2,9 +2,11 @@
 //! has session affinity or source ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+
+use host::ip_family::IpFamily;
 
 use super::element::Family;
 use super::{AFFINITY_SET_PREFIX, Chain, Key, MapName, Ruleset, Value, fingerprint};
@@ -37,12 +39,12 @@ pub enum Shared {
 
 impl Shared {
     /// The chain's name and rules; a map has none.
-    pub fn chain(self) -> Option<(String, Chain)> {
+    pub fn chain(self, ip: IpFamily) -> Option<(String, Chain)> {
         let (name, rule) = match self {
             Self::Map(_) => return None,
             Self::Slot(family, slot) => {
                 let map = MapName::Slot(family, slot);
-                (map.to_string(), format!("dnat ip to {} map @{map}", family.key().1))
+                (map.to_string(), format!("dnat {} to {} map @{map}", ip.nft(), family.key(ip).1))
             }
             Self::Pick(family, count) => {
                 let slots = (0..count).map(|slot| format!("{slot} : goto {}", MapName::Slot(family, slot)));
@@ -95,6 +97,11 @@ pub fn fragment(name: &PortName, plan: &PortPlan) -> Fragment {
     fragment
 }
 
+/// An address as part of a chain's or set's name, which cannot contain colons.
+fn in_name(address: IpAddr) -> String {
+    address.to_string().replace(':', "_")
+}
+
 /// A port with session affinity.
 struct Sticky<'a> {
     identity: String,
@@ -105,11 +112,11 @@ struct Sticky<'a> {
 
 impl Sticky<'_> {
     fn set(&self, (address, port): &Backend) -> String {
-        format!("{AFFINITY_SET_PREFIX}{}-{address}-{port}", self.identity)
+        format!("{AFFINITY_SET_PREFIX}{}-{}-{port}", self.identity, in_name(*address))
     }
 
     fn chain(&self, (address, port): &Backend) -> String {
-        format!("stick-{}-{address}-{port}", self.identity)
+        format!("stick-{}-{}-{port}", self.identity, in_name(*address))
     }
 }
 
@@ -202,12 +209,13 @@ impl Fragment {
         let mut rules = Vec::new();
         for backend in backends {
             let (set, chain) = (sticky.set(backend), sticky.chain(backend));
-            rules.push(format!("ip saddr @{set} goto {chain}"));
-            let (address, port) = backend;
-            let remember = format!("update @{set} {{ ip saddr timeout {}s }}", timeout.as_secs());
-            let translate = format!("meta l4proto {protocol} dnat ip to {address}:{port}");
+            let family = IpFamily::of(backend.0);
+            let ip = family.nft();
+            rules.push(format!("{ip} saddr @{set} goto {chain}"));
+            let remember = format!("update @{set} {{ {ip} saddr timeout {}s }}", timeout.as_secs());
+            let translate = format!("meta l4proto {protocol} dnat {ip} to {}", SocketAddr::from(*backend));
             self.chains.insert(chain, Chain::plain([remember, translate]));
-            self.sets.insert(set, "ipv4_addr; size 65536; flags dynamic,timeout".to_owned());
+            self.sets.insert(set, format!("{}; size 65536; flags dynamic,timeout", family.nft_type()));
         }
         let slots = backends.iter().enumerate();
         let slots = slots.map(|(slot, backend)| format!("{slot} : goto {}", sticky.chain(backend)));
@@ -222,10 +230,10 @@ impl Fragment {
     }
 
     /// Enforces `loadBalancerSourceRanges`.
-    pub(super) fn restrict(&mut self, name: &PortName, key: Key, address: Ipv4Addr, access: &Access) {
+    pub(super) fn restrict(&mut self, name: &PortName, key: Key, address: IpAddr, access: &Access) {
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
-        let chain = format!("sources-{identity}-{address}");
-        let allowed = access.sources.iter().map(|network| format!("ip saddr {network} return"));
+        let (chain, ip) = (format!("sources-{identity}-{}", in_name(address)), IpFamily::of(address).nft());
+        let allowed = access.sources.iter().map(|network| format!("{ip} saddr {network} return"));
         self.chains.insert(chain.clone(), Chain::plain(allowed.chain(["drop".to_owned()])));
         self.elements.insert((MapName::Restricted, key), Value::Jump(Arc::from(chain)));
     }
@@ -243,17 +251,20 @@ pub(super) fn places(frontend: Frontend) -> (Key, Family, Family) {
 
 /// The ruleset without any Service.
 pub fn base(ranges: &Ranges) -> Ruleset {
-    assemble([MapName::Hairpin, MapName::Refused, MapName::Restricted], chains(ranges))
+    assemble(ranges.family(), [MapName::Hairpin, MapName::Refused, MapName::Restricted], chains(ranges))
 }
 
 /// Maps beside those of the frontends, and chains: their names, hooks and rules.
 pub(super) fn assemble<'a>(
+    family: IpFamily,
     maps: impl IntoIterator<Item = MapName>,
     chains: impl IntoIterator<Item = (&'a str, &'a str, Vec<String>)>,
 ) -> Ruleset {
-    let mut ruleset = Ruleset::default();
+    let mut ruleset = Ruleset { family, ..Ruleset::default() };
     for map in maps.into_iter().chain(Family::ALL.map(MapName::Frontends)) {
-        ruleset.maps.insert(map.to_string(), super::Map { kind: map.kind(), elements: BTreeMap::new() });
+        ruleset
+            .maps
+            .insert(map.to_string(), super::Map { kind: map.kind(family), elements: BTreeMap::new() });
     }
     for (name, hook, rules) in chains {
         let chain = Chain { hook: hook.to_owned(), ..Chain::plain(rules) };
@@ -263,19 +274,18 @@ pub(super) fn assemble<'a>(
 }
 
 /// The map lookups for new connections, incoming and locally generated.
-pub(super) fn lookups(Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
-    let key = Family::Service.key().1;
+pub(super) fn lookups(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
+    let (ip, loopback) = (ranges.family().nft(), ranges.family().select("127.0.0.0/8", "::1"));
+    let key = Family::Service.key(ranges.family()).1;
     let find = |family: Family, who: &str| {
-        let (to, key) = match family {
-            Family::Service | Family::ServiceLocal => ("", key),
-            Family::Node | Family::NodeLocal => {
-                ("fib daddr type local ip daddr != 127.0.0.0/8 ", Family::Node.key().1)
-            }
+        let to = match family {
+            Family::Service | Family::ServiceLocal => String::new(),
+            Family::Node | Family::NodeLocal => format!("fib daddr type local {ip} daddr != {loopback} "),
         };
-        format!("{who}{to}{key} vmap @{}", MapName::Frontends(family))
+        format!("{who}{to}{} vmap @{}", family.key(ranges.family()).1, MapName::Frontends(family))
     };
     let restricted = format!("{key} vmap @{}", MapName::Restricted);
-    let outside = format!("ip saddr != {pods} fib saddr type != local ");
+    let outside = format!("{ip} saddr != {pods} fib saddr type != local ");
     let own = vec![restricted.clone(), find(Family::Service, ""), find(Family::Node, "")];
     let incoming = vec![
         restricted,
@@ -287,30 +297,36 @@ pub(super) fn lookups(Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>
     (incoming, own)
 }
 
-/// Masquerades pod egress.
-pub(super) fn leave(Ranges { pods, services }: &Ranges) -> String {
-    format!("ip saddr {pods} ip daddr != {pods} ip daddr != {services} fib daddr type != local masquerade")
+/// Masquerades pod egress, unless that is another plugin's job.
+pub(super) fn leave(ranges @ Ranges { pods, services, .. }: &Ranges) -> Option<String> {
+    let ip = ranges.family().nft();
+    // Neighbour discovery on the bridge is sent to multicast and link-local addresses.
+    let on_link = ranges.family().select("", "ip6 daddr != { fe80::/10, ff00::/8 } ");
+    (!ranges.external_plugin).then(|| {
+        format!("{ip} saddr {pods} {ip} daddr != {pods} {ip} daddr != {services} {on_link}fib daddr type != local masquerade")
+    })
 }
 
 /// Rejects addresses in the Service CIDR that this node does not serve.
-pub(super) fn not_here(Ranges { services, .. }: &Ranges) -> String {
-    format!("ip daddr {services} fib daddr type != local reject")
+pub(super) fn not_here(ranges @ Ranges { services, .. }: &Ranges) -> String {
+    format!("{} daddr {services} fib daddr type != local reject", ranges.family().nft())
 }
 
 fn chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 5] {
-    let Ranges { pods, services } = ranges;
+    let (Ranges { pods, services, .. }, ip) = (ranges, ranges.family().nft());
     let (incoming, own) = lookups(ranges);
     // Before the connection is translated back, the original destination says whether it came through a service.
-    let through_service = format!("ct status dnat ct original ip daddr {services}");
-    let masquerade = vec![
+    let through_service = format!("ct status dnat ct original {ip} daddr {services}");
+    let mut masquerade = vec![
         // A pod could not reply through the Service to a node's address, or to its own.
-        format!("{through_service} ip saddr != {pods} masquerade"),
-        format!("ct status dnat ip saddr . ip daddr @{} masquerade", MapName::Hairpin),
+        format!("{through_service} {ip} saddr != {pods} masquerade"),
+        format!("ct status dnat {ip} saddr . {ip} daddr @{} masquerade", MapName::Hairpin),
         // Replies to a client outside must come back through the node that translated.
-        format!("ct status dnat ct mark and {MARK} == {MARK} ip saddr != {pods} masquerade"),
-        leave(ranges),
+        format!("ct status dnat ct mark and {MARK} == {MARK} {ip} saddr != {pods} masquerade"),
     ];
-    let refused = format!("{} @{} fib daddr type != local", Family::Service.key().1, MapName::Refused);
+    masquerade.extend(leave(ranges));
+    let refused =
+        format!("{} @{} fib daddr type != local", Family::Service.key(ranges.family()).1, MapName::Refused);
     let refuse = vec![
         not_here(ranges),
         // A reset, because the kernel limits ICMP errors to a client whose packet would leave by the link it arrived

@@ -1,8 +1,10 @@
 //! Keys and values of map elements, in nft's syntax and in the kernel's encoding.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
+
+use host::ip_family::IpFamily;
 
 use crate::plan::Protocol;
 
@@ -54,26 +56,28 @@ impl Family {
     }
 
     /// The type of the key, and how a packet gives it.
-    pub fn key(self) -> (&'static str, &'static str) {
+    pub fn key(self, ip: IpFamily) -> (String, String) {
+        let (kind, fields) = ("inet_proto . inet_service", "meta l4proto . th dport");
         match self {
             Self::Service | Self::ServiceLocal => {
-                ("ipv4_addr . inet_proto . inet_service", "ip daddr . meta l4proto . th dport")
+                (format!("{} . {kind}", ip.nft_type()), format!("{} daddr . {fields}", ip.nft()))
             }
-            Self::Node | Self::NodeLocal => ("inet_proto . inet_service", "meta l4proto . th dport"),
+            Self::Node | Self::NodeLocal => (kind.to_owned(), fields.to_owned()),
         }
     }
 }
 
 impl MapName {
     /// As nft writes it after `type`.
-    pub fn kind(self) -> String {
+    pub fn kind(self, ip: IpFamily) -> String {
+        let address = ip.nft_type();
         match self {
-            Self::Hairpin => "ipv4_addr . ipv4_addr".to_owned(),
-            Self::Refused | Self::Served => Family::Service.key().0.to_owned(),
-            Self::Held => "ipv4_addr".to_owned(),
-            Self::Restricted => format!("{} : verdict", Family::Service.key().0),
-            Self::Frontends(family) => format!("{} : verdict", family.key().0),
-            Self::Slot(family, _) => format!("{} : ipv4_addr . inet_service", family.key().0),
+            Self::Hairpin => format!("{address} . {address}"),
+            Self::Refused | Self::Served => Family::Service.key(ip).0,
+            Self::Held => address.to_owned(),
+            Self::Restricted => format!("{} : verdict", Family::Service.key(ip).0),
+            Self::Frontends(family) => format!("{} : verdict", family.key(ip).0),
+            Self::Slot(family, _) => format!("{} : {address} . inet_service", family.key(ip).0),
         }
     }
 }
@@ -96,13 +100,13 @@ impl fmt::Display for MapName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     /// A service address.
-    Address(Ipv4Addr, Protocol, u16),
+    Address(IpAddr, Protocol, u16),
     /// A node port.
     Node(Protocol, u16),
     /// A source and a destination.
-    Pair(Ipv4Addr, Ipv4Addr),
+    Pair(IpAddr, IpAddr),
     /// An address with all its ports.
-    Host(Ipv4Addr),
+    Host(IpAddr),
 }
 
 impl Key {
@@ -126,15 +130,23 @@ impl Key {
         match self {
             Self::Address(address, protocol, port) => {
                 let port = port.to_be_bytes();
-                [&address.octets()[..], &[protocol.number(), 0, 0, 0], &port, &[0, 0]].concat()
+                [&octets(address)[..], &[protocol.number(), 0, 0, 0], &port, &[0, 0]].concat()
             }
             Self::Node(protocol, port) => {
                 let port = port.to_be_bytes();
                 vec![protocol.number(), 0, 0, 0, port[0], port[1], 0, 0]
             }
-            Self::Pair(one, other) => [one.octets(), other.octets()].concat(),
-            Self::Host(address) => address.octets().to_vec(),
+            Self::Pair(one, other) => [octets(one), octets(other)].concat(),
+            Self::Host(address) => octets(address),
         }
+    }
+}
+
+/// An address in the kernel's encoding.
+pub fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
     }
 }
 
@@ -150,7 +162,7 @@ pub enum Value {
     /// `drop`.
     Drop,
     /// The DNAT target.
-    Backend(Ipv4Addr, u16),
+    Backend(IpAddr, u16),
 }
 
 impl Value {

@@ -122,10 +122,10 @@ impl Ledger {
     pub fn ruleset(&self) -> Ruleset {
         let mut ruleset = self.base.clone();
         for shared in self.shared.keys() {
-            match (shared, shared.chain()) {
+            match (shared, shared.chain(self.base.family)) {
                 (_, Some((name, chain))) => drop(ruleset.chains.insert(name, chain)),
                 (Shared::Map(map), None) => {
-                    let empty = Map { kind: map.kind(), elements: BTreeMap::new() };
+                    let empty = Map { kind: map.kind(self.base.family), elements: BTreeMap::new() };
                     ruleset.maps.insert(map.to_string(), empty);
                 }
                 (_, None) => {}
@@ -148,14 +148,16 @@ impl Ledger {
     }
 
     fn transaction(&self, touched: &Touched) -> Transaction {
-        let mut transaction = Transaction::default();
+        let mut transaction = Transaction::new(self.base.family);
         let (mut written, mut lost_chains, mut lost_maps) = (Vec::new(), Vec::new(), Vec::new());
         for (shared, before) in &touched.shared {
             let now = self.shared.contains_key(shared);
-            match (before, now, shared.chain(), shared) {
+            match (before, now, shared.chain(self.base.family), shared) {
                 (false, true, Some(chain), _) => written.push((chain.0, None, chain.1)),
                 (true, false, Some((name, _)), _) => lost_chains.push(name),
-                (false, true, None, Shared::Map(map)) => transaction.add_map(&map.to_string(), &map.kind()),
+                (false, true, None, Shared::Map(map)) => {
+                    transaction.add_map(&map.to_string(), &map.kind(self.base.family))
+                }
                 (true, false, None, Shared::Map(map)) => lost_maps.push(map.to_string()),
                 _ => {}
             }
@@ -191,7 +193,8 @@ impl Ledger {
 
 fn fill(ruleset: &mut Ruleset, elements: Option<(MapName, BTreeMap<Key, Value>)>) {
     if let Some((name, elements)) = elements {
-        let map = || Map { kind: name.kind(), elements: BTreeMap::new() };
+        let family = ruleset.family;
+        let map = || Map { kind: name.kind(family), elements: BTreeMap::new() };
         ruleset.maps.entry(name.to_string()).or_insert_with(map).elements = elements;
     }
 }

@@ -4,11 +4,11 @@ use super::*;
 use crate::plan::{
     Access, Changes, Frontend, FrontendType, Network, PortChange, PortName, PortPlan, Protocol, Ranges,
 };
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::time::Duration;
 
 fn ranges() -> Ranges {
-    Ranges { pods: "10.42.0.0/16".to_owned(), services: "10.43.0.0/16".to_owned() }
+    Ranges::new("10.42.0.0/16", "10.43.0.0/16")
 }
 
 fn name(service: &str) -> PortName {
@@ -20,14 +20,14 @@ fn name(service: &str) -> PortName {
     }
 }
 
-fn backends(pods: &[u8]) -> Vec<(Ipv4Addr, u16)> {
-    pods.iter().map(|pod| (Ipv4Addr::new(10, 42, 0, *pod), 8080)).collect()
+fn backends(pods: &[u8]) -> Vec<(IpAddr, u16)> {
+    pods.iter().map(|pod| (IpAddr::from([10, 42, 0, *pod]), 8080)).collect()
 }
 
 /// A Service on a cluster IP, a node port and a load balancer's address for some.
 fn port(last: u8, pods: &[u8], local: &[u8], affinity: bool) -> PortPlan {
     let access = |reach, local_only, sources| Access { reach, local_only, sources };
-    let address = |a, b, c| Frontend::Address(Ipv4Addr::new(a, b, c, last), Protocol::Tcp, 80);
+    let address = |a, b, c| Frontend::Address(IpAddr::from([a, b, c, last]), Protocol::Tcp, 80);
     let sources = vec![Network::parse("203.0.113.0/24").unwrap()];
     PortPlan {
         frontends: BTreeMap::from([
@@ -87,13 +87,13 @@ fn steps_lead_to_the_same_rules_as_a_fresh_start() {
 #[test]
 fn the_first_by_name_wins_a_conflict() {
     let (mine, other) = (port(9, &[1], &[], false), port(9, &[2], &[], false));
-    let frontend = Key::Address(Ipv4Addr::new(10, 43, 0, 9), Protocol::Tcp, 80);
+    let frontend = Key::Address(IpAddr::from([10, 43, 0, 9]), Protocol::Tcp, 80);
     let mut ledger = Ledger::new(Translator::Maps, &ranges());
     let mut answering = |changes| {
         ledger.apply(&changes);
         ledger.ruleset().maps["service-slot-0"].elements[&frontend].clone()
     };
-    let pod = |number| Value::Backend(Ipv4Addr::new(10, 42, 0, number), 8080);
+    let pod = |number| Value::Backend(IpAddr::from([10, 42, 0, number]), 8080);
     assert_eq!(answering(change("b", None, Some(&other))), pod(2));
     assert_eq!(answering(change("a", None, Some(&mine))), pod(1));
     assert_eq!(answering(change("a", Some(&mine), None)), pod(2));
@@ -113,13 +113,13 @@ fn keys_and_values_are_read_as_nft_writes_them() {
     for (text, key, bytes) in [
         (
             "10.43.0.9 . tcp . 80",
-            Key::Address(Ipv4Addr::new(10, 43, 0, 9), Protocol::Tcp, 80),
+            Key::Address(IpAddr::from([10, 43, 0, 9]), Protocol::Tcp, 80),
             &[10, 43, 0, 9, 6, 0, 0, 0, 0, 80, 0, 0][..],
         ),
         ("udp . 30053", Key::Node(Protocol::Udp, 30053), &[17, 0, 0, 0, 0x75, 0x65, 0, 0]),
         (
             "10.42.0.1 . 10.42.0.2",
-            Key::Pair(Ipv4Addr::new(10, 42, 0, 1), Ipv4Addr::new(10, 42, 0, 2)),
+            Key::Pair(IpAddr::from([10, 42, 0, 1]), IpAddr::from([10, 42, 0, 2])),
             &[10, 42, 0, 1, 10, 42, 0, 2],
         ),
     ] {
@@ -129,6 +129,6 @@ fn keys_and_values_are_read_as_nft_writes_them() {
     assert_eq!(Key::parse("17 . 30053"), Some(Key::Node(Protocol::Udp, 30053)), "without /etc/protocols");
     assert_eq!(Key::parse("10.43.0.9 . icmp . 80"), None);
     assert_eq!(Value::parse("goto service-pick-2"), Some(Value::Goto("service-pick-2".into())));
-    assert_eq!(Value::parse("10.42.0.1 . 8080"), Some(Value::Backend(Ipv4Addr::new(10, 42, 0, 1), 8080)));
+    assert_eq!(Value::parse("10.42.0.1 . 8080"), Some(Value::Backend(IpAddr::from([10, 42, 0, 1]), 8080)));
     assert_eq!(Value::parse("accept"), None);
 }

@@ -5,7 +5,7 @@
 //! rejected, or they would reach node processes that listen on all addresses.
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use super::build::{self, FORWARD, MARK, OUTPUT, OWN, POSTROUTING, PREROUTING, places};
 use super::element::Family;
@@ -22,7 +22,7 @@ pub(super) fn fragment(name: &PortName, plan: &PortPlan, own: &BTreeSet<Ipv4Addr
     let mut fragment = Fragment::default();
     for (frontend, access) in &plan.frontends {
         if let Frontend::Address(address, ..) = frontend
-            && !own.contains(address)
+            && !matches!(address, IpAddr::V4(address) if own.contains(address))
         {
             fragment.elements.insert((MapName::Held, Key::Host(*address)), Value::Nothing);
         }
@@ -68,21 +68,21 @@ impl Fragment {
 
 /// The ruleset without any Service.
 pub(super) fn base(ranges: &Ranges) -> Ruleset {
-    let Ranges { pods, services } = ranges;
+    let Ranges { pods, services, .. } = ranges;
     let (incoming, own) = build::lookups(ranges);
-    let masquerade = vec![
+    let mut masquerade = vec![
         // IPVS has already translated the packet; the original destination shows whether it was a Service.
         format!("ct original ip daddr {services} ip daddr != {services} ip saddr != {pods} masquerade"),
         format!("ip saddr . ip daddr @{} masquerade", MapName::Hairpin),
         format!("ct mark and {MARK} == {MARK} ip saddr != {pods} masquerade"),
-        build::leave(ranges),
     ];
+    masquerade.extend(build::leave(ranges));
     // Replies to the node's own connections come to such addresses, too: they are not new.
     let unserved = |protocols: &str| {
         format!(
             "ct state new meta l4proto {protocols} ip daddr @{} {} != @{}",
             MapName::Held,
-            Family::Service.key().1,
+            Family::Service.key(ranges.family()).1,
             MapName::Served
         )
     };
@@ -93,6 +93,7 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
     let refuse = vec![build::not_here(ranges)];
     let mark = format!("ct mark set ct mark or {MARK}");
     build::assemble(
+        ranges.family(),
         [MapName::Hairpin, MapName::Restricted, MapName::Held, MapName::Served],
         [
             (SERVED, "", Vec::new()),

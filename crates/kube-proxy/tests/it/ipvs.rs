@@ -134,7 +134,7 @@ fn ipvs_addresses_of_services_do_not_lead_to_processes_of_the_node() {
         backends(1).await;
         let everywhere = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 2222)).await.unwrap();
         let external = Ipv4Addr::new(198, 51, 100, 7);
-        let balancer = port(Frontend::Address(external, Protocol::Tcp, 80), service(9, 1).cluster);
+        let balancer = port(Frontend::Address(external.into(), Protocol::Tcp, 80), service(9, 1).cluster);
         world.apply(&plan([service(9, 1), balancer])).await;
         for address in [WEB.address, external] {
             let refused = timeout(PATIENCE, TcpStream::connect((address, 2222))).await.unwrap().unwrap_err();
@@ -187,7 +187,7 @@ fn ipvs_hundreds_of_services_come_and_go() {
         let kernel = kernel();
         let one = |number: u16| {
             let [high, low] = number.to_be_bytes();
-            let address = Frontend::Address(Ipv4Addr::new(10, 43, high, low), Protocol::Tcp, 80);
+            let address = Frontend::Address(Ipv4Addr::new(10, 43, high, low).into(), Protocol::Tcp, 80);
             port(address, service(9, 2).cluster)
         };
         let plan = plan((256..556).map(one));

@@ -33,7 +33,7 @@ mod process;
 mod scale;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
@@ -66,7 +66,7 @@ fn isolated_in(mode: ProxyMode, scenario: impl AsyncFn(World)) {
         let held = NodeRanges {
             pods: "10.42.0.0/16".to_owned(),
             services: "10.43.0.0/16".to_owned(),
-            local: vec![Ipv4Addr::new(10, 43, 0, 10)],
+            local: vec![IpAddr::from([10, 43, 0, 10])],
         };
         network::hold(&held).await.unwrap();
         network::hold(&held).await.expect("holding twice is holding");
@@ -91,7 +91,7 @@ async fn has_ipvs() -> bool {
 }
 
 fn ranges() -> Ranges {
-    Ranges { pods: "10.42.0.0/16".to_owned(), services: "10.43.0.0/16".to_owned() }
+    Ranges::new("10.42.0.0/16", "10.43.0.0/16")
 }
 
 struct World {
@@ -138,7 +138,9 @@ fn changes(old: &Plan, new: &Plan) -> Changes {
 /// balancer's.
 fn port(frontend: Frontend, backends: impl Into<Vec<Backend>>) -> PortPlan {
     let reach = match frontend {
-        Frontend::Address(address, ..) if address.octets()[..2] == [10, 43] => FrontendType::ClusterIp,
+        Frontend::Address(IpAddr::V4(address), ..) if address.octets()[..2] == [10, 43] => {
+            FrontendType::ClusterIp
+        }
         Frontend::Address(..) => FrontendType::LoadBalancer,
         Frontend::NodePort(..) => FrontendType::External,
     };
@@ -166,7 +168,7 @@ fn plan(ports: impl IntoIterator<Item = PortPlan>) -> Plan {
 
 /// `count` backends on addresses of the pod range.
 fn service(last: u8, count: u8) -> PortPlan {
-    let frontend = Frontend::Address(Ipv4Addr::new(10, 43, 0, last), Protocol::Tcp, 80);
-    let backends: Vec<_> = (1..=count).map(|pod| (Ipv4Addr::new(10, 42, 0, pod), 8080)).collect();
+    let frontend = Frontend::Address(IpAddr::from([10, 43, 0, last]), Protocol::Tcp, 80);
+    let backends: Vec<_> = (1..=count).map(|pod| (IpAddr::from([10, 42, 0, pod]), 8080)).collect();
     port(frontend, backends)
 }

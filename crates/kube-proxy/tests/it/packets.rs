@@ -49,7 +49,8 @@ pub fn at(last: u8) -> SocketAddr {
 
 /// The table holds what the plan says, and nothing else.
 pub async fn holds(world: &World, plan: &Plan) -> rules::Transaction {
-    let listing = world.nft.list(TABLE).await.unwrap().expect("the table is there");
+    let listing =
+        world.nft.list(host::ip_family::IpFamily::V4, TABLE).await.unwrap().expect("the table is there");
     rules::difference(read(&listing).as_ref(), &rules::build(plan, &ranges()))
 }
 

@@ -162,7 +162,7 @@ pub async fn ask(address: SocketAddr) -> std::io::Result<(u8, IpAddr)> {
 }
 
 pub fn target(pods: impl IntoIterator<Item = u8>, port: u16) -> Vec<Backend> {
-    pods.into_iter().map(|number| (pod(number), port)).collect()
+    pods.into_iter().map(|number| (pod(number).into(), port)).collect()
 }
 
 pub fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
@@ -170,7 +170,7 @@ pub fn at(address: Ipv4Addr, port: u16) -> SocketAddr {
 }
 
 pub fn address(port: u16, protocol: Protocol) -> Frontend {
-    Frontend::Address(SERVICE, protocol, port)
+    Frontend::Address(SERVICE.into(), protocol, port)
 }
 
 every_mode!(a_pod_reaches_a_service_and_through_it_itself);

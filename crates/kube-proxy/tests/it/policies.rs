@@ -18,7 +18,7 @@ use crate::{World, plan, port};
 const BALANCER: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 
 fn balancer(pods: impl IntoIterator<Item = u8>) -> PortPlan {
-    port(Frontend::Address(BALANCER, Protocol::Tcp, 80), target(pods, 8080))
+    port(Frontend::Address(BALANCER.into(), Protocol::Tcp, 80), target(pods, 8080))
 }
 
 /// A site whose clients outside send the balancer's addresses to the node, with a pod on another node that is outside.
@@ -119,7 +119,7 @@ async fn hints_steer_cluster_traffic_and_leave_local_traffic_alone(mut world: Wo
     let slice = json!({"addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": endpoints});
     let slices = [Box::new(from_value(slice).unwrap())];
     for (zone, expected) in [("east", vec![1]), ("west", vec![2]), ("north", vec![1, 2])] {
-        let node = Node { name: "here".to_owned(), zone: Some(zone.to_owned()), answered: Vec::new() };
+        let node = Node { name: "here".to_owned(), zone: Some(zone.to_owned()), ..Node::default() };
         world.apply(&plan(kube_proxy::plan::plan(&service, &slices, &node).ports.into_values())).await;
         assert_eq!(Vec::from_iter(seen_by(&site.pods[0], at(SERVICE, 80), 40).await), expected, "{zone}");
         assert_eq!(seen_by(&site.outside, at(NODE, 30080), 10).await, [1].into(), "{zone}");

@@ -102,7 +102,7 @@ pub fn surroundings(
     let config = Config {
         node_name: "here".to_owned(),
         ranges: ranges(),
-        local_addresses: vec![Ipv4Addr::new(10, 43, 0, 10)],
+        local_addresses: vec![Ipv4Addr::new(10, 43, 0, 10).into()],
         mode,
         ipvs: Settings::default(),
         health: Default::default(),

@@ -1,6 +1,6 @@
 //! Ten thousand Services, and changes to some of them, reach the kernel. `make bench` measures how fast.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use kube_proxy::ProxyMode;
 use kube_proxy::plan::{Frontend, PortPlan, Protocol};
@@ -11,7 +11,7 @@ use crate::{isolated_in, plan, port};
 const SERVICES: u32 = 10_000;
 
 fn at(number: u32, moved: u32) -> PortPlan {
-    let address = |base: u32, number| Ipv4Addr::from(base + number);
+    let address = |base: u32, number| IpAddr::V4(Ipv4Addr::from(base + number));
     let (services, pods) = (0x0a2b_1000, 0x0a2a_1000);
     let frontend = Frontend::Address(address(services, number), Protocol::Tcp, 80);
     port(frontend, [(address(pods, number * 2), 8080), (address(pods, number * 2 + 1 + moved), 8080)])

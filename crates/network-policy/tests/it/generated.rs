@@ -74,8 +74,8 @@ async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
         api.put("nodes", &json!({"metadata": {"name": config.node_name}, "spec": spec}));
         let proxy = kube_proxy::Config {
             node_name: config.node_name.clone(),
-            ranges: kube_proxy::plan::Ranges { pods: POD_CIDR.to_owned(), services: SERVICE_CIDR.to_owned() },
-            local_addresses: vec![DNS],
+            ranges: kube_proxy::plan::Ranges::new(POD_CIDR, SERVICE_CIDR),
+            local_addresses: vec![DNS.into()],
             mode,
             ipvs: Default::default(),
             health: Default::default(),
@@ -194,7 +194,8 @@ fn evaluation_matches_the_model() {
             model.policies.iter().map(|one| Policy::decode(&one.to_string()).unwrap()).collect();
         let labels = |index: usize| &model.namespaces[index]["metadata"]["labels"];
         let namespaces = serde_json::from_value(json!({"a": labels(0), "b": labels(1)})).unwrap();
-        let endpoint = |index: usize| Endpoint { address: addresses[index % 4], pod: pods.get(index % 4) };
+        let endpoint =
+            |index: usize| Endpoint { address: addresses[index % 4].into(), pod: pods.get(index % 4) };
         for (from, to) in
             (0..4).flat_map(|from| [1, 2, 3].map(|step| (endpoint(from), endpoint(from + step))))
         {

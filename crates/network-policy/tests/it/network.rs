@@ -71,8 +71,11 @@ impl Host {
     /// A node at 192.0.2.N with the pod CIDR 10.42.N.0/24. The caller assigns its address.
     pub async fn node(number: u8) -> Self {
         let node = Self::new(Ipv4Addr::new(192, 0, 2, number));
-        let held =
-            NodeRanges { pods: POD_CIDR.to_owned(), services: SERVICE_CIDR.to_owned(), local: vec![DNS] };
+        let held = NodeRanges {
+            pods: POD_CIDR.to_owned(),
+            services: SERVICE_CIDR.to_owned(),
+            local: vec![DNS.into()],
+        };
         node.run(async move { network::hold(&held).await.unwrap() }).await;
         node.ip(&format!(
             "link add {BRIDGE} address 02:00:00:00:00:01 up type bridge; address add 10.42.{number}.1/24 dev {BRIDGE}"

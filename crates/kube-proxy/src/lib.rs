@@ -6,6 +6,7 @@
 pub mod change_tracker;
 pub mod cleanup;
 pub mod conntrack;
+mod egress_only;
 pub mod health;
 mod http;
 pub mod iptables;
@@ -35,6 +36,7 @@ use tokio::time::Instant;
 
 use change_tracker::ChangeTracker;
 use conntrack::StaleFlow;
+pub use egress_only::run_without_services;
 use plan::{Changes, Node, Plan, Ranges, ServicePlan};
 pub use proxier::ProxyMode;
 use proxier::{ApplyError, Proxier};

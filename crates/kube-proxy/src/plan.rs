@@ -25,8 +25,8 @@ pub struct Ranges {
     pub pods: String,
     /// The Service CIDR, likewise.
     pub services: String,
-    /// Another network plugin decides whether traffic that leaves the pod network is masqueraded.
-    pub external_plugin: bool,
+    /// The families whose traffic keeps its pod address when it leaves the pod network.
+    pub unmasqueraded: Vec<IpFamily>,
 }
 
 impl Ranges {
@@ -39,6 +39,11 @@ impl Ranges {
     pub fn family(&self) -> IpFamily {
         let first = self.pods.split(',').next().unwrap_or_default();
         if first.contains(':') { IpFamily::V6 } else { IpFamily::V4 }
+    }
+
+    /// Whether pod egress in [`Self::family`] is masqueraded.
+    pub fn masquerades(&self) -> bool {
+        !self.unmasqueraded.contains(&self.family())
     }
 
     /// The ranges of each family that has both a pod and a Service CIDR, in the order of the pod CIDRs. Never empty.

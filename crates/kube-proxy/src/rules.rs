@@ -37,6 +37,8 @@ pub enum Translator {
     Maps,
     /// IPVS; nftables does the rest. Holds the node's own addresses, which serve more than Services.
     VirtualServer(BTreeSet<Ipv4Addr>),
+    /// Another program; only pod egress is masqueraded.
+    None,
 }
 
 impl Translator {
@@ -45,6 +47,7 @@ impl Translator {
         match self {
             Self::Maps => base(ranges),
             Self::VirtualServer(_) => virtual_server::base(ranges),
+            Self::None => build::egress_only(ranges),
         }
     }
 
@@ -53,6 +56,7 @@ impl Translator {
         match self {
             Self::Maps => fragment(name, plan),
             Self::VirtualServer(own) => virtual_server::fragment(name, plan, own),
+            Self::None => Fragment::default(),
         }
     }
 }

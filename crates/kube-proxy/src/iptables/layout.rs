@@ -104,7 +104,7 @@ pub fn jumps() -> [(Table, &'static str, &'static str, &'static str); 14] {
 }
 
 /// Chains that do not depend on Services.
-pub fn fixed(Ranges { pods, services, external_plugin }: &Ranges) -> Chains {
+pub fn fixed(ranges @ Ranges { pods, services, .. }: &Ranges) -> Chains {
     let egress = [
         format!("! -s {pods} -j RETURN"),
         format!("-d {pods} -j RETURN"),
@@ -127,7 +127,7 @@ pub fn fixed(Ranges { pods, services, external_plugin }: &Ranges) -> Chains {
         ),
         chain(
             Table::Nat,
-            "SKIFF-POSTROUTING", if *external_plugin { &[] } else { &egress },
+            "SKIFF-POSTROUTING", if ranges.masquerades() { &egress[..] } else { &[] },
         ),
         chain(
             Table::Filter,

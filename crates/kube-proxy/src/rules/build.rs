@@ -254,6 +254,16 @@ pub fn base(ranges: &Ranges) -> Ruleset {
     assemble(ranges.family(), [MapName::Hairpin, MapName::Refused, MapName::Restricted], chains(ranges))
 }
 
+/// The ruleset of a node where another program implements Services.
+pub(super) fn egress_only(ranges: &Ranges) -> Ruleset {
+    let chain = Chain { hook: POSTROUTING.to_owned(), ..Chain::plain(leave(ranges)) };
+    Ruleset {
+        family: ranges.family(),
+        maps: BTreeMap::new(),
+        chains: [("masquerade-out".to_owned(), chain)].into(),
+    }
+}
+
 /// Maps beside those of the frontends, and chains: their names, hooks and rules.
 pub(super) fn assemble<'a>(
     family: IpFamily,
@@ -297,12 +307,12 @@ pub(super) fn lookups(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Ve
     (incoming, own)
 }
 
-/// Masquerades pod egress, unless that is another plugin's job.
+/// Masquerades pod egress, unless that is turned off.
 pub(super) fn leave(ranges @ Ranges { pods, services, .. }: &Ranges) -> Option<String> {
     let ip = ranges.family().nft();
     // Neighbour discovery on the bridge is sent to multicast and link-local addresses.
     let on_link = ranges.family().select("", "ip6 daddr != { fe80::/10, ff00::/8 } ");
-    (!ranges.external_plugin).then(|| {
+    ranges.masquerades().then(|| {
         format!("{ip} saddr {pods} {ip} daddr != {pods} {ip} daddr != {services} {on_link}fib daddr type != local masquerade")
     })
 }

@@ -4,18 +4,22 @@
 //! Deliberately absent: pod addresses and the node's bridge (the kubelet's job), and NAT (kube-proxy's).
 
 pub mod difference;
+pub mod firewall;
 pub mod options;
 pub mod plan;
 #[cfg(test)]
 mod tests;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use component::Api;
 use component::Context;
 use component::informer::{Informer, Selection};
-use host::links::{self, LinkError, Monitor, Underlay};
+use host::ip_family::IpFamily;
+use host::links::{self, Change, LinkError, Monitor, Underlay};
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use retry::Backoff;
@@ -39,14 +43,42 @@ pub struct Config {
     pub mode: Mode,
     /// The link to other nodes.
     pub underlay: Underlay,
+    /// The link that has the node's address in the other IP family.
+    pub secondary: Option<Underlay>,
+}
+
+impl Config {
+    /// Finds the links that have a node's addresses. `families` are those of the pods.
+    pub async fn detect(
+        node_name: String,
+        mode: Mode,
+        (primary, secondary): (IpAddr, Option<IpAddr>),
+        families: &[IpFamily],
+    ) -> Result<Self, Error> {
+        let has =
+            |family: IpFamily| [primary].into_iter().chain(secondary).any(|own| IpFamily::of(own) == family);
+        if let Some(family) = families.iter().find(|family| mode == Mode::Direct && !has(**family)) {
+            return Err(Error::NoAddress(*family));
+        }
+        let secondary = match secondary {
+            Some(address) if mode != Mode::Vxlan && families.contains(&IpFamily::of(address)) => {
+                Some(links::underlay(address).await?)
+            }
+            _ => None,
+        };
+        Ok(Self { node_name, mode, underlay: links::underlay(primary).await?, secondary })
+    }
 }
 
 /// A fatal error. A failed sync is retried instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Links cannot be watched.
+    /// Links cannot be read or watched.
     #[error(transparent)]
     Monitor(#[from] LinkError),
+    /// Direct routes lack a next hop.
+    #[error("direct routes to {0} pods need an {0} address on every node; add one, or use VXLAN")]
+    NoAddress(IpFamily),
 }
 
 /// Runs until shutdown. Routes and device stay, since pods keep running. `context` may read all Nodes; `own` may
@@ -90,8 +122,14 @@ impl Network {
     /// Syncs the kernel and this Node's annotation. Returns whether to retry.
     async fn reconcile(&self) -> bool {
         let nodes = self.nodes.list();
-        let Config { node_name, mode, underlay } = &self.config;
-        let plan = plan::plan(nodes.iter().map(|node| &**node), node_name, *mode, underlay);
+        let Config { node_name, mode, underlay, secondary } = &self.config;
+        let plan = plan::dual_stack_plan(
+            nodes.iter().map(|node| &**node),
+            node_name,
+            *mode,
+            underlay,
+            secondary.as_ref(),
+        );
         let applied = apply(&plan).await;
         if let Err(error) = &applied {
             tracing::warn!(%error, "failed to sync the pod network; retrying");
@@ -126,6 +164,12 @@ pub async fn apply(plan: &plan::Plan) -> Result<(), LinkError> {
         tracing::debug!(%change, "updating the pod network");
     }
     links::apply(changes).await
+}
+
+/// Removes the device and all routes to the cluster's pod CIDRs, which would shadow those of another network plugin.
+pub async fn remove(pod_cidrs: &[IpNet]) -> Result<(), LinkError> {
+    apply(&plan::Plan::default()).await?;
+    links::apply(Vec::from_iter(pod_cidrs.iter().copied().map(Change::DeleteUnreachableRoute))).await
 }
 
 async fn until(deadline: Option<Instant>) {

@@ -55,8 +55,12 @@ pub fn mac(address: IpAddr) -> MacAddress {
     let bytes = match address {
         IpAddr::V4(address) => address.octets(),
         IpAddr::V6(address) => {
-            let all = address.octets();
-            [all[12], all[13], all[14], all[15]]
+            // Hosts in different subnets often share their last bytes, so the rest is mixed in.
+            let (subnet, host) =
+                ((address.to_bits() >> 32) & ((1 << 80) - 1), address.to_bits() & 0xffff_ffff);
+            let mixed = subnet.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835) >> 96;
+            let [.., a, b, c, d] = (mixed ^ host).to_be_bytes();
+            [a, b, c, d]
         }
     };
     let [a, b, c, d] = bytes;
@@ -98,6 +102,18 @@ pub fn plan<'a>(
     mode: Mode,
     underlay: &Underlay,
 ) -> Plan {
+    dual_stack_plan(nodes, own, mode, underlay, None)
+}
+
+/// Like [`plan`]. `secondary` has the node's address in the other family, whose pods direct routes reach through it.
+#[must_use]
+pub fn dual_stack_plan<'a>(
+    nodes: impl IntoIterator<Item = &'a Node>,
+    own: &str,
+    mode: Mode,
+    underlay: &Underlay,
+    secondary: Option<&Underlay>,
+) -> Plan {
     let device = (mode != Mode::Direct).then(|| Device {
         mac: mac(underlay.address),
         mtu: pod_mtu(mode, underlay),
@@ -120,35 +136,40 @@ pub fn plan<'a>(
         }
     }
     for (name, node) in others {
-        let Some(address) = address(node, underlay.address.is_ipv4()) else { continue };
+        let endpoint = address(node, underlay.address.is_ipv4());
+        if endpoint.is_none() && (mode == Mode::Vxlan || secondary.is_none()) {
+            continue;
+        }
         for range in ranges(node) {
             // A CIDR belongs to one node: this one if it has it, otherwise the first by name.
             if owners.entry(range).or_insert_with(|| name.to_owned()) != name {
                 continue;
             }
-            plan.reach(node, address, range, mode, underlay);
+            let direct =
+                [underlay].into_iter().chain(secondary).find_map(|link| direct_route(node, range, link));
+            match (direct.filter(|_| mode != Mode::Vxlan), endpoint) {
+                (Some(route), _) => drop(plan.routes.insert(route)),
+                (None, Some(endpoint)) if mode != Mode::Direct => plan.tunnel(node, endpoint, range),
+                (None, _) => {}
+            }
         }
     }
     plan
 }
 
+/// The route to a pod CIDR of a node that has an address in the link's subnet.
+fn direct_route(node: &Node, range: IpNet, link: &Underlay) -> Option<Route> {
+    let gateway = address(node, range.addr().is_ipv4())?;
+    let near = IpNet::new(link.address, link.prefix).is_ok_and(|subnet| subnet.contains(&gateway));
+    near.then(|| Route { destination: range, gateway, link: link.link.clone() })
+}
+
 impl Plan {
-    fn reach(&mut self, node: &Node, address: IpAddr, range: IpNet, mode: Mode, underlay: &Underlay) {
+    fn tunnel(&mut self, node: &Node, address: IpAddr, range: IpNet) {
         let base = range.addr();
-        let near = IpNet::new(underlay.address, underlay.prefix)
-            .is_ok_and(|subnet| subnet.contains(&address))
-            && address.is_ipv4() == base.is_ipv4();
-        if mode != Mode::Vxlan && near {
-            let link = underlay.link.clone();
-            self.routes.insert(Route { destination: range, gateway: address, link });
-            return;
-        }
         let annotations = node.metadata.annotations.as_ref();
         let mac = annotations.and_then(|annotations| annotations.get(MAC_ANNOTATION));
         let Some(mac) = mac.and_then(|mac| MacAddress::parse(mac)) else { return };
-        if mode == Mode::Direct {
-            return;
-        }
         self.routes.insert(Route { destination: range, gateway: base, link: DEVICE.to_owned() });
         self.neighbours.insert(Neighbour { mac, address: base });
         self.forwarding.insert(Neighbour { mac, address });

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
 use crate::difference::difference;
-use crate::plan::{DEVICE, Mode, Plan, mac, plan, pod_mtu};
+use crate::plan::{DEVICE, Mode, Plan, dual_stack_plan, mac, plan, pod_mtu};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
@@ -110,6 +110,33 @@ fn both_families_are_planned_alike() {
         ["10.42.1.0/24 via 10.42.1.0 skiff-vxlan", "fd00:0:0:1::/64 via fd00:0:0:1:: skiff-vxlan"]
     );
     assert_eq!(plan.forwarding.len(), 1, "one node behind one hardware address");
+}
+
+#[test]
+fn direct_routes_use_the_nodes_address_in_each_family() {
+    let mut other = node("b", "172.30.0.3", &["10.42.1.0/24", "fd42:0:0:1::/64"], Some(MAC_B));
+    let addresses = other.status.as_mut().and_then(|status| status.addresses.as_mut()).expect("addresses");
+    addresses.push(k8s_openapi::api::core::v1::NodeAddress {
+        address: "fd30::3".into(),
+        type_: "InternalIP".into(),
+    });
+    let (primary, secondary) = (underlay("172.30.0.2", 24, 1500), underlay("fd30::2", 64, 1500));
+    for (mode, secondary, ipv6) in [
+        (Mode::Direct, Some(&secondary), "fd30::3"),
+        (Mode::Auto, Some(&secondary), "fd30::3"),
+        (Mode::Auto, None, "fd42:0:0:1::"),
+    ] {
+        let routes = dual_stack_plan([&other], "a", mode, &primary, secondary).routes;
+        let gateways: Vec<_> = routes.iter().map(|route| route.gateway).collect();
+        assert_eq!(gateways, [ip("172.30.0.3"), ip(ipv6)], "{mode:?}");
+    }
+}
+
+#[test]
+fn hosts_of_different_ipv6_subnets_have_different_mac_addresses() {
+    let all =
+        ["2001:db8:1::1", "2001:db8:2::1", "2001:db8:1::2", "2001:db8:1:1::1"].map(|host| mac(ip(host)));
+    assert_eq!(std::collections::BTreeSet::from(all).len(), all.len());
 }
 
 #[test]

@@ -1,0 +1,160 @@
+//! The chains that allow pod and Service traffic, and the script that brings a `filter` table to them. Pure.
+
+use std::net::IpAddr;
+
+use host::ip_family::IpFamily;
+use host::iptables::ALLOW_CHAIN_PREFIX;
+use ipnet::IpNet;
+
+/// The conntrack mark that kube-proxy gives connections through a node port, an external IP or a load balancer.
+const EXTERNAL_MARK: &str = "0x4000/0x4000";
+
+/// The rules for one built-in chain.
+pub(super) struct Chain {
+    built_in: &'static str,
+    /// Comments and matches. Rules are compared by comment, because `iptables-save` rewrites matches.
+    rules: Vec<(String, String)>,
+}
+
+/// The chains of one family.
+pub(super) fn chains(family: IpFamily, bridge: &str, services: &[IpNet], dns: &[IpAddr]) -> [Chain; 2] {
+    let translated = "-m conntrack --ctstate DNAT";
+    let mut forward = vec![
+        (format!("from pods on {bridge}"), format!("-i {bridge}")),
+        (format!("to pods on {bridge}"), format!("-o {bridge}")),
+        (
+            "through external Service addresses".to_owned(),
+            format!("{translated} -m connmark --mark {EXTERNAL_MARK}"),
+        ),
+    ];
+    // The cluster DNS and some endpoints, such as the API server, are on the node itself.
+    let mut input = Vec::new();
+    for cidr in services.iter().filter(|cidr| IpFamily::of(cidr.addr()) == family) {
+        let through = format!("{translated} --ctorigdst {}", cidr.trunc());
+        input.push((format!("from pods through Services in {cidr}"), format!("-i {bridge} {through}")));
+        forward.push((format!("through Services in {cidr}"), through));
+    }
+    for address in dns.iter().filter(|address| IpFamily::of(**address) == family) {
+        input.extend(["udp", "tcp"].map(|protocol| {
+            let matches = format!("-i {bridge} -d {address} -p {protocol} --dport 53");
+            (format!("from pods to the cluster DNS at {address} over {protocol}"), matches)
+        }));
+    }
+    [Chain { built_in: "FORWARD", rules: forward }, Chain { built_in: "INPUT", rules: input }]
+}
+
+/// The `iptables-restore` script for a table that `iptables-save` printed; `None` if nothing is to be done.
+pub(super) fn repair(saved: &str, chains: &[Chain]) -> Option<String> {
+    let (mut declarations, mut commands) = (String::new(), String::new());
+    for Chain { built_in, rules } in chains {
+        let name = format!("{ALLOW_CHAIN_PREFIX}{built_in}");
+        let (existing, jump) = (rules_of(saved, built_in), format!("-j {name}"));
+        let others: Vec<&str> = existing.iter().copied().filter(|rule| *rule != jump).collect();
+        let end = others.iter().position(|rule| is_default_verdict(rule));
+        let has = |start: String| saved.lines().any(|line| line.starts_with(&start));
+        let drops = end.is_some() || has(format!(":{built_in} DROP"));
+        if !has(format!(":{name} ")) && (!drops || rules.is_empty()) {
+            continue;
+        }
+        let comments = rules_of(saved, &name).into_iter().map(|rule| rule.split('"').nth(1));
+        if !comments.eq(rules.iter().map(|(comment, _)| Some(comment.as_str()))) {
+            declarations += &format!(":{name} - [0:0]\n");
+            for (comment, matches) in rules {
+                commands += &format!("-A {name} {matches} -m comment --comment \"{comment}\" -j ACCEPT\n");
+            }
+        }
+        let (end, jumps) = (end.unwrap_or(others.len()), existing.len() - others.len());
+        let place = existing.iter().position(|rule| *rule == jump).filter(|_| jumps == 1);
+        // Other programs keep their own accepting rules last too; competing with them would never end.
+        let in_place = place
+            .and_then(|place| others.get(place..end))
+            .is_some_and(|later| later.iter().all(|rule| cannot_drop(rule)));
+        if !in_place {
+            commands += &format!("-D {built_in} {jump}\n").repeat(jumps);
+            commands += &format!("-I {built_in} {} {jump}\n", end + 1);
+        }
+    }
+    (!declarations.is_empty() || !commands.is_empty())
+        .then(|| format!("*filter\n{declarations}{commands}COMMIT\n"))
+}
+
+fn rules_of<'a>(saved: &'a str, chain: &str) -> Vec<&'a str> {
+    let start = format!("-A {chain}");
+    let rests = saved.lines().filter_map(|line| line.strip_prefix(&start));
+    // A rule may have neither a match nor a target.
+    rests.filter_map(|rest| if rest.is_empty() { Some(rest) } else { rest.strip_prefix(' ') }).collect()
+}
+
+/// Whether a rule drops or rejects every packet, or is where ufw logs and rejects those that none of its rules matched.
+fn is_default_verdict(rule: &str) -> bool {
+    let target = match rule.strip_prefix("-m comment --comment ") {
+        Some(rest) if rest.starts_with('"') => rest.rsplit_once("\" ").map_or("", |(_, target)| target),
+        Some(rest) => rest.split_once(' ').map_or("", |(_, target)| target),
+        None => rule,
+    };
+    let ufw = target.strip_prefix("-j ufw-").or(target.strip_prefix("-j ufw6-"));
+    ["-j DROP", "-j REJECT"].contains(&target)
+        || target.starts_with("-j REJECT --")
+        || ufw.is_some_and(|chain| chain.starts_with("after-logging-") || chain.starts_with("reject-"))
+}
+
+fn cannot_drop(rule: &str) -> bool {
+    rule.ends_with("-j ACCEPT") || rule.contains("-j MARK --")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JUMP: &str = "-j SKIFF-ALLOW-FORWARD";
+
+    fn wanted() -> [Chain; 2] {
+        let services = ["10.43.0.0/16", "fd43::/112"].map(|cidr| cidr.parse().unwrap());
+        chains(IpFamily::V4, "skiff-pods", &services, &["10.43.0.10".parse().unwrap()])
+    }
+
+    /// The commands for a FORWARD chain with this policy and these rules. A jump implies that its chain is complete.
+    fn commands(policy: &str, rules: &[&str]) -> Vec<String> {
+        let mut saved = format!("*filter\n:INPUT ACCEPT [0:0]\n:FORWARD {policy} [0:0]\n");
+        if rules.contains(&JUMP) {
+            let first = repair(":FORWARD DROP [0:0]\n", &wanted()).unwrap();
+            saved.extend(first.split_inclusive('\n').filter(|line| !line.starts_with("-I")));
+        }
+        saved.extend(rules.iter().map(|rule| format!("-A FORWARD {rule}\n")));
+        let script = repair(&saved, &wanted()).unwrap_or_default();
+        script.lines().filter(|line| line.contains(" FORWARD ")).map(|line| line.replace(JUMP, "J")).collect()
+    }
+
+    #[test]
+    fn the_jump_follows_explicit_rules_and_precedes_the_default_verdict() {
+        let ufw = ["-j ufw-before-forward", "-j ufw-after-logging-forward", "-j ufw-reject-forward"];
+        let cases: [(&str, &[&str], &[&str]); 11] = [
+            ("ACCEPT", &["-j DOCKER-USER", "-s 192.0.2.1/32 -j DROP"], &[]),
+            ("DROP", &[], &["-I FORWARD 1 J"]),
+            ("DROP", &["-j DOCKER-USER", "-d 192.0.2.1/32 -j DROP"], &["-I FORWARD 3 J"]),
+            ("DROP", &ufw, &["-I FORWARD 2 J"]),
+            ("ACCEPT", &["-j REJECT --reject-with icmp-host-prohibited"], &["-I FORWARD 1 J"]),
+            ("ACCEPT", &["-m comment --comment \"the rest\" -j DROP"], &["-I FORWARD 1 J"]),
+            ("DROP", &["-j DOCKER-USER", JUMP], &[]),
+            ("DROP", &[JUMP, "-m mark --mark 0x1 -j ACCEPT", "-j DROP"], &[]),
+            ("DROP", &[JUMP, "-d 192.0.2.1/32 -j DROP"], &["-D FORWARD J", "-I FORWARD 2 J"]),
+            ("ACCEPT", &["-j DROP", JUMP], &["-D FORWARD J", "-I FORWARD 1 J"]),
+            ("DROP", &[JUMP, JUMP], &["-D FORWARD J", "-D FORWARD J", "-I FORWARD 1 J"]),
+        ];
+        for (policy, rules, expected) in cases {
+            assert_eq!(commands(policy, rules), expected, "{policy} {rules:?}");
+        }
+    }
+
+    #[test]
+    fn every_rule_is_limited_to_the_bridge_or_to_translated_connections() {
+        let script = repair(":INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n", &wanted()).unwrap();
+        let rules: Vec<_> = script.lines().filter_map(|line| line.split_once(" -m comment")).collect();
+        assert_eq!(rules.len(), 7, "{script}");
+        assert!(
+            rules.iter().all(|(rule, _)| rule.contains(" skiff-pods") || rule.contains("--ctstate DNAT"))
+        );
+        assert!(!script.contains("fd43"), "{script}");
+        assert_eq!(repair("", &wanted()), None);
+    }
+}
